@@ -17,6 +17,7 @@ from relay.wire.value_differences import MASKED, Difference, RecordField, fields
 PARTS_MAX: Final = 200
 """The number of parts of a value, outermost first, after which a search takes no more items from collections."""
 REFUSED: Final = "is written in a form that its class refuses"
+SERIALIZED: Final = "has a serializer, whose output relay cannot check"
 
 
 class _Declaration(NamedTuple):
@@ -36,7 +37,7 @@ class _Declaration(NamedTuple):
 
 
 def predict_losses(value: Any) -> Iterator[Difference]:
-    """Yield the likely differences. A validator might make up for one, and what a serializer writes is not known."""
+    """Yield the likely differences. A validator might make up for one, such as by reversing a serializer."""
     parts: list[tuple[Any, _Declaration | None, bool]] = [(value, None, False)]
     for part, holder, is_in_model in islice(parts, PARTS_MAX):  # The list grows meanwhile.
         if type(part) in SCALAR_TYPES:
@@ -54,6 +55,8 @@ def predict_losses(value: Any) -> Iterator[Difference]:
 
         # Outside a model, msgspec writes a dataclass, and ignores what it declares for pydantic.
         uses_pydantic = is_in_model or is_model_class(type(part))
+        if uses_pydantic and _has_model_serializer(part.__class__):
+            yield Difference("", SERIALIZED, place)
         for declaration in declarations:
             field = declaration.field
             if uses_pydantic and declaration.is_refused:
@@ -61,7 +64,9 @@ def predict_losses(value: Any) -> Iterator[Difference]:
             elif uses_pydantic and declaration.is_dropped:
                 if not _is_default(field, _read_field(part, field)):
                     yield Difference("", "is lost", (field,))
-            elif not (uses_pydantic and declaration.has_serializer):
+            elif uses_pydantic and declaration.has_serializer:
+                yield Difference("", SERIALIZED, (field,))
+            else:
                 parts.append((_read_field(part, field), declaration, uses_pydantic))
 
 
@@ -74,8 +79,7 @@ def first_items(collection: Any, count: int) -> Iterator[Any]:
 def _declarations_of(cls: Any) -> list[_Declaration]:
     if not is_record_class(cls):
         return []
-    decorators = getattr(cls, "__pydantic_decorators__", None)
-    if decorators is not None and decorators.model_serializers:
+    if _has_model_serializer(cls):
         return []  # What it writes need not have anything to do with its fields.
 
     declarations = [_Declaration(field, is_dropped=True) for field in fields_of_class(cls) if field.is_private]
@@ -96,6 +100,11 @@ def _declarations_of(cls: Any) -> list[_Declaration]:
         )
         declarations.append(declaration)
     return declarations
+
+
+def _has_model_serializer(cls: Any) -> bool:
+    decorators = getattr(cls, "__pydantic_decorators__", None)
+    return decorators is not None and bool(decorators.model_serializers)
 
 
 def _read_field(record: Any, field: RecordField) -> Any:

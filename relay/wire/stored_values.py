@@ -24,7 +24,7 @@ import msgspec
 from relay.errors import BadBody
 from relay.wire import kinds
 from relay.wire.bodies import decode_body, encode_body
-from relay.wire.declared_losses import PARTS_MAX, REFUSED, first_items, predict_losses
+from relay.wire.declared_losses import PARTS_MAX, REFUSED, SERIALIZED, first_items, predict_losses
 from relay.wire.decoding_hooks import has_decoding_hooks
 from relay.wire.pydantic_bodies import CACHED_TYPES_MAX, belongs_to_pydantic, is_model_class
 from relay.wire.value_differences import MASKED, SECRET_REMEDY, Difference, compare_values, fields_of_class, is_secret
@@ -206,6 +206,8 @@ def _describe(difference: Difference) -> str:
             return f"{field} is written as {field.written_key!r}, but not read from there; use one alias for both"
 
     subject = difference.fields[-1] if difference.fields else "it"
+    if difference.change == SERIALIZED:
+        return f"{subject} {SERIALIZED}; make sure that validation reverses it"
     if difference.change == REFUSED:
         return f"{subject} {REFUSED}; store a model without that field"
     if difference.change == MASKED:

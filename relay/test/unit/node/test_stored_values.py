@@ -354,7 +354,7 @@ class GeneratedTypeTests(StoredValueCase):
             self.assertNotRegex(str(self.warnings()), f"{SECRET_TEXT}|{HIDDEN_TEXT}")
 
     @settings(max_examples=100, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
-    @given(typed_values(roots=("model", "struct"), without=("serializer", "field serializer", "mixed union")))
+    @given(typed_values(roots=("model", "struct"), without=("mixed union",)))
     def test_declarations_predict_each_change(self, example):
         self.patch(stored_values, "has_decoding_hooks", lambda cls: True)
         self.forget_warnings()
