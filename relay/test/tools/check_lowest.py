@@ -23,6 +23,8 @@ from relay.util.ports import free_port
 
 TIMEOUT_S = 120
 SCRIPTS = Path(sys.executable).parent
+PYDANTIC_MODULES = ("relay.app.pydantic_schemas", "relay.wire.pydantic_large_bodies")
+"""These are loaded only for an application that has brought pydantic. All others must work without it."""
 
 
 def wrong_bounds(pyproject):
@@ -41,7 +43,7 @@ def wrong_bounds(pyproject):
 def import_all_modules():
     """Import every installed module of relay except the tests, and return how many there are."""
     names = [module.name for module in pkgutil.walk_packages(relay.__path__, "relay.")]
-    names = [name for name in names if not name.startswith("relay.test.")]
+    names = [name for name in names if not name.startswith("relay.test.") and name not in PYDANTIC_MODULES]
     for name in names:
         if not name.endswith(".__main__"):
             importlib.import_module(name)
