@@ -141,3 +141,14 @@ export function notify(text, bad = false) {
   notes.append(note);
   setTimeout(() => note.remove(), 6000);
 }
+
+/**
+ * Put a page's state into the URL, unless the user has just left the page. `hashchange` fires later than the URL
+ * changes, so a response or a timer could otherwise undo that navigation.
+ * @param {string} address
+ */
+export function replaceAddress(address) {
+  /** @param {string} hash */
+  const pageOf = (hash) => /\w+/.exec(hash)?.[0];
+  if (pageOf(address) === pageOf(location.hash)) history.replaceState(null, "", address);
+}

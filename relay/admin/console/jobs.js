@@ -8,7 +8,7 @@
 import { ask } from "./api.js";
 import { confirm } from "./confirm.js";
 import { action } from "./detail.js";
-import { h, notify, update } from "./dom.js";
+import { h, notify, replaceAddress, update } from "./dom.js";
 import { count, several } from "./format.js";
 import { enqueueCopy } from "./job_copy.js";
 import { JobTable } from "./job_table.js";
@@ -141,7 +141,7 @@ export class JobBrowser {
     this.address.set("state", this.state);
     if (this.term) this.address.set("find", this.term);
     else this.address.delete("find");
-    history.replaceState(null, "", `#/queues/${encodeURIComponent(this.queue)}?${this.address}`);
+    replaceAddress(`#/queues/${encodeURIComponent(this.queue)}?${this.address}`);
     this.#drawStates();
     this.#turnTo([0]);
   }

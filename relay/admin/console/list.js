@@ -6,7 +6,7 @@
  */
 
 import { withReadableBody } from "./body.js";
-import { h, save, searchField, settingsLink, toolbar, update } from "./dom.js";
+import { h, replaceAddress, save, searchField, settingsLink, toolbar, update } from "./dom.js";
 import { count, several } from "./format.js";
 import { indented, stringify } from "./json.js";
 import { answered, nodesOf } from "./nodes.js";
@@ -214,7 +214,7 @@ export class List {
     if (value) this.state.set(name, value);
     else this.state.delete(name);
     if (name !== "page") this.state.delete("page");
-    history.replaceState(null, "", this.address(this.open));
+    replaceAddress(this.address(this.open));
     this.update();
   }
 

@@ -10,7 +10,7 @@
 import { ask } from "./api.js";
 import { confirm } from "./confirm.js";
 import { action } from "./detail.js";
-import { h, named, searchField, toolbar, update } from "./dom.js";
+import { h, named, replaceAddress, searchField, toolbar, update } from "./dom.js";
 import { address, bytes, count, duration } from "./format.js";
 import { answered, loadNames, nodeName, nodesOf } from "./nodes.js";
 import { Polled } from "./reader.js";
@@ -191,7 +191,7 @@ export class Network extends Polled {
     const search = this.search.value.trim();
     if (search) this.state.set("q", search);
     else this.state.delete("q");
-    history.replaceState(null, "", search ? `#/network?${this.state}` : "#/network");
+    replaceAddress(search ? `#/network?${this.state}` : "#/network");
     for (const section of this.sections) section.cursors = [""];
     clearTimeout(this.timer);
     this.timer = setTimeout(() => this.read(), TYPING_MS);

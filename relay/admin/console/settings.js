@@ -5,7 +5,7 @@
 import { ask } from "./api.js";
 import { confirm } from "./confirm.js";
 import { action } from "./detail.js";
-import { h, marked, notify, put, searchField, toolbar, update } from "./dom.js";
+import { h, marked, notify, put, replaceAddress, searchField, toolbar, update } from "./dom.js";
 import { several } from "./format.js";
 import { chooser } from "./nodes.js";
 import { Polled } from "./reader.js";
@@ -52,7 +52,7 @@ export class Settings extends Polled {
     const part = this.search.value.trim().toLowerCase();
     if (part) this.state.set("q", part);
     else this.state.delete("q");
-    history.replaceState(null, "", `#/settings${this.state.size ? `?${this.state}` : ""}`);
+    replaceAddress(`#/settings${this.state.size ? `?${this.state}` : ""}`);
     const rows = this.all.filter((each) => (part || !this.only.checked || !each.default) && `${each.path} ${each.value} ${each.about}`.toLowerCase().includes(part));
     const changed = this.all.filter((each) => !each.default).length;
     put(this.under, this.file ? h("span", {}, "Loaded from ", h("code", {}, this.file)) : "This node has no configuration file to check or reload", ` · ${changed} of ${several(this.all.length, "setting")} changed from the default`);

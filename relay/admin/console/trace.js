@@ -7,7 +7,7 @@
 
 import { follow, may } from "./api.js";
 import { toBytes, toWritten, withReadableBody } from "./body.js";
-import { h, named, put, notify } from "./dom.js";
+import { h, named, notify, put, replaceAddress } from "./dom.js";
 import { nameIn } from "./editor.js";
 import { bytes, count, dateAndTime, micros, several, timeOfDay } from "./format.js";
 import { indented, stringify } from "./json.js";
@@ -91,7 +91,7 @@ export class Trace {
     const name = nameIn(this.name);
     for (const each of Object.keys(WHAT)) this.state.delete(each);
     if (what) this.state.set(what, name);
-    history.replaceState(null, "", `#/trace${what ? `?${this.state}` : ""}`);
+    replaceAddress(`#/trace${what ? `?${this.state}` : ""}`);
     if (this.filter !== `${this.state}`) {
       Object.assign(this, { filter: `${this.state}`, rows: [], seen: 0, skipped: 0, held: 0 });
       put(this.list);

@@ -241,6 +241,15 @@ class ConsoleTests(ConsoleCase):
         tab.wait(lambda: tab.texts("h1") == ["relay console"])
         self.assertIsNone(tab.driver.execute_script("return localStorage.getItem('relay-console')"))
 
+    def test_page_that_redraws_does_not_undo_a_navigation(self):
+        tab = self.tab
+        sign_in(tab, self.node, "settings")
+        tab.wait(lambda: bool(tab.texts("#changed")))
+        # The old page draws itself before the browser announces the new address, as when a response arrives just then.
+        tab.driver.execute_script("location.hash = '#/sessions'; document.querySelector('#changed').click()")
+        self.assertEqual(tab.driver.execute_script("return location.hash"), "#/sessions")
+        tab.wait(lambda: tab.texts("h1") == ["Sessions"])
+
     def test_unsaved_configuration_is_checked(self):
         tab = self.tab
         sign_in(tab, self.node, "settings")
