@@ -1,5 +1,6 @@
 import type { ReactElement, ReactNode } from "react";
-import type { Client, Incoming, Member, Options, StoredEvent, SubscribeOptions, Value } from "./relay.js";
+import type { Client, Incoming, Member, Options, StoredEvent, SubscribeOptions, TypedClient, Value } from "./relay.js";
+import type { JobStatus } from "./relay-jobs.js";
 
 /** The provider's props, which are the options of `connect`. */
 export interface ProviderProps extends Options {
@@ -43,13 +44,24 @@ export interface HistoryState<T = Value> extends ChannelState {
   loadMore(): Promise<void>;
 }
 
+/** The result of `useJob`. */
+export interface JobState<Progress = Value, Result = Value> extends JobStatus<Progress, Result> {
+  /** Why following or cancelling failed. A job's own failure is the state `dead`. */
+  readonly error?: Error;
+  /** Cancels the job, even if it is running. It never rejects; a failure is reported in `error`. */
+  cancel(): Promise<void>;
+}
+
 /**
  * Connects while it is mounted, and provides the client to the hooks. It reconnects when a prop changes, except for a
  * function or a renewed token. On a server, it renders its children with the status `connecting` and does not connect.
  */
 export function RelayProvider(props: ProviderProps): ReactElement | null;
-/** Returns the provider's client. Requests that are made before it has connected are sent when it connects. */
-export function useRelay(): Client;
+/**
+ * Returns the provider's client. Requests that are made before it has connected are sent when it connects. With the
+ * type parameter `Paths`, the client is a `TypedClient`.
+ */
+export function useRelay<Paths = unknown>(): unknown extends Paths ? Client : TypedClient<Paths>;
 /** Returns the state of the connection. */
 export function useConnection(): Connection;
 /** Calls `onEvent` for each publication to a channel or pattern. A null `channel` subscribes to nothing. */
@@ -58,12 +70,20 @@ export function useSubscription<T = Value>(channel: string | null | undefined, o
 /**
  * Returns the newest `pageSize` (by default 50) events of a channel with history, followed by live ones. Beyond
  * `eventsMax` (by default 1,000), each live event displaces the oldest, which `loadMore` can load again.
+ *
+ * With `since: 0`, it returns every event from the channel's first, and displaces none. It sets `error` if some are no
+ * longer stored, or if there are more than `eventsMax`, which is then 20,000 by default.
  */
 export function useHistory<T = Value>(channel: string | null | undefined,
-  options?: ChannelOptions & { pageSize?: number; eventsMax?: number }): HistoryState<T>;
+  options?: ChannelOptions & { since?: 0; pageSize?: number; eventsMax?: number }): HistoryState<T>;
 /**
  * Returns a channel's current members. A user with several sessions appears once for each. When `role` or `info`
  * changes, the other members see the new value.
  */
 export function usePresence<Info = Value>(channel: string | null | undefined,
   options?: ChannelOptions & { role?: string; info?: Info }): ChannelState & { members: Member<Info>[] };
+/**
+ * Follows a tracked job to its end, across reconnections and failovers. The state is `unknown` until the first status
+ * arrives, and for a null `handle`. Unmounting does not cancel the job.
+ */
+export function useJob<Progress = Value, Result = Value>(handle: string | null | undefined): JobState<Progress, Result>;

@@ -7,10 +7,15 @@
 
 import { createContext, createElement, useCallback, useContext, useEffect, useMemo, useRef, useState } from "react";
 import { Client, RelayError } from "./relay.js";
+import { cancelJob, followJob } from "./relay-jobs.js";
 
 const RETRY_MS = 2000;
 const PAGE_SIZE = 50;
 const EVENTS_MAX = 1000;
+/** As many events as a node replays to one subscription by default. */
+const REPLAY_EVENTS_MAX = 20_000;
+const GONE = 37;
+const LIMIT = 41;
 
 const Context = createContext(null);
 
@@ -104,16 +109,16 @@ export function useRelay() {
 /**
  * Subscribes while the component is mounted, retrying after temporary failures, and returns the hook's state.
  *
- * `start(client, update)` is called once for each combination of client, channel and options. It returns the callbacks
- * `onEvent`, `onSubscribed`, `onPresence` and `onGap`, all optional. `update(changes)` merges changes into the state.
- * A new `role`, `info` or token string is applied to the existing subscription.
+ * `start(client, update)` is called once for each combination of client, channel, options and `variant`. It returns the
+ * callbacks `onEvent`, `onSubscribed`, `onPresence`, `onGap` and `onStop`, all optional. `update(changes)` merges
+ * changes into the state. A new `role`, `info` or token string is applied to the existing subscription.
  */
-function useChannel(channel, options, initial, start) {
+function useChannel(channel, options, initial, start, variant) {
   const { role, info, token, ...fixed } = options;
   const client = useRelay();
   const latest = useLatest(options);
   // The state is tagged with this object, so that no render shows one channel's data under another's name.
-  const owner = useMemo(() => ({}), [client, channel, keyOf(fixed), typeof token]);
+  const owner = useMemo(() => ({}), [client, channel, keyOf(fixed), typeof token, variant]);
   const onOptionsChanged = useRef(null);
   const [stored, setStored] = useState(null);
 
@@ -124,7 +129,7 @@ function useChannel(channel, options, initial, start) {
     let isJoining = true;
     let subscription, timer, sentKey;
     const update = (changes) => active && setStored({ owner, state: (state = { ...state, ...changes }) });
-    const { onEvent, onSubscribed, onPresence, onGap } = start(client, update);
+    const { onEvent, onSubscribed, onPresence, onGap, onStop } = start(client, update);
     const onMember = () => subscription && onPresence?.(subscription);
     const onRecovered = ({ detail }) => subscription && detail.channel === channel && !detail.recovered && onGap?.();
     const fetchToken = async () => {
@@ -190,6 +195,7 @@ function useChannel(channel, options, initial, start) {
       active = false;
       clearTimeout(timer);
       client.removeEventListener("recovered", onRecovered);
+      onStop?.();
       leave();
     };
   }, [owner]);
@@ -215,21 +221,26 @@ export function usePresence(channel, options = {}) {
   });
 }
 
-export function useHistory(channel, { pageSize = PAGE_SIZE, eventsMax = EVENTS_MAX, token } = {}) {
-  const sizes = useLatest({ pageSize, eventsMax });
-  const { fetching, ...state } = useChannel(channel, { token }, NO_EVENTS, (client, update) => {
-    const timeline = new Timeline(client, channel, sizes, update);
+export function useHistory(channel, { since, pageSize = PAGE_SIZE, eventsMax, token } = {}) {
+  const isFromStart = since === 0;
+  const sizes = useLatest({ pageSize, eventsMax: eventsMax ?? (isFromStart ? REPLAY_EVENTS_MAX : EVENTS_MAX) });
+  const start = (client, update) => {
+    const timeline = new (isFromStart ? Replay : Timeline)(client, channel, sizes, update);
     return {
       onEvent: (event) => timeline.append(event),
       onGap: () => timeline.reload(),
-      onSubscribed: ({ since }) => {
+      onStop: () => timeline.stop?.(),
+      onSubscribed: (subscription) => {
         const text = `channel ${channel} keeps no history; add \`history\` to its channel rule, or use useSubscription`;
-        if (since) timeline.reload();
+        if (subscription.since) timeline.reload();
         else update({ error: new RelayError(text, 12, false, "not_done") });
       },
     };
-  });
-  return { ...state, loading: fetching || Boolean(channel && !state.subscribed && !state.error) };
+  };
+  const variant = isFromStart ? `replay ${eventsMax}` : "newest";
+  const { fetching, replayError, ...state } = useChannel(channel, { token }, NO_EVENTS, start, variant);
+  const loading = fetching || Boolean(channel && !state.subscribed && !state.error);
+  return { ...state, error: state.error ?? replayError, loading };
 }
 
 /** A gapless run of a channel's newest events, which grows forwards with live events and backwards by pages. */
@@ -298,4 +309,121 @@ class Timeline {
     const { events, hasMore, loadMore } = this;
     this.update({ events, hasMore, loadMore, fetching: this.request !== null, ...changes });
   }
+}
+
+/**
+ * A channel's events from its first one onwards. It reports an error whenever it knows that it lacks any.
+ *
+ * It reads the history instead of subscribing with `since`, because another component may hold the subscription.
+ */
+class Replay {
+  constructor(client, channel, sizes, update) {
+    this.client = client;
+    this.channel = channel;
+    this.eventsMax = sizes.current.eventsMax;
+    this.update = update;
+    this.events = [];
+    this.held = []; // The live events that wait for the history, or null once it is loaded.
+    this.generation = 0; // Changes to disown the request in flight.
+    this.retryTimer = undefined;
+  }
+
+  /** Reads the whole history. This follows the subscription, so no event can fall between the two. */
+  async reload() {
+    this.stop();
+    const { generation } = this;
+    this.held = [];
+    this.update({ fetching: true });
+    let page;
+    try {
+      page = await this.client.history(this.channel, { limit: this.eventsMax + 1 });
+    } catch (error) {
+      if (generation !== this.generation) return;
+      if (error.temporary && this.client.state !== "closed") this._retryLater();
+      this.update({ fetching: false, replayError: error });
+      return;
+    }
+    if (generation !== this.generation) return;
+
+    this.events = [];
+    this.update({ fetching: Boolean(page.stale), replayError: this._checkForLoss(page) });
+    this._extend(page.events);
+    if (page.stale) {
+      this._retryLater(); // Events may be missing between this page and the live ones.
+    } else {
+      this._extend(this.held);
+      this.held = null;
+    }
+  }
+
+  append(event) {
+    if (event.offset === undefined) return;
+    if (this.held === null) this._extend([event]);
+    else if (this.held.length <= this.eventsMax) this.held.push(event);
+  }
+
+  stop() {
+    this.generation += 1;
+    clearTimeout(this.retryTimer);
+  }
+
+  _retryLater() {
+    this.retryTimer = setTimeout(() => this.reload(), RETRY_MS);
+  }
+
+  /** Returns an error if the history has lost events. Offsets count from 1, so the last one is their number. */
+  _checkForLoss({ events, last }) {
+    if (events.length >= last) return undefined;
+    const text = `channel ${this.channel} no longer has all its events; raise the limits of \`history\` in its channel rule`;
+    return new RelayError(text, GONE, false, "not_done");
+  }
+
+  _extend(events) {
+    const lastOffset = this.events.at(-1)?.offset ?? 0;
+    this.events = this.events.concat(events.filter(({ offset }) => offset > lastOffset));
+    if (this.events.length > this.eventsMax) {
+      this.events.length = this.eventsMax;
+      const text = `channel ${this.channel} has more than ${this.eventsMax} events; raise \`eventsMax\` to get the rest`;
+      this.update({ replayError: new RelayError(text, LIMIT, false, "not_done") });
+    }
+    this.update({ events: this.events });
+  }
+}
+
+// --- jobs ------------------------------------------------------------------------------------------------------------
+
+const UNKNOWN_JOB = { state: "unknown", progress: null, result: null, deliveries: 0, ended: false };
+
+export function useJob(handle) {
+  const { client, status: connection } = useConnection();
+  // The states are tagged with this object, so that no render shows one job's status under another's handle.
+  const owner = useMemo(() => ({}), [client, handle]);
+  const [followed, setFollowed] = useState(null);
+  const [cancellation, setCancellation] = useState(null);
+  // `followJob` would notice the first connection only at its next poll, up to a second later.
+  const isConnecting = connection === "connecting";
+
+  useEffect(() => {
+    if (!handle || isConnecting) return undefined;
+    const following = new AbortController();
+    const { signal } = following;
+    queueMicrotask(async () => {
+      let status = UNKNOWN_JOB;
+      try {
+        for await (status of followJob(client, handle, { signal })) setFollowed({ owner, status });
+      } catch (error) {
+        if (!signal.aborted) setFollowed({ owner, status: { ...status, state: "unknown" }, error });
+      }
+    });
+    return () => following.abort();
+  }, [owner, isConnecting]);
+
+  const cancel = useCallback(async () => {
+    setCancellation(null);
+    await cancelJob(client, handle).catch((error) => setCancellation({ owner, error }));
+  }, [owner]);
+
+  const { status, error } = followed?.owner === owner ? followed : { status: UNKNOWN_JOB };
+  const cancelError = cancellation?.owner === owner && !status.ended ? cancellation.error : undefined;
+  return { ...status, error: error ?? cancelError, cancel };
 }

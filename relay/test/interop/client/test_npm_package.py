@@ -59,3 +59,14 @@ class PackageTests(SynchronousTestCase):
         }
         with running(config) as node:
             self.assertEqual(self.node("react_hooks.mjs", node.websocket, SECRET), "ok\n")
+
+    def test_jobs_and_histories_from_their_start_work_under_strict_mode(self):
+        self.project()
+        for name in ("react_streams.mjs", "module_tools.mjs"):
+            shutil.copy(JS / name, self.folder)
+        channels = [
+            {"pattern": "long.*", "history": {"messages_max": 2000}},
+            {"pattern": "short", "history": {"messages_max": 3}},
+        ]
+        with running({"channels": channels}) as node:
+            self.node("react_streams.mjs", node.websocket)

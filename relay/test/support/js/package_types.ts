@@ -5,7 +5,7 @@ import { connect, type ClientEvents } from "relay-messaging";
 import type { Direct } from "relay-messaging/direct";
 import { sendFile } from "relay-messaging/files";
 import { Queues, type ConsumeOptions, type Delivery, type EnqueueOptions } from "relay-messaging/queues";
-import { useHistory } from "relay-messaging/react";
+import { useHistory, useJob, useRelay } from "relay-messaging/react";
 import { Rooms } from "relay-messaging/rooms";
 
 interface Line { text: string }
@@ -31,6 +31,24 @@ await relay.publish<Line>("chat", { text: 1 });
 new Date((await relay.history<Line>("chat")).events[0].time);
 // @ts-expect-error
 useHistory<Line>("chat").events[0].value.missing;
+// @ts-expect-error
+useJob<number, Line>("handle").result?.missing;
+
+interface Paths {
+  "/call/say": {
+    post: {
+      requestBody: { content: { "application/json": Line } };
+      responses: { 200: { content: { "application/json": { body: number } } } };
+    };
+  };
+}
+(await useRelay<Paths>().call("say", { text: "" })).toFixed();
+// @ts-expect-error
+await useRelay<Paths>().call("sya", { text: "" });
+// @ts-expect-error
+await useRelay<Paths>().call("say", { text: 1 });
+await useRelay().call("anything");
+const useMockRelay: typeof useRelay = () => relay;
 
 const queues = new Queues(relay);
 await queues.enqueue("jobs", 1, { deliverAt: new Date() });
