@@ -23,9 +23,11 @@ if TYPE_CHECKING:
 PRIVILEGED_PREFIXES: Final = ("$admin.", "$backup.", "$config.", "$keys.", "$raft.")
 DOCUMENT_PREFIXES: Final = ("$config.", "$admin.kv.document", "$admin.kv.save")
 ALL_DOCUMENTS: Final = "config.**"
-CREDENTIAL_FIELDS: Final = {"$room.join": ("code", "key")}
-"""The optional arguments that admit a client. Their names are too common for ``redact`` to mask them."""
-CREDENTIAL_BODIES: Final = frozenset(("$direct.rejoin", "$direct.signal", "$direct.verify", "$tunnel.carrier"))
+CREDENTIAL_FIELDS: Final = {"$room.join": ("code", "key"), "$tunnel.open": ("hashed_password",)}
+"""The optional arguments that admit a client. ``redact`` masks neither common names nor binary encodings."""
+CREDENTIAL_BODIES: Final = frozenset(
+    ("$direct.rejoin", "$direct.signal", "$direct.verify", "$tunnel.carrier", "$tunnel.open_protected")
+)
 """The messages that carry a credential without its name: as the whole body, by position, or inside other text."""
 
 

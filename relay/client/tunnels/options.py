@@ -14,7 +14,8 @@ from msgspec import Meta
 
 from relay.errors import ConfigError
 from relay.util import platforms
-from relay.wire.tunnels.messages import TunnelRequest
+from relay.wire._masked_repr import masked_repr
+from relay.wire.tunnels.messages import TunnelRequest, hash_password
 
 LOOPBACK: Final = "127.0.0.1"
 LOOPBACK_6: Final = "::1"
@@ -86,6 +87,7 @@ class Exposure(TunnelRequest, frozen=True, kw_only=True, forbid_unknown_fields=T
         health_s: The interval between health checks. If 0, checks run only if ``health_path`` is set.
         health_path: The path to GET for a health check. If empty, the check only connects.
         to: If set, the service is not public, and only these users may forward a port to it.
+        password: If set, visitors of an HTTP tunnel must give it by Basic authentication, with any user name.
     """
 
     target: str | int  # type: ignore[assignment]  # A file may give a port as a number; ``wanted`` converts it.
@@ -93,6 +95,10 @@ class Exposure(TunnelRequest, frozen=True, kw_only=True, forbid_unknown_fields=T
     health_s: Annotated[float, Meta(ge=0, le=3600)] = 0.0
     health_path: Annotated[str, Meta(pattern=r"^(/[!-~]*)?\Z")] = ""
     to: tuple[str, ...] = ()
+    password: str = ""
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "password", "hashed_password")
 
     def wanted(self) -> TunnelRequest:
         """Build the request to send to the node. Raises ``ConfigError`` if the options are invalid or conflict."""
@@ -103,10 +109,17 @@ class Exposure(TunnelRequest, frozen=True, kw_only=True, forbid_unknown_fields=T
             raise ConfigError("only http tunnels have a Host header")
         if self.rewrite_responses and self.kind != "http":
             raise ConfigError("only http tunnels have responses to rewrite")
+        if not isinstance(self.password, str) or not self.password.isprintable():
+            # None, as for an environment variable that is not set, must not open the tunnel to everybody.
+            raise ConfigError("password: expected text without line breaks or other control characters")
+        if (self.password or self.hashed_password) and self.kind != "http":
+            raise ConfigError("only http tunnels can require a password")
         if self.to and self.kind != "tcp":
             raise ConfigError("only tcp can be forwarded between clients")
 
         fields = {name: getattr(self, name) for name in TunnelRequest.__struct_fields__}
+        if self.password:
+            fields["hashed_password"] = hash_password(self.password.encode())
         try:
             return msgspec.convert(
                 fields | {"target": str(target), "announced": bool(self.proxy_protocol)}, TunnelRequest

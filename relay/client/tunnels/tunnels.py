@@ -30,7 +30,15 @@ from relay.errors import RelayError
 from relay.util.backoff import Backoff
 from relay.util.cycles import copy_error
 from relay.wire.tunnels.frames import StreamOpenInfo
-from relay.wire.tunnels.messages import PREFIX, Lease, OpenTunnelCommand, TunnelClosedNotice, TunnelGrant, TunnelRequest
+from relay.wire.tunnels.messages import (
+    PASSWORDS_UNSUPPORTED,
+    PREFIX,
+    Lease,
+    OpenTunnelCommand,
+    TunnelClosedNotice,
+    TunnelGrant,
+    TunnelRequest,
+)
 from relay.wire.tunnels.stream import Stream
 
 log = logging.getLogger("relay.client")
@@ -226,8 +234,7 @@ class Tunnels:
 
     async def _open(self, tunnel: Tunnel, mux_session: ClientMuxSession) -> None:
         try:
-            request = {"number": tunnel.number, "wanted": tunnel.wanted}
-            granted = _decode_body(await self._client.call(f"{PREFIX}.open", request), TunnelGrant)
+            granted = _decode_body(await self._request_tunnel(tunnel), TunnelGrant)
             host = self._client.address.host or LOOPBACK
             if granted.secret:
                 await self._open_udp_flows(tunnel, mux_session, host, granted)
@@ -253,6 +260,17 @@ class Tunnels:
         tunnel.told_healthy = True
         tunnel.opened.set()
         self._on_change(tunnel)
+
+    async def _request_tunnel(self, tunnel: Tunnel) -> Event:
+        request = {"number": tunnel.number, "wanted": tunnel.wanted}
+        if not tunnel.wanted.hashed_password:
+            return await self._client.call(f"{PREFIX}.open", request)
+
+        # Asking for the node's version first would not do, because a reconnection can take the call to another node.
+        try:
+            return await self._client.call(f"{PREFIX}.open_protected", request)
+        except errors.NoProvider:
+            raise errors.Unsupported(PASSWORDS_UNSUPPORTED) from None
 
     async def _open_udp_flows(
         self, tunnel: Tunnel, mux_session: ClientMuxSession, host: str, granted: TunnelGrant

@@ -10,4 +10,5 @@ consists of the operator's routing table and the routes that tunnels add at run 
 the public host and path, and ``splice`` handles upgraded connections. ``health`` checks backends, and ``acme`` obtains
 certificates. ``drivers`` lets HAProxy or nginx do the forwarding from the same table.
 ``child_process`` runs those programs and the ACME client, and ``procedure_backend`` turns requests into calls.
+``passwords`` guards the backends of tunnels that have a password.
 """

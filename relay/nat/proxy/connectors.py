@@ -13,6 +13,7 @@ from twisted.internet.interfaces import IProtocol
 from relay.config._server_address import ServerAddress
 from relay.config.addresses import host_and_port
 from relay.http.message import HttpPeer
+from relay.nat.proxy.passwords import PasswordGuard
 from relay.util.dialer import dialer_for
 from relay.util.reactor_interface import IReactor
 
@@ -52,6 +53,9 @@ class DynamicBackend:
     ``reuses_connections`` tells whether connections to the backend may be reused. It must be False if the backend is
     told the client's address only when a connection opens. Such a backend would attribute every request on a reused
     connection to the first client.
+
+    ``guard`` checks the password of each request. It belongs to the backend, and not to a route, so that it applies in
+    every pool that has the backend.
     """
 
     name: str
@@ -59,6 +63,7 @@ class DynamicBackend:
     weight: int = 1
     reuses_connections: bool = True
     on_request: RequestObserver | None = None
+    guard: PasswordGuard | None = None
 
 
 class SocketConnector:

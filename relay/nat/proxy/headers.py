@@ -53,6 +53,7 @@ SET_BY_PROXY: Final = HOP_BY_HOP | {
 """
 
 _SAFE_VALUE: Final = re.compile(rb"[\w.:=@/+-]{1,200}", re.ASCII)
+_BASIC_CREDENTIALS: Final = re.compile(rb"\r\nauthorization: basic\b[^\r]*", re.IGNORECASE)
 RESPONSE_HEAD_END: Final = re.compile(rb"\n\r?\n")
 _TOKEN: Final = re.compile(rb"[\w!#$%&'*+.^`|~-]+")
 _RESPONSE_HEAD: Final = re.compile(
@@ -124,6 +125,11 @@ def with_host(request: RequestHeaders, host: bytes) -> RequestHeaders:
 def with_prefix(request: RequestHeaders, prefix: bytes) -> RequestHeaders:
     """Return ``request`` with an ``X-Forwarded-Prefix`` header."""
     return msgspec.structs.replace(request, lines=b"%bX-Forwarded-Prefix: %b\r\n" % (request.lines, prefix))
+
+
+def without_basic_credentials(request: RequestHeaders) -> RequestHeaders:
+    """Return ``request`` without its ``Authorization`` headers of the scheme Basic."""
+    return msgspec.structs.replace(request, lines=_BASIC_CREDENTIALS.sub(b"", request.lines))
 
 
 class ResponseHeaders(msgspec.Struct):

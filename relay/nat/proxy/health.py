@@ -30,9 +30,9 @@ class HealthChecker:
         self._checks: dict[Backend, HealthCheck] = {}
 
     def watch(self, pool: Pool) -> None:
-        """Start or stop checks to match a changed pool."""
+        """Start or stop checks to match a changed pool. A check has no password, so protected backends get none."""
         for backend in pool.backends:
-            if pool.options.health is None:
+            if pool.options.health is None or backend.target.guard is not None:
                 self.unwatch(backend)
             elif backend not in self._checks:
                 check = self._checks[backend] = HealthCheck(pool, backend, self._wheel)

@@ -42,6 +42,7 @@ class Pool:
         self.backends: list[Backend] = []
         self.needs_key = False
         """Whether ``choose`` needs a key."""
+        self.has_protected_backends = False
         self.response_counts = [0] * 10
         self._now = now
         self._changed = changed
@@ -54,6 +55,7 @@ class Pool:
         self.options = options
         self.backends = backends
         self.needs_key = options.policy in ("hash", "cookie")
+        self.has_protected_backends = any(backend.target.guard is not None for backend in backends)
         self.update_weights()
 
     def choose(self, key: bytes = b"", tried: Collection[Backend] = ()) -> Backend | None:

@@ -20,6 +20,7 @@ from relay.nat.proxy import validation
 from relay.nat.proxy.backend import Backend
 from relay.nat.proxy.connectors import TUNNEL, Connector, DynamicBackend
 from relay.nat.proxy.health import HealthChecker
+from relay.nat.proxy.passwords import WrongGuesses
 from relay.nat.proxy.pool import Pool
 from relay.nat.proxy.routes import RouteEntry, RouteIndex
 from relay.util.own_files import OwnFiles
@@ -78,6 +79,7 @@ class Proxy:
         """Backends that have been removed but still have requests in flight."""
         self.watchers: list[Callable[[], None]] = []
         self.refused = 0
+        self.wrong_guesses = WrongGuesses(clock.seconds)
         self.forwarded_requests: set[object] = set()
         """The requests that have a backend now, excluding upgraded connections."""
         self._create_connector = opener
@@ -178,6 +180,7 @@ class Proxy:
     def tick(self, now_s: float) -> None:
         """Update the pools and close stale idle connections. Call this every second."""
         self.now = now_s
+        self.wrong_guesses.remove_expired()
         self.retiring_backends = [
             (pool, backend) for pool, backend in self.retiring_backends if backend.active_requests
         ]

@@ -221,6 +221,16 @@ class RequestForwarder:
             self._refuse(refusal)
             return
 
+        if pool.has_protected_backends:
+            # Each attempt is checked, because a retry may go to a backend with another password.
+            guard = backend.target.guard
+            denial = None if guard is None else guard.refusal_for(self._head.headers, self._address)
+            if denial is not None:
+                self._refuse(denial)
+                return
+            # A visitor cannot choose the backend, so the pool's other backends must not get the password either.
+            self._request_headers = headers.without_basic_credentials(self._request_headers)
+
         self._backend = backend
         backend.active_requests += 1
         self._proxy.forwarded_requests.add(self)
@@ -405,10 +415,15 @@ class RequestForwarder:
 
     def _public_lines(self, response: ResponseHeaders) -> bytes:
         """Return the status line and headers for the client."""
-        if self._rewriter is None:
-            return response.lines
         assert self._backend is not None
-        return self._rewriter.rewrite(response.lines, self._backend.target.name)
+        target = self._backend.target
+        lines = response.lines
+        if self._rewriter is not None:
+            lines = self._rewriter.rewrite(lines, target.name)
+        if target.guard is not None:
+            # The service does not know of the password, and may allow a shared cache to serve everybody.
+            lines += b"Cache-Control: private\r\n"
+        return lines
 
     def _forbid_reuse(self) -> None:
         self._reusable = False

@@ -227,6 +227,8 @@ class TunnelEndpoint:
         try:
             if not self._networks.admits(host):
                 raise Denied("this address may not use this tunnel")
+            if self.request.hashed_password:
+                raise Denied("this tunnel has a password, which only the reverse proxy can check; use its URL")
             usable = self.usable_tunnels()
             if not usable:
                 raise Unavailable("the service behind this tunnel is not responding")

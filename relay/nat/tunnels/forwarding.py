@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from relay.errors import NotFound
+from relay.errors import Denied, NotFound
 from relay.nat.tunnels.ownership import TunnelDescription
 from relay.nat.tunnels.peer_streams import PeerStream, PeerStreams, StreamAddress
 from relay.util.node_ids import NodeId
@@ -32,12 +32,16 @@ DATAGRAM_OVERHEAD_BYTES: Final = 256
 
 
 class ConnectRequest(msgspec.Struct, frozen=True):
-    """Asks for a stream to a tunnel, for a visitor's connection from ``source`` to ``destination``."""
+    """Asks for a stream to a tunnel, for a visitor's connection from ``source`` to ``destination``.
+
+    ``hashed_password`` is the password that the visitor's node requires of every request on this stream.
+    """
 
     name: str
     label: str
     source: tuple[str, int]
     destination: tuple[str, int]
+    hashed_password: str = ""
 
 
 class Datagram(msgspec.Struct, frozen=True, array_like=True):
@@ -77,7 +81,9 @@ class RemoteTunnel:
 
     def open(self, sink: Sink, host: str = "", port: int = 0, to_host: str = "", to_port: int = 0) -> PeerStream:
         """Open a stream for a visitor. If the other node rejects it, ``sink`` is closed later."""
-        request = ConnectRequest(self.request.name, self.label, (host, port), (to_host, to_port))
+        request = ConnectRequest(
+            self.request.name, self.label, (host, port), (to_host, to_port), self.request.hashed_password
+        )
         return self._forwarder.streams.open(self._node, CONNECT, request, sink)
 
     def forward_datagram(self, flow: int, data: bytes) -> None:
@@ -151,6 +157,10 @@ class VisitorForwarder:
     def _accept_stream(self, content: tuple[StreamAddress, ConnectRequest]) -> None:
         address, request = content
         tunnel = self._find_local_tunnel(request.name, request.label)
+        if request.hashed_password != tunnel.request.hashed_password:
+            # The visitor's node is too old to check passwords, or has not yet heard that the tunnel was reopened.
+            raise Denied(f"this node does not check the password of the tunnel {request.name}; upgrade it")
+
         to_peer = _Splice()
         to_tunnel = _Splice()
         to_tunnel.destination = tunnel.open(to_peer, *request.source, *request.destination)

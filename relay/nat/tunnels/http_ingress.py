@@ -16,6 +16,7 @@ from relay.config.tunnels import Tunnels
 from relay.errors import Full
 from relay.http.message import HttpPeer
 from relay.nat.proxy.connectors import TUNNEL, DynamicBackend
+from relay.nat.proxy.passwords import PasswordGuard
 from relay.nat.proxy.proxy import Proxy
 from relay.nat.tunnels.endpoints import AnyTunnel, ByteStream, Ingress, TunnelEndpoint
 from relay.wire.tunnels.messages import Balance
@@ -46,6 +47,9 @@ class HttpIngress(Ingress):
         self._call_soon = call_soon
         self._config = config
         self._backends: dict[AnyTunnel, DynamicBackend] = {}
+        self._guard: PasswordGuard | None = None
+        if request.hashed_password:  # All tunnels of an endpoint have the same one.
+            self._guard = PasswordGuard(request.name, request.hashed_password, proxy.wrong_guesses)
         self._update_route()
 
     def changed(self) -> None:
@@ -62,7 +66,11 @@ class HttpIngress(Ingress):
     def _backend_for(self, tunnel: AnyTunnel) -> DynamicBackend:
         connector = _TunnelConnector(tunnel, self._call_soon)
         return DynamicBackend(
-            tunnel.label, connector, tunnel.request.weight, reuses_connections=not tunnel.request.announced
+            tunnel.label,
+            connector,
+            tunnel.request.weight,
+            reuses_connections=not tunnel.request.announced,
+            guard=self._guard,
         )
 
     def _update_route(self) -> None:

@@ -17,6 +17,8 @@ from relay.util.node_ids import NodeId
 from relay.wire.tunnels.messages import TunnelRequest
 
 TAKEN_OVER: Final = "another client of this user has taken the name"
+SETTINGS_DIFFER: Final = "the tunnels of {} differ in kind, address, balance or networks, or in their password"
+ALL_NETWORKS: Final = ("0.0.0.0/0", "::/0")
 
 
 class TunnelDescription(msgspec.Struct, frozen=True, kw_only=True):
@@ -26,6 +28,7 @@ class TunnelDescription(msgspec.Struct, frozen=True, kw_only=True):
         owner: The realm and the user.
         port: The public port, or 0 for an HTTP tunnel.
         is_loopback: Whether the tunnel's own node listens on a loopback address only.
+        protected_request: The real request of a tunnel with a password, in the result of ``to_wire``.
     """
 
     node: NodeId
@@ -38,6 +41,22 @@ class TunnelDescription(msgspec.Struct, frozen=True, kw_only=True):
     is_healthy: bool = True
     is_attached: bool = True
     is_loopback: bool = False
+    protected_request: TunnelRequest | None = None
+
+    def to_wire(self) -> TunnelDescription:
+        """Return the form to send to other nodes.
+
+        To a node that cannot check passwords, a tunnel with a password appears to deny all networks. That node then
+        refuses visitors, keeps the name for its owner, and lets no unprotected tunnel share it.
+        """
+        if not self.request.hashed_password:
+            return self
+        closed_request = msgspec.structs.replace(self.request, allow=(), deny=ALL_NETWORKS)
+        return msgspec.structs.replace(self, request=closed_request, protected_request=self.request)
+
+    def from_wire(self) -> TunnelDescription:
+        """Return the description from which ``to_wire`` made this one."""
+        return msgspec.structs.replace(self, request=self.protected_request or self.request, protected_request=None)
 
 
 class Ownership:
@@ -76,8 +95,7 @@ class Ownership:
                 self.errors_by_label[replaced.label] = Conflict(TAKEN_OVER)
             earlier = []
         elif earlier and not _can_share_endpoint(earlier[0], tunnel):
-            text = f"the tunnels of {request.name} differ in kind, address, balance or networks"
-            raise Conflict(text, temporary=True)
+            raise Conflict(SETTINGS_DIFFER.format(request.name), temporary=True)
 
         self.tunnels_by_name[request.name] = [*earlier, tunnel]
         self._owners_by_host[request.host] = tunnel.owner
@@ -86,7 +104,8 @@ class Ownership:
 
 def shared_settings(request: TunnelRequest) -> object:
     """Return the settings on which all tunnels of an endpoint must agree."""
-    return request.kind, request.host, request.path, request.balance, request.allow, request.deny
+    access = request.allow, request.deny, request.hashed_password
+    return request.kind, request.host, request.path, request.balance, access
 
 
 def _can_share_endpoint(first: TunnelDescription, second: TunnelDescription) -> bool:

@@ -157,7 +157,7 @@ class PeerTunnels:
         if request.domain != self._registry.accounts.config.domain:
             raise errors.NotFound("this node has another tunnels.domain")
         if self._encoded_list is None:
-            data = msgspec.msgpack.encode(self._describe_local_tunnels())
+            data = msgspec.msgpack.encode([tunnel.to_wire() for tunnel in self._describe_local_tunnels()])
             self._encoded_list = ListPage(sha256(data).digest(), data)
 
         encoded = self._encoded_list
@@ -193,7 +193,8 @@ class PeerTunnels:
         # If the list changed between two pages, the node announces that, and it is fetched again.
         if sha256(data).digest() == page.digest:
             self._digests_by_node[node] = page.digest
-            self._tunnels_by_node[node] = msgspec.msgpack.decode(data, type=list[TunnelDescription])
+            tunnels = msgspec.msgpack.decode(data, type=list[TunnelDescription])
+            self._tunnels_by_node[node] = [tunnel.from_wire() for tunnel in tunnels]
             self._update_endpoints()
 
     def _forget(self, node: NodeId) -> None:

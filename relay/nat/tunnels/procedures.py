@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from relay import app
 from relay.core.authorization import authorize_async
+from relay.errors import BadBody
 from relay.nat.tunnels.registry import TunnelRegistry
 from relay.wire.tunnels.messages import PREFIX, Lease, Number, Short, TunnelGrant, TunnelRequest
 
@@ -50,6 +51,13 @@ class TunnelProcedures:
         if self._remote is not None and ctx.session in self._remote:
             return await self._remote.open(ctx.session, number, request)
         return await self._open_tunnel(ctx.session, number, request)
+
+    @app.pull
+    async def open_protected(self, ctx: app.Context, number: Number, wanted: TunnelRequest) -> TunnelGrant:
+        """Open a tunnel that has a password. Nodes that would ignore the password lack this procedure."""
+        if not wanted.hashed_password:
+            raise BadBody(f"hashed_password is missing; call {PREFIX}.open for a tunnel without a password")
+        return await self.open(ctx, number, wanted)
 
     @app.pull
     async def close(self, ctx: app.Context, number: Number) -> None:

@@ -19,7 +19,7 @@ from relay.core.authorization import allows_anything, authorize, session_may
 from relay.nat.tunnels.default_names import tunnel_name
 from relay.nat.tunnels.endpoints import AnyTunnel, Ingress, Tunnel, TunnelEndpoint
 from relay.nat.tunnels.mux_session import ServerMuxSession
-from relay.nat.tunnels.ownership import TAKEN_OVER, shared_settings
+from relay.nat.tunnels.ownership import SETTINGS_DIFFER, TAKEN_OVER, shared_settings
 from relay.nat.tunnels.quotas import Account, Accounts
 from relay.nat.tunnels.remote_sessions import CarrierSession, RemoteSession
 from relay.nat.tunnels.tickets import create_ticket
@@ -144,6 +144,8 @@ class TunnelRegistry:
             for old_tunnel in replaced:
                 self.close(old_tunnel, TAKEN_OVER)
             endpoint.local_tunnels_changed()
+        elif tunnel.request.hashed_password != request.hashed_password:
+            raise errors.Conflict(f"tunnel {number} is already open, and its password cannot change; close it first")
 
         ingress = tunnel.endpoint.ingress
         return TunnelGrant(tunnel.request.name, ingress.url, ingress.port, ingress.secret_for(tunnel))
@@ -315,6 +317,8 @@ class TunnelRegistry:
             has_wrong_fields = bool(request.host or request.path)
         if has_wrong_fields:
             raise errors.BadBody("a port is for tcp and udp, a host and a path are for http")
+        if request.hashed_password and request.kind != "http":
+            raise errors.BadBody("only http tunnels can require a password")
         if request.kind != "http":
             return msgspec.structs.replace(request, name=name)
 
@@ -339,7 +343,7 @@ class TunnelRegistry:
         replaced = [] if endpoint is None else endpoint.all_tunnels()
         if request.balance != "alone" and (is_compatible or any(tunnel.is_attached for tunnel in replaced)):
             if not is_compatible:
-                raise errors.Conflict(f"the tunnels of {request.name} differ in kind, address, balance or networks")
+                raise errors.Conflict(SETTINGS_DIFFER.format(request.name))
             replaced = []
         if self._count_tunnels(account, excluded=replaced) >= account.quota.tunnels_max:
             raise errors.LimitExceeded(f"at most {account.quota.tunnels_max} tunnels (tunnels_max of the quota)")

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 # Requests to the home.
 LEASE: Final = "carriers.lease"
 OPEN: Final = "carriers.open"
+OPEN_PROTECTED: Final = "carriers.open_protected"
+"""Like ``OPEN``, for a tunnel with a password. A home that would ignore the password does not know this request."""
 CLOSE: Final = "carriers.close"
 HEALTH: Final = "carriers.health"
 RELEASE: Final = "carriers.release"

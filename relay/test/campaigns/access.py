@@ -18,6 +18,7 @@ from relay.test.support.access.sites.nodes import SiteNodes
 from relay.test.support.access.sites.operations import ImportedOperationMachine, OperationMachine
 from relay.test.support.access.sites.operator_clients import OperatedNodes
 from relay.test.support.access.strategies import HOOKS
+from relay.test.support.access.tunnels import TunnelMachine, TunnelNodes
 from relay.test.support.polling import TIMEOUT_S
 
 OPERATION_MACHINES = (OperationMachine, ImportedOperationMachine)
@@ -34,6 +35,7 @@ def parse_arguments():
     parser.add_argument("--keys", type=int, default=20, help="examples with keys and key groups")
     parser.add_argument("--guests", type=int, default=3, help="examples with guests beside a plugin")
     parser.add_argument("--jobs", type=int, default=10, help="examples with tracked jobs")
+    parser.add_argument("--tunnels", type=int, default=10, help="examples with the passwords of tunnels")
     parser.add_argument("--operations", type=int, default=10, help="examples of each kind of site with operators")
     parser.add_argument("--steps", type=int, default=30, help="steps in an example")
     parser.add_argument("--patience", type=float, default=TIMEOUT_S, help="seconds to wait for a delivery or a close")
@@ -61,6 +63,7 @@ def plan_runs(arguments):
         plan[KeyNodes] = [(KeyMachine, arguments.keys)]
         plan[GuestNodes] = [(GuestMachine, arguments.guests)]
         plan[JobNodes] = [(JobMachine, arguments.jobs)]
+        plan[TunnelNodes] = [(TunnelMachine, arguments.tunnels)]
         plan[OperatedNodes] = [(machine, arguments.operations) for machine in OPERATION_MACHINES]
     return plan
 

@@ -5,6 +5,7 @@ shown by ``test_data_formats``.
 """
 
 import asyncio
+import contextlib
 import functools
 import shutil
 import subprocess
@@ -13,12 +14,15 @@ import sys
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.backend import Backend
-from relay.client import connect
-from relay.errors import LimitExceeded
+from relay.client import ClientOptions, connect
+from relay.client.tunnels.tunnels import Tunnels
+from relay.errors import Conflict, LimitExceeded, Unsupported
 from relay.test.campaigns import redis_upgrade, upgrade
 from relay.test.support.doc_samples import with_ports
+from relay.test.support.fixtures.protected_site import POOL_HOST, RecordingSite, request, serve_tunnels, status_of
 from relay.test.support.installing import scratch_directory
 from relay.test.support.paths import DATA, ROOT
+from relay.test.support.polling import until, until_response
 from relay.test.support.releases import RELEASES, sources_of
 from relay.test.support.requirements import require
 from relay.test.support.scenarios.client_queue_scenarios import until_empty
@@ -226,6 +230,83 @@ class BudgetTests(SynchronousTestCase):
 
         asyncio.run(push_to_many_inboxes())
         self.assertGreater(old.metrics()["relay_queue_put_total"], 0)
+
+
+class TunnelPasswordTests(SynchronousTestCase):
+    """Two nodes on Redis. One runs 0.7, which ignores the field with a tunnel's password."""
+
+    def setUp(self):
+        require("history")
+        redis = RedisProcess()
+        self.addCleanup(redis.close)
+        redis.start()
+        self.old, self.new = (NodeProcess({"redis": {"address": redis.address}}) for _ in range(2))
+        self.old.inside = lambda _: twistd_command(self.old.file, previous_python("bcab778b"))
+        for node in (self.old, self.new):
+            self.addCleanup(node.close)
+            serve_tunnels(node)
+            node.start()
+
+    def test_tunnel_is_never_open(self):
+        async def check():
+            async with (
+                asyncio.timeout(TIMEOUT_S),
+                RecordingSite() as self.site,
+                contextlib.AsyncExitStack() as self.stack,
+            ):
+                self.protected = self.site.exposure(password="right", balance="round_robin")
+                await self.check_client_of_old_node()
+                tunnels = await self.tunnels_on(self.new, self.old)
+                tunnel = await tunnels.expose(self.protected)
+                await self.check_visitors_of_old_node()
+                await self.check_member_on_old_node()
+                await self.check_carrier_on_old_node()
+                await self.check_reconnection_to_old_node(tunnel)
+                self.assertEqual(len(self.site.requests), 1)
+
+        asyncio.run(check())
+
+    async def client_of(self, *nodes):
+        options = ClientOptions(fallback_delay_s=60, connect_timeout_s=60)
+        client = await connect(*(node.tcp for node in nodes), prefer=True, user="ann", options=options)
+        return await self.stack.enter_async_context(client)
+
+    async def tunnels_on(self, *nodes):
+        return await self.stack.enter_async_context(Tunnels(await self.client_of(*nodes)))
+
+    async def check_client_of_old_node(self):
+        tunnels = await self.tunnels_on(self.old)
+        with self.assertRaisesRegex(Unsupported, "upgrade the node"):
+            await tunnels.expose(self.protected)
+        self.assertNotIn("has the tunnel", self.old.log)
+
+    async def check_visitors_of_old_node(self):
+        await until_response(lambda: status_of(self.old, request()), lambda status: status != 404)
+        self.assertEqual(await status_of(self.new, request("right")), 200)
+        for password in (None, "right"):
+            self.assertEqual(await status_of(self.old, request(password)), 403)
+            self.assertEqual(await status_of(self.old, request(password, POOL_HOST)), 502)
+
+    async def check_member_on_old_node(self):
+        tunnels = await self.tunnels_on(self.old)
+        with self.assertRaisesRegex(Conflict, "differ"):
+            await tunnels.expose(self.site.exposure(balance="round_robin"))
+
+    async def check_carrier_on_old_node(self):
+        before = await self.client_of(self.old)
+        ticket = (await before.call("$tunnel.carrier", "")).value["ticket"]
+        after = await self.client_of(self.new)
+        await after.call("$tunnel.carrier", ticket)
+        with self.assertRaisesRegex(Unsupported, "upgrade the node"):
+            await after.call("$tunnel.open_protected", {"number": 1, "wanted": self.protected.wanted()})
+
+    async def check_reconnection_to_old_node(self, tunnel):
+        async def has_closed():
+            self.assertIn(await status_of(self.old, request()), (403, 404))
+            return tunnel.closed.is_set()
+
+        await asyncio.gather(asyncio.to_thread(self.new.stop), until(has_closed, "the tunnel to close"))
+        self.assertIsInstance(tunnel.error, Unsupported)
 
 
 class RollingUpgradeTests(SynchronousTestCase):

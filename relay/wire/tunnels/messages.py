@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -15,6 +16,7 @@ NAME_PATTERN: Final = rf"^({_LABEL}(\.{_LABEL})*)?(?!\n)$"
 """Matches tunnel names and hosts: lower-case DNS names."""
 PATH_PATTERN: Final = r"^(/(?!\.\.?(/|$))[A-Za-z0-9._~-]+)*/?(?!\n)$"
 NETWORKS_MAX: Final = 64
+PASSWORDS_UNSUPPORTED: Final = "the node cannot check a password, so the tunnel was not opened; upgrade the node"
 
 Kind = Literal["tcp", "udp", "http"]
 Balance = Literal["alone", "round_robin", "weighted", "sticky"]
@@ -43,6 +45,8 @@ class TunnelRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         host_header: The ``Host`` header that the service of an HTTP tunnel gets, or '' for the public host. A
             ``Location`` that names it is rewritten to the public host.
         rewrite_responses: Whether to rewrite the service's cookies too, and its redirects to any port of that host.
+        hashed_password: The ``hash_password`` of the password that visitors of an HTTP tunnel must give, or ''. Nodes
+            before version 0.8 ignore this field, so send it only to ``$tunnel.open_protected``, which they lack.
     """
 
     kind: Kind
@@ -59,6 +63,20 @@ class TunnelRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     announced: bool = False
     host_header: Annotated[str, Meta(max_length=255, pattern=r"^[A-Za-z0-9._:\[\]-]*\Z")] = ""
     rewrite_responses: bool = False
+    # The traces of all versions mask a field whose name ends in "password".
+    hashed_password: Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?(?!\n)$")] = ""
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "hashed_password")
+
+
+def hash_password(password: bytes) -> str:
+    """Return the form in which nodes get and compare a tunnel's password.
+
+    The hash is fast because every request is checked, and has no salt because the clients that share a name must agree
+    on it. It must therefore be kept secret too.
+    """
+    return hashlib.sha256(b"relay tunnel:" + password).hexdigest()
 
 
 class TunnelGrant(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -12,6 +12,7 @@ from relay.test.support.access.sites.machine import ImportedSiteMachine, SiteMac
 from relay.test.support.access.sites.nodes import SiteNodes
 from relay.test.support.access.sites.operations import OperationMachine
 from relay.test.support.access.sites.operator_clients import OperatedNodes
+from relay.test.support.access.tunnels import TunnelMachine, TunnelNodes
 
 
 class KeyModelTests(ModelCase):
@@ -36,6 +37,14 @@ class GuestModelTests(ModelCase):
     def test_guests_beside_a_plugin(self):
         run(GuestMachine, self.search, seed=1, examples=4, steps=10)
         self.assert_exercised("guest beside a plugin")
+
+
+class TunnelModelTests(ModelCase):
+    create_nodes = staticmethod(partial(TunnelNodes, "one", sys.executable))
+
+    def test_passwords(self):
+        run(TunnelMachine, self.search, seed=1, examples=10, steps=15)
+        self.assert_exercised("request to shop.localhost", "request to pool.test", "password after guesses")
 
 
 class SiteModelTests(ModelCase):

@@ -151,6 +151,21 @@ class HttpTunnelTests(Scene):
         self.assertEqual({(await self.get("cookie.localhost", Cookie=cookie))[1][:1] for _ in range(4)}, {first})
 
     @asyncio_test
+    async def test_node_never_confirms_a_password_that_it_does_not_check(self) -> None:
+        client = await self.client("ann")
+        await client.call("$tunnel.carrier", "")
+        await client.call("$tunnel.open", {"number": 1, "wanted": {"kind": "http"}})
+        for number, wanted, error, words in (
+            (1, {"kind": "http", "hashed_password": "0" * 64}, errors.Conflict, "already open"),
+            (2, {"kind": "tcp", "hashed_password": "0" * 64}, errors.BadBody, "only http"),
+            (2, {"kind": "http", "password": "misnamed"}, errors.BadBody, "hashed_password is missing"),
+        ):
+            await self.refused(
+                error, words, client.call("$tunnel.open_protected", {"number": number, "wanted": wanted})
+            )
+        await client.call("$tunnel.close", 1)
+
+    @asyncio_test
     async def test_a_service_that_fails(self) -> None:
         """The visitor gets a 502, and no stream stays open."""
 

@@ -1,6 +1,7 @@
 """The behaviours of tunnels whose sessions, carriers and visitors reach different processes."""
 
 import asyncio
+import base64
 import contextlib
 import os
 import socket
@@ -103,6 +104,17 @@ async def tunnel_denies_networks_everywhere(fleet):
         await tunnels.expose(Exposure(kind="http", target=fleet.webhook.port, name="closed", deny=("127.0.0.0/8",)))
         status, _, _ = await http_request(fleet.b.node.stream, "/", headers={"Host": "closed.localhost"})
         assert_equal(status, 403)
+
+
+@behaviour("tunnels")
+async def tunnel_requires_its_password_everywhere(fleet):
+    async with Tunnels(await fleet.a.client()) as tunnels:
+        await tunnels.expose(Exposure(kind="http", target=fleet.webhook.port, name="private", password="right"))
+        for endpoint in fleet.endpoints:
+            for login, expected in ((b":right", 200), (b":wrong", 401)):
+                headers = {"Host": "private.localhost", "Authorization": f"Basic {base64.b64encode(login).decode()}"}
+                status, _, _ = await http_request(endpoint.node.stream, "/", headers=headers)
+                assert_equal(status, expected)
 
 
 @behaviour("tunnels")

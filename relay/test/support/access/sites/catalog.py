@@ -164,7 +164,7 @@ OPEN_PROCEDURES = {
     **_family("$direct", "end", {"call": ABSENT}),
     **_family("$direct", "path plan result send signal servers verify"),
     **_family("$turn", "credentials"),
-    **_family("$tunnel", "carrier close health open"),
+    **_family("$tunnel", "carrier close health open open_protected"),
     **_family("$files", "cancel data done hashes read remove waiting"),
     **_family("$files", "offer", {"name": ABSENT, "size": 1, "root": "0" * 64, "to": NAME}, ("push", NAME)),
     **_family("$route", "bind unbind", {"procedure": NAME, "key": ABSENT}),
