@@ -24,6 +24,7 @@ consumption, queue_leases   queue consumers, and the leases of their messages
 queue_worker                runs the application's handler for queue messages
 supervised_worker           does that for a handler with a time limit, results or cancellation
 job_attempt                 supervises one run of such a handler
+running_jobs                interrupts and releases the jobs that outlast a stop
 job_following               follows and cancels tracked jobs
 room_snapshots              buffers a game room's snapshots, and estimates its clock
 coordination                keys, locks, elections and application configuration

@@ -49,6 +49,9 @@ class CallbackHost(Protocol):
             propagates: Whether the application's code goes on to receive the exception.
         """
 
+    def is_caused_by_stop(self, error: BaseException) -> bool:
+        """Return whether the node's stop may have caused a job's error."""
+
 
 class Callbacks:
     """Holds the callbacks that were passed to ``relay.client.api.open_client``, and calls application code safely."""
@@ -155,6 +158,9 @@ class Callbacks:
         if self._host is None:
             return f"{type(error).__name__}: {error}"
         return self._host.job_failed(queue, error, propagates)
+
+    def _is_caused_by_stop(self, error: BaseException) -> bool:
+        return self._host is not None and self._host.is_caused_by_stop(error)
 
     def _warn(self, text: str) -> None:
         """Log a warning, with the standard library unless the runtime has a log of its own."""

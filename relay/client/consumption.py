@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from weakref import ref
 
 from relay.client.events import Event
-from relay.client.job_attempt import JobAttempt, JobPolicy
+from relay.client.job_attempt import LEASE_LOST, SHUTDOWN, JobAttempt, JobPolicy
 from relay.client.message_iterator import MessageIterator
-from relay.client.protocol.consumers import ConsumerState, build_ack
+from relay.client.protocol.consumers import ConsumerState, build_ack, build_nack
 from relay.client.queue_leases import PROCESSING, UNATTENDED, WAITING, YIELDED, LeaseTracker
 from relay.client.queue_worker import QueueWorker, Worker
 from relay.client.runtime import Waiter
@@ -22,7 +22,7 @@ from relay.client.subscriptions import Confirmable
 from relay.client.supervised_worker import SupervisedWorker
 from relay.errors import ConfigError, RelayError
 from relay.util.cycles import weak_proxy
-from relay.wire import handshake, kinds
+from relay.wire import kinds
 from relay.wire.job_tracking import TRACKING_LABEL
 from relay.wire.message import Message
 
@@ -40,12 +40,23 @@ class Delivery(Event):
     an exception.
     """
 
-    __slots__ = ("_attempt", "_consumption", "_is_overdue", "generation", "settled", "since", "stage", "until")
+    __slots__ = (
+        "_attempt",
+        "_consumption",
+        "_interruption",
+        "_is_overdue",
+        "generation",
+        "settled",
+        "since",
+        "stage",
+        "until",
+    )
 
     def __init__(self, message: Message, consumption: Consumption) -> None:
         super().__init__(message)
         self._consumption = consumption
         self._attempt: JobAttempt | None = None
+        self._interruption = ""
         self.settled = False
         # Used by relay.client.queue_leases to track the message's session, arrival time and lease expiry.
         self.generation = consumption.entry.generation
@@ -77,6 +88,11 @@ class Delivery(Event):
     def tracked(self) -> bool:
         """Whether the sender has a handle for this job."""
         return TRACKING_LABEL in self.message.get(kinds.METADATA, ())
+
+    @property
+    def interruption(self) -> str:
+        """Why the handler should stop: ``time limit``, ``cancelled``, ``lease lost`` or ``shutdown``; otherwise ""."""
+        return self._interruption
 
     def progress(self, value: Any) -> None:
         """Show a JSON value of up to 4 KiB to the job's followers. The consumer needs ``track=True``.
@@ -140,18 +156,14 @@ class Delivery(Event):
         if reason:
             body["reason"] = reason[:REASON_CHARS_MAX]
 
-        message = handshake.write(kinds.NACK, body, name=self.queue)
-        message.fields = {kinds.OFFSET: self.offset}
-        await self._settle(message, wait)
+        await self._settle(build_nack(self.queue, self.offset, body), wait)
 
     async def release(self) -> None:
         """Put the message back in the queue for immediate redelivery.
 
         This delivery does not count towards ``deliveries_max``. The method does not wait for the server's response.
         """
-        message = handshake.write(kinds.NACK, {"released": True}, name=self.queue)
-        message.fields = {kinds.OFFSET: self.offset}
-        await self._settle(message, wait=False)
+        await self._settle(build_nack(self.queue, self.offset, {"released": True}), wait=False)
 
     async def renew(self) -> None:
         """Renew the message's lease (ack timeout).
@@ -173,6 +185,12 @@ class Delivery(Event):
         self.settled = True
         await self._consumption.settle(self, message, wait)
 
+    def _is_blameless(self, error: BaseException | None = None) -> bool:
+        """Return whether relay has cut the handler short, so that the attempt must not count."""
+        if self._interruption:
+            return self._interruption in (SHUTDOWN, LEASE_LOST)
+        return error is not None and self._consumption._driver.callbacks._is_caused_by_stop(error)
+
     async def __aenter__(self) -> Self:
         self.stage = PROCESSING
         self._consumption.holdings._track_again(self)
@@ -183,6 +201,8 @@ class Delivery(Event):
             return
         if error is None:
             await self.ack()
+        elif self._is_blameless(error):
+            await self.release()
         else:
             await self.nack(reason=self._consumption._note_failure(error), wait=False)
 
@@ -270,9 +290,12 @@ class Consumption(MessageIterator[Delivery], Confirmable):
         """Note that handling a message has failed, and return the reason to store with it."""
         return self._driver.callbacks.note_failed_job(self.queue, error, propagates=True)
 
-    def give_back(self, delivery: Delivery, reason: str) -> None:
-        """Put a message back in the queue because its handler failed. This does not wait for the response."""
-        self._nack(delivery, {"reason": reason[:REASON_CHARS_MAX]})
+    def give_back(self, delivery: Delivery, reason: str, error: BaseException | None = None) -> None:
+        """Put a message back in the queue because its handler has not succeeded. This does not wait for a response."""
+        if delivery._is_blameless(error):
+            self._release(delivery)
+        else:
+            self._nack(delivery, {"reason": reason[:REASON_CHARS_MAX]})
 
     def _dead_letter(self, delivery: Delivery, reason: str) -> None:
         self._nack(delivery, {"dead": True, "reason": reason[:REASON_CHARS_MAX]})
@@ -283,9 +306,7 @@ class Consumption(MessageIterator[Delivery], Confirmable):
     def _nack(self, delivery: Delivery, body: dict[str, Any]) -> None:
         if not delivery.settled:
             delivery.settled = True
-            message = handshake.write(kinds.NACK, body, name=self.queue)
-            message.fields = {kinds.OFFSET: delivery.offset}
-            self._send_settlement(delivery, message)
+            self._send_settlement(delivery, build_nack(self.queue, delivery.offset, body))
 
     def _send_settlement(self, delivery: Delivery, message: Message) -> None:
         core = self._driver.core

@@ -26,6 +26,7 @@ from relay.client.callbacks import Callbacks
 from relay.client.events import Event
 from relay.client.protocol import effects
 from relay.client.protocol.core import ClientCore
+from relay.client.running_jobs import RunningJobs
 from relay.client.runtime import OneShotEvent, Runtime, Task, Waiter, _ThreadAware
 from relay.client.transports.adapter import TransportAdapter
 from relay.client.transports.websocket import framing_for
@@ -63,6 +64,8 @@ class Driver:
         self._timer_at = float("inf")
         self._closed_event = OneShotEvent(runtime)
         self.unhandled = UnhandledEvents()
+        self.running_jobs = RunningJobs()
+        core.closing_frames = self.running_jobs.closing_frames
         self._cleanups: deque[Callable[[], object]] = deque()
         self._cleanups_by_target: dict[weakref.ref[object], Callable[[], None]] = {}
         self._endless_calls: weakref.WeakSet[Replies] = weakref.WeakSet()
@@ -316,6 +319,7 @@ class Driver:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+        self.running_jobs.client_closed(is_orderly=effect.error is None)
         self.ready.happen(effect.error or self.core.requests.closed)
         if not self._adapters:
             self._closed_event.happen()

@@ -6,7 +6,7 @@
 
 An interrupted attempt fails even if its handler then returns normally, because the work may be incomplete. Its job is
 returned only when the handler has ended, so that neither a retry nor the next job with the same ordering key overlaps
-it. An abandoned handler is the exception.
+it. An abandoned handler is the exception. After a shutdown or a lost lease, the attempt is not counted.
 
 Progress travels in a renewal of the lease, whose reply says whether the job was cancelled. The leader keeps progress
 only in memory, so every renewal repeats it.
@@ -44,6 +44,7 @@ ENVELOPE_BYTES: Final = 512
 TIME_LIMIT: Final = "time limit"
 CANCELLED: Final = "cancelled"
 LEASE_LOST: Final = "lease lost"
+SHUTDOWN: Final = "shutdown"
 
 
 class JobPolicy(msgspec.Struct, frozen=True, kw_only=True):
@@ -178,10 +179,11 @@ class JobAttempt:
         self._deadline = min(self._deadline, now)  # A timer can fire slightly early.
         lease_s = self._delivery.message.get(kinds.LEASE_MS, 0) / 1000
         self._limit_timer = self._runtime.call_at(now + lease_s, lambda: self._abandon(self._delivery))
-        self._interrupt(TIME_LIMIT)
+        self.interrupt(TIME_LIMIT)
 
-    def _interrupt(self, reason: str) -> None:
-        self._interruption = self._interruption or reason
+    def interrupt(self, reason: str) -> None:
+        """Make ``check`` raise, and cancel the handler unless it is in a thread. The first reason is kept."""
+        self._interruption = self._delivery._interruption = self._interruption or reason
         if not self.policy.threads:
             self._was_noticed = True
             self.task.cancel()
@@ -232,6 +234,6 @@ class JobAttempt:
         may_return = is_new_session and self._runtime.now() < delivery.until
         has_returned = delivery.generation != self._reported_generation
         if leases.cancelled:
-            self._interrupt(CANCELLED)
+            self.interrupt(CANCELLED)
         elif leases.missing and not may_return and not has_returned:
-            self._interrupt(LEASE_LOST)
+            self.interrupt(LEASE_LOST)

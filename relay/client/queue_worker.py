@@ -15,11 +15,14 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from relay.client.launcher import FINISHED
 from relay.client.queue_leases import PROCESSING, UNATTENDED
+from relay.wire.job_tracking import JobInterrupted
 
 if TYPE_CHECKING:
     from relay.client.consumption import Consumption, Delivery
     from relay.client.driver import Driver
+    from relay.client.runtime import Task
 
 TURN_S: Final = 0.05
 """If a synchronous handler takes longer than this, the next message waits for another event loop iteration."""
@@ -36,6 +39,7 @@ class QueueWorker:
     def __init__(self, driver: Driver, consumption: Consumption, handler: Worker, explicit: bool) -> None:
         self._driver = driver
         self._handler = handler
+        self._tasks = driver.running_jobs.tasks
         self._has_explicit_acks = explicit
         self._launcher = driver.callbacks._create_launcher("consumer", consumption.queue)
         self._description = f"the handler of {consumption!r}"
@@ -70,8 +74,11 @@ class QueueWorker:
         finally:
             self._is_catching_up = False
 
-    def _run_handler(self, delivery: Delivery) -> None:
-        self._launcher.start(delivery.message, self._begin_handler, delivery)
+    def _run_handler(self, delivery: Delivery) -> Task:
+        task = self._launcher.start(delivery.message, self._begin_handler, delivery)
+        if delivery in self._tasks:  # Otherwise the handler has ended without waiting.
+            self._tasks[delivery] = task
+        return task
 
     def _begin_handler(self, delivery: Delivery) -> Coroutine[Any, Any, None] | None:
         delivery.stage = PROCESSING
@@ -84,6 +91,7 @@ class QueueWorker:
         if not inspect.isawaitable(result):
             self._handle_success(delivery, result)
             return None
+        self._tasks[delivery] = FINISHED  # Its task does not exist yet.
         if self._has_explicit_acks:
             return self._driver.callbacks.guard(self._await_handler(result, delivery), self._description)
         self._driver.core.consumers.busy += 1
@@ -92,7 +100,14 @@ class QueueWorker:
     async def _await_handler(self, result: Awaitable[Any], delivery: Delivery) -> None:
         try:
             await result
+        except self._driver.callbacks._failures as error:
+            if not delivery._is_blameless(error):
+                raise
+            self._handle_failure(delivery, error)
         finally:
+            del self._tasks[delivery]
+            if delivery._is_blameless():
+                delivery._consumption._release(delivery)
             delivery.stage = UNATTENDED  # The application is now responsible for settling it.
 
     async def _await_and_settle(self, result: Awaitable[Any], delivery: Delivery) -> None:
@@ -100,12 +115,13 @@ class QueueWorker:
             value = await result
         except self._driver.callbacks._failures as error:
             self._handle_failure(delivery, error)
-        except BaseException:
-            delivery._consumption.give_back(delivery, "the handler was cancelled")
+        except BaseException as error:
+            delivery._consumption.give_back(delivery, "the handler was cancelled", error)
             raise
         else:
             self._handle_success(delivery, value)
         finally:
+            del self._tasks[delivery]
             self._driver.core.consumers.busy -= 1
             if self._driver.core.closing:
                 self._driver.run(lambda now: None)  # A graceful close may be waiting for this handler.
@@ -113,10 +129,16 @@ class QueueWorker:
     def _handle_success(self, delivery: Delivery, result: Any) -> None:
         if self._has_explicit_acks:
             delivery.stage = UNATTENDED
+        elif delivery._interruption and delivery._attempt is None:
+            delivery._consumption._release(delivery)  # It has swallowed its cancellation, so work may be left.
         else:
             delivery._consumption.acknowledge(delivery)
 
     def _handle_failure(self, delivery: Delivery, error: BaseException) -> None:
+        if delivery._is_blameless(error):
+            self._release_interrupted(delivery, error)
+            return
+
         failed = f"{self._description} failed"
         reason = self._driver.callbacks.note_failed_job(delivery._consumption.queue, error)
         if self._has_explicit_acks:
@@ -125,3 +147,15 @@ class QueueWorker:
         else:
             self._driver.callbacks.log_error(f"{failed}, so its queue retries the job or makes it a dead letter", error)
             delivery._consumption.give_back(delivery, reason)
+
+    def _release_interrupted(self, delivery: Delivery, error: BaseException) -> None:
+        if not is_interruption(error):
+            self._driver.callbacks.note_failed_job(delivery._consumption.queue, error)
+            self._driver.callbacks.log_error(f"{self._description} failed during a stop, which is not counted", error)
+        delivery._consumption._release(delivery)
+
+
+def is_interruption(error: BaseException) -> bool:
+    """Return whether a handler has ended as an interrupted one should, and not with an error of its own."""
+    # Twisted has a CancelledError of its own, and this module must not import Twisted.
+    return isinstance(error, JobInterrupted) or type(error).__name__ == "CancelledError"

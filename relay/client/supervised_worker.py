@@ -7,13 +7,14 @@ from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Any, Final
 
 from relay.client.job_attempt import CANCELLED, TIME_LIMIT, JobAttempt, JobPolicy
-from relay.client.queue_worker import QueueWorker, Worker
+from relay.client.queue_worker import QueueWorker, Worker, is_interruption
 from relay.errors import BadBody, DeadlineExceeded, LimitExceeded
 from relay.wire.job_tracking import JobInterrupted
 
 if TYPE_CHECKING:
     from relay.client.consumption import Consumption, Delivery
     from relay.client.driver import Driver
+    from relay.client.runtime import Task
 
 ABANDONED_MAX: Final = 100
 """A consumer ends when this many of its coroutines are still running although their jobs have been returned."""
@@ -29,9 +30,10 @@ class SupervisedWorker(QueueWorker):
         self._policy = policy
         self._abandoned: set[Delivery] = set()
 
-    def _run_handler(self, delivery: Delivery) -> None:
+    def _run_handler(self, delivery: Delivery) -> Task:
         attempt = delivery._attempt = JobAttempt(self._driver, delivery, self._policy, self._abandon)
-        attempt.task = self._launcher.start(delivery.message, self._begin_handler, delivery)
+        attempt.task = super()._run_handler(delivery)
+        return attempt.task
 
     async def _await_handler(self, result: Awaitable[Any], delivery: Delivery) -> None:
         await super()._await_handler(self._supervise(result, delivery), delivery)
@@ -80,7 +82,7 @@ class SupervisedWorker(QueueWorker):
             return False
 
         callbacks = self._driver.callbacks
-        if error is not None and not _is_interruption(error):
+        if error is not None and not is_interruption(error):
             callbacks.note_failed_job(delivery.queue, error)
             callbacks.log_error(f"{self._description} failed after it was interrupted", error)
         elif reason == TIME_LIMIT:
@@ -104,9 +106,3 @@ class SupervisedWorker(QueueWorker):
             delivery._consumption.end(DeadlineExceeded(f"{stuck}; restart the worker"))
             delivery._consumption._abandon()
         delivery._consumption.give_back(delivery, TIME_LIMIT)
-
-
-def _is_interruption(error: BaseException) -> bool:
-    """Return whether a handler has ended as an interrupted one should, and not with an error of its own."""
-    # Twisted has a CancelledError of its own, and this module must not import Twisted.
-    return isinstance(error, JobInterrupted) or type(error).__name__ == "CancelledError"

@@ -127,6 +127,9 @@ class Handlers(Section, frozen=True, kw_only=True):
     cancel_start: Annotated[
         bool, Meta(description="a stopping node cancels a plugin's unfinished `start` before it calls `stop`")
     ] = False
+    cancel_jobs: Annotated[
+        bool, Meta(description="a stopping node interrupts the plugins' unfinished jobs before it calls `stop`")
+    ] = False
     validate_results: Annotated[
         bool,
         Meta(

@@ -19,6 +19,7 @@ from relay.hosting.error_log import ErrorKind
 from relay.hosting.host import CLEANUP_S_MAX
 from relay.hosting.invocation import Invocation
 from relay.node.core import CoreService
+from relay.node.in_process.service import InProcessService
 from relay.node.service import NodeService, NodeServices
 from relay.node.start_errors import StartErrorFile
 from relay.node.stop_deadline import GRACE_S, POLL_S, StopStep
@@ -113,9 +114,13 @@ class HandlerService(NodeService):
 
     async def _cancel_and_clean_up(self) -> None:
         deadline = self._node.stop_deadline
+        interrupting = succeed(True)
+        if self._node.config.handlers.cancel_jobs:
+            interrupting = Deferred.fromCoroutine(self._node[InProcessService].interrupt_jobs())
         # asyncio tasks have a time of their own. Twisted coroutines and threads must also keep within the stop's.
         cancelling = Deferred.fromCoroutine(self._core.hooks.cancel_running(self._node.config.handlers.cancel_start))
         await deadline.wait_for("cancelled tasks to end", cancelling, math.inf)
+        await interrupting
         for invocation in list(self._core.host.running):
             is_cleaning_up = partial(_is_cleaning_up, invocation, self._node.reactor)
             if not await deadline.wait_while(f"{invocation.entry.label} to end", is_cleaning_up):

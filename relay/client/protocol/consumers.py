@@ -119,8 +119,7 @@ class Consumers:
         if entry is not None and not entry._is_paused and self._requests.closed is None:
             self._effects.append(Deliver((entry.listener,), message))
         else:
-            nack = handshake.write(kinds.NACK, {"released": True}, name=message.get(kinds.QUEUE))
-            nack.fields = {kinds.OFFSET: message.get(kinds.OFFSET, 0)}
+            nack = build_nack(message.get(kinds.QUEUE), message.get(kinds.OFFSET, 0), {"released": True})
             self._requests.tell(nack, now, bound=True, forced=True)
 
     def settle(self, entry: ConsumerState, generation: int, message: Message, waiter: Any, now: float) -> None:
@@ -271,6 +270,13 @@ class Consumers:
 def build_ack(queue: str, offset: int, body: bytes) -> Message:
     """Return the frame that acknowledges one message. ``body`` is JSON, or empty."""
     return Message(kinds.ACK, queue, body, kinds.JSON if body else kinds.RAW, fields={kinds.OFFSET: offset})
+
+
+def build_nack(queue: str, offset: int, body: dict[str, Any]) -> Message:
+    """Return the frame that gives one message back to its queue."""
+    message = handshake.write(kinds.NACK, body, name=queue)
+    message.fields = {kinds.OFFSET: offset}
+    return message
 
 
 def _ignore(result: Message | RelayError, now: float) -> None:

@@ -72,6 +72,8 @@ class ClientCore:
         self.positions = Positions(self.requests, self.subscriptions, self.deadlines, options, self._effects)
 
         self.closing = False
+        self.closing_frames: Callable[[], list[Message]] = list
+        """Returns the frames that precede the goodbye of an orderly close."""
         self._refresh_due = False
         self._refresh_retry: Deadline | None = None
         self._restorer = SessionRestorer(self.requests, self._effects)
@@ -114,7 +116,7 @@ class ClientCore:
             if not self.outbound.idle:
                 self.link.probe()
             elif not len(self.requests) and not len(self.calls) and not self.consumers.busy:
-                self.link.finish()
+                self._close_now(now)
 
         pending_effects = self._effects.copy()
         self._effects.clear()
@@ -187,7 +189,7 @@ class ClientCore:
         if self.link.state == "closed":
             return
         if self.closing or self.link.state == "idle":
-            self.link.finish()
+            self._close_now(now)
             return
 
         self.closing = True
@@ -197,6 +199,9 @@ class ClientCore:
         self.deadlines.add(now + self.options.close_timeout_s, self._close_now)
 
     def _close_now(self, now: float) -> None:
+        if self.link.state == "ready":
+            for message in self.closing_frames():
+                self.requests.tell(message, now, bound=True, forced=True)
         self.link.finish()
 
     # --- ConnectionDelegate -----------------------------------------------------------------------------------------

@@ -58,6 +58,7 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
         "handlers.running_per_client_max": 1000,
         "handlers.hook_timeout_s": 30,
         "handlers.cancel_start": True,
+        "handlers.cancel_jobs": True,
         "handlers.wait_in_tests": True,
         "handlers.export_metrics": True,
         "log.extra_fields": True,

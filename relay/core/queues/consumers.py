@@ -42,6 +42,7 @@ class Consumer:
         "held",
         "held_bytes",
         "in_rotation",
+        "is_dismissed",
         "lease_s",
         "lost_connection",
         "queue",
@@ -65,6 +66,8 @@ class Consumer:
         """Whether the consumer has stopped taking new messages. It may still ack or nack the messages it holds."""
         self.lost_connection = False
         """Whether the consumer's connection closed without a goodbye frame, and its session has not resumed."""
+        self.is_dismissed = False
+        """Whether the consumer's node is stopping or has sent it away. Losing it then is no failure of its jobs."""
 
     def can_accept(self) -> bool:
         """Return whether the consumer can take another message now."""

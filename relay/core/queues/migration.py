@@ -24,6 +24,7 @@ class ConsumerRecord(msgspec.Struct, frozen=True):
     request: bytes
     held: tuple[int, ...]
     stopped: bool
+    is_dismissed: bool = False
 
 
 def export_consumers(clients: QueueProxy, session: Session) -> tuple[ConsumerRecord, ...]:
@@ -35,7 +36,13 @@ def export_consumers(clients: QueueProxy, session: Session) -> tuple[ConsumerRec
             clients.holders.consumers_exported()
         clients.requests.send_waiting(consumer)
     return tuple(
-        ConsumerRecord(consumer.queue, encode_frame(consumer.consume_request), tuple(consumer.held), consumer.stopped)
+        ConsumerRecord(
+            consumer.queue,
+            encode_frame(consumer.consume_request),
+            tuple(consumer.held),
+            consumer.stopped,
+            consumer.is_dismissed,
+        )
         for consumer in consumers
     )
 
@@ -47,6 +54,7 @@ def import_consumers(clients: QueueProxy, session: Session, consumed: Iterable[C
         consumer = RemoteConsumer(session, record.queue, request)
         consumer.held = dict.fromkeys(record.held, 0)
         consumer.stopped = record.stopped
+        consumer.is_dismissed = record.is_dismissed and session.peer is None
         consumer.was_registered = True
         clients.sessions.setdefault(session, {})[request.name] = consumer
         clients.holders.lease_requested(request.get(kinds.LEASE_MS, 0) / 1000)

@@ -253,7 +253,7 @@ class Queue:
         consumer.held_bytes = 0
         for entry in reversed(held.values()):
             if entry is not None and entry.state == LEASED and entry.consumer is consumer:
-                self.registry.settlement_handler.retry(entry, 0.0, reason)
+                self.registry.settlement_handler.take_back(entry, consumer, reason)
         self.stop(consumer)
 
     def stop(self, consumer: Consumer) -> None:

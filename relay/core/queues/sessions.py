@@ -93,6 +93,12 @@ class QueueSessions:
         for consumers in self.sessions.values():
             for name, consumer in consumers.items():
                 consumer.is_suspended = name != INBOX
+                consumer.is_dismissed = True
+
+    def dismissed(self, session: Session) -> None:
+        """Note that a session's node is sending it away, so that its jobs are not charged if it never resumes."""
+        for consumer in self.sessions.get(session, _NO_CONSUMERS).values():
+            consumer.is_dismissed = True
 
     def holds_jobs(self, session: Session) -> bool:
         """Return whether a connected session has a job whose lease has not expired, or is settling one."""
@@ -130,6 +136,7 @@ class QueueSessions:
     def resumed(self, session: Session) -> None:
         """Restart the leases of a resumed session."""
         for consumer in list(self.sessions.get(session, {}).values()):
+            consumer.is_dismissed = self._is_stopping
             consumer.queue.renew(consumer)
 
     def on_abrupt_disconnect(self, session: Session) -> None:
@@ -194,6 +201,7 @@ class QueueSessions:
         credits = consumer.credits
         consumer.credits = 0
         consumer.claimed = None
+        consumer.is_dismissed = consumer.is_dismissed and session.peer is None  # It may have resumed on another node.
         consumer.request = message
         queue.join(consumer)
         for number in held:

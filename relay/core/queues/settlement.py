@@ -160,7 +160,7 @@ class SettlementHandler:
             assert consumer is not None
             if consumer.lost_connection:
                 consumer.end_lease(entry)
-                self.retry(entry, 0.0, "its consumer's connection was lost")
+                self.take_back(entry, consumer, "its consumer's connection was lost")
             elif not consumer.is_reachable():
                 # Keep the lease while the session may still resume. The message is requeued if the session ends.
                 registry.wheel.add(entry, consumer.lease_s)
@@ -180,6 +180,14 @@ class SettlementHandler:
             else:
                 finish_job(entry, "cancelled", None)
         queue.run()
+
+    def take_back(self, entry: WindowEntry, consumer: Consumer, reason: str) -> None:
+        """Requeue the message of a consumer that is gone. That counts as a failure, unless a node has sent it away."""
+        if consumer.is_dismissed and not entry.is_cancelled:
+            entry.deliveries -= 1
+            entry.consumer = None  # Otherwise it could restore its lease, and get the same attempt refunded again.
+            reason = ""
+        self.retry(entry, 0.0, reason)
 
     def wait_for_stop(self, entry: WindowEntry) -> None:
         """Keep a cancelled job without a lease for one more, because its handler may still be running.

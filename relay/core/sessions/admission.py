@@ -308,6 +308,8 @@ class ConnectionAdmission:
 
     def disconnect(self, connection: Connection, text: str, to: str = "", after_s: float = 0.0) -> None:
         """Disconnect a client and ask it to reconnect within ``after_s`` seconds, preferably to the address ``to``."""
+        if connection.session is not None:
+            self.router.queues.sessions.dismissed(connection.session)
         connection.close(kinds.DRAIN, text, int(after_s * 1000), to)
 
     def drain(self, calls: CallDrain | None = None) -> Deferred[None]:

@@ -20,6 +20,7 @@ from relay.hosting.entry import Entry, is_never_expected
 from relay.hosting.error_log import ErrorKind, ErrorLog, describe_exception
 from relay.hosting.host import Host
 from relay.hosting.invocation import Invocation, current_invocation
+from relay.node.stop_deadline import StopDeadline, StopStep
 from relay.util.coroutines import CANCELLATIONS
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -41,11 +42,13 @@ class NodeCallbackHost:
         owner: str,
         loop: asyncio.AbstractEventLoop | None,
         track: Callable[[Invocation], None],
+        stop_deadline: StopDeadline,
     ) -> None:
         self.owner = owner
         self._host = host
         self._errors = errors
         self._loop = loop
+        self._stop_deadline = stop_deadline
         self._track = track
 
     def launcher(self, kind: CallbackKind, name: str) -> EntryLauncher:
@@ -81,6 +84,11 @@ class NodeCallbackHost:
             note = self._errors.record if propagates else self._errors.report
             note(self.owner, ErrorKind.CONSUMER, queue, error)
         return self._errors.clean(describe_exception(error))
+
+    def is_caused_by_stop(self, error: BaseException) -> bool:
+        """Return whether the node's stop may have caused a job's error, by cancelling it or closing what it uses."""
+        deadline = self._stop_deadline
+        return deadline.step > StopStep.WORK or (deadline.has_started and is_cancellation(error))
 
 
 class EntryLauncher:

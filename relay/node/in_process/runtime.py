@@ -32,6 +32,7 @@ from relay.wire.results.traversal import Mode
 if TYPE_CHECKING:
     from relay.core.identity import Identity
     from relay.core.sessions.admission import ConnectionAdmission
+    from relay.node.stop_deadline import StopDeadline
     from relay.util.reactor_interface import IReactor
 
 ADDRESS: Final = Address(IN_PROCESS, "", 0, "")
@@ -64,6 +65,7 @@ class InProcessRuntime(TwistedRuntime):
         identity: Identity,
         options: ClientOptions | None,
         owner: str | None,
+        stop_deadline: StopDeadline,
     ) -> None:
         options = options or ClientOptions()
         frame_bytes_max = max(options.frame_bytes_max, 2 * admission.hub.config.limits.frame_bytes_max)
@@ -80,7 +82,8 @@ class InProcessRuntime(TwistedRuntime):
         loop = current_loop()
         self.callback_host = None
         if owner is not None and host.errors is not None:
-            self.callback_host = NodeCallbackHost(host, host.errors, owner, loop, partial(_track, self._tasks))
+            track = partial(_track, self._tasks)
+            self.callback_host = NodeCallbackHost(host, host.errors, owner, loop, track, stop_deadline)
         text = "a background task failed"
         self._background = Entry(
             host,
@@ -117,11 +120,12 @@ class InProcessRuntime(TwistedRuntime):
         with without_forwarding(error):
             super().report(what, error)
 
-    async def cancel_tasks(self) -> None:
-        """Cancel the callbacks and handlers that are still running."""
+    async def cancel_tasks(self, unless_cancelled_since_s: float) -> None:
+        """Cancel the callbacks and handlers that are still running, except those that have just begun to clean up."""
         tasks = list(self._tasks)
         for task in tasks:
-            task.cancel()
+            if not task.was_cancelled or task.cancelled_at < unless_cancelled_since_s:
+                task.cancel()
         await self._host.wait_for_cancelled(tasks)
 
 

@@ -2,6 +2,7 @@
 
 the node begins to drain     they take no more jobs from queues
 its other clients have left  their procedures are left to other nodes; running jobs and calls may finish
+the plugins are to stop      with ``handlers.cancel_jobs``, their jobs are interrupted
 the plugins have stopped     they are closed
 """
 
@@ -21,6 +22,7 @@ from twisted.logger import Logger
 from relay.config.auth import Permit
 from relay.core.sessions.in_process import ALL_PERMISSIONS, in_process_identity
 from relay.errors import ConfigError, LimitExceeded, Unavailable
+from relay.hosting.host import CLEANUP_S_MAX
 from relay.node.admission import AdmissionService
 from relay.node.core import CoreService
 from relay.node.data_layout import has_other_nodes
@@ -130,7 +132,7 @@ class InProcessService(NodeService):
 
         admission = self._node[AdmissionService].admission
         # Nothing has been awaited yet, so the runtime can still see whether the caller uses asyncio.
-        runtime = InProcessRuntime(self._node.reactor, admission, identity, options, owner)
+        runtime = InProcessRuntime(self._node.reactor, admission, identity, options, owner, self._node.stop_deadline)
         client = await runtime.connect(**callbacks)
 
         self._clients[client] = runtime
@@ -189,6 +191,15 @@ class InProcessService(NodeService):
                 timeout_s=timeout_s,
             )
 
+    async def interrupt_jobs(self) -> bool:
+        """Interrupt the handlers of the jobs that are still running, and return whether they have ended in time."""
+        jobs = [client._driver.running_jobs for client in self._clients]
+        for client in list(self._clients):
+            client._suspend_consumers(True)  # A node that has failed has not drained.
+        for running in jobs:
+            running.interrupt_all()
+        return await self._node.stop_deadline.wait_while("interrupted jobs to end", lambda: any(jobs), CLEANUP_S_MAX)
+
     def stopService(self) -> Deferred[None]:
         """Close the clients, and cancel their handlers. Unfinished jobs return to their queues."""
         super().stopService()
@@ -199,12 +210,13 @@ class InProcessService(NodeService):
         return gatherResults(closed).addCallback(lambda _: self._node[CoreService].application.stop())
 
     async def _close(self, client: Client, runtime: InProcessRuntime) -> None:
+        began_s = self._node.reactor.seconds()
         # Closing a client for the second time ends its wait.
         timer = self._node.reactor.callLater(CLOSE_S, lambda: Deferred.fromCoroutine(client.close()))
         await client.close()
         if timer.active():
             timer.cancel()
-        await runtime.cancel_tasks()
+        await runtime.cancel_tasks(unless_cancelled_since_s=began_s)
 
 
 def _permit_of(permissions: Permit | Mapping[str, Any] | None) -> Permit:

@@ -255,6 +255,8 @@ class QueueLeader:
         elif change == internode.BACK:
             session.peer = CONNECTED
             queues.resumed(session)
+        elif change == internode._DISMISSED:
+            queues.dismissed(session)
         elif change == internode.CUT:
             queues.on_abrupt_disconnect(session)
         elif change == internode.ENDED:

@@ -71,6 +71,7 @@ class RemoteConsumer:
         "ended",
         "has_outdated_claims",
         "held",
+        "is_dismissed",
         "joining",
         "lease_s",
         "moved",
@@ -102,6 +103,8 @@ class RemoteConsumer:
         """Whether the pending registration claims a message whose ack or nack has failed since."""
         self.away = False
         """Whether the client was disconnected when the registration was sent."""
+        self.is_dismissed = False
+        """Whether a node has sent the session away, and it has not resumed. Each new leader must be told."""
         self.was_registered = False
         self.moved = False
         """Whether the session has migrated, so that this node must send nothing more about the consumer."""

@@ -43,10 +43,11 @@ class Cluster(MessageCluster):
         first = QueueCore(prefix="s1")
         cores = first, QueueCore(clock=first.clock, prefix="s2")
         super().__init__(2, made=cores, queue_bytes_max=QUEUE_BYTES)
+        self.leaders = {}
         for node, core in enumerate(cores, 1):
             nodes = FixedLeaderTransport(node, self.messages[node])
             clients = QueueProxy(core.hub, nodes, core.queues.hosted, core.router.sequencer, f"s{node}")
-            host = QueueLeader(core.hub, nodes, core.queues)
+            host = self.leaders[node] = QueueLeader(core.hub, nodes, core.queues)
             nodes.attach(host, clients, core.hub.wheel)
             core.queues.join(clients)
 
@@ -95,6 +96,28 @@ class StoppingTests(SynchronousTestCase):
         self.assertTrue(self.consumers.has_running_jobs())
         self.cluster.settle(2)
         self.assertFalse(self.consumers.has_running_jobs())
+
+    def attempts_of_next_delivery(self):
+        self.ann.send(kinds.CONSUME, "jobs")
+        self.cluster.settle(60)
+        return self.ann.receive(kinds.PUSH)[0].get(kinds.DELIVERIES)
+
+    def test_end_of_the_session_is_not_counted(self):
+        (session,) = self.consumers.sessions
+        self.cluster.cores[2].sessions.end(session, "stopping")
+        self.assertEqual(self.attempts_of_next_delivery(), 1)
+
+    def test_exit_of_the_node_is_not_counted(self):
+        self.cluster.leaders[1].lost(2)
+        self.assertEqual(self.attempts_of_next_delivery(), 1)
+
+    def test_leader_is_told_again_with_each_registration(self):
+        (consumers,) = self.cluster.cores[1].queues.hosted.sessions.values()
+        consumers["jobs"].is_dismissed = False  # A new leader would not know.
+        self.consumers.lost(1)
+        self.cluster.settle(1)
+        self.cluster.leaders[1].lost(2)
+        self.assertEqual(self.attempts_of_next_delivery(), 1)
 
 
 class LinkTests(SynchronousTestCase):

@@ -1,0 +1,137 @@
+"""Tests that an orderly stop is not charged to the jobs that it cuts short."""
+
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.task import deferLater
+from zope.interface import implementer
+
+from relay.client.options import ClientOptions
+from relay.interfaces import IRelayPlugin
+from relay.node.admission import AdmissionService
+from relay.test.support.fixtures.in_process import Gate, InProcessCase
+
+
+@implementer(IRelayPlugin)
+class Plugin:
+    name = "shop"
+
+    def __init__(self, stop):
+        self.stop = stop
+
+
+class StoppedJobCase(InProcessCase):
+    def start_node(self, stop=None, **settings):
+        self.events = []
+        self.pool = Deferred()
+        plugin = Plugin(stop or (lambda: self.events.append("stop")))
+        self.start(plugin, queues=[{"pattern": "*", "deliveries_max": 1}], timing={"unready_s": 0}, **settings)
+
+    def begin_job(self, client, handler, **options):
+        consumer = self.wait(client.consume("jobs", handler, **options))
+        self.wait(self.connect().enqueue("jobs"))
+        self.pass_time(0.1)
+        return consumer
+
+    def assert_released(self):
+        metrics = self.hub.metrics
+        self.assertEqual((metrics.queue_returned, metrics.queue_dead, metrics.queue_acked), (1, 0, 0))
+
+    async def work(self, job):
+        try:
+            await self.pool
+        finally:
+            self.events.append(job.interruption)
+
+
+class PluginTests(StoppedJobCase):
+    def close_pool(self):
+        self.pool.errback(OSError("the pool is closed"))
+
+    def test_job_runs_until_the_plugin_has_stopped_by_default(self):
+        self.start_node()
+        self.begin_job(self.connect(), self.work, cancellable=True)
+        self.stop()
+        self.assertEqual(self.events, ["stop", "shutdown"])
+        self.assert_released()
+
+    def test_job_cleans_up_before_the_plugin_stops_in_version_1(self):
+        async def work(job):
+            try:
+                await self.work(job)
+            except CancelledError:
+                await deferLater(self.clock, 1)
+                self.events.append("cleaned up")
+
+        self.start_node(defaults_version=1)
+        self.begin_job(self.connect(), work)
+        self.stop()
+        self.assertEqual(self.events, ["shutdown", "cleaned up", "stop"])
+        self.assert_released()
+
+    def test_error_after_stop_has_begun_is_logged_but_not_counted(self):
+        self.start_node(self.close_pool)
+        self.begin_job(self.connect(), self.work)
+        self.stop()
+        self.assertEqual(len(self.flushLoggedErrors(OSError)), 1)
+        self.assert_released()
+
+    def test_error_within_the_time_for_jobs_is_counted(self):
+        self.start_node()
+        self.begin_job(self.connect(), self.work)
+        self.clock.callLater(1, self.close_pool)
+        self.stop()
+        self.flushLoggedErrors(OSError)
+        self.assertEqual(self.hub.metrics.queue_dead, 1)
+
+    def test_block_that_is_cancelled_during_the_stop_is_not_counted(self):
+        async def read(consumer):
+            async with await anext(consumer):
+                await self.pool
+
+        self.start_node()
+        reading = Deferred.fromCoroutine(read(self.begin_job(self.connect(), None)))
+        self.clock.callLater(1, reading.cancel)
+        self.stop()
+        self.failureResultOf(reading, CancelledError)
+        self.assert_released()
+
+    def test_unsettled_job_is_not_counted(self):
+        self.start_node()
+        self.begin_job(self.connect(), lambda job: None, ack="explicit")
+        self.stop()
+        self.assert_released()
+
+
+class OutsideTests(StoppedJobCase):
+    def send_clients_away(self):
+        self.service.parts[AdmissionService].admission.draining.disconnect_clients(0, "reconnect")
+
+    def test_session_that_a_stop_ends_is_not_counted(self):
+        self.start_node()
+        self.begin_job(self.connect_outside(ClientOptions(resume=False)), Gate())
+        self.stop()
+        self.assert_released()
+
+    def test_session_that_a_drain_ends_is_not_counted(self):
+        self.start_node()
+        self.begin_job(self.connect_outside(ClientOptions(resume=False)), Gate())
+        self.send_clients_away()
+        self.settle()
+        self.assert_released()
+
+    def test_session_that_has_resumed_is_counted_again(self):
+        self.start_node()
+        client = self.connect_outside()
+        self.begin_job(client, lambda job: None, ack="explicit")
+        self.send_clients_away()
+        self.wait_until(lambda: self.session_of(client).peer is not None and client.state == "ready")
+        self.wait(client.close())
+        self.settle()
+        self.assertEqual(self.hub.metrics.queue_dead, 1)
+
+    def test_close_releases_the_job_of_a_plain_handler_without_cancelling_it(self):
+        self.start_node()
+        client = self.connect_outside()
+        self.wait(self.begin_job(client, self.work).stop())
+        self.wait(client.close())
+        self.assert_released()
+        self.assertEqual(self.events, [])
