@@ -37,6 +37,7 @@ DESTRUCTIVE_OPERATIONS: Final = frozenset(
         "cluster.remove",
         "queue.cancel",
         "queue.purge",
+        "queue.forget",
         "queue.remove",
         "retained.delete",
         "room.reload",
@@ -49,7 +50,11 @@ WARNINGS: Final = {"cluster.remove": REMOVAL_WARNING}
 YAML_FIELDS: Final = frozenset(("settings", "table"))
 """The request fields that hold a part of the configuration. Their options also accept the name of a file."""
 GROUP_NAMES: Final = {"retained": "last-values"}
-COMMAND_NAMES: Final = {"node.refusals": "rejections", "queue.workers": "consumers"}
+COMMAND_NAMES: Final = {
+    "node.refusals": "rejections",
+    "queue.forget": "purge-results",
+    "queue.workers": "consumers",
+}
 """The groups and commands that use the manual's term instead of the operation's name, which works as an alias."""
 
 

@@ -68,6 +68,8 @@ def find_concerns(check: AttentionCheck, status: ClusterStatus) -> Iterator[str]
     for queue in () if overdue is None else overdue.queues:
         if queue.overdue_ms >= OVERDUE_MS_MIN:
             state = "paused" if queue.paused else _count(queue.consumers, "consumer")
+            if queue.held_by:
+                state += f", held back by its {queue.held_by}"
             yield f"queue {queue.queue} is {queue.overdue_ms // 1000} s behind: {queue.waiting} queued, {state}"
 
     dead = check.ask(f"queue.list?order=dead&limit={QUEUES_MAX}", QueuePage)

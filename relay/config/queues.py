@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from relay.config.types import Count, Name, Positive, PositiveSeconds, Seconds, Section
+from relay.config.types import WHOLE_MAX, Count, Name, Positive, PositiveSeconds, Seconds, Section
 
 
 class QueueRule(Section, frozen=True, kw_only=True):
@@ -62,6 +62,18 @@ class QueueRule(Section, frozen=True, kw_only=True):
     retries_max: Annotated[
         Positive, Meta(description="messages that wait for another delivery; at this limit, relay delivers no new ones")
     ] = 1000
+    running_max: Annotated[
+        Count, Meta(description="jobs that all consumers together may hold, including prefetched ones; 0: unlimited")
+    ] = 0
+    starts_per_s_max: Annotated[
+        float,
+        Meta(
+            ge=0,
+            le=WHOLE_MAX,
+            description="deliveries per second to all consumers together, including retries; 0.5 is one every two "
+            "seconds; 0: unlimited",
+        ),
+    ] = 0.0
     messages_max: Annotated[Positive, Meta(description="messages in the queue, including delivered ones")] = 1_000_000
     bytes_max: Annotated[
         Positive,
@@ -122,6 +134,13 @@ class QueueLimits(Section, frozen=True, kw_only=True):
             description="bytes of all queues' messages in memory; beyond it, each consumer gets one message at a time"
         ),
     ] = 268_435_456
+    pause_for_results: Annotated[
+        bool,
+        Meta(
+            description="if a tracked job's result has no room in the store, pause its queue until it has; "
+            "false: the job becomes a dead letter"
+        ),
+    ] = False
     early_max: Annotated[
         Count,
         Meta(

@@ -283,6 +283,12 @@ class QueuePut(msgspec.Struct):
     error: RelayError | None = None
     digest: int = 0
     """A hash of the content; see ``HistoryAppend.digest``."""
+    freed_bytes: int = 0
+    """The size of a message that the caller deletes in exchange, as a job is deleted for its result.
+
+    The store and the realm need room only for the difference. If this message is no larger, it is accepted even if they
+    are over their limits. ``queue_bytes_max`` still applies to the whole message.
+    """
 
 
 ACKED: Final = 0

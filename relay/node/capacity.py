@@ -33,6 +33,7 @@ class CapacityService(NodeService):
         """Yield a problem for each capacity that is nearly used up."""
         yield from capacity_problems(self._core_capacities())
         yield from self._core.router.procedures.provider_limit.problems()
+        yield from self._core.router.queues.registry.job_ends.refusals.problems()
         keys = self._node.key_store()
         if keys is not None:
             yield from key_problems(keys)

@@ -23,6 +23,7 @@ from relay.admin.schema._jobs import (
     WithdrawJob,
     WorkerPage,
 )
+from relay.admin.schema.queues import PURGE_RESULTS, MessagesChanged, OneQueue
 from relay.core.authorization import require
 from relay.core.queues.admin import UNKNOWN_COMMAND
 from relay.errors import BadBody, NotFound, Unsupported
@@ -50,6 +51,7 @@ class JobOperations:
         dispatcher.register(schema.CANCEL_TRACKED_JOB, self._cancel_tracked)
         dispatcher.register(schema.RUN_JOB, self._run_now)
         dispatcher.register(schema.LIST_WORKERS, self._list_workers)
+        dispatcher.register(PURGE_RESULTS, self._purge_results)
 
     async def _find(self, request: FindJobs, caller: Caller) -> JobPage:
         filters = {"state": request.state, "search": request.search, "search_errors": request.search_errors}
@@ -106,6 +108,10 @@ class JobOperations:
         page = await self._ask_leader(caller, request.queue, "workers", after_worker=request.after, limit=request.limit)
         return msgspec.convert(page, WorkerPage)
 
+    async def _purge_results(self, request: OneQueue, caller: Caller) -> MessagesChanged:
+        result = await self._ask_leader(caller, request.queue, "purge_results")
+        return MessagesChanged(messages=result["removed"])
+
     async def _ask_leader(self, caller: Caller, queue: str, op: str, **arguments: Any) -> dict[str, Any]:
         try:
             return await run_queue_command(self._requester, self._queues, caller, queue, {"op": op, **arguments})
@@ -113,5 +119,5 @@ class JobOperations:
             if not str(error).startswith(UNKNOWN_COMMAND):
                 raise
             raise Unsupported(
-                f"the node that leads queue {queue} runs a version of relay before 0.5; finish the upgrade first"
+                f"the node that leads queue {queue} runs an earlier version of relay; finish the upgrade first"
             ) from None

@@ -65,6 +65,17 @@ class QueueShown(Reply, frozen=True, kw_only=True):
     retrying: Annotated[
         int, field(13, "failed jobs that are waiting for a retry; only those in memory are counted", "sum")
     ] = 0
+    held_by: Annotated[
+        str,
+        field(
+            14,
+            "the limit that keeps due jobs from starting: `running_max`, `starts_per_s_max`, `retries_max`, or "
+            "`results` if those have no room; empty: none",
+            "most",
+        ),
+    ] = ""
+    running_max: Annotated[int, field(15, "limit on `in_flight`; 0: none", "sum")] = 0
+    starts_per_s_max: Annotated[float, field(16, "limit on deliveries per second; 0: none", "sum")] = 0.0
     nodes: Annotated[tuple[str, ...], NODES] = ()
 
 
@@ -180,6 +191,14 @@ REMOVE: Final = Operation(
 PURGE: Final = Operation(
     name="queue.purge",
     about="Delete all jobs in a queue, including unacknowledged ones.",
+    request=OneQueue,
+    reply=MessagesChanged,
+    permission="operate",
+    is_idempotent=True,
+)
+PURGE_RESULTS: Final = Operation(
+    name="queue.forget",
+    about="Delete the results of a queue's finished jobs, whose handles then show `gone`.",
     request=OneQueue,
     reply=MessagesChanged,
     permission="operate",

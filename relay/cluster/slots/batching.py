@@ -17,7 +17,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from relay.cluster.slots.interfaces import AppliedEntry
 from relay.cluster.slots.manager import SlotGroup, SlotManager
-from relay.errors import LimitExceeded, RelayError, Unavailable
+from relay.errors import Full, LimitExceeded, RelayError, Unavailable
 from relay.interfaces.slot_commands import Operation
 
 COMMAND_BYTES_MAX: Final = 262_144
@@ -54,6 +54,7 @@ class CommandBatcher(Generic[Item]):
         record_result: Called with an item and the result of applying it, to copy the result into the item.
         checked: Whether the items are new messages. New messages have a timestamp (``at_ms``) that must be checked, and
             count against the storage limits.
+        room_needed: Given a new message and its size, returns how many bytes must be free to store it.
     """
 
     def __init__(
@@ -65,6 +66,7 @@ class CommandBatcher(Generic[Item]):
         record_result: Callable[[Item, Any], object],
         *,
         checked: bool = True,
+        room_needed: Callable[[Item, int], int] = lambda item, size: size,
     ) -> None:
         self._slots = slots
         self._bytes_max = bytes_max
@@ -72,6 +74,7 @@ class CommandBatcher(Generic[Item]):
         self._build_operation = operation
         self._record_result = record_result
         self._checked = checked
+        self._room_needed = room_needed
         self._queues_by_group: defaultdict[int, deque[_Batch]] = defaultdict(deque)
 
     def send(self, batch: Sequence[Item], done: Callable[[Sequence[Item]], object]) -> None:
@@ -90,7 +93,11 @@ class CommandBatcher(Generic[Item]):
                 # Only this process follows the cluster's time. Its workers and bridges read the system clock.
                 if is_clock_skewed and clock.is_from_system_clock(item.at_ms):  # type: ignore[attr-defined]  # see ``checked``
                     raise Unavailable("this node's clock is wrong, so it assigns no timestamps; use another node")
-                slot.check_writable(realm, size if self._checked else 0)
+                try:
+                    slot.check_writable(realm, size if self._checked else 0)
+                except Full:
+                    # Asking only now saves a call for each message while the store has room.
+                    slot.check_writable(realm, self._room_needed(item, size))
             except RelayError as error:
                 item.error = error  # type: ignore[attr-defined]  # all records have it
                 continue

@@ -27,7 +27,9 @@ class SlotQueues:
 
     def __init__(self, slots: SlotManager, command_bytes_max: int) -> None:
         self._slots = slots
-        self._put_batcher = CommandBatcher(slots, command_bytes_max, _locate_put, puts_of, _record_put_result)
+        self._put_batcher = CommandBatcher(
+            slots, command_bytes_max, _locate_put, puts_of, _record_put_result, room_needed=_room_needed
+        )
         self._settlement_batcher = CommandBatcher(
             slots, command_bytes_max, _locate_settlement, settles_of, _record_settlement_result, checked=False
         )
@@ -113,6 +115,12 @@ class SlotQueues:
 def _locate_put(put: QueuePut) -> tuple[str, str, int]:
     name_characters = len(put.realm) + len(put.queue) + len(put.key) + len(put.ordering_key)
     return put.realm, put.queue, len(put.frame) + 4 * name_characters + ROW_BYTES
+
+
+def _room_needed(put: QueuePut, size: int) -> int:
+    if not put.freed_bytes:
+        return size
+    return max(0, len(put.frame) + ROW_BYTES - put.freed_bytes)
 
 
 def _record_put_result(put: QueuePut, result: QueuePut) -> None:

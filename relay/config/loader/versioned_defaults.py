@@ -62,6 +62,8 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
         "handlers.wait_in_tests": True,
         "handlers.export_metrics": True,
         "log.extra_fields": True,
+        # Queues
+        "queue_limits.pause_for_results": True,
         # Names and documents
         "listeners.*.wamp.uris": "verbatim",
         "standby_listeners.*.wamp.uris": "verbatim",

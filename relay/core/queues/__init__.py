@@ -7,6 +7,7 @@
     enqueue         chooses the queue for a push and builds the record to store
     away_pushes     pushes with the rule ``inbox: away``, stored if no session receives them
     queue           one queue and its delivery loop
+    limiter         limits a queue's running jobs and its starts per second
     consumers       client and in-process consumers, and their credits (prefetch)
     window          the part of a queue that is in memory
     loader          fills windows from the store

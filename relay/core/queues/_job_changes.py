@@ -104,7 +104,8 @@ async def _delete(queue: Queue, item: QueueItem) -> dict[str, Any]:
         # A record before the deletion could outlive a crash, and would then describe a job that runs after all.
         recorded: Deferred[None] = Deferred()
         end = JobEnd(item.number, digest, "cancelled", deliveries)
-        queue.registry.job_ends.record(queue, end, lambda error: recorded.callback(None))
+        job_bytes = len(item.frame) + OVERHEAD_BYTES
+        queue.registry.job_ends.record(queue, end, job_bytes, lambda error: recorded.callback(None))
         await recorded
     return {"outcome": "cancelled", "deliveries": deliveries}
 

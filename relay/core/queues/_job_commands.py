@@ -9,6 +9,7 @@ run             offset                               makes a job due
 workers         after_worker, limit                  lists the consumers
 status          offset, key_digest, version, wait_s  tells the status of the job with this handle
 cancel_tracked  offset, key_digest, running          cancels the job with this handle
+purge_results                                        deletes the records of how tracked jobs have ended
 
 The admin API or ``tracking.requests`` has validated the values. Clients cannot send these commands.
 """
@@ -79,7 +80,7 @@ class JobCommands:
 
     def handles(self, op: str) -> bool:
         """Return whether ``op`` is one of these commands."""
-        return op == "status" or op in self._ops
+        return op in ("status", "purge_results") or op in self._ops
 
     def execute(self, session: Session, message: Message, name: str) -> None:
         """Start the command in ``message`` on the queue with this stored name, and reply when it has finished."""
@@ -102,6 +103,8 @@ class JobCommands:
             assert command.key_digest
             job = TrackedJob(self._registry, realm, name, command.offset, command.key_digest)
             return await job.next_status(command.version, command.wait_s)
+        if command.op == "purge_results":
+            return {"removed": await self._registry.job_ends.purge(realm, name)}
 
         queue = self._registry.find(realm, name)
         result = {} if queue is None else await self._ops[command.op](queue, command)

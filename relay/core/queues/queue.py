@@ -22,6 +22,7 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.core.queues.expiry import NEVER_MS, UNKNOWN_MS
+from relay.core.queues.limiter import StartLimiter
 from relay.core.queues.window import LEASED, OVERHEAD_BYTES, READY, RETRYING, STATES, QueueWindow, WindowEntry
 from relay.interfaces.records import ACKED
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     from relay.core.queues.overdue import OverdueScan
     from relay.core.queues.registry import QueueRegistry
     from relay.core.queues.shares import SenderShares
+    from relay.core.queues.tracking.results import HeldResults
     from relay.interfaces.records import QueuePut
     from relay.util.timer_wheel import TimerCall
 
@@ -60,8 +62,10 @@ class Queue:
         "consumers",
         "counts",
         "dead",
+        "held_results",
         "is_awaiting_claims",
         "is_reading",
+        "limiter",
         "name",
         "occupied_until_ms",
         "overdue_scan",
@@ -85,7 +89,10 @@ class Queue:
         self.registry = registry
         self.realm = realm
         self.name = name
-        self.rule = rule
+        self.limiter: StartLimiter | None = None
+        self.set_rule(rule)
+        self.held_results: HeldResults | None = None
+        """Set while delivery is suspended, because the store has no room for some results."""
         self.counts = registry.counts.of(realm, name)
         self.waiting: int = 0
         self.dead = 0
@@ -129,6 +136,32 @@ class Queue:
         """If some waiting messages may be missing from ``priority_mask``, the number after which they begin."""
         self._rotation: deque[Consumer] | None = None
         self._running = False
+
+    def set_rule(self, rule: QueueRule) -> None:
+        """Apply a rule. If the queue had a ``limiter``, call ``run`` afterwards."""
+        self.rule = rule
+        if self.limiter is not None:
+            self.limiter.cancel_timer()
+        if not (rule.running_max or rule.starts_per_s_max):
+            self.limiter = None
+        elif self.limiter is None:
+            self.limiter = StartLimiter(self.registry.clock.seconds())
+
+    @property
+    def held_by(self) -> str:
+        """What keeps due jobs from starting: ``results``, the name of a limit in the rule, or "" for neither."""
+        if self.held_results is not None:
+            return "results"
+        leased, retrying, ready = self.window_counts()
+        if self.paused or not ready or not self.consumers:
+            return ""
+        if retrying >= self.rule.retries_max:
+            return "retries_max"
+        if 0 < self.rule.running_max <= leased:
+            return "running_max"
+        if self.limiter is not None and self.limiter.is_waiting:
+            return "starts_per_s_max"
+        return ""
 
     @property
     def has_mixed_priorities(self) -> bool:
@@ -311,7 +344,7 @@ class Queue:
     def _deliver_all(self) -> None:
         window = self.window
         rotation = self._rotation
-        if window is None or not rotation or self.paused or self.is_awaiting_claims:
+        if window is None or not rotation or self.paused or self.is_awaiting_claims or self.held_results is not None:
             return
 
         registry = self.registry
@@ -352,6 +385,9 @@ class Queue:
                 continue
             if freshness is not None and not freshness.check(self):
                 return
+            # This is the last check, because it counts the start.
+            if self.limiter is not None and not self.limiter.try_start(self, counts[LEASED]):
+                return
 
             rotation.popleft()
             consumer.in_rotation = False
@@ -365,11 +401,12 @@ class Queue:
         entry.deliveries += 1
         entry.consumer = consumer
         consumer.hold(entry)
-        self.registry.wheel.add(entry, consumer.lease_s)
-        self.registry.metrics.queue_delivered += 1
+        registry = self.registry
+        registry.wheel.add(entry, consumer.lease_s)
+        registry.metrics.queue_delivered += 1
         self.counts.delivered += 1
-        if self.registry.followers.waiting:
-            self.registry.followers.notify(self, entry.number)
+        if registry.followers.waiting:
+            registry.followers.notify(self, entry.number)
 
         try:
             consumer.deliver(entry)
@@ -437,16 +474,28 @@ class Queue:
             self.alarm.cancel()
             self.alarm = None
 
+    def unload(self) -> None:
+        """Drop the window, the consumers and the timers, so that this node no longer delivers or expires messages.
+
+        This also breaks every reference cycle that the queue is part of.
+        """
+        window = self.window
+        if window is not None:
+            for entry in (*window.entries.values(), *window.settling.values()):
+                entry.cancel()
+                entry.consumer = None
+            window.release()
+        self.drop_alarm()
+        if self.limiter is not None:
+            self.limiter.cancel_timer()
+        self.window = self.consumers = self._rotation = None
+        self.overdue_scan = None
+
     def _release_if_idle(self) -> None:
         """Free the memory of a queue that has no consumers, once nothing is leased or pending."""
         window = self.window
         if window is not None and not window.counts[LEASED] and not self.settling and not self.is_reading:
-            for entry in window.entries.values():
-                entry.cancel()
-            self.drop_alarm()
-            window.release()
-            self.window = self.consumers = self._rotation = None
-            self.overdue_scan = None
+            self.unload()
             self.occupied_until_ms = UNKNOWN_MS
         if self.window is None and not (self.waiting or self.dead or self.paused or self.putting or self.settling):
             self.registry.forget(self)

@@ -132,6 +132,11 @@ class QueueRegistry:
         """Whether a store is attached."""
         return self._store is not None
 
+    @property
+    def pauses_for_results(self) -> bool:
+        """Whether a result that has no room pauses its queue, instead of making its job a dead letter."""
+        return self._hub.config.queue_limits.pause_for_results
+
     def open(self, store: IQueueStore, states: Sequence[QueueState]) -> None:
         """Attach the store, and register the queues that it contains."""
         self._store = store
@@ -169,8 +174,11 @@ class QueueRegistry:
 
     def reconfigure(self) -> None:
         """Apply changed rules to all queues."""
+        limited = [queue for queue in self.queues.values() if queue.limiter is not None]
         for queue in self.queues.values():
-            queue.rule = self.rule(queue.name)
+            queue.set_rule(self.rule(queue.name))
+        for queue in limited:
+            queue.run()  # A raised limit would otherwise wait for the queue's next event.
 
     def find(self, realm: str, name: str) -> Queue | None:
         """Return the queue with this stored name, or None if it has neither messages nor consumers."""
@@ -280,7 +288,8 @@ class QueueRegistry:
             self._delayed_flush = self._hub.clock.callLater(ACK_DELAY_S, self.flush)
 
     def fail_settlement(self, settlement: QueueSettlement) -> None:
-        """Treat a settlement that is counted in ``settling``, and has its ``error`` set, as if the store had failed."""
+        """Treat a settlement that has its ``error`` set as if the store had failed."""
+        self.settling += 1
         self._settled(self.clock.seconds(), [settlement])
 
     def may_ack_wait_for_put(self, queue: Queue) -> bool:

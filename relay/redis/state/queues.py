@@ -248,9 +248,11 @@ def _list_name(dead: bool) -> str:
 
 def _put_row(put: QueuePut, is_realm_full: bool) -> tuple[object, ...]:
     key_until_ms = put.at_ms + RETRY_KEY_MS if put.key.startswith(OWN_KEY) else put.key_until_ms
+    size = len(put.frame) + OVERHEAD_BYTES
+    needs_room = size > put.freed_bytes
     return (
         _name(put.realm, put.queue),
-        len(put.frame) + OVERHEAD_BYTES,
+        size,
         put.at_ms,
         put.due_ms,
         put.expires_ms,
@@ -259,6 +261,7 @@ def _put_row(put: QueuePut, is_realm_full: bool) -> tuple[object, ...]:
         str(put.digest),  # Lua's numbers have only 53 bits.
         put.queue_bytes_max,
         is_realm_full,
+        needs_room,
     )
 
 

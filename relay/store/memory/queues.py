@@ -176,8 +176,10 @@ class MemoryQueues:
 
             if put.queue_bytes_max and (queue.bytes if queue is not None else 0) + size > put.queue_bytes_max:
                 refusal = f"the queue is full: its limit is {put.queue_bytes_max} bytes"
+            elif size <= put.freed_bytes:
+                refusal = ""
             else:
-                refusal = quota.make_room(put.realm, size)
+                refusal = quota.make_room(put.realm, size - put.freed_bytes)
             if not refusal and queue is None:
                 queue = self._create_queue(put.realm, put.queue)
                 if queue is None:

@@ -261,7 +261,10 @@ class QueueWriter:
     def _refusal_reason(self, put: QueuePut, size: int, queue_bytes: int) -> str:
         if 0 < put.queue_bytes_max < queue_bytes:
             return f"the queue is at its limit of {put.queue_bytes_max} bytes (bytes_max in its rule)"
-        return self._free_space.refusal_for(size) or self._row_cache.quota.refusal_for(put.realm, size)
+        growth = size - put.freed_bytes
+        if growth <= 0:
+            return self._free_space.disk_full_error  # The file's reserve holds it until the other message is deleted.
+        return self._free_space.refusal_for(growth) or self._row_cache.quota.refusal_for(put.realm, growth)
 
     def _has_expired(self, queue: QueueRow, number: int, by_ms: int) -> bool:
         key = queue.realm.number, queue.number, queue.generation, number

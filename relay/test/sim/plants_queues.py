@@ -62,5 +62,5 @@ PLANTS = (
         "            queues.ended(session)\n            self._release(session)\n",
         "            queues.ended(session)\n",
     ),
-    ("old-leader-goes-on", "core.queues.cluster.failover", "            _give_up(queue)\n", ""),
+    ("old-leader-goes-on", "core.queues.cluster.failover", "            queue.unload()\n", ""),
 )

@@ -66,7 +66,7 @@ class QueueFailover:
         registered = self._queues.registry.queues
         for queue in [queue for key, queue in registered.items() if theirs(*key)]:
             self._queues.registry.forget(queue)
-            _give_up(queue)
+            queue.unload()
             for consumer in self._queues.hosted.forget(queue):
                 consumer.session.send(Message(kinds.UNCONSUME, consumer.name))
         self._queues.registry.job_ends.forget(theirs)
@@ -119,14 +119,3 @@ def _start_delivering(queues: Sequence[Queue]) -> None:
     for queue in queues:
         queue.is_awaiting_claims = False
         queue.run()
-
-
-def _give_up(queue: Queue) -> None:
-    """Drop a queue's in-memory messages and timers, so that this node no longer delivers or expires them."""
-    window = queue.window
-    queue.window = None
-    queue.drop_alarm()
-    if window is not None:
-        for entry in (*window.entries.values(), *window.settling.values()):
-            entry.cancel()
-        window.release()

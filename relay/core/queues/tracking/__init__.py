@@ -4,7 +4,9 @@
 
     labels      recognizes tracked jobs
     reports     takes their progress and results from workers
+    results     stores a result before its job is deleted, and holds those that have no room
     ends        stores how they ended, and finds those records again
+    refusals    reports a problem while those records have no room
     status      works out the status of one job
     followers   wakes the requests that wait for a change
     requests    checks the requests that present a handle, and passes them to the leader
@@ -12,7 +14,7 @@
 Invariants:
     - The queue is the only source of a job's state. Its end record counts only once the job has left the queue, so a
       crash between the two writes shows a follower nothing that could later be taken back.
-    - A result is stored before its job is deleted.
+    - A result is stored before its job is deleted. It may use the job's space already, so that a full store drains.
     - Progress and results arrive in the frames that renew and acknowledge a job, which only its holder can send. They
       are never published, so no subscriber, bridge or webhook of any version can get them.
     - ``gone`` is said only by a leader that has just confirmed that it still leads.

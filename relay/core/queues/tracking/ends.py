@@ -23,12 +23,13 @@ from itertools import count
 from typing import TYPE_CHECKING, Final, NamedTuple
 from zlib import crc32
 
-from twisted.internet.defer import DeferredLock
+from twisted.internet.defer import Deferred, DeferredLock
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from relay import errors
 from relay.core.queues.reads import read_item, read_items
+from relay.core.queues.tracking.refusals import RefusedResults
 from relay.interfaces.records import END_LOG_PREFIX, PRIORITY_DEFAULT, QueueItem, QueuePut, is_end
 from relay.util.log_throttle import LogThrottle
 from relay.util.timer_wheel import TimerCall
@@ -139,11 +140,19 @@ class JobEnds:
         self._sweeps = TimerCall(self._sweep)
         self._throttle = LogThrottle(registry.clock)
         self.writing = 0
+        self.refusals = RefusedResults(registry.clock)
 
     def record(
-        self, queue: Queue, end: JobEnd, done: Callable[[errors.RelayError | None], object] | None = None
+        self,
+        queue: Queue,
+        end: JobEnd,
+        job_bytes: int,
+        done: Callable[[errors.RelayError | None], object] | None = None,
     ) -> None:
-        """Submit a record to the store at once, and call ``done`` with its error or None. An error is also logged."""
+        """Submit a record to the store at once, and call ``done`` with its error or None. An error is also logged.
+
+        ``job_bytes`` is the size of the job that the record replaces.
+        """
         now_ms = self._registry.now_ms()
         expires_ms = now_ms + int(queue.rule.result_ttl_s * 1000)
         # A record is never due, so a node that takes the log for an ordinary queue does not report it as overdue.
@@ -157,13 +166,18 @@ class JobEnds:
             PRIORITY_DEFAULT,
         )
         put.queue_bytes_max = queue.rule.bytes_max
+        put.freed_bytes = job_bytes
 
         def stored(batch: Sequence[QueuePut]) -> None:
             if not batch:
                 return  # A cluster's store reports rejected puts first, and then the rest of the batch.
             self.writing -= 1
-            if put.error is not None:
+            if put.error is None:
+                self.refusals.note_stored(queue.realm, queue.name, len(put.frame))
+            else:
                 self._log_failure(queue, put.error)
+                if isinstance(put.error, errors.Full):
+                    self.refusals.note_refused(queue.realm, queue.name, len(put.frame))
             if done is not None:
                 done(put.error)
 
@@ -179,6 +193,18 @@ class JobEnds:
                 error=str(error),
                 others=suppressed,
             )
+
+    async def purge(self, realm: str, queue: str) -> int:
+        """Delete all records of a queue, and return their number. Raises ``RelayError``."""
+        purged: Deferred[int | errors.RelayError] = Deferred()
+        self._registry.store.purge(realm, end_log_of(realm, queue), False, purged.callback)
+        outcome = await purged
+        if isinstance(outcome, errors.RelayError):
+            raise outcome
+
+        self._drop_index((realm, queue))
+        self.refusals.forget(realm, queue)
+        return outcome
 
     async def find(self, realm: str, queue: str, number: int, digest: str) -> JobEnd | None:
         """Return the last record of the job with this number and handle, or None. Raises ``RelayError``."""
@@ -223,6 +249,7 @@ class JobEnds:
         """Drop the indexes of the queues for which ``is_lost(realm, name)`` is true. Their store may lose records."""
         for key in [key for key in self._indexes if is_lost(*key)]:
             self._drop_index(key)
+        self.refusals.hand_over(is_lost)
 
     def _drop_index(self, key: tuple[str, str]) -> None:
         self._indexes.pop(key, None)

@@ -1,5 +1,5 @@
 local queues_max, skip_to = tonumber(ARGV[3]), get_number('skip_to')
-local function put(body, name, size, now, due, expires, key, key_until, digest, bytes_max, is_realm_full)
+local function put(body, name, size, now, due, expires, key, key_until, digest, bytes_max, is_realm_full, needs_room)
   local key_field = #name .. ' ' .. name .. key
   local original = key ~= '' and redis.call('HGET', keys, key_field)
   if original then
@@ -10,8 +10,8 @@ local function put(body, name, size, now, due, expires, key, key_until, digest, 
     end
   end
 
-  if is_full then return REDIS_FULL, 0 end
-  if is_realm_full then return REALM_FULL, 0 end
+  if is_full and needs_room then return REDIS_FULL, 0 end
+  if is_realm_full and needs_room then return REALM_FULL, 0 end
   local queue = find_queue(name) or create_queue(name, queues_max)
   if not queue then return TOO_MANY_QUEUES, 0 end
   if bytes_max > 0 and queue.waiting + queue.dead + size > bytes_max then return QUEUE_FULL, 0 end

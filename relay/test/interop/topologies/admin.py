@@ -143,6 +143,14 @@ async def tracked_job_is_cancelled_anywhere(fleet):
 
 
 @behaviour("queues and inboxes")
+async def results_are_purged_anywhere(fleet):
+    handle = (await fleet.a.api("enqueue", queue="jobs.forgotten", track=True))["handle"]
+    await fleet.a.api("job.cancel", handle=handle)
+    assert_equal((await fleet.b.api("queue.forget", queue="jobs.forgotten"))["messages"], 1)
+    assert_equal((await fleet.c.api("job.status", handle=handle))["state"], "gone")
+
+
+@behaviour("queues and inboxes")
 async def one_job_is_found_cancelled_or_run_anywhere(fleet):
     queue = "jobs.single"
     values = await fleet.b.consume(queue)

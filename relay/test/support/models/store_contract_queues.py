@@ -279,6 +279,20 @@ class QueueContract(Contract):
         await self.settle(store, 2, ACKED)
         self.assertEqual(await self.put(store, self.message(bytes(50), queue_bytes_max=limit)), [3])
 
+    async def test_freed_bytes_do_not_lift_the_limit_of_the_queue(self) -> None:
+        store = self.store()
+        refused = self.message(bytes(50), queue_bytes_max=OVERHEAD_BYTES, freed_bytes=1000)
+        await self.ask(store, store.queues.put, [refused])
+        self.assertIsInstance(refused.error, Full)
+
+    async def test_replacement_needs_room_only_for_its_growth(self) -> None:
+        job_bytes = OVERHEAD_BYTES + 100
+        store = self.store(realm_bytes_max=job_bytes + 10)
+        await self.put(store, self.message(bytes(100)))
+        batch = [self.message(bytes(size), "results", freed_bytes=job_bytes) for size in (111, 110, 101, 100)]
+        await self.ask(store, store.queues.put, batch)
+        self.assertEqual([put.number for put in batch], [0, 1, 0, 2])
+
     async def test_queues_and_histories_share_realm_limit(self) -> None:
         store = self.store(realm_bytes_max=3 * (OVERHEAD_BYTES + 100))
         await self.append(store, self.publication(bytes(100)))

@@ -80,6 +80,20 @@ class RedisQueueScenarios(QueueContract):
         store, _ = await self.fill_realm()
         self.assertIsNone(await self.append_error(store, messages_max=2))
 
+    async def assert_accepts_only_smaller_replacement(self, store):
+        batch = [self.message(bytes(size), "results", freed_bytes=1000) for size in (1000, 10)]
+        await self.ask(store, store.queues.put, batch)
+        self.assertEqual([type(put.error) for put in batch], [Full, type(None)])
+
+    async def test_replacement_needs_room_only_for_its_growth(self):
+        store, _ = await self.fill_realm()
+        await self.assert_accepts_only_smaller_replacement(store)
+
+    async def test_full_redis_accepts_a_smaller_replacement(self):
+        await self.put(self.store(), self.message())
+        self.redis.call("CONFIG", "SET", "maxmemory", 1)
+        await self.assert_accepts_only_smaller_replacement(self.store())
+
     async def test_acknowledgement_frees_full_realm(self):
         store, measure = await self.fill_realm()
         await self.settle(store, 1, ACKED)

@@ -203,6 +203,10 @@ class Jobs(Comparison):
             compare("purged", len(self._queue.jobs), count)
         self._queue.purge()
 
+    def purge_results(self):
+        self._operate("forget")
+        self._queue.ends.clear()
+
     # --- checks ---------------------------------------------------------------------------------------------------
 
     def prepare_for_tick(self):

@@ -106,6 +106,7 @@ STEPS = {
         (1, step(Jobs.pause, by_operator=FLAG)),
         (3, step(Jobs.resume, by_operator=FLAG)),
         (1, step(Jobs.purge, by_operator=FLAG)),
+        (2, step(Jobs.purge_results)),
     ),
     Keys: weighted(
         (5, step(Keys.put, name=KEY_NAME, value=UNIQUE, lease_number=st.none() | NUMBER, only_if_absent=FLAG)),

@@ -15,7 +15,6 @@ from relay.config.schedules import Schedule
 from relay.core.permissions import Permissions
 from relay.core.queues import _job_changes, _job_listing
 from relay.core.queues.cluster.claims import claim
-from relay.core.queues.cluster.failover import _give_up
 from relay.core.queues.settlement import REASON_CHARS_MAX
 from relay.test.support.fixtures.job_case import DAY_S, RULE, JobCase
 from relay.wire import kinds
@@ -539,7 +538,7 @@ class RaceTests(JobCase):
         self.failure_of(errors.Unavailable, "queue.cancel", offset=offset)
 
     def lose_leadership(self):
-        _give_up(self.core.queues.registry.queues.pop(("default", "jobs")))
+        self.core.queues.registry.queues.pop(("default", "jobs")).unload()
         self.finish_work()
 
     def test_nothing_is_stored_after_a_leader_change(self):

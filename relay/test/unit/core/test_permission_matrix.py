@@ -573,7 +573,7 @@ ROLES = {
     "operate": """
         channel.purge channel.subscribe channel.unsubscribe channel.remove queue.requeue queue.remove queue.purge
         queue.pause queue.resume session.end session.refresh token.revoke token.check webhook.retry tunnel.close
-        room.reload queue.cancel queue.run retained.delete
+        room.reload queue.forget queue.cancel queue.run retained.delete
     """,
     "admin": """
         application.running

@@ -64,7 +64,7 @@ OPERATIONS = {
     **_each("channel.subscribe channel.unsubscribe channel.remove", _named("operate", channel=NAME, user=ABSENT)),
     **_each("queue.peek queue.jobs queue.workers", _named("read", queue=NAME)),
     **_each("queue.requeue queue.remove", _named("operate", queue=NAME, offsets=[1])),
-    **_each("queue.purge queue.pause queue.resume", _named("operate", queue=NAME)),
+    **_each("queue.purge queue.forget queue.pause queue.resume", _named("operate", queue=NAME)),
     "queue.job": _named("read", queue=NAME, offset=1),
     **_each("queue.cancel queue.run", _named("operate", queue=NAME, offset=1)),
     "queue.withdraw": _named("publish", queue=NAME, offset=1, cancel_key="a key that no job of this queue has"),

@@ -95,7 +95,7 @@ class RealmLimitTests(SynchronousTestCase):
     """Capacity is checked before a command is proposed, so commands in flight can exceed a store's limit."""
 
     def assert_recovers_when_drained(self, store: Store) -> None:
-        """Assert that a full store rejects puts, accepts acknowledgements, and then accepts puts again."""
+        """Assert that a full store rejects puts, accepts replacements and acks, and then accepts puts again."""
         cluster = SlotCluster(self.mktemp(), store=store)
         self.addCleanup(cluster.close)
         queues = cluster.nodes[1].queues
@@ -114,6 +114,9 @@ class RealmLimitTests(SynchronousTestCase):
         while not put(7):
             count += 7
         self.assertEqual(put(1), {Full})
+        for size, refusals in ((60_000, {Full}), (29_000, set())):
+            replacement = QueuePut("r", "q", bytes(size), NOW_MS, freed_bytes=30_000)
+            self.assertEqual(stored(queues.put, [replacement]), refusals)
 
         self.assertEqual(
             stored(queues.settle, [QueueSettlement("r", "q", index + 1, ACKED) for index in range(count)]), set()

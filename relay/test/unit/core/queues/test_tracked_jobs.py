@@ -10,7 +10,7 @@ from relay.cluster.slots.manager import slot_number
 from relay.config import Config
 from relay.config.queues import QueueLimits
 from relay.core.authorization import access_requests_of
-from relay.core.queues.tracking import ends
+from relay.core.queues.tracking import ends, refusals, results
 from relay.core.queues.window import CANCELLED_MARK
 from relay.node.deployment import choose_deployment
 from relay.redis.state.keyspace import partition_of
@@ -360,6 +360,170 @@ class FullLogTests(TrackedCase):
     def test_handler_without_results_is_not_affected(self):
         reply = self.report(kinds.ACK, self.track())
         self.assertEqual((reply.kind, self.queue.waiting, self.queue.dead), (kinds.REPLY, 0, 0))
+
+    def problems(self):
+        return list(self.core.queues.registry.job_ends.refusals.problems())
+
+    def test_problem_names_the_queue_only_to_operators(self):
+        self.report(kinds.ACK, self.track(), result=1)
+        (problem,) = self.problems()
+        self.assertIn("queue 'jobs' of realm 'default'", problem.message)
+        self.assertNotIn("'jobs'", problem.describe_publicly()["message"])
+
+    def test_problem_ends_by_itself(self):
+        self.report(kinds.ACK, self.track(), result=1)
+        self.core.clock.advance(refusals.PROBLEM_S)
+        self.assertEqual(self.problems(), [])
+
+    def test_purge_of_results_ends_the_problem(self):
+        self.report(kinds.ACK, self.track(), result=1)
+        self.execute("queue.forget")
+        self.assertEqual(self.problems(), [])
+
+    def test_purge_of_results_keeps_the_jobs_and_makes_room(self):
+        job = self.track()
+        self.assertEqual(self.execute("queue.forget").messages, 1)
+        self.report(kinds.ACK, job, result=1)
+        self.assertEqual(self.state(job), "done")
+
+    def test_client_cannot_purge_results(self):
+        self.follower.send(kinds.QUEUE_KIND, "jobs", {"op": "purge_results"})
+        self.assertEqual(self.answers(), [errors.BadBody.label])
+
+
+class FullStoreTests(TrackedCase):
+    def setUp(self):
+        super().setUp()
+        self.worker = self.core.worker()
+        self.job = self.track(name="a-name-that-makes-the-job-larger-than-a-small-result")
+        self.core.queue_store._quota.bytes_max = 1
+
+    def test_result_may_use_the_space_of_its_job(self):
+        self.report(kinds.ACK, self.job, result=1)
+        self.assertEqual(self.state(self.job), "done")
+
+    def test_end_without_a_result_is_recorded(self):
+        self.report(kinds.ACK, self.job)
+        self.assertEqual(self.state(self.job), "done")
+
+    def test_cancellation_is_recorded(self):
+        self.report(kinds.NACK, self.job)
+        self.request(self.job, "cancel")
+        self.assertEqual(self.state(self.job), "cancelled")
+
+    def test_result_that_is_larger_than_its_job_needs_room(self):
+        self.report(kinds.ACK, self.job, result="x" * 1000)
+        self.assertEqual(self.state(self.job), "dead")
+
+
+class PauseForResultsTests(TrackedCase):
+    rule = replace(RULE, bytes_max=3000, held_bytes_max=1500, result_ttl_s=20, deliveries_max=1, backoff_s_min=0)
+    config = Config(queue_limits=QueueLimits(pause_for_results=True))
+    later = True
+
+    def setUp(self):
+        super().setUp()
+        self.registry = self.core.queues.registry
+        self.finished = self.start_job()
+        self.report(kinds.ACK, self.finished, result="x" * 2700)
+        self.held = self.track(ordering_key="a")
+        self.running = self.track()
+        self.received(self.worker)
+        self.reply = self.report(kinds.ACK, self.held, result="held")
+
+    def retry(self):
+        self.core.pass_time(results.RETRY_S + 0.2)
+        self.finish_work()
+
+    def make_room(self):
+        self.execute("queue.forget")
+        self.retry()
+
+    def test_no_further_job_starts(self):
+        self.track()
+        self.retry()
+        self.assertEqual((self.received(self.worker), self.queue.held_by), ([], "results"))
+
+    def test_job_is_still_running(self):
+        self.retry()
+        self.assertEqual(self.state(self.held), "running")
+
+    def test_consumer_is_not_told_that_the_result_is_stored(self):
+        self.assertEqual(self.reply.get(kinds.ERROR_NAME), "full")
+
+    def test_result_is_stored_without_another_run(self):
+        self.make_room()
+        self.assertEqual((self.request(self.held)["result"], self.received(self.worker)), ("held", []))
+
+    def test_purged_result_is_gone(self):
+        self.assertEqual(self.state(self.finished), "done")
+        self.make_room()
+        self.assertEqual(self.state(self.finished), "gone")
+
+    def test_queue_and_ordering_key_continue(self):
+        successor = self.track(ordering_key="a")
+        self.make_room()
+        self.assertEqual(self.received(self.worker), [successor.offset])
+
+    def test_expiry_of_results_ends_the_pause_and_the_problem(self):
+        self.core.pass_time(40)
+        self.core.queue_store.sweep()
+        self.core.queue_store.sweep()
+        self.retry()
+        self.assertEqual((self.queue.held_by, list(self.registry.job_ends.refusals.problems())), ("", []))
+
+    def test_result_outlasts_its_consumer(self):
+        self.report(kinds.ACK, self.running, result=2)
+        self.worker.send(kinds.UNCONSUME, "jobs")
+        self.make_room()
+        self.assertEqual([self.state(self.held), self.state(self.running)], ["done", "done"])
+        self.assertEqual((self.queue, self.registry.memory.bytes, self.registry.settling), (None, 0, 0))
+
+    def test_result_outlasts_another_error_of_the_store(self):
+        self.core.later.error = errors.Unavailable("the file is in use")
+        self.retry()
+        self.core.later.error = None
+        self.make_room()
+        self.assertEqual(self.state(self.held), "done")
+
+    def test_stop_does_not_wait_for_room(self):
+        self.core.queues.hosted.stop_delivering()
+        self.report(kinds.ACK, self.running, result=2)
+        self.assertFalse(self.core.queues.hosted.has_running_jobs())
+
+    def test_job_runs_again_after_a_restart(self):
+        self.restart()
+        self.assertIn(self.held.offset, self.received(self.core.worker()))
+
+    def test_result_that_can_never_fit_makes_a_dead_letter(self):
+        self.report(kinds.ACK, self.running, result="x" * 3000)
+        self.assertEqual(self.state(self.running), "dead")
+
+    def test_job_whose_result_cannot_be_held_runs_again_without_a_failure(self):
+        self.report(kinds.ACK, self.running, result="x" * 1500)
+        self.make_room()
+        (delivery,) = self.worker.receive(kinds.PUSH)
+        self.assertEqual((delivery.get(kinds.OFFSET), delivery.get(kinds.DELIVERIES)), (self.running.offset, 1))
+
+    def test_no_further_result_is_held_while_memory_is_full(self):
+        self.registry.memory.bytes += self.config.queue_limits.memory_bytes_max
+        self.report(kinds.ACK, self.running, result=2)
+        self.make_room()
+        self.assertEqual(self.received(self.worker), [self.running.offset])
+
+    def test_purge_of_the_jobs_ends_the_pause(self):
+        self.follower.send(kinds.QUEUE_KIND, "jobs", {"op": "purge"})
+        self.finish_work()
+        self.retry()
+        self.assertEqual((self.queue.held_by, self.registry.memory.bytes), ("", 0))
+
+    def test_former_leader_drops_the_result_and_keeps_the_job(self):
+        self.registry.queues.pop(("default", "jobs")).unload()
+        self.make_room()
+        self.retry()
+        self.assertEqual(self.registry.memory.bytes, 0)
+        self.restart()
+        self.assertEqual(self.state(self.held), "waiting")
 
 
 class SlowStoreTests(TrackedCase):
