@@ -114,8 +114,8 @@ class RealmLimitTests(SynchronousTestCase):
         while not put(7):
             count += 7
         self.assertEqual(put(1), {Full})
-        for size, refusals in ((60_000, {Full}), (29_000, set())):
-            replacement = QueuePut("r", "q", bytes(size), NOW_MS, freed_bytes=30_000)
+        for freed_bytes, refusals in ((1, {Full}), (31_000, set())):
+            replacement = QueuePut("r", "q", bytes(30_000), NOW_MS, freed_bytes=freed_bytes)
             self.assertEqual(stored(queues.put, [replacement]), refusals)
 
         self.assertEqual(
