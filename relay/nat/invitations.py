@@ -24,7 +24,7 @@ class CallTarget(msgspec.Struct, frozen=True):
     """The intended callee of a call.
 
     ``ring`` is the invitation to send. ``may`` contains patterns for the users that the caller is permitted to call
-    (its ``direct`` permission).
+    (its ``direct`` permission). The sessions in ``skip`` are not invited.
     """
 
     ring: CallInvite
@@ -32,6 +32,7 @@ class CallTarget(msgspec.Struct, frozen=True):
     session: str
     device: str
     may: tuple[str, ...]
+    skip: tuple[str, ...] = ()
 
 
 def eligible_sessions(hub: Hub, realm: str, target: CallTarget) -> list[Session]:
@@ -63,7 +64,10 @@ def eligible_sessions(hub: Hub, realm: str, target: CallTarget) -> list[Session]
     ]
     if not permitted:
         raise errors.Denied("the other side has no permission `direct` for this user")
-    return permitted
+    invited = [session for session in permitted if session.id not in target.skip]
+    if not invited:
+        raise errors.NoProvider("the caller has skipped all of the user's sessions")
+    return invited
 
 
 async def first_accepted(attempts: list[Deferred[CallInvite]], combine_errors: CombineErrors) -> CallInvite:

@@ -17,7 +17,7 @@ from relay.nat.address_proofs import AddressProofs
 from relay.nat.ice.nat_detection import Kind
 from relay.nat.ice.strategies import Method, StrategyStats
 from relay.nat.signaling import _FRAMES, PREFIX, SignalingService
-from relay.wire.signaling import CallInvite, Credentials, Ways, _ReportedPath
+from relay.wire.signaling import SKIPPED_SESSIONS_MAX, CallInvite, Credentials, Ways, _ReportedPath
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -27,6 +27,7 @@ RESULTS_MAX: Final = 4
 
 Name = Annotated[str, Meta(max_length=255)]
 CallId = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_-]{1,63}$")]
+_SkippedSessions = Annotated[tuple[Name, ...], Meta(max_length=SKIPPED_SESSIONS_MAX)]
 _Reason = Annotated[str, Meta(max_length=200, pattern=r"\A[^\x00-\x1f\x7f-\x9f]*\Z")]
 """Excludes control characters, because the command line prints it on an operator's terminal."""
 
@@ -52,9 +53,11 @@ class DirectProcedures:
         device: Name = "",
         ways: Ways = (),
         info: Any = None,
+        skip: _SkippedSessions = (),
     ) -> CallInvite:
         """Invite a user's clients, or one session, to a call. The reply describes the session that accepted."""
-        return await self._signaling.call(ctx.session, user, session, device, CallInvite("", "", info=info, ways=ways))
+        details = CallInvite("", "", info=info, ways=ways)
+        return await self._signaling.call(ctx.session, user, session, device, details, skip)
 
     @app.pull
     async def rejoin(

@@ -22,6 +22,9 @@ each participant's address to the other, so each needs the ``direct`` permission
 A leg migrates with its session. If a session is lost, the other client gets ``$direct.end "CALL lost"``, and either
 client can restore both legs with ``$direct.rejoin``. That works like an invitation, with the same permission checks,
 and needs no state on any node: the clients recognize each other.
+
+An invitation for one of relay's own services, such as a forwarded port, goes only to the client that offers it. That
+client is looked up with a rejoin request whose key names the service, so no node keeps a list that could be stale.
 """
 
 from __future__ import annotations
@@ -48,7 +51,16 @@ from relay.util.node_ids import NodeMask
 from relay.wire import handshake, internode, kinds
 from relay.wire.internode import Target
 from relay.wire.message import Message
-from relay.wire.signaling import _LOST, _REJOIN, _REJOIN_WAY, CallAccepted, CallInvite, _ReportedPath
+from relay.wire.signaling import (
+    _LOST,
+    _REJOIN,
+    _REJOIN_WAY,
+    SERVICE_KEY_PREFIX,
+    CallAccepted,
+    CallInvite,
+    _ReportedPath,
+    service_key,
+)
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -62,6 +74,8 @@ _FRAMES: Final = "$direct.frames"
 CHECK: Final = "$direct.check"
 """Asks another node whether it still has a leg. It is not passed on to the client."""
 REJOIN_TIMEOUT_S: Final = 5.0
+LOOKUP_TIMEOUT_S: Final = 3.0
+"""How long a silent session can delay an invitation for a service that no other session offers."""
 LOCATE_INTERVAL_S: Final = 5.0
 """How often a leg looks up the other session in the routing table, to notice that its node has failed."""
 END_RETRY_S: Final = 1.0
@@ -142,11 +156,13 @@ class SignalingService:
     def __len__(self) -> int:
         return len(self._calls)
 
-    async def call(self, caller: Session, user: str, session: str, device: str, details: CallInvite) -> CallInvite:
+    async def call(
+        self, caller: Session, user: str, session: str, device: str, details: CallInvite, skip: tuple[str, ...] = ()
+    ) -> CallInvite:
         """Invite a user's clients, or one session, and return the first that accepts.
 
         ``details`` contains the fields that the caller supplied for the invitation: its application data (``info``) and
-        the transports that it supports (``ways``). Raises ``RelayError``.
+        the transports that it supports (``ways``). The sessions in ``skip`` are not invited. Raises ``RelayError``.
         """
         await _authorize_call(caller, user, session)
         self._check_session_limit(caller)
@@ -156,11 +172,13 @@ class SignalingService:
         leg.is_caller = True
         invite = _describe_session(caller, leg.call_id, details.ways)
         invite.info = details.info
-        target = CallTarget(invite, user, session, device, Delegation.of(caller, "direct").patterns)
+        target = CallTarget(invite, user, session, device, Delegation.of(caller, "direct").patterns, skip)
 
         node_masks: list[NodeMask] = []
         try:
             node_masks = await self._find_callee_nodes(realm, target)
+            if user and service_key(invite.info):
+                target = await self._narrow_to_provider(node_masks, realm, target)
             attempts = self._invite_remotely(node_masks, realm, RING, target)
             local_attempt = start_coroutine(self._invite(realm, target))
             accepted = await first_accepted([local_attempt, *attempts], combined_error)
@@ -180,6 +198,8 @@ class SignalingService:
     async def rejoin(self, sender: Session, user: str, session: str, device: str, call: str, key: str) -> CallInvite:
         """Restore a call with the client that recognizes ``call`` and ``key``, and describe its current session.
 
+        If ``key`` names a service, describe the session that offers it, and set up no call.
+
         Raises:
             Gone: The other client has closed the call.
             Conflict: The call has failed on the other side.
@@ -196,15 +216,14 @@ class SignalingService:
         self._pending_rejoins[sender] += 1
         try:
             node_masks = await self._find_callee_nodes(realm, target)
-            attempts = self._invite_remotely(node_masks, realm, _REJOIN, target)
-            local_attempt = start_coroutine(self._invite_to_rejoin(realm, target))
-            accepted = await first_accepted([local_attempt, *attempts], combined_rejoin_error)
+            accepted = await self._find_key_holder(node_masks, realm, target)
         finally:
             self._pending_rejoins[sender] -= 1
             if not self._pending_rejoins[sender]:
                 del self._pending_rejoins[sender]
 
-        self._add_rejoined_leg(call, sender, accepted)
+        if not key.startswith(SERVICE_KEY_PREFIX):
+            self._add_rejoined_leg(call, sender, accepted)
         return self._with_local_servers(accepted)
 
     def forward(self, sender: Session, name: str, text: bytes, codec: int) -> Deferred[Any]:
@@ -323,6 +342,22 @@ class SignalingService:
         )
         return invitation.cancel
 
+    async def _narrow_to_provider(self, node_masks: list[NodeMask], realm: str, target: CallTarget) -> CallTarget:
+        """Restrict an invitation for a service to the session that offers it, if one says so in time."""
+        # The lookup needs an ID of its own, because a node before 0.8 sets up a leg for it, and later reports it lost.
+        lookup = msgspec.structs.replace(target.ring, call=self._random_id(), info=service_key(target.ring.info))
+        try:
+            provider = await self._find_key_holder(node_masks, realm, msgspec.structs.replace(target, ring=lookup))
+        except errors.RelayError:
+            return target  # A provider before 0.8 answers only the invitation itself.
+        return msgspec.structs.replace(target, session=provider.session)
+
+    async def _find_key_holder(self, node_masks: list[NodeMask], realm: str, target: CallTarget) -> CallInvite:
+        """Send a rejoin request to the matching sessions on all nodes, and describe the first that knows its key."""
+        attempts = self._invite_remotely(node_masks, realm, _REJOIN, target)
+        local_attempt = start_coroutine(self._invite_to_rejoin(realm, target))
+        return await first_accepted([local_attempt, *attempts], combined_rejoin_error)
+
     # --- this node's sessions -------------------------------------------------------------------------------------
 
     async def _invite(self, realm: str, target: CallTarget) -> CallInvite:
@@ -353,10 +388,12 @@ class SignalingService:
         """Ask the matching local sessions whether their client is in the call, and describe the one that is."""
         call = target.ring.call
         message = handshake.write(kinds.PULL, self._with_local_servers(target.ring), name=_REJOIN)
+        is_lookup = target.ring.info.startswith(SERVICE_KEY_PREFIX)
 
         async def invite_session(session: Session) -> CallInvite:
-            await self._node.pull_session(session, message, REJOIN_TIMEOUT_S)
-            self._add_rejoined_leg(call, session, target.ring)
+            await self._node.pull_session(session, message, LOOKUP_TIMEOUT_S if is_lookup else REJOIN_TIMEOUT_S)
+            if not is_lookup:
+                self._add_rejoined_leg(call, session, target.ring)
             return _describe_session(session, call, ())
 
         sessions = eligible_sessions(self._hub, realm, target)

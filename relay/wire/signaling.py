@@ -11,6 +11,7 @@ import msgspec
 from msgspec import Meta
 
 from relay.wire._masked_repr import masked_repr
+from relay.wire.files import PEER
 
 PUNCH: Final = "punch"
 """The name of the transport that Python clients support, which is UDP hole punching.
@@ -29,7 +30,27 @@ _REPORT_PATH: Final = "$direct.path"
 """The procedure with which a client tells its node which path it sends on, for the console."""
 _ReportedPath = Literal["direct", "turn", "node"]
 
+TUNNEL_SERVICE: Final = "tunnel"
+"""The key under which an invitation's ``info`` names a forwarded service."""
+SERVICE_KEY_PREFIX: Final = "service:"
+"""Starts the key of a ``$direct.rejoin`` that restores no call, but looks up the provider of a service.
+
+Every node since 0.4 passes that request to all of a user's clients, and no client shows it to its application.
+"""
+SKIPPED_SESSIONS_MAX: Final = 16
+"""The maximum number of sessions that a caller can exclude from an invitation."""
+
 Ways = Annotated[tuple[Annotated[str, Meta(max_length=32)], ...], Meta(max_length=8)]
+
+
+def service_key(info: object) -> str:
+    """Return the lookup key of the service that an invitation's ``info`` names, or "" if it is for an application."""
+    if not isinstance(info, dict) or len(info) != 1:
+        return ""
+    if info.get(PEER) is True:
+        return SERVICE_KEY_PREFIX + PEER
+    name = info.get(TUNNEL_SERVICE)
+    return f"{SERVICE_KEY_PREFIX}{TUNNEL_SERVICE}:{name}" if isinstance(name, str) else ""
 
 
 class CallInvite(msgspec.Struct, omit_defaults=True):

@@ -32,7 +32,8 @@ const REJOIN_MS_MAX = 4000;
 const WATCH_MS = 1000;
 const ENDED_MAX = 256; // This many ended conversations are remembered, to answer a client that tries to rejoin one.
 const ERROR_CHARACTERS_MAX = 200;
-const CODES = { denied: 21, noReceiver: 30, conflict: 36, gone: 37, connectionClosed: 44 };
+const FILE_SERVICE_KEY = "service:file"; // A rejoin request with this key looks up the client that receives files.
+const CODES = { denied: 21, refused: 24, noReceiver: 30, conflict: 36, gone: 37, connectionClosed: 44 };
 
 const failure = (code, text) => new RequestError(text, code, false, "unknown");
 
@@ -561,6 +562,9 @@ export class Directs extends Map {
     this.client = client;
     this.ways = [REJOIN_WAY];
     this._endedCleanly = new Map(); // "CALL KEY" -> boolean, oldest first
+    this._application = null; // {handler, accept}
+    this._fileReceiver = null; // The same, for the invitations of a file's sender.
+    this._hasWarnedOfVerdict = false;
     const rest = (event) => {
       const at = event.value.indexOf(" ");
       return [this.get(event.value.slice(0, at < 0 ? undefined : at)), event.value.slice(at + 1)];
@@ -586,7 +590,52 @@ export class Directs extends Map {
     });
   }
 
+  /** Starts accepting the application's invitations. */
+  take(handler, accept) {
+    this._application = { handler, accept };
+    this.client.own.set("$direct.ring", (ring, call) => this._acceptInvitation(ring, call));
+  }
+
+  /** Starts accepting the invitations of clients that send files. */
+  takeFiles(handler) {
+    this._fileReceiver = { handler, accept: () => true };
+    this.client.own.set("$direct.ring", (ring, call) => this._acceptInvitation(ring, call));
+  }
+
+  /** Resolves with the ID of the session in which a user receives files. */
+  async findFileReceiver(user, device) {
+    const call = crypto.randomUUID();
+    try {
+      return (await this.client.call("$direct.rejoin", { call, key: FILE_SERVICE_KEY, user, device })).session;
+    } finally {
+      this.client.call("$direct.end", call).catch(() => {
+        // A node before 0.8 has set up a call. It also ends with the session.
+      });
+    }
+  }
+
+  async _acceptInvitation(ring, call) {
+    const isForFileReceiver = ring.info?.file === true && this._fileReceiver !== null;
+    const { handler, accept } = (isForFileReceiver ? this._fileReceiver : this._application) ?? {};
+    const verdict = accept ? await accept(ring) : false;
+    if (verdict === false) throw new RequestError("declined", CODES.refused, false, "not_done");
+    if (!verdict && !this._hasWarnedOfVerdict) {
+      this._hasWarnedOfVerdict = true;
+      console.warn(
+        `relay: the accept callback of onDirect returned ${verdict}, which admits the user "${ring.user ?? ""}"; ` +
+          "return false to decline, or true to accept",
+      );
+    }
+
+    const direct = this.begin(ring, false);
+    call.signal.addEventListener("abort", () => direct._end("another client took the call"), { once: true });
+    await handler(direct);
+    setTimeout(() => (direct._isAccepted = true)); // After the reply has been sent.
+    return { ways: this.ways };
+  }
+
   _acceptRejoin(peer) {
+    if (peer.info === FILE_SERVICE_KEY && this._fileReceiver) return;
     const hasEndedCleanly = this._endedCleanly.get(`${peer.call} ${peer.info}`);
     if (hasEndedCleanly) throw failure(CODES.gone, "the other side has closed the conversation");
     if (hasEndedCleanly === false) {

@@ -22,6 +22,7 @@ const TRANSFERS_MAX = 16;
 const SENDER_TRANSFERS_MAX = 8;
 const BEGUN_MAX = 8;
 const DAMAGED_MAX = 3;
+const SKIPPED_SESSIONS_MAX = 16;
 const IDLE_MS = 30_000;
 const LONG_MS = 600_000;
 const CODES = { badName: 13, badBody: 14, refused: 24, noReceiver: 30, noProvider: 31, notFound: 35, limit: 41 };
@@ -155,6 +156,30 @@ function peerOf(client, user, device, wantsDirect) {
     Promise.resolve(calling).then((each) => each && each.close());
     direct = calling = undefined;
   };
+  const invite = async (skip) => {
+    const found = await call({ user, device, skip });
+    if (!found || !skip.includes(found.session)) return found;
+    found.close(); // A node before 0.8 ignores `skip`, and looks nothing up.
+    const lookup = (await client._conversations()).findFileReceiver(user, device);
+    return lookup.then((receiver) => call({ session: receiver }), () => undefined);
+  };
+  // Another of the user's programs may accept the invitation. The next one then skips it.
+  const offerByInvitation = async (ask) => {
+    const skip = [];
+    while (skip.length <= SKIPPED_SESSIONS_MAX) {
+      calling = invite(skip);
+      const found = await calling;
+      if (!found) break;
+      try {
+        return await ask({ session: found.session });
+      } catch (error) {
+        if (error.code !== CODES.noProvider) throw error;
+      }
+      found.close();
+      skip.push(found.session);
+    }
+    return undefined;
+  };
   return {
     close,
     async offer(offer) {
@@ -162,9 +187,9 @@ function peerOf(client, user, device, wantsDirect) {
       const ask = (target) => client.call("file.offer", offer, { ...target, timeoutMs: LONG_MS });
       const accepted = await ask({ user, device }).catch(async (error) => {
         // The offer went only to the user's newest session. An invitation reaches all of them.
-        const found = error.code === CODES.noProvider && (await (calling = call({ user, device })));
-        if (!found) throw error;
-        return ask({ session: found.session });
+        const response = error.code === CODES.noProvider && (await offerByInvitation(ask));
+        if (!response) throw error;
+        return response;
       });
       ({ session } = accepted);
       const mine = (calling ??= call({ session }));
@@ -366,7 +391,7 @@ export async function receiveFiles(client, options) {
   client.own.set("file.cancel", (mark, call) => receiver.cancel(call.from.user, mark));
   if (options.direct ?? true) {
     const called = (direct) => direct.register("file.data", (piece) => receiver.take(direct.user, piece, direct.path));
-    await client.onDirect(called, { accept: ({ info }) => info?.file === true });
+    (await client._conversations()).takeFiles(called);
   }
   return receiver;
 }

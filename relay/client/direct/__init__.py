@@ -7,6 +7,7 @@ The node relays a conversation until a direct network path opens. See ``docs/gui
                                                └─▶ webrtc         to a browser
 
 - ``manager``: invitations, and routing of the node's notifications to conversations.
+- ``services``: reaches the client that offers a forwarded port or receives files.
 - ``conversation``: ``Direct``, the object that applications use.
 - ``sequencing``: exactly-once, in-order delivery across path changes.
 - ``path_selection``: chooses the path and schedules attempts; ``interfaces`` defines a path.

@@ -7,21 +7,22 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from relay.client.direct.conversation import Direct
 from relay.client.direct.hole_punch import HolePunchPath
 from relay.client.direct.interfaces import DirectPath, PathOwner
+from relay.client.direct.relayed_path import request_from_node
 from relay.client.direct.sequencing import BinaryEncoding, FrameEncoding, TextEncoding
 from relay.client.direct.signaling import NodeSignaling
 from relay.client.direct.webrtc import WebRtcPath
 from relay.client.driver import Driver
-from relay.client.events import Call, Event
+from relay.client.events import Call, Event, compose
 from relay.client.protocol.incoming_calls import LocalRoute
 from relay.client.subscriptions import Registration
 from relay.errors import ConfigError, Conflict, Gone, NoReceiver, Refused, RelayError, RemoteProtocolError
-from relay.wire import handshake
-from relay.wire.signaling import _LOST, _REJOIN, _REJOIN_WAY, PUNCH, CallAccepted, CallInvite
+from relay.wire import handshake, kinds
+from relay.wire.signaling import _LOST, _REJOIN, _REJOIN_WAY, PUNCH, CallAccepted, CallInvite, service_key
 
 if TYPE_CHECKING:
     from relay.client.api import Pulling
@@ -34,6 +35,13 @@ A notification is early if it arrives before the client has processed the respon
 _ENDED_MAX: Final = 256
 """The number of ended conversations that are remembered, to answer a client that tries to rejoin one."""
 _WAYS: Final = (PUNCH, _REJOIN_WAY)
+_APPLICATION: Final = ""
+"""The service key of an invitation that names none of relay's own services."""
+
+
+class _Acceptor(NamedTuple):
+    handler: Callable[[Direct], Any]
+    accept: Callable[[CallInvite], Any]
 
 
 class ConversationManager:
@@ -49,6 +57,8 @@ class ConversationManager:
         self._pending_invites = 0
         self._early_events: deque[Event] = deque(maxlen=EARLY_MAX)
         self._invite_route: LocalRoute | None = None
+        self._acceptors: dict[str, _Acceptor] = {}  # By service key.
+        self._has_warned_of_verdict = False
         self._ended_cleanly: dict[tuple[str, str], bool] = {}  # By call ID and rejoin key, oldest first.
         rejoin_registration = Registration(driver, _REJOIN, self._handle_rejoin, None)
         driver.core.calls.pulls.add(_REJOIN, LocalRoute(_REJOIN, rejoin_registration))
@@ -73,22 +83,28 @@ class ConversationManager:
         direct.begin()
         return direct
 
+    async def find_provider(self, user: str, key: str, *, device: str = "", timeout_s: float | None = None) -> str:
+        """Return the ID of the session that offers this user the service ``key``, or raise ``NoReceiver``."""
+        call_id = self._driver.runtime.random_bytes(16).hex()
+        lookup = {"call": call_id, "key": key, "user": user, "device": device}
+        try:
+            reply = await self._call_node(_REJOIN, lookup, timeout_s=timeout_s)
+        finally:
+            # A node before 0.8 sets up a call, even if its reply arrives too late.
+            request_from_node(self._driver, compose(kinds.PULL, "$direct.end", call_id, {}))
+        return handshake.read(reply.message, CallInvite).session
+
     def take(self, handler: Callable[[Direct], Any], accept: Callable[[CallInvite], Any] | None) -> Callable[[], None]:
-        """Start accepting invitations, and return a function that stops it."""
-        if self._invite_route is not None:
+        """Start accepting the application's invitations, and return a function that stops it."""
+        if _APPLICATION in self._acceptors:
             raise ConfigError("on_direct already has a handler; remove it before setting another")
+        return self._add_acceptor(_APPLICATION, _Acceptor(handler, (lambda invite: True) if accept is None else accept))
 
-        call_routes = self._driver.core.calls.pulls
-        registration = Registration(self._driver, "$direct.ring", partial(self._handle_invite, handler, accept), None)
-        route = self._invite_route = LocalRoute("$direct.ring", registration)
-        call_routes.add(route.pattern, route)
-
-        def stop() -> None:
-            if self._invite_route is route:
-                self._invite_route = None
-                call_routes.remove(route.pattern, route)
-
-        return stop
+    def provide(self, key: str, handler: Callable[[Direct], Any], admits: Callable[[str], bool]) -> Callable[[], None]:
+        """Offer the service ``key`` to each user for whom ``admits`` is true, and return a function that stops it."""
+        if key in self._acceptors:
+            raise ConfigError(f"this client already offers {key}; stop that first, or use another client")
+        return self._add_acceptor(key, _Acceptor(handler, lambda invite: admits(invite.user)))
 
     def deliver(self, event: Event) -> None:
         """Route a notification from the node to its conversation."""
@@ -121,27 +137,57 @@ class ConversationManager:
     def end(self, error: RelayError | None) -> None:
         """End all conversations because the client has closed."""
         self._invite_route = None
+        self._acceptors.clear()
         for direct, _ in list(self._conversations.values()):
             direct.paths.end(error)
 
-    async def _handle_invite(
-        self, handler: Callable[[Direct], Any], accept: Callable[[CallInvite], Any] | None, request: Call
-    ) -> CallAccepted:
+    def _add_acceptor(self, key: str, acceptor: _Acceptor) -> Callable[[], None]:
+        call_routes = self._driver.core.calls.pulls
+        if self._invite_route is None:
+            registration = Registration(self._driver, "$direct.ring", self._handle_invite, None)
+            self._invite_route = LocalRoute("$direct.ring", registration)
+            call_routes.add(self._invite_route.pattern, self._invite_route)
+        self._acceptors[key] = acceptor
+
+        def stop() -> None:
+            if self._acceptors.get(key) is acceptor:
+                del self._acceptors[key]
+            if not self._acceptors and self._invite_route is not None:
+                call_routes.remove(self._invite_route.pattern, self._invite_route)
+                self._invite_route = None
+
+        return stop
+
+    async def _handle_invite(self, request: Call) -> CallAccepted:
         invite = handshake.read(request.message, CallInvite)
-        verdict = True if accept is None else accept(invite)
+        acceptor = self._acceptors.get(service_key(invite.info)) or self._acceptors.get(_APPLICATION)
+        if acceptor is None:
+            raise Refused("declined")
+
+        verdict = acceptor.accept(invite)
         if inspect.isawaitable(verdict):
             verdict = await verdict
         if verdict is False:
             raise Refused("declined")
+        if not verdict and not self._has_warned_of_verdict:
+            self._has_warned_of_verdict = True
+            self._driver.callbacks._warn(
+                f"the accept callback of on_direct returned {verdict!r}, which admits the user {invite.user!r}; "
+                "return False to decline, or True to accept"
+            )
 
         direct = self._start_conversation(invite, calling=False)
         runtime = self._driver.runtime
         # Deferred until this reply is sent, because until then the node rejects the conversation's messages.
-        runtime.call_at(runtime.now(), partial(self._start_handler, handler, direct))
+        runtime.call_at(runtime.now(), partial(self._start_handler, acceptor.handler, direct))
         return CallAccepted(_WAYS)
 
     def _handle_rejoin(self, request: Call) -> None:
         peer = handshake.read(request.message, CallInvite)
+        service = None if peer.info == _APPLICATION else self._acceptors.get(peer.info)
+        if service is not None and service.accept(peer):
+            return  # This is a lookup of a service that the caller may use.
+
         has_ended_cleanly = self._ended_cleanly.get((peer.call, peer.info))
         if has_ended_cleanly:
             raise Gone("the other side has closed the conversation")

@@ -37,6 +37,7 @@ from relay.util import platforms
 from relay.util.atomic_write import sync_directory
 from relay.wire import files
 from relay.wire.files import HASH_BYTES, PEER, STORE, WINDOW_BYTES, ChunkPart, Offer, OfferAccepted, StoredFileInfo
+from relay.wire.signaling import service_key
 
 if TYPE_CHECKING:
     from relay.client.direct.conversation import Direct
@@ -87,7 +88,7 @@ class Receiver:
         accept: Returns whether to accept an offered file. It may be a coroutine function.
         on_received: Called for each completed file.
         on_progress: Called as data arrives.
-        direct: Whether to accept direct paths, which uses ``Client.on_direct``.
+        direct: Whether to accept direct paths. Without them, senders reach only the newest client of this user.
         window_bytes: The limit on bytes in flight through the node, shared by all senders.
     """
 
@@ -123,9 +124,9 @@ class Receiver:
             on_call(f"{PEER}.cancel", lambda call: self._cancel(call.sender_user, str(call.value))),
         ]
         if self._accepts_direct:
-            self._cleanups.append(
-                self._client.on_direct(self._handle_conversation, accept=lambda invite: invite.info == {PEER: True})
-            )
+            key = service_key({PEER: True})
+            stop = self._client._conversations.provide(key, self._handle_conversation, lambda user: True)
+            self._cleanups.append(stop)
         return self
 
     async def __aexit__(self, *_: object) -> None:

@@ -19,6 +19,7 @@ import msgspec
 
 from relay import errors
 from relay.client.api import Client
+from relay.client.direct.services import reach_service
 from relay.client.events import Event
 from relay.client.files._path_speed import PathSpeed, is_node_faster
 from relay.client.files.transfer import PATIENCE_S, ChunkSender, FileTransfer, Progress, read_answer
@@ -207,10 +208,10 @@ class _PeerDestination:
         except errors.NoProvider:
             # The offer went only to the user's newest session. An invitation reaches all of them, and one that receives
             # files will accept it.
-            await self._open_conversation("")
-            if self._direct is None:
+            response = await self._offer_by_invitation(send_offer) if self._wants_direct else None
+            if response is None:
                 raise
-            answer = await send_offer(session=self._direct.session)
+            answer = response
 
         accepted = read_answer(answer, OfferAccepted)
         self._session = accepted.session
@@ -236,9 +237,28 @@ class _PeerDestination:
             self._direct.abort()
         self._invite_task = self._direct = None
 
+    async def _offer_by_invitation(self, send_offer: Callable[..., Awaitable[Event]]) -> Event | None:
+        """Find the client that receives files, and return its response to the offer, or None if there is none."""
+
+        async def try_offer(direct: Direct) -> Event | None:
+            self._direct = direct
+            try:
+                return await send_offer(session=direct.session)
+            except errors.NoProvider:
+                self._direct = None
+                return None
+
+        try:
+            return await reach_service(
+                self._client, self._user, {PEER: True}, try_offer, skipped=[], device=self._device
+            )
+        except RelayError:
+            if self._direct is not None:
+                raise  # The receiver has been found, and this is its response.
+            return None
+
     async def _open_conversation(self, session: str) -> None:
-        if self._wants_direct:
-            user = "" if session else self._user
-            device = "" if session else self._device
-            with suppress(RelayError):  # If either side cannot use direct paths, the node relays everything.
-                self._direct = await self._client.direct(user, session=session, device=device, info={PEER: True})
+        user = "" if session else self._user
+        device = "" if session else self._device
+        with suppress(RelayError):  # If either side cannot use direct paths, the node relays everything.
+            self._direct = await self._client.direct(user, session=session, device=device, info={PEER: True})

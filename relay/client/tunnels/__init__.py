@@ -13,4 +13,5 @@
 - ``_framing``: passes that connection through the secure channel or a WebSocket.
 - ``service``, ``local_connection``, ``udp_flows``: TCP and UDP traffic to the local service.
 - ``forward``: port forwarding from client to client.
+- ``forward_peer``: finds the other client of a forwarded port, and finds it again after a restart.
 """

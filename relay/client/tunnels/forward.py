@@ -9,16 +9,20 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final, Self, cast
 
 from relay import errors
 from relay.client.api import Client
 from relay.client.events import Event
+from relay.client.tunnels.forward_peer import ForwardPeer
 from relay.client.tunnels.local_connection import LocalConnection
-from relay.client.tunnels.options import Exposure, Forward, target_of
+from relay.client.tunnels.options import Exposure, Forward, Target, target_of
 from relay.client.tunnels.service import AccessRecord, LocalService, Tasks, reason_of
 from relay.errors import RelayError
+from relay.wire.signaling import TUNNEL_SERVICE, service_key
 from relay.wire.tunnels.frames import StreamOpenInfo
 from relay.wire.tunnels.messages import FlowWindows
 from relay.wire.tunnels.mux import Mux
@@ -26,14 +30,14 @@ from relay.wire.tunnels.stream import NOBODY, Stream
 
 if TYPE_CHECKING:
     from relay.client.direct.conversation import Direct
-    from relay.wire.signaling import CallInvite
 
 PUSH: Final = "tunnel"
-"""The name of the one-way messages that carry the multiplexer's data.
-
-It is also the key under which the service name is stored in an invitation's ``info``.
-"""
+"""The name of the one-way messages that carry the multiplexer's data."""
 ENVELOPE_BYTES: Final = 64
+ANSWER_S: Final = 10.0
+"""How long the other client may stay silent before that is reported."""
+FRESH_S: Final = 0.1
+"""A client that was heard this recently counts as alive without a ping."""
 _IDLE_POLL_S: Final = 1.0
 
 
@@ -49,6 +53,7 @@ class DirectMuxSession:
         self._service = service
         self._tasks = tasks
         self._blocked = False
+        self._heard = asyncio.Event()  # It is also set when the conversation ends.
         direct.on_push(PUSH, self._handle_push)
         self.mux.attach(self._write, 0)
         tasks.spawn(self._close_with_conversation())
@@ -57,6 +62,23 @@ class DirectMuxSession:
         """Close the multiplexer and the conversation."""
         self.mux.close("the other client has stopped")
         await self.direct.close()
+
+    def close_when_idle(self) -> None:
+        """Close the session once its streams have ended."""
+        self._tasks.spawn(self._close_when_idle())
+
+    async def answers(self, timeout_s: float) -> bool:
+        """Return whether the other client's multiplexer has just been heard, or answers a ping in time."""
+        is_fresh = self.mux.received and time.monotonic() - self.mux.heard_at < FRESH_S
+        if not is_fresh and not self.mux.over:
+            self._heard.clear()
+            self.mux.ping()
+            try:
+                async with asyncio.timeout(timeout_s):
+                    await self._heard.wait()
+            except TimeoutError:
+                return False
+        return not self.mux.over
 
     # --- StreamAcceptor ---------------------------------------------------------------------------------------------
 
@@ -74,6 +96,7 @@ class DirectMuxSession:
         self.direct.abort()
 
     def _handle_push(self, event: Event) -> None:
+        self._heard.set()
         try:
             self.mux.receive(event.body)
         except RelayError as error:
@@ -113,6 +136,7 @@ class DirectMuxSession:
     async def _close_with_conversation(self) -> None:
         error = await self.direct.wait_closed()
         self.mux.close(str(error or "the conversation has ended"), tell=False)
+        self._heard.set()
 
     def _abort(self, error: RelayError) -> None:
         self.mux.close(str(error), tell=False)
@@ -140,7 +164,8 @@ class Forwards:
         self._on_visit = on_visit
         self._on_path = on_path
         self._tasks = Tasks()
-        self._services: dict[str, LocalService] = {}
+        self._watchers = Tasks()
+        self._service_names: set[str] = set()
         self._sessions: list[DirectMuxSession] = []
         self._cleanups: list[Callable[[], object]] = []
 
@@ -164,11 +189,16 @@ class Forwards:
         Raises ``ConfigError``.
         """
         name = exposure.wanted().name or str(target_of(exposure.target).port)
-        if name in self._services:
+        if name in self._service_names:
             raise errors.ConfigError(f"two services have the name {name}")
-        if not self._services:
-            self._cleanups.append(self._client.on_direct(self._handle_conversation, accept=self._accepts))
-        self._services[name] = LocalService(exposure, self._tasks.spawn, lambda record: self._on_visit(name, record))
+        service = LocalService(exposure, self._tasks.spawn, partial(self._on_visit, name))
+        stop = self._client._conversations.provide(
+            service_key({TUNNEL_SERVICE: name}),
+            partial(self._handle_conversation, name, service),
+            partial(_matches_user, users=exposure.to),
+        )
+        self._cleanups.append(stop)
+        self._service_names.add(name)
         return name
 
     async def forward(self, forward: Forward, port: int | None = None) -> int:
@@ -182,60 +212,86 @@ class Forwards:
 
         Raises:
             Refused: If the other client does not offer the service to this user.
+            DeadlineExceeded: If it does not answer.
             ConfigError: If the local address cannot be bound.
         """
-        loop = asyncio.get_running_loop()
-        host, configured_port = target_of(forward.listen)
-        opener = _SessionOpener(
-            lambda: self._open_session(forward), lambda record: self._on_visit(str(forward.name), record)
-        )
-        await opener.get_session()
+        address = target_of(forward.listen)
+        options = self._client.options
+        # A new connection waits out an outage for as long as the open ones do.
+        timeout_s = max(options.request_timeout_s, options.direct.rejoin_timeout_s)
+        peer = ForwardPeer(self._client, forward, partial(self._start_session, forward), timeout_s)
+        await peer.get_session()
+        return await self._bind(peer, address, port)
 
-        def accept() -> asyncio.Protocol:
-            return _AcceptedConnection(opener, self._tasks)
+    async def listen(
+        self, forward: Forward, on_state: Callable[[RelayError | None], object], port: int | None = None
+    ) -> int:
+        """Listen locally at once, and connect to the other client's service whenever it is available.
 
-        try:
-            if configured_port:
-                server = await loop.create_server(accept, host, configured_port if port is None else port)
-            else:
-                server = await loop.create_unix_server(accept, host)
-        except OSError as error:
-            raise errors.ConfigError(f"cannot listen on {target_of(forward.listen)}: {reason_of(error)}") from None
-        self._cleanups.append(server.close)
-        return int(server.sockets[0].getsockname()[1]) if configured_port else 0
+        Args:
+            on_state: Called with None when the other client has been reached, and with the error when it cannot be.
+                It is called for the first attempt, and then once for each change between those two states.
+            port: Overrides the port of ``forward.listen``; 0 picks a free one.
+
+        Returns:
+            The listening port, or 0 for a Unix socket.
+
+        Raises:
+            ConfigError: If the local address cannot be bound.
+        """
+        peer = ForwardPeer(self._client, forward, partial(self._start_session, forward), ANSWER_S)
+        bound_port = await self._bind(peer, target_of(forward.listen), port)
+        self._watchers.spawn(peer.watch(partial(self._client._driver.callbacks.call, on_state)))
+        return bound_port
 
     def stop_accepting(self) -> None:
         """Stop accepting conversations and connections. Open ones continue."""
         cleanups = self._cleanups
         self._cleanups = []
-        self._services = {}
+        self._service_names.clear()
+        self._watchers.cancel()
         for cleanup in cleanups:
             cleanup()
 
-    async def _open_session(self, forward: Forward) -> DirectMuxSession:
+    async def _bind(self, peer: ForwardPeer, address: Target, port: int | None) -> int:
+        loop = asyncio.get_running_loop()
+        on_access = partial(self._on_visit, str(peer.forward.name))
+        accept = partial(_AcceptedConnection, peer, on_access, self._tasks)
         try:
-            direct = await self._client.direct(forward.user, info={PUSH: str(forward.name)})
-        except errors.Refused:
-            user = self._client.welcome.user or "USER"
-            hint = f"{forward.user} must run: relay expose tcp {forward.name} --to {user}"
-            raise errors.Refused(f"{forward.user} offers this user no service {forward.name}; {hint}") from None
-        direct.on_path(lambda path: self._on_path(forward, path))
-        return self._add_session(direct, None)
+            if address.port:
+                server = await loop.create_server(accept, address.host, address.port if port is None else port)
+            else:
+                server = await loop.create_unix_server(accept, address.host)
+        except OSError as error:
+            raise errors.ConfigError(f"cannot listen on {address}: {reason_of(error)}") from None
+        self._cleanups.append(server.close)
+        return int(server.sockets[0].getsockname()[1]) if address.port else 0
 
-    def _service(self, user: str, info: object) -> LocalService | None:
-        name = info.get(PUSH) if isinstance(info, dict) else None
-        service = self._services.get(name) if isinstance(name, str) else None
-        return service if service is not None and _matches_user(user, service.exposure.to) else None
+    async def _start_session(self, forward: Forward, direct: Direct) -> DirectMuxSession | None:
+        """Start a multiplexer on a new conversation. Return None if the other client has not done the same."""
+        session = self._add_session(direct, None)
+        # Every client rejects this call. A provider's first ping precedes that reply, so nobody waits for a timeout.
+        with suppress(RelayError):
+            await direct.call(PUSH, timeout_s=ANSWER_S)
+        if not session.mux.received:
+            return None
 
-    def _accepts(self, invite: CallInvite) -> bool:
-        return self._service(invite.user, invite.info) is not None
+        on_path = partial(self._on_path, forward)
+        direct.on_path(on_path)
+        if direct.path == "direct":
+            self._client._driver.callbacks.call(on_path, direct.path)
+        return session
 
-    def _handle_conversation(self, direct: Direct) -> None:
-        service = self._service(direct.user, direct.info)
-        if service is None:
-            direct.abort()
+    def _handle_conversation(self, name: str, service: LocalService, direct: Direct) -> None:
+        if name in self._service_names:
+            self._tasks.spawn(self._close_if_abandoned(self._add_session(direct, service)))
         else:
-            self._add_session(direct, service)
+            direct.abort()
+
+    async def _close_if_abandoned(self, session: DirectMuxSession) -> None:
+        """End a conversation whose caller withdrew the invitation too late. It would count against both clients."""
+        if not await session.answers(self._client.options.request_timeout_s):
+            session.direct.abort()
 
     def _add_session(self, direct: Direct, service: LocalService | None) -> DirectMuxSession:
         session = DirectMuxSession(direct, service, self._tasks)
@@ -244,45 +300,15 @@ class Forwards:
         return session
 
 
-class _SessionOpener:
-    """Holds the conversation for one forwarded port. If it is broken, a new one is opened when needed."""
-
-    def __init__(
-        self, open_session: Callable[[], Awaitable[DirectMuxSession]], on_access: Callable[[AccessRecord], object]
-    ) -> None:
-        self.on_access = on_access
-        self._open_session = open_session
-        self._session: DirectMuxSession | None = None
-        self._lock = asyncio.Lock()
-
-    async def get_session(self) -> DirectMuxSession:
-        async with self._lock:
-            if self._session is None or self._session.mux.over:
-                self._session = await self._open_session()
-            elif not self._session.direct.paths._is_dependable:
-                self._session = await self._replace(self._session)
-            return self._session
-
-    async def _replace(self, old: DirectMuxSession) -> DirectMuxSession:
-        """Open a new conversation, since the other client may have been restarted. Open streams keep the old one."""
-        try:
-            new = await self._open_session()
-        except RelayError as error:
-            if old.mux.over or not error.temporary:
-                raise
-            return old  # The other client may yet reconnect.
-        old._tasks.spawn(old._close_when_idle())
-        return new
-
-
 class _AcceptedConnection(asyncio.Protocol):
     """A connection to a forwarded port, whose input is buffered until a stream has been opened for it.
 
     The buffer may hold several chunks, because the event loop can read once more after reading is paused.
     """
 
-    def __init__(self, opener: _SessionOpener, tasks: Tasks) -> None:
-        self._opener = opener
+    def __init__(self, peer: ForwardPeer, on_access: Callable[[AccessRecord], object], tasks: Tasks) -> None:
+        self._peer = peer
+        self._on_access = on_access
         self._tasks = tasks
         self._early_data: list[bytes] = []
         self._eof = False
@@ -299,14 +325,26 @@ class _AcceptedConnection(asyncio.Protocol):
         self._eof = True
         return True
 
+    async def _get_session(self) -> DirectMuxSession:
+        if self._peer.timeout_s <= ANSWER_S:
+            return await self._peer.get_session()
+        report = asyncio.get_running_loop().call_later(ANSWER_S, self._report_silence)
+        try:
+            return await self._peer.get_session()
+        finally:
+            report.cancel()
+
+    def _report_silence(self) -> None:
+        self._on_access(AccessRecord("", error=f"still waiting: {self._peer.describe_silence(ANSWER_S)}"))
+
     async def _attach_stream(self) -> None:
         transport = self._transport
         try:
-            session = await self._opener.get_session()
+            session = await self._get_session()
             stream = session.mux.open(StreamOpenInfo(0), NOBODY)
         except RelayError as error:
             transport.abort()
-            self._opener.on_access(AccessRecord("", error=str(error)))
+            self._on_access(AccessRecord("", error=str(error)))
             return
         if transport.is_closing():
             stream.reset("the connection at the client has broken")

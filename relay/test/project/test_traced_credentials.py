@@ -25,7 +25,7 @@ from relay.wire.signaling import CallInvite
 
 SECRET = "do-not-show-this"
 NOT_CREDENTIALS = {
-    "$direct.call": "user session device ways info",
+    "$direct.call": "user session device ways info skip",
     "$direct.end": "call",
     "$direct.path": "call reason",
     "$direct.result": "call",

@@ -40,6 +40,7 @@ EXTENDED_MODULES = frozenset(
         "test_endings",
         "test_entry_points",
         "test_file_transfers",
+        "test_finding_services",
         "test_generated_results",
         "test_graceful_restart",
         "test_graceful_stop",

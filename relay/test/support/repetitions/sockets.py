@@ -196,6 +196,17 @@ async def forward(site):
         assert b"204" in await fetch(port)
 
 
+@operation(OPERATIONS, Forwards="listen")
+async def forward_to_a_late_provider(site):
+    states = []
+    async with Forwards(site.client) as offering, Forwards(site.peer) as using:
+        port = await using.listen(Forward(listen=1, user=site.client.welcome.user, name="late"), states.append, port=0)
+        await until(lambda: states)
+        offering.offer(Exposure(kind="tcp", target=site.service_port, name="late", to=("**",)))
+        assert b"204" in await fetch(port)
+        await until(lambda: None in states)
+
+
 @operation(OPERATIONS, Receiver="waiting fetch")
 async def send_files(site):
     with TemporaryDirectory() as inbox:

@@ -1,0 +1,63 @@
+"""Opens a conversation with the client that offers one of relay's own services: a forwarded port, or receiving files.
+
+An application that accepts every invitation also accepts those for a service. The node therefore looks up the provider
+before it invites anybody. If the node or the provider is too old for that, any client may accept. So the caller checks
+who has answered, and invites again without that session.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from relay import errors
+from relay.client.api import RING_S, Client
+from relay.wire.signaling import SKIPPED_SESSIONS_MAX, service_key
+
+if TYPE_CHECKING:
+    from relay.client.direct.conversation import Direct
+
+T = TypeVar("T")
+
+
+async def reach_service(
+    client: Client,
+    user: str,
+    info: dict[str, Any],
+    start: Callable[[Direct], Awaitable[T | None]],
+    *,
+    skipped: list[str],
+    device: str = "",
+) -> T:
+    """Invite the clients of ``user`` until the provider of a service accepts, and return the result of ``start``.
+
+    Args:
+        info: Names the service in the invitation.
+        start: Starts to use the service, or returns None if the client that has accepted does not provide it.
+        skipped: The sessions not to invite. Those that ``start`` rejects are appended.
+
+    Raises:
+        Refused: If no client offers the service to this user.
+        RelayError: If the user cannot be invited.
+    """
+    conversations = client._conversations
+    while len(skipped) <= SKIPPED_SESSIONS_MAX:
+        direct = await conversations.call({"user": user, "device": device, "info": info, "skip": skipped}, RING_S)
+        if direct.session in skipped:  # A node before 0.8 ignores ``skip``, and looks nothing up.
+            direct.abort()
+            try:
+                session = await conversations.find_provider(user, service_key(info), device=device)
+            except errors.NoReceiver:
+                break
+            direct = await conversations.call({"session": session, "info": info}, RING_S)
+
+        result = None
+        try:
+            result = await start(direct)
+        finally:
+            if result is None:
+                direct.abort()
+        if result is not None:
+            return result
+        skipped.append(direct.session)
+    raise errors.Refused(f"only other programs of {user} have accepted the invitation")
