@@ -3,9 +3,9 @@
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
-from relay.config._server_address import ENCODING_HINT, ServerUrl, parse_url
 from relay.config.addresses import format_host_port
 from relay.config.bridges import BrokerTls
+from relay.wire.server_urls import ENCODING_HINT, ServerUrl, parse_url
 
 
 class _Scheme(NamedTuple):

@@ -3,7 +3,8 @@
 from typing import Final
 from urllib.parse import unquote
 
-from relay.config._server_address import ENCODING_HINT, ServerUrl, format_endpoint, parse_url, quote_argument
+from relay.config._server_address import format_endpoint, quote_argument
+from relay.wire.server_urls import ENCODING_HINT, ServerUrl, parse_url
 
 ENDPOINT_TYPES: Final = {
     "redis": "tcp",

@@ -23,7 +23,7 @@ from twisted.web.http_headers import Headers
 from twisted.web.iweb import IAgent, IAgentEndpointFactory, IBodyProducer, IResponse
 from zope.interface import implementer
 
-from relay.config._server_address import ServerAddress, TlsParameters, parse_http_url
+from relay.config._server_address import ServerAddress, TlsParameters
 from relay.config.addresses import format_host_port
 from relay.config.egress_proxy import EgressProxy
 from relay.util.client_tls import TlsContext
@@ -31,6 +31,7 @@ from relay.util.dialer import dialer_for
 from relay.util.egress_hosts import is_proxied
 from relay.util.http_tunnel import LOGIN_REQUIRED, ProxyError, TunnelEndpoint, refusal
 from relay.util.reactor_interface import IReactor
+from relay.wire.server_urls import parse_http_url
 
 DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 OLD_SERVERS_MAX: Final = 1024

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from relay.config._server_address import parse_url
+from relay.wire.server_urls import parse_url
 
 MASK: Final = "********"
 

@@ -8,8 +8,8 @@ from typing import Protocol
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.schema import webhooks as schema
 from relay.admin.schema.webhooks import ListWebhooks, OneWebhook, WebhookAsked, WebhookShown, WebhooksShown
-from relay.config._server_address import parse_url
 from relay.errors import NotFound
+from relay.wire.server_urls import parse_url
 
 
 class WebhookBackend(Protocol):

@@ -26,10 +26,10 @@ from twisted.internet.interfaces import IReactorFromThreads, IReactorTime
 from twisted.logger import Logger
 
 from relay.bridges.otel.http_session import create_session
-from relay.config._server_address import parse_http_url
 from relay.config.egress_proxy import EgressProxy
 from relay.config.tracing import Tracing
 from relay.util.log_throttle import LogThrottle, suppressed_suffix
+from relay.wire.server_urls import parse_http_url
 
 log = Logger(namespace="relay.bridges.otlp")
 

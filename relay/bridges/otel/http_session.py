@@ -8,10 +8,10 @@ from typing import Any, Final
 import requests
 from requests.adapters import HTTPAdapter
 
-from relay.config._server_address import parse_http_url
 from relay.config.egress_proxy import EgressProxy
 from relay.util.egress_hosts import is_proxied
 from relay.util.stdlib_tls import create_tls_context
+from relay.wire.server_urls import parse_http_url
 
 SESSION_VARIABLES: Final = (
     "OTEL_PYTHON_EXPORTER_OTLP_HTTP_CREDENTIAL_PROVIDER",

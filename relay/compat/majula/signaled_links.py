@@ -31,7 +31,7 @@ from relay.compat.majula.protocol.network import Network
 from relay.compat.majula.protocol.signaling import REQUEST, RESPONSE
 from relay.compat.majula.protocol.signaling_client import SignalingData
 from relay.config import Kcp
-from relay.config._server_address import ServerAddress, parse_url
+from relay.config._server_address import ServerAddress
 from relay.config.majula import MajulaSignalingClient
 from relay.protocols.datagram.sockets import Address, Batch
 from relay.protocols.detection import ProtocolDetectorFactory
@@ -40,6 +40,7 @@ from relay.protocols.kcp.port import KcpPort
 from relay.protocols.listener_context import ListenerContext
 from relay.util.dialer import dialer_for
 from relay.util.reactor_interface import IReactor
+from relay.wire.server_urls import parse_url
 
 log = Logger(namespace="relay.majula")
 

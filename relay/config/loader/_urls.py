@@ -15,7 +15,7 @@ import msgspec
 from relay.config import Config
 from relay.config._broker_url import SCHEMES_BY_KIND, parse_broker_url
 from relay.config._redis_url import ENDPOINT_TYPES, parse_redis_url
-from relay.config._server_address import parse_endpoint, scheme_of
+from relay.config._server_address import parse_endpoint
 from relay.config.addresses import format_host_port, host_and_port
 from relay.config.bridges import Broker
 from relay.config.due import DueLocator
@@ -23,6 +23,7 @@ from relay.config.loader._secret_text import SecretText
 from relay.config.loader.coercion import endpoint_for_host_and_port
 from relay.config.loader.schema import Path
 from relay.config.redis import Redis
+from relay.wire.server_urls import scheme_of
 
 Section = TypeVar("Section", bound=msgspec.Struct)
 AnyBroker = TypeVar("AnyBroker", bound=Broker)

@@ -13,7 +13,6 @@ from twisted.logger import Logger
 from twisted.web.iweb import IAgent
 
 from relay.config._http_hooks import EndpointSettings
-from relay.config._server_address import parse_http_url
 from relay.core.auth.grant import secret_text
 from relay.errors import BadBody, BadName, ConfigError, Unavailable
 from relay.interfaces import IPeer
@@ -22,6 +21,7 @@ from relay.util.http_fetch import FetchFailed, fetch
 from relay.util.log_throttle import LogThrottle
 from relay.util.redaction import redact_url
 from relay.wire._http_hooks import REJECTION_STATUSES, DisconnectRequested
+from relay.wire.server_urls import parse_http_url
 
 if TYPE_CHECKING:
     from relay.core.sessions.session import Session

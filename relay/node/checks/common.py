@@ -7,8 +7,8 @@ from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Final
 
 from relay.config import Listener
-from relay.config._server_address import parse_http_url
 from relay.errors import ConfigError
+from relay.wire.server_urls import parse_http_url
 
 _HTTP_URL: Final = re.compile(r"https?://[A-Za-z0-9._:\[\]-]+([/?][!-~]*)?")
 

@@ -24,7 +24,7 @@ from relay.bridges.brokers.interfaces import BrokerError, ConnectionParams, impo
 from relay.bridges.brokers.reconnect import ReconnectingService
 from relay.config import Config
 from relay.config._http_hooks import EndpointSettings
-from relay.config._server_address import TlsParameters, parse_http_url
+from relay.config._server_address import TlsParameters
 from relay.config.addresses import format_host_port
 from relay.config.bridges import Bridge, Broker, Route
 from relay.config.webhooks import Webhook
@@ -34,6 +34,7 @@ from relay.util.client_tls import CertificateRefused, TlsContext
 from relay.util.http_agent import DEFAULT_PORTS, HttpDialers
 from relay.util.reactor_interface import IReactor
 from relay.util.threads import BLOCKING_CLIENTS
+from relay.wire.server_urls import parse_http_url
 
 NODE_ID_BYTES: Final = 6
 HANDSHAKE_TIMEOUT_S: Final = 10.0

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from relay.config import Config
-from relay.config._server_address import ENCODING_HINT, parse_http_url
 from relay.util.egress_hosts import is_network
+from relay.wire.server_urls import ENCODING_HINT, parse_http_url
 
 _DOMAIN: Final = re.compile(r"\.?[\w-]+(\.[\w-]+)*\.?", re.ASCII)
 

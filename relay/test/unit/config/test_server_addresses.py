@@ -5,11 +5,12 @@ from pathlib import Path
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.config._server_address import ServerAddress, TlsParameters, parse_endpoint, parse_url
+from relay.config._server_address import ServerAddress, TlsParameters, parse_endpoint
 from relay.config.bridges import BrokerTls
 from relay.config.loader.load import load, mask_secrets, read, review
 from relay.errors import ConfigError
 from relay.node.checks.redis import check_redis
+from relay.wire.server_urls import parse_url
 
 
 class EndpointStringTests(SynchronousTestCase):
