@@ -15,6 +15,7 @@ Commands:
     key, key_insertion, tokens          ``relay key`` and ``relay token``
     client, client_run                  the messaging commands, such as ``relay publish``
     client_status, attention            ``relay status``
+    proxied_http                        its requests through an HTTP proxy
     queue, queue_run, queue_purge       ``relay queue``
     files, files_run                    ``relay send`` and ``relay receive``
     tunnels, tunnels_run, nat           ``relay expose``, ``relay forward`` and ``relay nat``

@@ -43,8 +43,16 @@ _url_option = click.option(
     "Repeat it for failover. [RELAY_URL]",
 )
 _token_option = click.option("--token", default="", envvar="RELAY_TOKEN", help="Bearer token or API key. [RELAY_TOKEN]")
+_proxy_option = click.option(
+    "--proxy",
+    default="",
+    envvar="RELAY_HTTP_PROXY",  # A node would take RELAY_PROXY for its section of that name.
+    metavar="URL",
+    help="Connect through this HTTP proxy: http://[USER:PASSWORD@]HOST:PORT. [RELAY_HTTP_PROXY]",
+)
 connection = combine_options(
     _url_option,
+    _proxy_option,
     click.option("--prefer", is_flag=True, help="Treat the URLs as transports to one server, best first."),
     click.option(
         "--kcp-key",
@@ -261,12 +269,13 @@ def presence(**options: Any) -> None:
 
 @click.command()
 @_url_option
+@_proxy_option
 @_token_option
 @click.option(
     "--timeout", "timeout_s", type=FiniteRange(min=0.001), default=5.0, show_default=True, help="Timeout in seconds."
 )
 @_json_option
-def status(urls: tuple[str, ...], token: str, timeout_s: float, as_json: bool) -> None:
+def status(urls: tuple[str, ...], proxy: str, token: str, timeout_s: float, as_json: bool) -> None:
     """Show a node's health, readiness and main metrics, and what needs attention in its cluster.
 
     --url may be the node's HTTP, WebSocket or TCP address. The exit status is 0 if the node is healthy and ready, 1 if
@@ -275,4 +284,4 @@ def status(urls: tuple[str, ...], token: str, timeout_s: float, as_json: bool) -
     """
     from relay.cli.client_status import show_status
 
-    raise SystemExit(show_status(urls[0], timeout_s, as_json, token))
+    raise SystemExit(show_status(urls[0], timeout_s, as_json, token, proxy))

@@ -148,6 +148,7 @@ async def connect_and_run(command: Command, options: Options) -> int:
         connect_timeout_s=timeout_s,
         connect_rounds_max=0 if waits_for_node else 1,
         request_timeout_s=timeout_s,
+        proxy=options["proxy"],
         tls=TlsFiles(ca=options["ca"]),
         secure=_load_secure_channel(options),
         kcp=KcpSettings(key=options["kcp_key"]),

@@ -14,7 +14,9 @@ import msgspec
 from relay.admin.schema.status import ClusterStatus
 from relay.cli.attention import AttentionCheck, find_concerns, own_troubles, with_node_names
 from relay.cli.exit_codes import FAILED, exit_status, show_error
+from relay.cli.proxied_http import ProxiedHandler
 from relay.cli.terminal import echo, echo_json
+from relay.client.options import check_proxy_url
 from relay.client.protocol.connection import CannotConnect
 from relay.errors import ConfigError
 from relay.util.stdlib_tls import create_tls_context
@@ -88,14 +90,18 @@ def samples(text: str) -> dict[str, float]:
     return sums
 
 
-def _get(url: str, timeout_s: float, token: str = "") -> tuple[int, str, str]:
+def _get(url: str, proxy: str, timeout_s: float, token: str = "") -> tuple[int, str, str]:
     """Fetch ``url`` and return its status, its body and the URL after redirects. Raises ``CannotConnect``."""
     try:
         request = urllib.request.Request(url)
         if token:
             request.add_unredirected_header("Authorization", f"Bearer {token}")
-        tls = create_tls_context() if request.type == "https" else None
-        with urllib.request.urlopen(request, timeout=timeout_s, context=tls) as response:
+        if proxy:
+            response = urllib.request.build_opener(ProxiedHandler(proxy)).open(request, timeout=timeout_s)
+        else:
+            tls = create_tls_context() if request.type == "https" else None
+            response = urllib.request.urlopen(request, timeout=timeout_s, context=tls)
+        with response:
             return response.status, response.read(RESPONSE_BYTES_MAX).decode(errors="replace"), response.url
     except urllib.error.HTTPError as error:
         with error:
@@ -116,22 +122,24 @@ def _parse_readiness(text: str) -> tuple[str, list[dict[str, object]]]:
     return readiness.status, readiness.problems
 
 
-def show_status(url: str, timeout_s: float, as_json: bool, token: str = "") -> int:
+def show_status(url: str, timeout_s: float, as_json: bool, token: str = "", proxy: str = "") -> int:
     """Print the node's state. Return 0 if it is healthy and ready, 1 if it is not, or 3 if it is unreachable."""
     try:
+        if proxy:
+            check_proxy_url(proxy)
         base_url = http_base_url(url)
         try:
-            health_status, health_text, final_url = _get(f"{base_url}/healthz", timeout_s)
+            health_status, health_text, final_url = _get(f"{base_url}/healthz", proxy, timeout_s)
         except NotAnHttpServer:
             # Older nodes do not redirect from their stream port, so try the default HTTP port.
             base_url = http_base_url(url, HTTP_PORT)
-            health_status, health_text, final_url = _get(f"{base_url}/healthz", timeout_s)
+            health_status, health_text, final_url = _get(f"{base_url}/healthz", proxy, timeout_s)
 
         if urlsplit(final_url).hostname != urlsplit(base_url).hostname:
             token = ""  # A redirect must not send the credential to another host.
         base_url = final_url.removesuffix("/healthz")
-        ready_status, ready_text, _ = _get(f"{base_url}/readyz", timeout_s)
-        metrics_status, metrics_text, _ = _get(f"{base_url}/metrics", timeout_s, token.strip())
+        ready_status, ready_text, _ = _get(f"{base_url}/readyz", proxy, timeout_s)
+        metrics_status, metrics_text, _ = _get(f"{base_url}/metrics", proxy, timeout_s, token.strip())
     except (CannotConnect, ConfigError) as error:
         show_error(error, as_json)
         return exit_status(error)
@@ -144,7 +152,9 @@ def show_status(url: str, timeout_s: float, as_json: bool, token: str = "") -> i
     is_ready = ready_status == 200
     state, problems = _parse_readiness(ready_text)
 
-    check = AttentionCheck(lambda operation: _get(f"{base_url}/api/v1/{operation}", timeout_s, token.strip())[:2])
+    check = AttentionCheck(
+        lambda operation: _get(f"{base_url}/api/v1/{operation}", proxy, timeout_s, token.strip())[:2]
+    )
     status = check.ask("cluster.status", ClusterStatus)
     # If that has failed, the other questions would be refused, or time out, in the same way.
     concerns = [] if status is None else list(find_concerns(check, status))

@@ -25,6 +25,7 @@ from relay.client.protocol.reconnect import Address
 from relay.client.runtime import Runtime, Task, Waiter, _WrongEventLoop
 from relay.client.transports.adapter import TransportAdapter
 from relay.client.transports.datagram import SCHEMES, DatagramOpening, Make, connection_factory_for, in_turn
+from relay.client.transports.proxied import CANNOT_BE_PROXIED, PROXIED_SCHEMES, destination_of
 from relay.client.transports.unix_packet import open_packet_connection
 from relay.errors import ConfigError, Unavailable
 from relay.util import platforms
@@ -284,6 +285,8 @@ class AsyncioRuntime:
         log.error("%s: %s", what, error, exc_info=error)
 
     def open(self, address: Address, line: TransportAdapter) -> Task:
+        if self._options.proxy and address.scheme not in PROXIED_SCHEMES:
+            return self._loop.call_soon(line.lost, CANNOT_BE_PROXIED)
         if address.scheme not in SCHEMES:
             return self.spawn(self._open_stream(address, line))
         opening = DatagramOpening()
@@ -308,7 +311,8 @@ class AsyncioRuntime:
             options: dict[str, Any] = {"ssl": context, "server_hostname": server_name}
             if isinstance(self._loop, asyncio.BaseEventLoop):  # uvloop can only try one address after another.
                 options["happy_eyeballs_delay"] = ATTEMPT_DELAY_S
-            await self._loop.create_connection(lambda: _StreamProtocol(adapter), address.host, address.port, **options)
+            destination = await destination_of(address, self._options.proxy)
+            await self._loop.create_connection(lambda: _StreamProtocol(adapter), **destination, **options)
         except OSError as error:  # also ssl.SSLError and name resolution
             adapter.lost(_describe_error(error))
 

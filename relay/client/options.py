@@ -13,6 +13,7 @@ import msgspec
 from relay.errors import ConfigError
 from relay.wire._masked_repr import masked_repr
 from relay.wire.message import Message
+from relay.wire.server_urls import ENCODING_HINT, parse_http_url, scheme_of
 
 DATAGRAM_BUFFER_BYTES = 4_194_304
 """The requested kernel buffer size for UDP sockets, because a whole window of datagrams can arrive at once."""
@@ -117,6 +118,18 @@ class DirectSettings(msgspec.Struct, frozen=True, kw_only=True):
     _loopback_only: bool = False  # For relay demo, which must not be reachable from other machines.
 
 
+def check_proxy_url(text: str) -> None:
+    """Raise ``ConfigError``, which does not quote ``text``, unless it is a valid ``ClientOptions.proxy``."""
+    if scheme_of(text) != "http":
+        raise ConfigError("proxy: expected http://HOST:PORT or http://USER:PASSWORD@HOST:PORT")
+    try:
+        url = parse_http_url(text)
+    except ValueError as error:
+        raise ConfigError(f"proxy: {error}") from None
+    if url.path not in ("", "/") or url.query:
+        raise ConfigError(f"proxy: a proxy's URL ends after the port; remove the rest, or {ENCODING_HINT}")
+
+
 Function = TypeVar("Function", bound=Callable[..., Any] | None)
 
 
@@ -196,6 +209,14 @@ class ClientOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Set this to ``relay.client.tracing.Tracing()`` to propagate OpenTelemetry traces through messages."""
     strict_waits: bool = False
     """Whether a lock's ``wait_s`` and a watch's ``retry_for_s`` also cut short a request that is still unanswered."""
+    proxy: str = ""
+    """The HTTP proxy for all connections to nodes, as ``http://[USER:PASSWORD@]HOST:PORT``.
+
+    It carries ``tcp``, ``tls``, ``ws`` and ``wss``. Peer-to-peer conversations then stay on the path through the node.
+    """
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "proxy")
 
     def traced(self, handler: Function) -> Function:
         """Wrap ``handler`` for tracing, if tracing is enabled."""
@@ -208,6 +229,8 @@ class ClientOptions(msgspec.Struct, frozen=True, kw_only=True):
         return self.close_timeout_s is not ClientOptions().close_timeout_s
 
     def __post_init__(self) -> None:
+        if self.proxy:
+            check_proxy_url(self.proxy)
         for name in ("connect_timeout_s", "fallback_delay_s", "backoff_s_min", "backoff_s_max", "request_timeout_s"):
             if not getattr(self, name) > 0:
                 raise ConfigError(f"{name} must be more than 0, it is {getattr(self, name)!r}")

@@ -38,12 +38,13 @@ from relay.client.protocol.reconnect import Address
 from relay.client.runtime import Runtime, Task, Waiter, _WrongEventLoop
 from relay.client.transports.adapter import TransportAdapter
 from relay.client.transports.datagram import SCHEMES, DatagramOpening, Make, connection_factory_for, in_turn
+from relay.client.transports.proxied import CANNOT_BE_PROXIED, PROXIED_SCHEMES
 from relay.config._server_address import ServerAddress, TlsParameters
 from relay.errors import ConfigError, Unavailable
 from relay.util import platforms
 from relay.util.client_tls import TlsContext
 from relay.util.coroutines import drop_driving_frames, wait_for_deferred
-from relay.util.dialer import dialer_for
+from relay.util.dialer import dialer_for, proxied_dialer_for
 from relay.util.monotonic_clock import make_steady
 from relay.util.name_resolution import resolver_for
 from relay.util.reactor_interface import IReactor
@@ -261,6 +262,8 @@ class TwistedRuntime:
         log.warn("{text}", text=text)
 
     def open(self, address: Address, line: TransportAdapter) -> Task:
+        if self._options.proxy and address.scheme not in PROXIED_SCHEMES:
+            return self.spawn(self._refuse(line, CANNOT_BE_PROXIED))
         if address.scheme in SCHEMES:
             opening = DatagramOpening()
             opening.task = self.spawn(self._open_datagrams(address, line, opening))
@@ -311,7 +314,10 @@ class TwistedRuntime:
 
             return packet_endpoint(self._reactor, address.path, CONNECT_TIMEOUT_S)
         tls = _tls_parameters(self._tls) if address.tls else None
-        return dialer_for(self._reactor, ServerAddress(address.host, address.port, tls, timeout_s=CONNECT_TIMEOUT_S))
+        server = ServerAddress(address.host, address.port, tls, timeout_s=CONNECT_TIMEOUT_S)
+        if self._options.proxy:
+            return proxied_dialer_for(self._reactor, server, self._options.proxy)
+        return dialer_for(self._reactor, server)
 
 
 @implementer(IReadDescriptor)

@@ -32,8 +32,11 @@ from zope.interface import implementer
 from relay.config._server_address import ServerAddress, parse_endpoint
 from relay.util.address_families import ATTEMPT_DELAY_S, alternate_families
 from relay.util.client_tls import TlsContext
+from relay.util.http_tunnel import ProxyEndpoint, TunnelEndpoint
 from relay.util.name_resolution import resolver_for
 from relay.util.reactor_interface import IReactor
+from relay.wire.http_connect import CLIENT_PROXY, authority_of
+from relay.wire.server_urls import parse_http_url
 
 LOOKUP_TIMEOUT_S: Final = 30
 CONNECT_TIMEOUT_S: Final = 3
@@ -59,6 +62,18 @@ def dialer_for(reactor: IReactor, address: ServerAddress, tls: TlsContext | None
     if tls is None:
         return endpoint
     return wrapClientTLS(tls.creator_for(address.host), endpoint, reactor)
+
+
+def proxied_dialer_for(reactor: IReactor, address: ServerAddress, proxy_url: str) -> IStreamClientEndpoint:
+    """Like ``dialer_for``, for a client that reaches a host and port through the HTTP proxy at ``proxy_url``."""
+    url = parse_http_url(proxy_url)
+    proxy_address = ServerAddress(url.host, url.port or 80, timeout_s=address.timeout_s)
+    proxy = ProxyEndpoint(dialer_for(reactor, proxy_address), CLIENT_PROXY)
+    authority = authority_of(address.host, address.port)
+    tunnel = TunnelEndpoint(reactor, proxy, authority, url.basic_authorization, CLIENT_PROXY)
+    if address.tls is None:
+        return tunnel
+    return wrapClientTLS(TlsContext(address.tls).creator_for(address.host), tunnel, reactor)
 
 
 def describe_unusable_endpoint(text: str) -> str:

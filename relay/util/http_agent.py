@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from http import HTTPStatus
-from typing import Final, NoReturn, cast
+from typing import Final, cast
 
 from twisted.internet.defer import CancelledError, Deferred, fail
 from twisted.internet.endpoints import wrapClientTLS
-from twisted.internet.error import ConnectError, DNSLookupError
-from twisted.internet.interfaces import IProtocol, IProtocolFactory, IPushProducer, IStreamClientEndpoint
+from twisted.internet.interfaces import IPushProducer, IStreamClientEndpoint
 from twisted.internet.protocol import Protocol
 from twisted.python.failure import Failure
 from twisted.web.client import (
@@ -29,8 +28,9 @@ from relay.config.egress_proxy import EgressProxy
 from relay.util.client_tls import TlsContext
 from relay.util.dialer import dialer_for
 from relay.util.egress_hosts import is_proxied
-from relay.util.http_tunnel import LOGIN_REQUIRED, ProxyError, TunnelEndpoint, refusal
+from relay.util.http_tunnel import ProxyEndpoint, ProxyError, TunnelEndpoint
 from relay.util.reactor_interface import IReactor
+from relay.wire.http_connect import EGRESS_PROXY, LOGIN_REQUIRED
 from relay.wire.server_urls import parse_http_url
 
 DEFAULT_PORTS: Final = {"http": 80, "https": 443}
@@ -57,7 +57,7 @@ class HttpDialers:
             url = parse_http_url(str(proxy.url))
             proxy_tls = TlsParameters() if url.scheme == "https" else None
             address = ServerAddress(url.host, url.port or DEFAULT_PORTS[url.scheme], proxy_tls)
-            self.proxy_endpoint = _ProxyEndpoint(dialer_for(reactor, address))
+            self.proxy_endpoint = ProxyEndpoint(dialer_for(reactor, address))
             self.proxy_authorization = url.basic_authorization
 
     def endpoint_for(self, scheme: str, host: str, port: int) -> IStreamClientEndpoint:
@@ -74,21 +74,6 @@ class HttpDialers:
     def endpointForURI(self, uri: URI) -> IStreamClientEndpoint:  # noqa: N802 - Twisted's name
         """Return the endpoint for a URL, as ``IAgentEndpointFactory`` requires."""
         return self.endpoint_for(uri.scheme.decode("ascii"), uri.host.decode("ascii"), uri.port)
-
-
-@implementer(IStreamClientEndpoint)
-class _ProxyEndpoint:
-    """Names the proxy in the errors of its endpoint, which would otherwise seem to be about the server."""
-
-    def __init__(self, endpoint: IStreamClientEndpoint) -> None:
-        self._endpoint = endpoint
-
-    def connect(self, protocolFactory: IProtocolFactory) -> Deferred[IProtocol]:  # noqa: N803 - Twisted's name
-        return self._endpoint.connect(protocolFactory).addErrback(self._name_proxy)
-
-    def _name_proxy(self, failure: Failure) -> NoReturn:
-        failure.trap(ConnectError, DNSLookupError)
-        raise ProxyError(f"cannot be reached: {failure.getErrorMessage()}")
 
 
 class _BodyRefuser(Protocol):
@@ -117,7 +102,7 @@ def _raise_if_refused(response: IResponse) -> IResponse:
     """Keep the proxy's refusal from being taken for the server's answer, such as a webhook's rejection of a login."""
     if _is_refusal_by_proxy(response):
         response.deliverBody(_BodyRefuser())
-        raise refusal(response.code)
+        raise ProxyError(EGRESS_PROXY.describe_refusal(response.code))
     return response
 
 

@@ -2,38 +2,46 @@
 
 from __future__ import annotations
 
-import re
-from typing import Final, cast
+from typing import Final, NoReturn, cast
 
 from twisted.internet.defer import Deferred
 from twisted.internet.endpoints import connectProtocol
-from twisted.internet.error import ConnectError
+from twisted.internet.error import ConnectError, DNSLookupError
 from twisted.internet.interfaces import IProtocol, IProtocolFactory, IReactorTime, IStreamClientEndpoint, ITCPTransport
 from twisted.internet.protocol import Protocol, connectionDone
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from relay.wire.http_connect import EGRESS_PROXY, ProxyTerms, encode_request, parse_response
+
 ANSWER_TIMEOUT_S: Final = 30
-HEAD_BYTES_MAX: Final = 16_384
-LOGIN_REQUIRED: Final = 407
-_STATUS_LINE: Final = re.compile(rb"HTTP/1\.\d (\d{3})\b")
 
 
 class ProxyError(ConnectError):
-    """The egress proxy cannot be reached, or has not passed a connection or a request on."""
+    """The proxy cannot be reached, or has not passed a connection or a request on."""
 
-    def __init__(self, problem: str) -> None:
-        super().__init__(string=f"the egress proxy {problem}")  # type: ignore[no-untyped-call]  # Twisted's
+    def __init__(self, message: str) -> None:
+        super().__init__(string=message)  # type: ignore[no-untyped-call]  # Twisted's
 
     def __str__(self) -> str:
         return str(self.args[0])
 
 
-def refusal(status: int) -> ProxyError:
-    """Return the error for a proxy's response with ``status``."""
-    if status in (401, LOGIN_REQUIRED):  # Tinyproxy answers a wrong password with 401.
-        return ProxyError(f"refuses the login (status {status}); check the credentials in egress_proxy.url")
-    return ProxyError(f"answers with status {status}; allow the host there, or add it to egress_proxy.direct")
+@implementer(IStreamClientEndpoint)
+class ProxyEndpoint:
+    """Names the proxy in the errors of its endpoint, which would otherwise seem to be about the server."""
+
+    def __init__(self, endpoint: IStreamClientEndpoint, terms: ProxyTerms = EGRESS_PROXY) -> None:
+        self._endpoint = endpoint
+        self._terms = terms
+
+    def connect(self, protocolFactory: IProtocolFactory) -> Deferred[IProtocol]:  # noqa: N803 - Twisted's name
+        """Connect to the proxy itself."""
+        return self._endpoint.connect(protocolFactory).addErrback(self._name_proxy)
+
+    def _name_proxy(self, failure: Failure) -> NoReturn:
+        failure.trap(ConnectError, DNSLookupError)
+        raise ProxyError(f"{self._terms.name} cannot be reached: {failure.getErrorMessage()}")
 
 
 @implementer(IStreamClientEndpoint)
@@ -45,17 +53,22 @@ class TunnelEndpoint:
         authorization: The value of the header ``Proxy-Authorization``, or "" for none.
     """
 
-    def __init__(self, clock: IReactorTime, proxy: IStreamClientEndpoint, authority: str, authorization: str) -> None:
+    def __init__(
+        self,
+        clock: IReactorTime,
+        proxy: IStreamClientEndpoint,
+        authority: str,
+        authorization: str,
+        terms: ProxyTerms = EGRESS_PROXY,
+    ) -> None:
         self._clock = clock
         self._proxy = proxy
-        lines = [f"CONNECT {authority} HTTP/1.1", f"Host: {authority}"]
-        if authorization:
-            lines.append(f"Proxy-Authorization: {authorization}")
-        self._request = "\r\n".join([*lines, "", ""]).encode("ascii")
+        self._request = encode_request(authority, authorization)
+        self._terms = terms
 
     def connect(self, protocolFactory: IProtocolFactory) -> Deferred[IProtocol]:  # noqa: N803 - Twisted's name
         """Return a Deferred that fires with the factory's protocol once the proxy has reached the server."""
-        tunnel = _Tunnel(self._clock, self._request, protocolFactory)
+        tunnel = _Tunnel(self._clock, self._request, protocolFactory, self._terms)
         connecting: Deferred[_Tunnel] = connectProtocol(self._proxy, tunnel)
         return connecting.addCallback(lambda _: tunnel.opened)
 
@@ -63,7 +76,8 @@ class TunnelEndpoint:
 class _Tunnel(Protocol):
     """Sends the request and reads the response. It then passes the connection's events on to the tunneled protocol."""
 
-    def __init__(self, clock: IReactorTime, request: bytes, factory: IProtocolFactory) -> None:
+    def __init__(self, clock: IReactorTime, request: bytes, factory: IProtocolFactory, terms: ProxyTerms) -> None:
+        self._terms = terms
         self._clock = clock
         self._request = request
         self._tunneled_factory = factory
@@ -74,7 +88,7 @@ class _Tunnel(Protocol):
     def connectionMade(self) -> None:
         assert self.transport is not None
         self._timeout = self._clock.callLater(
-            ANSWER_TIMEOUT_S, self._fail, ProxyError(f"does not answer within {ANSWER_TIMEOUT_S} s")
+            ANSWER_TIMEOUT_S, self._fail, ProxyError(f"{self._terms.name} does not answer within {ANSWER_TIMEOUT_S} s")
         )
         self.transport.write(self._request)
 
@@ -90,20 +104,16 @@ class _Tunnel(Protocol):
             tunneled.connectionLost(reason)
         elif not self.opened.called:
             self._cancel_timeout()
-            self.opened.errback(ProxyError(f"has not answered: {reason.getErrorMessage()}"))
+            self.opened.errback(ProxyError(f"{self._terms.name} has not answered: {reason.getErrorMessage()}"))
 
     def _read_response(self, data: bytes) -> None:
         self._received += data
-        head, end_of_head, rest = self._received.partition(b"\r\n\r\n")
-        if not end_of_head and len(head) <= HEAD_BYTES_MAX:
+        try:
+            rest = parse_response(self._received, self._terms)
+        except ConnectionError as error:
+            self._fail(ProxyError(str(error)))
             return
-
-        status_line = _STATUS_LINE.match(head)
-        if status_line is None or len(head) > HEAD_BYTES_MAX:
-            self._fail(ProxyError("does not answer as an HTTP proxy does; check egress_proxy.url"))
-        elif not status_line[1].startswith(b"2"):
-            self._fail(refusal(int(status_line[1])))
-        else:
+        if rest is not None:
             self._open(rest)
 
     def _open(self, first_data: bytes) -> None:

@@ -18,7 +18,7 @@ _masked_repr                keeps credentials out of the ``repr`` of structs
 _http_hooks                 the requests and responses of HTTP hooks
 contracts                   interfaces of protocol adapters (dialects), encoders and filters
 upgrade, websocket          the WebSocket handshake and framing
-server_urls                 URLs with credentials
+server_urls, http_connect   URLs with credentials, and the handshake with a forward proxy
 deflate                     compressing a WebSocket message once for all its receivers
 secure, secure_records      the secure channel's handshake and records
 udp_packets, udp_link       the datagrams of the UDP transport, and its reliability layer

@@ -5,5 +5,6 @@ stream, secure  framing for TCP, TLS and Unix sockets, and for the secure channe
 websocket       framing for WebSocket, and the choice of framing for an address
 datagram        the interface of the datagram transports, and the choice among them
 udp, kcp, quic  the datagram transports
+proxied         opens a socket through an HTTP proxy
 unix_packet     an asyncio transport for ``unixpacket:`` addresses
 """

@@ -13,6 +13,7 @@ from typing import cast
 from relay.client.aio import tls_context
 from relay.client.options import ClientOptions
 from relay.client.protocol.reconnect import Address
+from relay.client.transports.proxied import destination_of
 from relay.client.transports.unix_packet import open_packet_connection
 from relay.client.transports.websocket import Framing
 from relay.client.tunnels._framing import as_message, carrier_framing
@@ -61,8 +62,9 @@ class ClientMuxSession:
                 else:
                     context = tls_context(tls) if address.tls else None
                     server_name = (tls.server_name or address.host) if address.tls else None
+                    destination = await destination_of(address, self._options.proxy)
                     await loop.create_connection(
-                        lambda: connection, address.host, address.port, ssl=context, server_hostname=server_name
+                        lambda: connection, **destination, ssl=context, server_hostname=server_name
                     )
                 await connection.handshake_done.wait()
         except OSError as error:

@@ -277,7 +277,7 @@ class Tunnels:
     ) -> None:
         try:
             service_address = await place_of(*tunnel.service.target)
-            node_address = await place_of(host, granted.port)
+            node_address = None if self._client.options.proxy else await place_of(host, granted.port)
         except OSError as error:
             raise errors.Unavailable(f"{tunnel.service.target}: {reason_of(error)}") from None
         if tunnel.flows is not None:

@@ -80,19 +80,22 @@ class UdpFlows:
 
     Args:
         service: The address of the local service.
-        node: The address of the tunnel's port on the node.
+        node: The address of the tunnel's port on the node, or None to send everything over the mux session.
         through: Sends a flow's datagram over the mux session, when the direct UDP path is down.
     """
 
-    def __init__(self, service: Place, node: Place, secret: bytes, through: Callable[[int, bytes], object]) -> None:
+    def __init__(
+        self, service: Place, node: Place | None, secret: bytes, through: Callable[[int, bytes], object]
+    ) -> None:
         self._service = service
         self._send_over_mux = through
         self._flows: dict[int, _Socket] = {}
         self._direct_path = DatagramPath(secret, at_node=False)
         self._last_received_at = self._probed_at = -inf
         self._direct_socket: _Socket | None = None
-        with suppress(OSError):  # Without a UDP route, everything goes over the mux session.
-            self._direct_socket = _Socket(node, self._receive_from_node)
+        if node is not None:
+            with suppress(OSError):  # Without a UDP route, everything goes over the mux session.
+                self._direct_socket = _Socket(node, self._receive_from_node)
         self.tick()
 
     @property

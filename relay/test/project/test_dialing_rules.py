@@ -50,10 +50,12 @@ EXCEPTIONS = {
     "relay.bridges.registries.node_discovery": ({"socket.connect"}, "it only asks the kernel for a route"),
     "relay.bridges.registries.zookeeper": ({"KazooClient"}, "kazoo has its own sockets"),
     "relay.cli._demo.traffic": ({"open_connection"}, "asyncio, and only to the nodes that the demo has started"),
-    "relay.cli.client_status": ({"urlopen"}, "the command blocks"),
+    "relay.cli.client_status": ({"urlopen", "build_opener"}, "the command blocks"),
+    "relay.cli.proxied_http": ({"HTTPConnection"}, "the command blocks"),
     "relay.client.aio": ({"create_connection", "create_unix_connection"}, "asyncio"),
     "relay.client.direct._turn_selection": ({"open_connection"}, "asyncio"),
     "relay.client.direct.sockets": ({"socket.connect"}, "it only asks the kernel for a route"),
+    "relay.client.transports.proxied": ({"sock_connect"}, "asyncio"),
     "relay.client.transports.unix_packet": ({"socket.connect"}, "asyncio has no sockets of this type"),
     "relay.client.tunnels.mux_session": ({"create_connection", "create_unix_connection"}, "asyncio"),
     "relay.client.tunnels.service": (

@@ -9,22 +9,23 @@ CONFIG = """
 Port {port}
 Listen 127.0.0.1
 LogLevel Connect
-BasicAuth ann {password}
-ConnectPort {connect_port}
 """
 
 
 class TinyproxyProcess(ServerProcess):
-    """A proxy for the user ann that allows tunnels only to ``connect_port``. It alone knows the name shop.test."""
+    """A proxy for the user ann that allows tunnels only to ``connect_ports``. It alone knows the name shop.test."""
 
     password = "marmot-walrus"
 
-    def __init__(self, connect_port):
+    def __init__(self, *connect_ports, needs_login=True):
         self._program = require("tinyproxy")
         super().__init__("tinyproxy")
         self.port = free_port()
-        self.url = f"http://ann:{self.password}@127.0.0.1:{self.port}"
-        config = CONFIG.format(port=self.port, password=self.password, connect_port=connect_port)
+        login = f"ann:{self.password}@" if needs_login else ""
+        self.url = f"http://{login}127.0.0.1:{self.port}"
+        config = CONFIG.format(port=self.port) + "".join(f"ConnectPort {port}\n" for port in connect_ports)
+        if needs_login:
+            config += f"BasicAuth ann {self.password}\n"
         (self.folder / "tinyproxy.conf").write_text(config)
 
     def start(self):

@@ -18,7 +18,7 @@ class StatusTokenTests(SynchronousTestCase):
         """Run the command against a node that redirects, and return the requests that carried a token."""
         sent = {}
 
-        def get(url, timeout_s, token=""):
+        def get(url, proxy, timeout_s, token=""):
             if token:
                 sent[url] = token
             return 200, "relay_sessions 1", f"{redirect_to}/healthz"

@@ -10,7 +10,8 @@ from twisted.internet.testing import AccumulatingProtocol, StringTransport
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.util.http_tunnel import ANSWER_TIMEOUT_S, HEAD_BYTES_MAX, ProxyError, TunnelEndpoint
+from relay.util.http_tunnel import ANSWER_TIMEOUT_S, ProxyError, TunnelEndpoint
+from relay.wire.http_connect import HEAD_BYTES_MAX
 
 
 class TunnelTests(SynchronousTestCase):

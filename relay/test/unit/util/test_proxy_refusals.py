@@ -21,7 +21,7 @@ class ConnectedEndpoint:
 class RefusalTests(SynchronousTestCase):
     def answered(self, status, *headers):
         endpoint = ConnectedEndpoint()
-        self.patch(http_agent, "_ProxyEndpoint", lambda inner: endpoint)
+        self.patch(http_agent, "ProxyEndpoint", lambda inner: endpoint)
         agent = http_agent.HttpAgent(MemoryReactorClock(), proxy=EgressProxy(url="http://proxy.test:3128"))
         response = agent.request(b"GET", b"http://shop.test/login")
         head = "\r\n".join((f"HTTP/1.1 {status} X", *headers, "Content-Length: 0"))
