@@ -64,6 +64,8 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
         "log.extra_fields": True,
         # Queues
         "queue_limits.pause_for_results": True,
+        # Tunnels
+        "tunnels.reopen_s": 15,
         # Names and documents
         "listeners.*.wamp.uris": "verbatim",
         "standby_listeners.*.wamp.uris": "verbatim",

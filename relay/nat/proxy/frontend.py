@@ -23,6 +23,7 @@ from relay.nat.proxy.rewriting import HostRewriter, SiteRewriter
 from relay.nat.proxy.routes import RouteEntry, RouteIndex, host_of, match_path
 
 NO_ROUTE: Final = HTTPStatus.NOT_FOUND, "there is no route for this host and path"
+NO_ROUTE_YET: Final = HTTPStatus.SERVICE_UNAVAILABLE, "the node has just started; try again when its tunnels are open"
 NOT_ADMITTED: Final = HTTPStatus.FORBIDDEN, "this address may not use this route"
 NO_PATH: Final = HTTPStatus.METHOD_NOT_ALLOWED, "this proxy takes requests for paths only"
 HALF_CLOSED_S: Final = 10.0
@@ -137,6 +138,8 @@ class ProxyFrontend(HttpFactory):
                 return self._respond_locally(connection, head, serve_challenge(acme, head.path, proxy.own_files))
             entry = match_path(match.entries, head.path)
             if entry is None:
+                if proxy.expects_route(host_of(match.request_headers.host)):
+                    raise HttpError(*NO_ROUTE_YET, [(b"Retry-After", b"1")])
                 raise HttpError(*NO_ROUTE)
             if entry.networks is not None and not entry.networks.admits(match.address):
                 raise HttpError(*NOT_ADMITTED)
@@ -185,7 +188,7 @@ class ProxyFrontend(HttpFactory):
     ) -> HttpExchange:
         async def respond(request: Request) -> Response:
             if isinstance(answer, HttpError):
-                raise HttpError(answer.status, answer.message)
+                raise HttpError(answer.status, answer.message, answer.headers)
             return answer
 
         self._local_route = Route(method="", path="", handler=respond)

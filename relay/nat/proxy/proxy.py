@@ -46,6 +46,7 @@ class Proxy:
         pass_on: Hands a transport over to another protocol.
         https_port: Returns the text to append to the host name in an HTTPS redirect, such as ':8443' or ''.
         own_files: The files that must not be served as ACME challenges.
+        expects_route: Returns whether a host may soon get a dynamic route.
 
     Attributes:
         now: The time of the last tick.
@@ -61,6 +62,7 @@ class Proxy:
         pass_on: Callable[[Any, IProtocol, bytes], None],
         https_port: Callable[[], str] = str,
         own_files: OwnFiles | None = None,
+        expects_route: Callable[[str], bool] = lambda host: False,
     ) -> None:
         self.own_files = own_files or OwnFiles()
         self.options = options
@@ -68,6 +70,7 @@ class Proxy:
         self.wheel = wheel
         self.pass_on = pass_on
         self.https_port = https_port
+        self.expects_route = expects_route
         self.now = clock.seconds()
         self.table = config.Table()
         self.routes = RouteIndex()

@@ -29,6 +29,7 @@ from relay.nat.proxy.drivers.nginx import Nginx
 from relay.nat.proxy.frontend import ProxyFrontend
 from relay.nat.proxy.procedure_backend import ProcedureConnector
 from relay.nat.proxy.proxy import Proxy
+from relay.nat.proxy.routes import matching_host_patterns
 from relay.nat.proxy.versions import BY_FILE, TableHistory, Version
 from relay.node.core import CoreService
 from relay.node.endpoints import parse_endpoint
@@ -97,6 +98,7 @@ class ProxyRuntime:
         self._node = node
         self._config = config
         self._initial_config = node.config
+        self._started_at = node.reactor.seconds()
         self._core = core = node[CoreService]
         self._requester = RouterRequester(core.hub)
         self._acceptors: dict[str, ProxyListener] = {}
@@ -111,6 +113,7 @@ class ProxyRuntime:
             switch_protocol,
             self._https_port_suffix,
             node.own_files,
+            self._may_reopen_tunnel,
         )
         self.driver: ExternalProxyDriver | None = None
         self._open(directory)
@@ -129,6 +132,7 @@ class ProxyRuntime:
 
     def start(self) -> None:
         """Activate the newest routing table and start the driver. May raise ``ConfigError``."""
+        self._started_at = self._node.reactor.seconds()
         self._import_configured_table(self._config)
         try:
             self.check(self.versions.newest.table)  # the limits or driver may have changed since it was saved
@@ -242,6 +246,16 @@ class ProxyRuntime:
         result = self._requester.request(CALLER, self._core.router.procedures.route_call, request)
         reply = result if isinstance(result, Message) else await result
         return self._core.hub.prepare_for_handler(reply).body
+
+    def _may_reopen_tunnel(self, host: str) -> bool:
+        """Return whether ``host`` may have had a tunnel before the node started. Nodes keep no record of that."""
+        tunnels = self._config.tunnels
+        if tunnels is None or self._node.reactor.seconds() - self._started_at >= tunnels.reopen_s:
+            return False
+        patterns = {f"*.{tunnels.domain}"}
+        for quota in (tunnels.quota, *tunnels.quotas):
+            patterns.update(quota.hosts)
+        return not patterns.isdisjoint(matching_host_patterns(host))
 
     def _listeners(self) -> Iterator[Listener]:
         return (listener for listener in self._config.listeners if PROXY in listener.protocols)

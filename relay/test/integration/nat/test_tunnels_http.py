@@ -6,12 +6,14 @@ import asyncio
 import hashlib
 import http.client
 import re
+import signal
 from collections import Counter
 from typing import Any
 
 from relay import errors
 from relay.client.tunnels.tunnels import Tunnel, Tunnels
-from relay.test.support.fixtures.tunnel import WAIT_S, Handler, Reader, Scene, Writer, asyncio_test, echo
+from relay.test.support.fixtures.tunnel import WAIT_S, Handler, Reader, Scene, TunnelNode, Writer, asyncio_test, echo
+from relay.test.support.polling import until_response
 from relay.test.support.scenarios.tunnels import DATA, listed
 
 
@@ -164,6 +166,20 @@ class HttpTunnelTests(Scene):
                 error, words, client.call("$tunnel.open_protected", {"number": number, "wanted": wanted})
             )
         await client.call("$tunnel.close", 1)
+
+    @asyncio_test
+    async def test_tunnels_are_unavailable_while_they_may_reopen(self) -> None:
+        self.node = TunnelNode({"tunnels": {"reopen_s": 3600, "quota": {"hosts": ["shop.test"]}}})
+        self.addCleanup(self.node.close)
+        self.node.start()
+        for host, status in (("other.test", 404), ("shop.localhost", 503), ("shop.test", 503)):
+            self.assertEqual((await self.get(host))[0], status, host)
+        self.assertEqual(self.headers["Retry-After"], "1")
+
+        self.node.config["tunnels"]["reopen_s"] = 0.001
+        self.node.write_config()
+        self.node.send(signal.SIGHUP)
+        await until_response(lambda: self.get("shop.localhost"), lambda response: response[0] == 404)
 
     @asyncio_test
     async def test_a_service_that_fails(self) -> None:
