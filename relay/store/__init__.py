@@ -13,6 +13,7 @@ Modules:
     quota             storage limits, in total and per realm
     idempotency       duplicate detection by idempotency key
     age_clock         age calculations that tolerate changes to the system clock
+    cleared_values    recognizes a last value that has been cleared
     purge_counters    counts deleted channels, so that a client can tell whether an empty channel lost publications
     rollback_markers  detects data files that were restored from an older copy
 """

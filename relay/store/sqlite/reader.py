@@ -15,6 +15,7 @@ import msgspec
 
 from relay.errors import NotFound, RelayError, Unavailable
 from relay.interfaces.records import HistoryQuery, HistoryResult, Publication, QueueItem, QueueState
+from relay.store.cleared_values import has_no_last_value_sql
 from relay.store.purge_counters import counter_index
 from relay.store.quota import READ_BYTES_MAX
 from relay.store.sqlite import intact_rows, last_errors
@@ -72,7 +73,7 @@ _STATES: Final = (
 )
 _IDLE: Final = (
     "SELECT r.name, n.name, c.last FROM channels c JOIN channel_names n USING (realm, channel)"
-    " JOIN realms r ON r.id = c.realm WHERE c.kept = 0 AND c.retained_bytes = 0 AND c.used_ms < ?"
+    f" JOIN realms r ON r.id = c.realm WHERE c.kept = 0 AND c.used_ms < ? AND {has_no_last_value_sql('c')}"
     # In a replica, ``until_ms`` is a log index, and ``log_place.keys`` is the index up to which keys have expired.
     " AND NOT EXISTS (SELECT 1 FROM keys k WHERE k.realm = c.realm AND k.owner = c.channel"
     " AND k.until_ms > (SELECT keys FROM log_place)) LIMIT ?"

@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from relay.config.store import Store
 from relay.interfaces.records import Retention
 from relay.store.age_clock import AgeClock
+from relay.store.cleared_values import has_no_last_value_sql
 from relay.store.memory.queues import EXPIRED_GRACE_MS
 from relay.store.quota import OVERHEAD_BYTES, QUEUE_CLEANUP_FRACTION
 from relay.store.sqlite.bulk_statements import BulkStatement, parse_integer_rows
@@ -70,10 +71,13 @@ _SWEEP: Final = (
     " FROM channels c WHERE (realm, channel) > (?1, ?2) ORDER BY realm, channel LIMIT ?3)"
     " SELECT max((realm << 40) + channel), group_concat(CASE WHEN too_old"
     " OR (messages_max > 0 AND kept > messages_max) OR (bytes_max > 0 AND bytes > bytes_max)"
-    " OR (kept = 0 AND retained_bytes = 0 AND used_ms < ?5 AND NOT EXISTS"
+    f" OR (kept = 0 AND used_ms < ?5 AND {has_no_last_value_sql('page')} AND NOT EXISTS"
     " (SELECT 1 FROM keys k WHERE k.realm = page.realm AND k.owner = page.channel AND k.until_ms > ?4))"
     " THEN realm || ',' || channel || ',' || too_old END)"
     " FROM page"
+)
+_WITHOUT_LAST_VALUE: Final = (
+    f"SELECT 1 FROM channels c WHERE realm = ? AND channel = ? AND {has_no_last_value_sql('c')}"
 )
 _REALM_SHIFT: Final = 40
 _EMPTY: Final = (
@@ -291,8 +295,8 @@ class Trimmer:
             channel = self._row_cache.channel_by_number(self._row_cache.realm_by_number(realm), number)
             if channel is None:
                 continue
-            if not channel.count and not channel.retained_bytes:
-                if channel.used_ms < idle_ms:
+            if not channel.count:
+                if channel.used_ms < idle_ms and not self._has_last_value(channel):
                     self._row_cache.delete_channel(channel, self._row_cache.channel_name(channel))
                 continue
             if channel in self._channels.over_limit and not is_too_old:
@@ -305,6 +309,11 @@ class Trimmer:
                 self._is_sweep_due = True
                 break
         return removed
+
+    def _has_last_value(self, channel: ChannelRow) -> bool:
+        if not channel.retained_bytes:
+            return False
+        return self._connection.execute(_WITHOUT_LAST_VALUE, (channel.realm.number, channel.number)).fetchone() is None
 
     # --- expiry ---------------------------------------------------------------------------------------------------
 

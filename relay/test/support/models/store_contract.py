@@ -30,6 +30,9 @@ from relay.interfaces.records import (
     Retention,
 )
 from relay.store.quota import OVERHEAD_BYTES, READ_BYTES_MAX
+from relay.wire import kinds
+from relay.wire.binary import encode_frame
+from relay.wire.message import Message
 
 NOW_MS = 1_800_000_000_000
 UNLIMITED = Retention()
@@ -290,6 +293,24 @@ class LogContract(Contract):
         self.assertEqual((await self.page(store)).epoch, "")
         await self.append(store, self.publication())
         self.assertNotEqual((await self.page(store)).epoch, epoch)
+
+    async def test_last_value_keeps_an_idle_channel_until_it_is_cleared(self) -> None:
+        store = self.store(channel_idle_s=100.0)
+        fields = {kinds.METADATA: {"padding": "x" * 300}}
+        messages = {
+            "kept": Message(kinds.EVENT, name="c", body=b"1"),
+            "kept with fields": Message(kinds.EVENT, name="c" * 200, body=b"1", fields=fields),
+            "cleared": Message(kinds.EVENT, name="c"),
+            "cleared with fields": Message(kinds.EVENT, name="c" * 200, fields=fields),
+        }
+        retention = Retention(age_ms_max=10)
+        for name, message in messages.items():
+            await self.append(store, self.publication(encode_frame(message), name, retention=retention, retained=True))
+
+        for elapsed_ms, expected in ((90_000, list(messages)), (20_000, ["kept", "kept with fields"])):
+            self.now_ms += elapsed_ms
+            await self.trimmed(store)
+            self.assertEqual([name for name in messages if (await self.page(store, name)).epoch], expected)
 
     async def test_idle_channel_outlives_its_idempotency_keys(self) -> None:
         store = self.store(channel_idle_s=100.0)

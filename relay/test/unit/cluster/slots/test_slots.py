@@ -14,6 +14,9 @@ from relay.config.store import Store
 from relay.errors import Conflict, Full, LimitExceeded, Unavailable
 from relay.interfaces.records import HistoryQuery, HistoryResult, Retention
 from relay.test.support.clusters.slot_cluster import COMMAND_BYTES_MAX, NOW_MS, SLOT_OPTIONS, SlotCluster
+from relay.wire import kinds
+from relay.wire.binary import encode_frame
+from relay.wire.message import Message
 
 
 def frames_of(page: HistoryResult) -> list[tuple[int, bytes]]:
@@ -254,6 +257,23 @@ class SlotTests(SynchronousTestCase):
         (second,) = cluster.publish(2, "c", b"2")
         self.assertEqual(second.offset, 1)
         self.assertNotEqual(second.epoch, first.epoch)
+
+    def test_last_value_keeps_an_idle_channel_until_it_is_cleared(self):
+        cluster = self.cluster
+        cluster.retention = Retention(messages_max=1)
+        for name, body in (("kept", b"1"), ("cleared", b"")):
+            frame = encode_frame(Message(kinds.EVENT, name=name, body=body))
+            cluster.publish(1, name, frame, retained=True)
+            cluster.publish(1, name, b"displaces it", expires_ms=NOW_MS + 1000)
+
+        cluster.ahead_s = 4000.0
+        for _ in range(2):
+            for node in cluster.nodes.values():
+                for view in node.views:
+                    view.tick()
+            cluster.groups.run(62)
+        self.assertEqual([cluster.read(node, "cleared").last for node in (1, 2, 3)], [0, 0, 0])
+        self.assertEqual([cluster.read(node, "kept").last for node in (1, 2, 3)], [2, 2, 2])
 
     def test_idle_channel_outlives_its_idempotency_keys(self):
         cluster = self.cluster
