@@ -6,5 +6,6 @@ Modules:
     application   the plugin and the room class that the nodes load
     programs      the long-lived clients, the ``Worker`` and ``relay expose``
     activities    what long-lived and short-lived clients do
+    caches        makes the nodes' caches small enough to fill
     census        attributes a process's memory to its objects
 """

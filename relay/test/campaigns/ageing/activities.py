@@ -13,6 +13,7 @@ from websockets.asyncio.client import connect as connect_websocket
 from relay.client.aio import connect
 from relay.client.options import ClientOptions, TlsFiles
 from relay.errors import RelayError
+from relay.test.campaigns.ageing.caches import ENTRIES_MAX
 from relay.test.interop.topologies.endpoints import HOST, Balancer, Endpoint, http_request, token_for
 from relay.test.support.fixtures import mqtt
 from relay.test.support.fixtures.mqtt_socket import PUBACK, SUBACK, MqttSocket
@@ -46,7 +47,7 @@ class Tally:
 
 
 def client_options(certificate):
-    return ClientOptions(tls=TlsFiles(ca=certificate), connect_timeout_s=TIMEOUT_S)
+    return ClientOptions(tls=TlsFiles(ca=certificate), connect_timeout_s=TIMEOUT_S, positions_max=ENTRIES_MAX)
 
 
 def ignore(event):

@@ -14,6 +14,7 @@ from relay.app import run_in_thread, singleton, use_asyncio
 from relay.interfaces import IRelayPlugin
 from relay.rooms import Room
 from relay.test.campaigns.ageing.activities import JOB_OPTIONS, run_job
+from relay.test.campaigns.ageing.caches import shrink_caches
 from relay.test.campaigns.ageing.census import serve_censuses
 
 log = logging.getLogger("shop")
@@ -109,6 +110,7 @@ class ShopPlugin:
         return [Shop(self)]
 
     async def start(self, node):
+        shrink_caches()
         serve_censuses()
         self.node = node
         self.supplier = httpx.AsyncClient(base_url=os.environ["SUPPLIER_URL"], timeout=60, trust_env=False)

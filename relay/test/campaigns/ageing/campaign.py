@@ -27,7 +27,7 @@ MEASURED_PERIODS = 8
 """In an hour's run, a period is as long as the interval at which a node collects garbage and trims its heap."""
 SAMPLE_S = 2.0
 ROUNDS_AT_ONCE_MAX = 5
-OWNERS_SHOWN = 6
+OWNERS_SHOWN = 10
 OWNER_BYTES_MIN = 10_000
 
 

@@ -1,0 +1,43 @@
+"""Lowers the fixed bounds of caches, which the campaign's light load would take hours or days to reach.
+
+The code that enforces a bound is not changed, so a cache that ignores its bound still grows.
+"""
+
+import functools
+import importlib
+
+ENTRIES_MAX = 200
+BOUNDS = (
+    "relay.bridges.lifecycle.tracker.CLOSED_IDS_MAX",
+    "relay.client.queue_leases.DONE_MAX",
+    "relay.cluster.routing.codec.CACHED_ORIGINS_MAX",
+    "relay.cluster.routing.interest.CHANGES_MIN",
+    "relay.cluster.routing.lookups.occupancy.RECENT_CHANGES_MAX",
+    "relay.core.channels.continuity.RECENT_MAX",
+    "relay.core.channels.histories.POLICY_CACHE_MAX",
+    "relay.core.channels.recent_channels.GENERATION_MAX",
+    "relay.core.hub.RULE_CACHE_MAX",
+    "relay.dialects.mqtt.inbound.TOPICS_KNOWN_MAX",
+    "relay.redis.history_subscriber.CHANNELS_IDLE_MAX",
+    "relay.wire.names.CACHED_VALUES_MAX",
+    "relay.wire.names.CONVERSIONS_MAX",
+)
+CACHED_FUNCTIONS = (
+    "relay.core.channels.plain_events._decode_head",
+    "relay.core.internode.reporters._rank",
+)
+
+
+def shrink_caches():
+    """Limit each of this process's large caches to ``ENTRIES_MAX`` entries."""
+    for path in BOUNDS:
+        module, name = _locate(path)
+        setattr(module, name, min(getattr(module, name), ENTRIES_MAX))
+    for path in CACHED_FUNCTIONS:
+        module, name = _locate(path)
+        setattr(module, name, functools.lru_cache(ENTRIES_MAX)(getattr(module, name).__wrapped__))
+
+
+def _locate(path):
+    module_name, _, name = path.rpartition(".")
+    return importlib.import_module(module_name), name
