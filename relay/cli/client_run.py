@@ -62,6 +62,7 @@ COMMAND_NOT_STARTED: Final = 127
 
 Options = dict[str, Any]
 Command = Callable[[Client, Options], Awaitable[int]]
+Connector = Callable[[Command, Options], Awaitable[int]]
 Loop = Callable[[], asyncio.AbstractEventLoop]
 
 
@@ -71,13 +72,18 @@ def run(name: str, options: Options) -> int:
 
 
 def run_command(
-    command: Command, options: Options, endless: bool = False, loop: Loop | None = None, has_children: bool = False
+    command: Command,
+    options: Options,
+    endless: bool = False,
+    loop: Loop | None = None,
+    has_children: bool = False,
+    connector: Connector | None = None,
 ) -> int:
     """Connect, run ``command``, disconnect and return the exit status.
 
     ``endless`` means that the command runs until it is interrupted, so Ctrl-C counts as success. ``has_children``
     means that it starts processes that get none of the terminal's signals. It is then cancelled, so that it ends them,
-    before any signal may end this process.
+    before any signal may end this process. ``connector`` replaces ``connect_and_run``.
     """
     logging.lastResort = LogOutput(logging.WARNING)
     # The command reports the end of a subscription itself.
@@ -87,7 +93,7 @@ def run_command(
         command = partial(_postpone_fatal_signals, command, postponed)
     try:
         with asyncio.Runner(loop_factory=loop) as runner:
-            return runner.run(_run_with_signals(command, options, endless))
+            return runner.run(_run_with_signals(connector or connect_and_run, command, options, endless))
     except BrokenPipeError:
         discard_stdout()
         return 0
@@ -112,19 +118,19 @@ async def _postpone_fatal_signals(command: Command, postponed: list[int], client
     return await command(client, options)
 
 
-async def _run_with_signals(command: Command, options: Options, endless: bool) -> int:
+async def _run_with_signals(connector: Connector, command: Command, options: Options, endless: bool) -> int:
     task = asyncio.current_task()
     assert task is not None
     for signal_number in (signal.SIGINT, signal.SIGTERM):
         platforms.add_signal_handler(signal_number, task.cancel)
 
     try:
-        return await connect_and_run(command, options)
+        return await connector(command, options)
     except RelayError as error:
         if isinstance(error, CannotWrite):
             discard_stdout()
         show_error(error, options["as_json"])
-        has_credentials = options["token"] or options["password"] or options["key"]
+        has_credentials = options["token"] or options["password"] or options["key"] or options.get("token_file")
         if isinstance(error, Unauthenticated) and not has_credentials and not options["as_json"]:
             echo("relay: give a token or API key with --token or RELAY_TOKEN", err=True)
         return exit_status(error)
@@ -159,6 +165,7 @@ async def connect_and_run(command: Command, options: Options) -> int:
         resume=options.get("resume", True),
     )
 
+    state_reporter = _StateReporter(options["as_json"], waits_for_node, options.get("catches_up", False))
     connect_once = partial(
         connect,
         *options["urls"],
@@ -169,7 +176,7 @@ async def connect_and_run(command: Command, options: Options) -> int:
         realm=options["realm"],
         device=options["device"],
         options=settings,
-        on_state=_StateReporter(options["as_json"], waits_for_node, options.get("catches_up", False)),
+        on_state=options.get("on_state", state_reporter),
         on_recovered=_report_recovery,
     )
     client = await _retry_connecting(connect_once, options.get("connect_wait_s", 0.0))

@@ -80,7 +80,7 @@ async def _send(client: Client, options: Options) -> int:
 
 
 async def _receive(client: Client, options: Options) -> int:
-    inbox = _Inbox(options)
+    inbox = Inbox(options)
     as_json = options["as_json"]
     receiver = Receiver(
         client,
@@ -103,7 +103,7 @@ async def _receive(client: Client, options: Options) -> int:
             for coroutine in (
                 inbox.limit_reached.wait(),
                 client.wait_closed(),
-                _fetch_stored_files(client, receiver, inbox, as_json),
+                fetch_stored_files(client, receiver, inbox, as_json),
             )
         ]
         try:
@@ -120,11 +120,20 @@ async def _receive(client: Client, options: Options) -> int:
     return 0
 
 
-async def _fetch_stored_files(client: Client, receiver: Receiver, inbox: _Inbox, as_json: bool) -> None:
+async def fetch_stored_files(client: Client, receiver: Receiver, inbox: Inbox, as_json: bool) -> None:
     """Download stored files now and as they arrive. A file that fails permanently is not retried."""
     file_stored = asyncio.Event()
+    listener = client.on_push(f"{STORE}.stored", lambda _: file_stored.set())
+    try:
+        await _poll_store(client, receiver, inbox, file_stored, as_json)
+    finally:
+        listener.stop()
+
+
+async def _poll_store(
+    client: Client, receiver: Receiver, inbox: Inbox, file_stored: asyncio.Event, as_json: bool
+) -> None:
     failed_ids: set[str] = set()
-    client.on_push(f"{STORE}.stored", lambda _: file_stored.set())
     while True:
         file_stored.clear()
         try:
@@ -150,7 +159,7 @@ async def _fetch_stored_files(client: Client, receiver: Receiver, inbox: _Inbox,
             await asyncio.wait_for(file_stored.wait(), POLL_S)
 
 
-class _Inbox:
+class Inbox:
     """Decides which files to accept, prompting if necessary, and reports the received ones."""
 
     def __init__(self, options: Options) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 import click
@@ -32,6 +33,12 @@ _quiet = click.option("--quiet", "-q", is_flag=True, help="Print no QR code, and
     "--rewrite-responses", is_flag=True, help="http: replace the host of --host-header in cookies and all redirects."
 )
 @click.option("--path", default="", help="http: only this path and all below it.")
+@click.option(
+    "--http-password",
+    envvar="RELAY_HTTP_PASSWORD",
+    help="http: visitors must give this password. Safer in the environment, where other users cannot see it. "
+    "[RELAY_HTTP_PASSWORD]",
+)
 @click.option("--to", multiple=True, metavar="USER", help="tcp: no public port; only USER may `relay forward` to it.")
 @click.option(
     "--balance",
@@ -53,6 +60,15 @@ _quiet = click.option("--quiet", "-q", is_flag=True, help="Print no QR code, and
     help="Let the node's operators open tunnels to TARGET (relay tunnel open).",
 )
 @click.option("--config", "file", type=click.Path(dir_okay=False), help="Tunnels and forwards from a file.")
+@click.option(
+    "--forever", is_flag=True, help="Never give up: retry the login, and each entry by itself, after any failure."
+)
+@click.option(
+    "--token-file",
+    type=click.Path(readable=False),
+    envvar="RELAY_TOKEN_FILE",
+    help="Read each token from this file, instead of using --token. [RELAY_TOKEN_FILE]",
+)
 @_wait
 @_drain
 @_quiet
@@ -64,12 +80,32 @@ def expose(**options: Any) -> None:
     relay expose http 3000 --name demo
     relay expose tcp 22
     relay expose udp 27015
+    relay expose --config tunnels.yaml --forever
     """
     if not options["target"] and (options["kind"] or not (options["file"] or options["targets"])):
         raise click.UsageError("give a kind and a target, as in: relay expose http 3000")
+    _check_http_password(options)
+    if options["forever"]:
+        from relay.cli.tunnels_forever import run_forever
+
+        raise SystemExit(run_forever(options))
     from relay.cli.tunnels_run import run_expose
 
     raise SystemExit(run_expose(options))
+
+
+def _check_http_password(options: dict[str, Any]) -> None:
+    """Refuse a password that would leave a tunnel open although its owner believes it protected."""
+    password = options["http_password"]
+    if password is None:
+        password = os.environ.get("RELAY_HTTP_PASSWORD")  # click takes an empty variable for an absent one.
+    if password == "":
+        raise click.UsageError("--http-password or RELAY_HTTP_PASSWORD is empty; give a password, or leave it out")
+    if password and (options["file"] or options["kind"] != "http"):
+        raise click.UsageError(
+            "--http-password or RELAY_HTTP_PASSWORD is only for: relay expose http TARGET; "
+            "with --config, give each entry its own password"
+        )
 
 
 @click.command()

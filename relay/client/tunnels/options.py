@@ -149,6 +149,19 @@ class Forward(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     name: str | int
 
 
+class Receiving(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Saves the files that the users in ``senders`` send, if they have at most ``size_max`` bytes."""
+
+    directory: Annotated[str, Meta(min_length=1)]
+    senders: tuple[str, ...] = msgspec.field(name="from")
+    size_max: Annotated[int, Meta(ge=0)] | None = None
+
+    def __post_init__(self) -> None:
+        # An empty name would admit every client that has no user.
+        if not self.senders or any(not sender or "*" in sender for sender in self.senders):
+            raise ValueError("from must name each user who may send files, without patterns")
+
+
 class TunnelsFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The contents of a tunnels file.
 
@@ -158,6 +171,7 @@ class TunnelsFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     expose: tuple[Exposure, ...] = ()
     forward: tuple[Forward, ...] = ()
     allow: tuple[str | int, ...] = ()
+    receive: Receiving | None = None
 
 
 # The name in earlier releases.

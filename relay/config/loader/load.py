@@ -245,7 +245,7 @@ def review(
 
     def follow(secret: str | SecretRef, setting_path: Path) -> SecretText:
         try:
-            return _secret_text(secret, setting_path, environ)
+            return resolve_secret(secret, setting_path, environ)
         except ConfigError as error:
             report(setting_path, str(error))
             return SecretText("")
@@ -443,7 +443,7 @@ def follow_secrets(config: Config, environ: Mapping[str, str]) -> Config:
         raise ConfigError(f"{dotted(path)}: {reason}")
 
     record_private_paths(files_to_read(config, None))
-    return _resolve_references(config, lambda secret, path: _secret_text(secret, path, environ), refuse)
+    return _resolve_references(config, lambda secret, path: resolve_secret(secret, path, environ), refuse)
 
 
 def _resolve_references(
@@ -460,7 +460,7 @@ def _resolve_references(
     return expand_urls(msgspec.structs.replace(resolved, plugin_settings=entries), refuse)
 
 
-def _secret_text(secret: str | SecretRef, path: Path, environ: Mapping[str, str]) -> SecretText:
+def resolve_secret(secret: str | SecretRef, path: Path, environ: Mapping[str, str]) -> SecretText:
     """Resolve one secret from its literal value, file or environment variable. Raises ``ConfigError``."""
     if isinstance(secret, SecretText):
         return secret

@@ -8,6 +8,8 @@ import contextlib
 import json
 import re
 import signal
+import subprocess
+import sys
 
 from click.testing import CliRunner
 from msgspec.structs import replace
@@ -195,6 +197,16 @@ class DeploymentTests(SiteCase):
     def test_systemd(self):
         recipes.systemd(self.site)
         self.live(is_new=True)
+
+    @covers("deploy/systemd/relay-expose.service")
+    def test_systemd_accepts_the_unit_for_tunnels(self):
+        """``test_unattended`` runs the unit's command."""
+        unit = self.site.directory / "relay-expose.service"
+        text = (DEPLOY / "systemd" / unit.name).read_text()
+        unit.write_text(text.replace("/opt/relay/bin/relay", sys.executable))
+        result = subprocess.run([require("systemd-analyze"), "verify", unit], capture_output=True, text=True)
+        complaints = [line for line in result.stderr.splitlines() if unit.name in line]
+        self.assertEqual((result.returncode, complaints), (0, []))
 
     @covers("docs/examples/production/relay.yaml", "deploy/defaults-1.yaml")
     def test_production_example(self):

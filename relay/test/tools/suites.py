@@ -39,6 +39,7 @@ EXTENDED_MODULES = frozenset(
         "test_dynamic_members",
         "test_endings",
         "test_entry_points",
+        "test_expose_forever",
         "test_file_transfers",
         "test_finding_services",
         "test_generated_results",
