@@ -107,6 +107,8 @@ def run(operation: Operation[Any, Any], request: Row, options: Options) -> int:
                 _print_revoked_realm(reply.pop("realm", ""), reply["sessions"])
             elif operation.name in ("session.end", "session.refresh") and not reply["sessions"]:
                 echo("relay: no session matched; a key for one realm does not see the others", err=True)
+            elif operation.name in ("tunnel.list", "tunnel.open"):
+                _complete_tunnel_urls(reply.get("tunnels", [reply]), client.address.host)
             _print_reply(reply)
 
         if operation.name in ("queue.cancel", "queue.withdraw", "job.cancel") and reply["outcome"] in _NOT_CANCELLED:
@@ -121,6 +123,14 @@ def run(operation: Operation[Any, Any], request: Row, options: Options) -> int:
     if options.get("restart_wait_s") is not None:
         return run_command(waiting_for_restart(command, request["node"] or "", options["restart_wait_s"]), options)
     return run_command(_explain_bad_names(command), options)
+
+
+def _complete_tunnel_urls(rows: list[Row], node_host: str) -> None:
+    """Add the host that a node without ``tunnels.host`` leaves out, because it does not know its public name."""
+    host = f"[{node_host}]" if ":" in node_host else node_host or "127.0.0.1"  # A Unix socket has no host.
+    for row in rows:
+        if "url" in row:
+            row["url"] = row["url"].replace("://:", f"://{host}:")
 
 
 def _time_limit_s(operation: Operation[Any, Any], arguments: Row, timeout_s: float) -> float:
