@@ -204,6 +204,7 @@ REQUIREMENTS = {
     "promtool": _program("promtool", "prometheus"),
     "systemd-analyze": _program("systemd-analyze", "systemd"),
     "systemd-socket-activate": _program("systemd-socket-activate", "systemd"),
+    "sshd": _program("sshd", "openssh-server openssh-client", "ssh", "ssh-keygen"),
     # Fault injection.
     "unshare": _program("unshare", "util-linux"),
     "prlimit": _program("prlimit", "util-linux"),

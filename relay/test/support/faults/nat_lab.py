@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+import itertools
 import os
 import shutil
 import subprocess
@@ -79,6 +80,13 @@ table ip nat {
 CUT: Final = """
 table ip cut {
     chain passing { type filter hook forward priority -5; meta l4proto udp drop; }
+}
+"""
+FORGOTTEN: Final = """
+add table ip forgotten
+flush table ip forgotten
+table ip forgotten {
+    chain passing { type filter hook forward priority -5; ct state new,invalid tcp flags & syn == 0 %s; }
 }
 """
 BLOCKED: Final = """
@@ -159,6 +167,7 @@ class Lab:
         self.address = self.network.address(NODE)
         self.url = f"tcp://{self.address}:8000"
         self._homes: dict[int, str] = {}
+        self._spare_hosts = itertools.cycle(range(20, 100))
         switch = self.network.switch
         _ip(self.network.space(NODE), f"address add {SECOND}/24 dev eth0")
         _ip(switch, f"address add {ROUTER}/24 dev bridge")
@@ -223,6 +232,21 @@ class Lab:
         )
         run("ip", "netns", "exec", nat, "sysctl", "-qw", "net.ipv4.ip_forward=1")
         self.nft(number, rules(kind, network.address(number)))
+
+    def change_address(self, number: int, is_silent: bool) -> None:
+        """Give a masquerading NAT another external address, which makes it forget its connections.
+
+        A silent NAT drops their further packets. Any other passes them on, so that the server answers with a reset.
+        """
+        self.nft(number, FORGOTTEN % ("drop" if is_silent else "accept"))
+        _ip(
+            self.network.space(number),
+            "address flush dev wan",
+            f"address add {NETWORK}.{next(self._spare_hosts)}/24 dev wan",
+            f"route replace {NETWORK}.0/25 via {ROUTER}",
+        )
+        for space in (self.network.switch, self.network.space(NODE)):
+            _ip(space, "neighbour flush all")  # Another NAT may have had this address.
 
     def nft(self, number: int, text: str) -> None:
         """Add nftables rules to a home's NAT."""
