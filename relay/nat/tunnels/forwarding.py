@@ -15,6 +15,7 @@ from relay.errors import Denied, NotFound
 from relay.nat.tunnels.ownership import TunnelDescription
 from relay.nat.tunnels.peer_streams import PeerStream, PeerStreams, StreamAddress
 from relay.util.node_ids import NodeId
+from relay.wire._masked_repr import masked_repr
 from relay.wire.tunnels.messages import TunnelRequest
 from relay.wire.tunnels.resumable_pipe import Soon
 from relay.wire.tunnels.stream import Sink
@@ -42,6 +43,9 @@ class ConnectRequest(msgspec.Struct, frozen=True):
     source: tuple[str, int]
     destination: tuple[str, int]
     hashed_password: str = ""
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "hashed_password")
 
 
 class Datagram(msgspec.Struct, frozen=True, array_like=True):
