@@ -46,6 +46,28 @@ func TestAdvertisedURLsNeverWeakenSecurity(t *testing.T) {
 	}
 }
 
+func TestURLsThatAreNoLongerAdvertisedMakeRoom(t *testing.T) {
+	pool, err := newServerPool("tcp://own.invalid", true)
+	if err != nil {
+		t.Fatal(err)
+	}
+	host := "invalid"
+	for range 2 * maxServers {
+		host = "a." + host
+		current := pool.current()
+		pool.learnAll([]string{"tcp://" + host})
+		if pool.current() != current {
+			t.Fatal("the current server has changed")
+		}
+		if pool.index = pool.learn("tcp://" + host); pool.index < 0 {
+			t.Fatalf("%s was not learned", host)
+		}
+	}
+	if pool.learn("tcp://own.invalid") != 0 {
+		t.Error("the application's URL was forgotten")
+	}
+}
+
 // scriptedServer plays a server that does what a real node of this version never would.
 type scriptedServer struct {
 	*stream

@@ -73,6 +73,7 @@ func (s server) String() string {
 type serverPool struct {
 	servers    []server
 	index      int
+	ownCount   int  // how many servers, at the start, are the application's own
 	secureOnly bool // whether all of the application's URLs are secure
 }
 
@@ -86,6 +87,7 @@ func newServerPool(urls string, inOrder bool) (*serverPool, error) {
 		p.servers = append(p.servers, s)
 		p.secureOnly = p.secureOnly && s.secure()
 	}
+	p.ownCount = len(p.servers)
 	if !inOrder {
 		p.index = rand.IntN(len(p.servers))
 	}
@@ -95,6 +97,26 @@ func newServerPool(urls string, inOrder bool) (*serverPool, error) {
 func (p *serverPool) current() server { return p.servers[p.index] }
 
 func (p *serverPool) advance() { p.index = (p.index + 1) % len(p.servers) }
+
+// learnAll adds the URLs that a server advertised. If that fills the pool, the URLs of earlier servers make room.
+func (p *serverPool) learnAll(urls []string) {
+	for _, raw := range urls {
+		p.learn(raw)
+	}
+	if len(p.servers) < maxServers || len(urls) == 0 {
+		return
+	}
+
+	current := p.current()
+	p.servers = p.servers[:p.ownCount]
+	if p.index >= p.ownCount {
+		p.index = p.ownCount
+		p.servers = append(p.servers, current)
+	}
+	for _, raw := range urls {
+		p.learn(raw)
+	}
+}
 
 // learn adds a URL that a server advertised, and returns its index. It returns -1 for a URL that this client cannot
 // use, that is less secure than the application's own, or that names a socket on the server's host.

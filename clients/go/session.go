@@ -106,9 +106,7 @@ func (c *Client) welcomeLocked(conn *connection, server server, f *wire.Frame) e
 	conn.heartbeat = fromMillis(w.HeartbeatMS)
 	c.conn = conn
 	if !c.opts.ignoreAdvertised {
-		for _, url := range w.Addresses {
-			c.pool.learn(url)
-		}
+		c.pool.learnAll(w.Addresses)
 	}
 	if !w.Resumed {
 		c.startSessionLocked()

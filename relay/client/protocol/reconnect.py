@@ -244,6 +244,7 @@ class ReconnectPolicy:
         if not self.addresses:
             raise ConfigError("no address to connect to")
         self.rounds = 0
+        self._own_addresses = tuple(self.addresses)
         self._options = options
         self._random = draw
         self._index = int(draw() * len(self.addresses)) % len(self.addresses)
@@ -324,13 +325,18 @@ class ReconnectPolicy:
         return wait_s
 
     def learn(self, urls: Iterable[str]) -> None:
-        """Add the addresses that the server advertised, after those that the application supplied."""
-        for url in urls:
-            address = self._parse_if_acceptable(url)
-            if address is not None and address not in self.addresses:
-                if len(self.addresses) >= self._options.addresses_max:
-                    return
-                self.addresses.append(address)
+        """Add the addresses that the server advertised, after those that the application supplied.
+
+        If they do not fit, those that are no longer advertised make room.
+        """
+        parsed = dict.fromkeys(self._parse_if_acceptable(url) for url in urls)
+        new = [address for address in parsed if address is not None and address not in self.addresses]
+        if len(self.addresses) + len(new) > self._options.addresses_max:
+            current = self.addresses[self._index]
+            wanted = {current, *self._own_addresses, *parsed}
+            self.addresses = [address for address in self.addresses if address in wanted]
+            self._index = self.addresses.index(current)
+        self.addresses += new[: self._options.addresses_max - len(self.addresses)]
 
     def _parse_if_acceptable(self, url: str) -> Address | None:
         """Parse a URL from the server. Return None if it is invalid or less secure than the application's addresses."""

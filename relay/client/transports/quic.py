@@ -12,6 +12,7 @@ and rounded to milliseconds.
 
 from __future__ import annotations
 
+import hashlib
 import ssl
 import time
 from collections.abc import Callable, Sequence
@@ -59,6 +60,13 @@ _tickets: dict[str, list[SessionTicket]] = {}
 def forget_tickets() -> None:
     """Discard all session tickets, so that the next connections use a full handshake."""
     _tickets.clear()
+
+
+def _ticket_key(address: Address, files: TlsFiles, config: QuicConfiguration) -> str:
+    # Resumption skips certificate checks, so a ticket is valid only for the trust settings that obtained it. The CA
+    # file counts by its content, since each resumption yields a new ticket and would otherwise outlive a replaced CA.
+    trust = hashlib.sha256(config.cadata or b"").hexdigest()
+    return f"{address.host}:{address.port} {config.server_name} {trust} {files.certificate}"
 
 
 def _store_ticket(ticket_key: str, ticket: SessionTicket) -> None:
@@ -128,8 +136,7 @@ class QuicConnection:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         config = configuration_of(files, address.host)
-        # Resumption skips certificate checks, so a ticket is valid only for the trust settings that obtained it.
-        self._ticket_key = f"{address.host}:{address.port} {config.server_name} {files.ca} {files.certificate}"
+        self._ticket_key = _ticket_key(address, files, config)
         config.session_ticket = _pop_ticket(self._ticket_key)
 
         self._out_of_band_flags = address.apart

@@ -284,6 +284,15 @@ class AddressTests(unittest.TestCase):
         policy.learn((f"tcp://b?key={KEY}", "tls://c"))
         self.assertEqual([address.host for address in policy.addresses], ["a", "b", "c"])
 
+    def test_addresses_that_are_no_longer_advertised_make_room(self) -> None:
+        policy = ReconnectPolicy([parse("tcp://own")], ClientOptions(addresses_max=3), lambda: 0.0)
+        policy.learn(("tcp://gone", "tcp://current"))
+        policy.failed()
+        policy.failed()
+        policy.learn(("tcp://new", "tcp://surplus"))
+        self.assertEqual([address.host for address in policy.addresses], ["own", "current", "new"])
+        self.assertEqual(policy.address.host, "current")
+
     def test_a_learned_address_keeps_a_form_that_it_has(self) -> None:
         """UDP supports only the binary encoding."""
         policy = ReconnectPolicy([parse("tcp://a?form=json")], ClientOptions(), lambda: 0.0)

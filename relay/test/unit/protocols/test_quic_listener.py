@@ -22,6 +22,7 @@ from relay.client.transports.quic import (
     TICKETS_MAX,
     _pop_ticket,
     _store_ticket,
+    _ticket_key,
     configuration_of,
     forget_tickets,
 )
@@ -210,6 +211,17 @@ class ClientFileTests(SynchronousTestCase):
             (configuration.server_name, configuration.verify_mode), ("other", None)
         )  # aioquic's default: verify
         self.assertTrue(configuration.cafile or configuration.capath)
+
+    def test_tickets_are_not_used_after_the_ca_file_has_changed(self):
+        files = TlsFiles(ca=self.mktemp())
+
+        def key_with(authority):
+            Path(files.ca).write_bytes(authority.certificate)
+            return _ticket_key(parse("quic://host"), files, configuration_of(files, "host"))
+
+        old = Authority("old")
+        self.assertEqual(key_with(old), key_with(old))
+        self.assertNotEqual(key_with(old), key_with(Authority("new")))
 
     def test_ticket_cache_is_bounded_and_single_use(self):
         forget_tickets()
