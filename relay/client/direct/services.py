@@ -7,8 +7,10 @@ who has answered, and invites again without that session.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from relay import errors
 from relay.client.api import RING_S, Client
@@ -18,6 +20,9 @@ if TYPE_CHECKING:
     from relay.client.direct.conversation import Direct
 
 T = TypeVar("T")
+
+LOOKUP_S: Final = 1.5
+"""The timeout for looking up an absent provider, and also the pause before each lookup."""
 
 
 async def reach_service(
@@ -61,3 +66,30 @@ async def reach_service(
             return result
         skipped.append(direct.session)
     raise errors.Refused(f"only other programs of {user} have accepted the invitation")
+
+
+async def wait_for_provider(client: Client, user: str, info: dict[str, Any], device: str = "") -> None:
+    """Wait until a client of ``user`` says that it offers a service, or until this client is closed."""
+    while client.state != "closed":
+        await asyncio.sleep(LOOKUP_S)
+        with suppress(errors.RelayError):  # An invitation reports why the provider cannot be reached.
+            await client._conversations.find_provider(user, service_key(info), device=device, timeout_s=LOOKUP_S)
+            return
+
+
+async def race(*coroutines: Coroutine[Any, Any, T]) -> T:
+    """Run the coroutines until one ends, and cancel the others. Return its result, or raise its error."""
+    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        await cancel_all(*tasks)
+    del tasks  # A task holds its error, whose traceback will refer to this frame.
+    return done.pop().result()
+
+
+async def cancel_all(*tasks: asyncio.Task[Any]) -> None:
+    """Cancel the tasks whose results are no longer needed, and wait until they have ended."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)

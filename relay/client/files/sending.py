@@ -19,7 +19,7 @@ import msgspec
 
 from relay import errors
 from relay.client.api import Client
-from relay.client.direct.services import reach_service
+from relay.client.direct.services import cancel_all, reach_service, wait_for_provider
 from relay.client.events import Event
 from relay.client.files._path_speed import PathSpeed, is_node_faster
 from relay.client.files.transfer import PATIENCE_S, ChunkSender, FileTransfer, Progress, read_answer
@@ -201,10 +201,7 @@ class _PeerDestination:
         self.close()
         send_offer = partial(self._client.call, f"{PEER}.offer", offer, timeout_s=LONG_S)
         try:
-            if self._device:
-                answer = await send_offer(user=self._user, device=self._device)
-            else:
-                answer = await send_offer(user=self._user)
+            answer = await self._offer_to_newest_session(offer)
         except errors.NoProvider:
             # The offer went only to the user's newest session. An invitation reaches all of them, and one that receives
             # files will accept it.
@@ -236,6 +233,28 @@ class _PeerDestination:
         if self._direct is not None:
             self._direct.abort()
         self._invite_task = self._direct = None
+
+    async def _offer_to_newest_session(self, offer: Offer) -> Event:
+        """Send the offer. Raise ``NoProvider`` if that session receives no files, or is silent while another does."""
+        call = partial(self._client.call, user=self._user, timeout_s=LONG_S)
+        if self._device:
+            call = partial(call, device=self._device)
+        if not self._wants_direct:
+            return await call(f"{PEER}.offer", offer)
+
+        # A person may take minutes to accept the offer. Every live client rejects this call at once.
+        ping = asyncio.create_task(call(f"{PEER}.ping"))
+        offering = asyncio.create_task(call(f"{PEER}.offer", offer))
+        lookup = asyncio.create_task(wait_for_provider(self._client, self._user, {PEER: True}, self._device))
+        try:
+            await asyncio.wait([ping, offering, lookup], return_when=asyncio.FIRST_COMPLETED)
+            if not ping.done() and not offering.done():
+                raise errors.NoProvider(f"the newest client of {self._user} does not answer")
+            lookup.cancel()
+            return await offering
+        finally:
+            await cancel_all(ping, offering, lookup)
+            del offering  # It holds its error, whose traceback refers to this frame.
 
     async def _offer_by_invitation(self, send_offer: Callable[..., Awaitable[Event]]) -> Event | None:
         """Find the client that receives files, and return its response to the offer, or None if there is none."""

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 from relay import errors
 from relay.client.api import Client
-from relay.client.direct.services import reach_service
+from relay.client.direct.services import race, reach_service, wait_for_provider
 from relay.client.tunnels.options import Forward
 from relay.errors import RelayError
 from relay.util.cycles import copy_error
-from relay.wire.signaling import TUNNEL_SERVICE, service_key
+from relay.wire.signaling import TUNNEL_SERVICE
 
 if TYPE_CHECKING:
     from relay.client.direct.conversation import Direct
@@ -26,8 +26,6 @@ if TYPE_CHECKING:
 
 DOUBT_S: Final = 1.0
 """How long the other client may leave a ping unanswered before a restarted one is looked for."""
-LOOKUP_S: Final = 1.5
-"""The timeout for looking up an absent client, and also the pause before each lookup."""
 WATCH_S: Final = 5.0
 """How often ``ForwardPeer.watch`` checks that the other client still answers."""
 
@@ -90,7 +88,7 @@ class ForwardPeer:
                 # Unlike invitations, lookups do not disturb the user's other programs. A provider before 0.8 does not
                 # answer them, and is found by the next connection.
                 self._reached.clear()
-                await _race(self._wait_for_provider(), self._reached.wait())
+                await race(wait_for_provider(self._client, self.forward.user, self._info), self._reached.wait())
 
     def describe_silence(self, seconds: float) -> str:
         """Explain why the other client has not answered, as far as that is known."""
@@ -119,7 +117,7 @@ class ForwardPeer:
         if await session.answers(DOUBT_S):
             return True
         if not session.mux.over:
-            await _race(session.answers(self.timeout_s), self._replace_silent(session.direct.session, skipped))
+            await race(session.answers(self.timeout_s), self._replace_silent(session.direct.session, skipped))
         return self._session is not session
 
     async def _replace_silent(self, silent_session: str, skipped: list[str]) -> None:
@@ -132,11 +130,11 @@ class ForwardPeer:
 
     async def _connect(self, skipped: list[str]) -> None:
         async def invite_latecomer() -> None:
-            await self._wait_for_provider()
+            await wait_for_provider(self._client, self.forward.user, self._info)
             await self._invite(skipped)
 
         # A dead session keeps the first invitation ringing, and a client that logs in meanwhile does not get it.
-        await _race(self._invite(skipped), invite_latecomer())
+        await race(self._invite(skipped), invite_latecomer())
 
     async def _invite(self, skipped: list[str]) -> None:
         user = self.forward.user
@@ -156,25 +154,3 @@ class ForwardPeer:
         if self._session is not None:
             self._session.close_when_idle()  # Its open streams continue if the other client is alive after all.
         self._session = session
-
-    async def _wait_for_provider(self) -> None:
-        key = service_key(self._info)
-        while self._client.state != "closed":
-            await asyncio.sleep(LOOKUP_S)
-            with suppress(RelayError):  # The invitation reports why the provider cannot be reached.
-                await self._client._conversations.find_provider(self.forward.user, key, timeout_s=LOOKUP_S)
-                return
-
-
-async def _race(*coroutines: Coroutine[Any, Any, object]) -> None:
-    """Run the coroutines until one ends, and cancel the others. If it has failed, raise its error."""
-    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
-    try:
-        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-    tasks.clear()  # A task holds its error, whose traceback will refer to this frame.
-    del task
-    done.pop().result()

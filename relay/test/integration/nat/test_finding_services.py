@@ -88,6 +88,13 @@ class BesideAnApplicationTests(ServiceScene):
         self.assertEqual(conversations, [])
 
     @asyncio_test
+    async def test_file_bypasses_a_newer_client_that_is_silent(self):
+        inbox = await self.receive_files(await self.client(self.owner))
+        self.freeze(await self.relayed_client(self.owner))
+        await self.send_file()
+        self.assertTrue((inbox / "sent").exists())
+
+    @asyncio_test
     async def test_declined_file_is_reported_as_declined(self):
         await self.receive_files(await self.client(self.owner), accept=lambda incoming: False)
         await self.application()
