@@ -345,11 +345,20 @@ export class Direct extends EventTarget {
   _attempt(generation) {
     this._generation = generation;
     if (typeof RTCPeerConnection === "undefined") return; // Without WebRTC, the conversation stays on the node.
-    if (!this._turn) {
-      this._connect(generation, this._stun);
-      return;
-    }
-    this._connecting = this.client
+    this._connecting = generation === 1 ? this._connectWithServers(generation) : this._connectAgain(generation);
+  }
+
+  /** Asks for the servers again, because the session may have migrated, or the node's configuration changed. */
+  async _connectAgain(generation) {
+    const servers = await this.client.call("$direct.servers").catch(() => null); // The known ones may still work.
+    if (generation !== this._generation || this.closed) return;
+    if (servers) this._setServers(servers);
+    await this._connectWithServers(generation);
+  }
+
+  _connectWithServers(generation) {
+    if (!this._turn) return this._connect(generation, this._stun);
+    return this.client
       .call("$turn.credentials")
       .then((first) => [first, ...(first.others ?? [])])
       .then((servers) =>
@@ -596,8 +605,9 @@ export class Directs extends Map {
     this.client.own.set("$direct.ring", (ring, call) => this._acceptInvitation(ring, call));
   }
 
-  /** Starts accepting the invitations of clients that send files. */
+  /** Starts accepting the invitations of clients that send files, in place of an earlier handler. */
   takeFiles(handler) {
+    this._application = null;
     this._fileReceiver = { handler, accept: () => true };
     this.client.own.set("$direct.ring", (ring, call) => this._acceptInvitation(ring, call));
   }

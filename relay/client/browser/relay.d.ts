@@ -376,7 +376,7 @@ export class Client extends EventTarget {
   /** Opens a peer-to-peer conversation, and resolves when the other client accepts. See docs/guides/peer-to-peer.md. */
   direct(target: string | { user: string; device?: string } | { session: string }, options?: { info?: Value }):
     Promise<Direct>;
-  /** Accepts peer-to-peer conversations. `accept` can decline one by returning false. */
+  /** Accepts peer-to-peer conversations. `accept` can decline one by returning false. Other falsy values accept, with a warning. */
   onDirect(handler: (direct: Direct) => void | Promise<void>, options?: { accept?(ring: Ring): boolean | Promise<boolean> }):
     Promise<void>;
   /**

@@ -118,6 +118,7 @@ class PathSelector:
         self._listener = to
         self._timers = Timers(driver.runtime)
         self._session = self._current_session_id()
+        self._welcome = driver.core.link.welcome  # Each connection has its own.
         self._can_relay = True  # False once the relayed path has ended for good.
         self._relay_error: RelayError | None = None  # Why it has ended, unless the other client closed it.
         self._rejoiner = _rejoiner
@@ -314,6 +315,10 @@ class PathSelector:
         self._last_report = None  # The node keeps nothing of the call from before the rejoin.
         self.node.clear()
         self._retransmit()
+        self._reset_backoff()
+
+    def _reset_backoff(self) -> None:
+        """Try for a direct path soon, because the earlier attempts may have failed on another network."""
         if self._is_caller and not self.direct:
             self._failures = 0
             self._timers.after("attempt", AGAIN_S[0], self._retry_attempt)
@@ -394,6 +399,10 @@ class PathSelector:
             self._interrupt_relaying()
 
         link = self._driver.core.link
+        if link.welcome is not self._welcome and self._path is None:  # An attempt that is under way may finish first.
+            self._welcome = link.welcome
+            self._reset_backoff()
+
         if self.direct or (link.state == "ready" and not self._is_interrupted):
             self._seconds_without_path = 0.0
             return

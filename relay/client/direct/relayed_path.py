@@ -52,15 +52,9 @@ class RelayedPath:
 
     Args:
         failed: Called with the error when a batch was, or may have been, lost.
-
-    Attributes:
-        frame_bytes_max: The size of the largest frame that fits in a batch.
     """
 
     def __init__(self, driver: Driver, call: str, form: FrameEncoding, failed: Callable[[RelayError], object]) -> None:
-        welcome = driver.core.link.welcome
-        assert welcome is not None
-        self.frame_bytes_max = (welcome.limits.frame_bytes_max or _DEFAULT_FRAME_BYTES_MAX) - ENVELOPE_BYTES
         self._driver = driver
         self._body_prefix = f"{call} ".encode()
         self._encoding = form
@@ -68,6 +62,13 @@ class RelayedPath:
         self._on_failure = failed
         self._records: deque[Line] = deque()
         self._batches_in_flight = 0
+
+    @property
+    def frame_bytes_max(self) -> int:
+        """The size of the largest frame that fits in a batch, on the client's current node."""
+        welcome = self._driver.core.link.welcome
+        assert welcome is not None
+        return (welcome.limits.frame_bytes_max or _DEFAULT_FRAME_BYTES_MAX) - ENVELOPE_BYTES
 
     def write(self, line: Line) -> None:
         """Buffer a record until the next ``flush``."""

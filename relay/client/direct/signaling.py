@@ -10,6 +10,7 @@ from collections import Counter
 from typing import TYPE_CHECKING, Any
 
 from relay._aliases import renamed_parameters
+from relay.client.direct.nat_report import StunServers
 from relay.client.direct.relayed_path import request_from_node
 from relay.client.direct.sockets import stun_servers
 from relay.client.driver import Driver
@@ -45,16 +46,19 @@ class NodeSignaling:
         self._invite = invite
         self._failed_methods: list[Method] = []
         self._call_id = invite.call
+        self._is_first_attempt = True
         self._failures_by_method: Counter[Method] = Counter()
         """Selects the TTL of the next attempt. A success does not reset it, so a TTL that has worked is used again."""
 
     async def places(self) -> tuple[list[str], list[HostPort]]:
         """Return the node's IP addresses and the addresses of the STUN servers."""
+        await self._refresh()
         hosts = await self._driver.runtime.resolve(node_host(self._driver))
         return hosts, await stun_servers(self._driver.runtime, self._invite.stun, hosts)
 
     async def ice_servers(self) -> list[dict[str, Any]]:
         """Return the STUN and TURN servers as WebRTC ``RTCIceServer`` dictionaries."""
+        await self._refresh()
         host = node_host(self._driver)
         host = f"[{host}]" if ":" in host else host
         servers: list[dict[str, Any]] = [{"urls": _with_default_host(url, host)} for url in self._invite.stun]
@@ -65,6 +69,16 @@ class NodeSignaling:
                 urls = [_with_default_host(url, host) for url in turn.urls]
                 servers.append({"urls": urls, "username": turn.username, "credential": turn.credential})
         return servers
+
+    async def _refresh(self) -> None:
+        """Update what the invitation said. Since then, a session may have moved or the node's configuration changed."""
+        self.seen = self._invite.address
+        if not self._is_first_attempt:
+            reply = await self._call_node("$direct.servers", {})
+            servers = handshake.read(reply.message, StunServers)
+            self._invite.stun = servers.stun
+            self._invite.turn = servers.turn
+        self._is_first_attempt = False
 
     async def _verify_peer_host(self, host: str, proof: bytes) -> bool:
         if not self.seen:

@@ -11,10 +11,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from itertools import count
+from math import inf
 from typing import Final, Self, TypeVar
 
 import msgspec
@@ -39,6 +41,7 @@ from relay.wire.tunnels.messages import (
     TunnelGrant,
     TunnelRequest,
 )
+from relay.wire.tunnels.mux import PING_S
 from relay.wire.tunnels.stream import Stream
 
 log = logging.getLogger("relay.client")
@@ -48,6 +51,8 @@ T = TypeVar("T")
 LOOK_S: Final = 0.1
 AGAIN_S_MAX: Final = 2.0
 """The maximum backoff after a failure."""
+OVERDUE_S: Final = PING_S + 1.0
+"""A multiplexed connection that has been silent for this long has missed a ping."""
 HEALTH_S: Final = 5.0
 FAILED_CHECKS: Final = 2
 """A service is unhealthy after this many consecutive failed checks."""
@@ -107,6 +112,8 @@ class Tunnels:
         self._draining_sessions: list[ClientMuxSession] = []
         self._lease_owner: object = None
         """The session ID and the node for which the current multiplexed connection was set up."""
+        self._welcome = client.welcome
+        self._reconnected_at = -inf
         self._tasks = Tasks()
         self._reconcile_lock = asyncio.Lock()
         self._cleanups: list[Callable[[], object]] = []
@@ -284,12 +291,14 @@ class Tunnels:
             tunnel.flows.close()
         send_over_mux = partial(mux_session.mux.datagram, tunnel.number)
         tunnel.flows = UdpFlows(service_address, node_address, granted.secret, send_over_mux)
+        tunnel.flows.follow_addresses(tunnel.service.target, None if node_address is None else (host, granted.port))
 
     async def _tick(self) -> None:
         while True:
             await asyncio.sleep(LOOK_S)
             for mux_session in self._mux_sessions():
                 mux_session.tick()
+            self._check_overdue_carrier()
             drained = [session for session in self._draining_sessions if not (session.attached and session.mux.streams)]
             for mux_session in drained:
                 self._draining_sessions.remove(mux_session)
@@ -297,6 +306,21 @@ class Tunnels:
             for tunnel in self.tunnels.values():
                 if tunnel.flows is not None:
                     tunnel.flows.tick()
+
+    def _check_overdue_carrier(self) -> None:
+        """Replace a silent multiplexed connection early if the client's own has failed too, as on a new network."""
+        now = time.monotonic()
+        if self._client.welcome is not self._welcome:
+            self._welcome = self._client.welcome
+            self._reconnected_at = now
+
+        carrier = self._mux_session
+        if carrier is None or not carrier.attached or now - carrier.mux.heard_at < OVERDUE_S:
+            return
+        if self._reconnected_at > carrier.mux.heard_at:
+            carrier.cut()
+        else:
+            self._client._driver._expect_traffic()
 
     async def _monitor_health(self, tunnel: Tunnel) -> None:
         failures = FAILED_CHECKS - 1  # A failure of the first check counts immediately.

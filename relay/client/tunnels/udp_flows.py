@@ -21,6 +21,8 @@ from relay.wire.tunnels.datagram_path import PROBE, PROBE_S, SILENCE_S, Datagram
 FLOWS_MAX: Final = 1024
 """Beyond this number of flows, the least recently used one is evicted."""
 IDLE_S: Final = 120.0
+REFRESH_S: Final = 5.0
+"""How often the service's name is resolved again, and a direct path that does not work is reopened."""
 READS_MAX: Final = 256
 """The maximum number of datagrams read from one socket per event loop iteration."""
 
@@ -28,11 +30,11 @@ Place = tuple[Any, ...]
 """An address family and socket address, as returned by ``getaddrinfo``."""
 
 
-async def place_of(host: str, port: int) -> Place:
-    """Resolve a UDP destination. Raises ``OSError``."""
+async def place_of(host: str, port: int, current: Place | None = None) -> Place:
+    """Resolve a UDP destination, preferring ``current`` if the name still has that address. Raises ``OSError``."""
     results = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_DGRAM)
-    family, _, _, _, address = results[0]
-    return family, address
+    places: list[Place] = [(family, address) for family, _, _, _, address in results]
+    return current if current is not None and current in places else places[0]
 
 
 class _Socket:
@@ -88,6 +90,7 @@ class UdpFlows:
         self, service: Place, node: Place | None, secret: bytes, through: Callable[[int, bytes], object]
     ) -> None:
         self._service = service
+        self._refresh_task: asyncio.Task[None] | None = None
         self._send_over_mux = through
         self._flows: dict[int, _Socket] = {}
         self._direct_path = DatagramPath(secret, at_node=False)
@@ -129,9 +132,42 @@ class UdpFlows:
 
     def close(self) -> None:
         """Close all sockets."""
+        if self._refresh_task is not None:
+            self._refresh_task.cancel()
+            self._refresh_task = None
+        self._close_direct_socket()
+        self._close_flows()
+
+    def follow_addresses(self, service: tuple[str, int], node: tuple[str, int] | None) -> None:
+        """Until ``close``, keep the addresses of these hosts and ports current. A failed lookup changes nothing."""
+        self._refresh_task = asyncio.create_task(self._refresh_addresses(service, node))
+
+    async def _refresh_addresses(self, service: tuple[str, int], node: tuple[str, int] | None) -> None:
+        while True:
+            await asyncio.sleep(REFRESH_S)
+            with suppress(OSError):
+                self._move_service(await place_of(*service, current=self._service))
+            if node is not None and not self.beside:
+                with suppress(OSError):
+                    self._reopen_direct_socket(await place_of(*node))
+
+    def _move_service(self, service: Place) -> None:
+        if service != self._service:
+            self._service = service
+            self._close_flows()
+
+    def _reopen_direct_socket(self, node: Place) -> None:
+        # A connected socket keeps its source address, even after this machine has lost that address.
+        self._close_direct_socket()
+        self._direct_socket = _Socket(node, self._receive_from_node)
+        self._probe()
+
+    def _close_direct_socket(self) -> None:
         if self._direct_socket is not None:
             self._direct_socket.close()
             self._direct_socket = None
+
+    def _close_flows(self) -> None:
         for flow_socket in self._flows.values():
             flow_socket.close()
         self._flows = {}

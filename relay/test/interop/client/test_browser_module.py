@@ -31,7 +31,13 @@ class ModuleLocationTests(SynchronousTestCase):
 
 class NoWebRtcTests(SynchronousTestCase):
     def test_conversation_goes_through_the_node(self):
-        command = [require("node"), "--experimental-websocket", JS / "no_webrtc.mjs", BROWSER_MODULE.parent]
+        self.run_script("no_webrtc.mjs")
+
+    def test_invitations(self):
+        self.run_script("invitations.mjs")
+
+    def run_script(self, name):
+        command = [require("node"), "--experimental-websocket", JS / name, BROWSER_MODULE.parent]
         node = NodeProcess({"auth": {"anonymous": {"names": True}}})
         self.addCleanup(node.close)
         node.start()

@@ -1,0 +1,67 @@
+// node invitations.mjs MODULES WS_URL: checks who gets an invitation, and with which servers. Prints "ok" or the failure.
+
+import assert from "node:assert/strict";
+
+const [modules, url] = process.argv.slice(2);
+const { connect } = await import(`${modules}/relay.js`);
+const { sendFile } = await import(`${modules}/relay-files.js`);
+
+const clients = [];
+async function clientOf(user) {
+  clients.push(await connect(url, { user }));
+  return clients.at(-1);
+}
+const ann = await clientOf("ann");
+
+/** Connects a client that claims to have every file that it is offered. Node.js has no IndexedDB to store one. */
+async function receiverOf(user) {
+  const client = await clientOf(user);
+  client.own.set("file.offer", () => ({ transfer: "0", have: "", window: 1, whole: true, session: client.session }));
+  return client;
+}
+const sendTo = (user) => sendFile(ann, new Blob(["text"]), user, { name: "sent" });
+
+async function falsyVerdictAdmitsWithOneWarning() {
+  const warnings = [];
+  console.warn = (text) => warnings.push(text);
+  await (await clientOf("bob")).onDirect(() => {}, { accept: ({ info }) => info });
+  await assert.rejects(ann.direct("bob", { info: false }), /declined/);
+  for (const info of [true, undefined, undefined]) (await ann.direct("bob", { info })).close();
+  assert.equal(warnings.length, 1);
+  assert.match(warnings[0], /returned undefined, which admits the user "ann"/);
+}
+
+async function fileDoesNotDisturbAnApplication() {
+  const receiver = await receiverOf("eve");
+  (await receiver._conversations()).takeFiles(() => {});
+  const taken = [];
+  for (const client of [receiver, await clientOf("eve")]) await client.onDirect((direct) => taken.push(direct));
+  await sendTo("eve");
+  assert.equal(taken.length, 0);
+}
+
+async function applicationIsSkippedForAReceiverThatDeclaresNothing() {
+  let reportTaken;
+  const taken = new Promise((resolve) => (reportTaken = resolve));
+  await (await receiverOf("joe")).onDirect(() => {}, { accept: () => taken });
+  await (await clientOf("joe")).onDirect((direct) => direct.addEventListener("closed", () => reportTaken(true)));
+  await sendTo("joe");
+}
+
+async function laterAttemptAsksForTheServersAgain() {
+  const direct = await ann.direct("bob", { info: true });
+  direct._setServers({ stun: ["stun:former.invalid:3478"] });
+  globalThis.RTCPeerConnection = class {};
+  const servers = await new Promise((resolve) => {
+    direct._connect = (generation, iceServers) => resolve(iceServers);
+    direct._attempt(2);
+  });
+  assert.deepEqual(servers, []);
+}
+
+await falsyVerdictAdmitsWithOneWarning();
+await fileDoesNotDisturbAnApplication();
+await applicationIsSkippedForAReceiverThatDeclaresNothing();
+await laterAttemptAsksForTheServersAgain();
+for (const client of clients) await client.close();
+console.log("ok");
