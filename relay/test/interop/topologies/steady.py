@@ -5,6 +5,8 @@ import base64
 
 from relay.client import ClientOptions, DirectSettings
 from relay.client.files.sending import send
+from relay.client.tunnels.forward import Forwards
+from relay.client.tunnels.options import Exposure, Forward
 from relay.errors import Conflict, NoReceiver, RelayError
 from relay.test.interop.topologies.behaviour import (
     SETTLE_S,
@@ -122,6 +124,19 @@ async def peers_exchange_signals(fleet):
     caller = await fleet.a.client(options=options)
     async with await caller.direct(user) as direct:
         assert (await direct.call("ready")).value
+
+
+@behaviour("messages and calls")
+async def invitation_reaches_the_provider_of_a_service(fleet):
+    user = new_user()
+    options = ClientOptions(direct=DirectSettings(attempts=False))
+    provider = await fleet.b.client(user, options=options)
+    application = await fleet.a.client(user, options=options)
+    application.on_direct(lambda direct: None)
+    caller = await fleet.a.client(options=options)
+    async with Forwards(provider) as services, Forwards(caller) as forwards:
+        name = services.offer(Exposure(kind="tcp", target=1, to=("**",)))
+        await forwards.forward(Forward(listen=1, user=user, name=name), port=0)  # Refused, unless the provider answers.
 
 
 @behaviour("admin api")
