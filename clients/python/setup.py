@@ -37,6 +37,7 @@ INCLUDED = (
     "relay/util/backoff.py",
     "relay/util/cycles.py",
     "relay/util/decimal_context.py",
+    "relay/util/error_text.py",
     "relay/util/extras.py",
     "relay/util/log_throttle.py",
     "relay/util/monotonic_clock.py",

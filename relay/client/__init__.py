@@ -59,13 +59,13 @@ if TYPE_CHECKING:
     from relay.client.subscriptions import Pushes, Registration, Replies, Subscription
     from relay.errors import ApplicationError, RelayError
     from relay.wire.events import Event, History
-    from relay.wire.job_tracking import JobInterrupted, JobStatus
+    from relay.wire.job_tracking import FailJob, JobInterrupted, JobStatus, RetryJob
 
 __all__ = [
     "Answer", "ApplicationError", "Call", "CannotConnect", "Changed", "Client", "ClientOptions", "Consumption",
-    "Delete", "Delivery", "Direct", "DirectSettings", "Event", "Get", "History", "JobInterrupted", "JobStatus",
-    "JoinedRoom", "KcpSettings", "Key", "LeaseLost", "Published", "Pushed", "Pushes", "Put", "Queued", "Registration",
-    "RelayError", "Replies", "SecureChannel", "Subscription", "TlsFiles", "connect",
+    "Delete", "Delivery", "Direct", "DirectSettings", "Event", "FailJob", "Get", "History", "JobInterrupted",
+    "JobStatus", "JoinedRoom", "KcpSettings", "Key", "LeaseLost", "Published", "Pushed", "Pushes", "Put", "Queued",
+    "Registration", "RelayError", "Replies", "RetryJob", "SecureChannel", "Subscription", "TlsFiles", "connect",
 ]  # fmt: skip
 
 _EXPORTS = {
@@ -84,7 +84,7 @@ _EXPORTS = {
     "relay.client.subscriptions": ("Pushes", "Registration", "Replies", "Subscription"),
     "relay.errors": ("ApplicationError", "RelayError"),
     "relay.wire.events": ("Event", "History"),
-    "relay.wire.job_tracking": ("JobInterrupted", "JobStatus"),
+    "relay.wire.job_tracking": ("FailJob", "JobInterrupted", "JobStatus", "RetryJob"),
 }
 
 if not TYPE_CHECKING:  # Otherwise a type checker would accept any name.

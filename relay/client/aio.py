@@ -30,6 +30,7 @@ from relay.client.transports.unix_packet import open_packet_connection
 from relay.errors import ConfigError, Unavailable
 from relay.util import platforms
 from relay.util.address_families import ATTEMPT_DELAY_S
+from relay.util.error_text import format_message
 from relay.util.socket_watcher import SocketWatch
 from relay.util.stdlib_tls import create_tls_context
 
@@ -282,7 +283,7 @@ class AsyncioRuntime:
 
     def report(self, what: str, error: BaseException) -> None:
         """Log the error to the ``relay.client`` logger."""
-        log.error("%s: %s", what, error, exc_info=error)
+        log.error("%s: %s", what, format_message(error), exc_info=error)
 
     def open(self, address: Address, line: TransportAdapter) -> Task:
         if self._options.proxy and address.scheme not in PROXIED_SCHEMES:

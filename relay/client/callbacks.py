@@ -14,6 +14,7 @@ from relay.client.log_throttle import ErrorLogThrottle
 from relay.client.protocol.effects import Changed
 from relay.client.runtime import Runtime, Task
 from relay.errors import InternalError, RelayError
+from relay.util.error_text import format_message
 from relay.wire._handler_errors import for_caller, has_invalid_data
 from relay.wire.results.converter import ResultConverter, ResultPolicy
 from relay.wire.results.traversal import Mode
@@ -48,6 +49,9 @@ class CallbackHost(Protocol):
         Args:
             propagates: Whether the application's code goes on to receive the exception.
         """
+
+    def mask(self, text: str) -> str:
+        """Return ``text`` without the application's secrets."""
 
     def is_caused_by_stop(self, error: BaseException) -> bool:
         """Return whether the node's stop may have caused a job's error."""
@@ -156,8 +160,11 @@ class Callbacks:
     def note_failed_job(self, queue: str, error: BaseException, propagates: bool = False) -> str:
         """Pass a consumer's error to the host, and return the reason to store with the job."""
         if self._host is None:
-            return f"{type(error).__name__}: {error}"
+            return f"{type(error).__name__}: {format_message(error)}"
         return self._host.job_failed(queue, error, propagates)
+
+    def _mask(self, text: str) -> str:
+        return text if self._host is None else self._host.mask(text)
 
     def _is_caused_by_stop(self, error: BaseException) -> bool:
         return self._host is not None and self._host.is_caused_by_stop(error)

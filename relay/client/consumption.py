@@ -16,20 +16,23 @@ from relay.client.job_attempt import LEASE_LOST, SHUTDOWN, JobAttempt, JobPolicy
 from relay.client.message_iterator import MessageIterator
 from relay.client.protocol.consumers import ConsumerState, build_ack, build_nack
 from relay.client.queue_leases import PROCESSING, UNATTENDED, WAITING, YIELDED, LeaseTracker
-from relay.client.queue_worker import QueueWorker, Worker
+from relay.client.queue_worker import QueueWorker, Worker, is_verdict
 from relay.client.runtime import Waiter
 from relay.client.subscriptions import Confirmable
 from relay.client.supervised_worker import SupervisedWorker
 from relay.errors import ConfigError, RelayError
 from relay.util.cycles import weak_proxy
+from relay.util.error_text import encodable
 from relay.wire import kinds
-from relay.wire.job_tracking import TRACKING_LABEL
+from relay.wire.job_tracking import MESSAGE_CHARS_MAX, TRACKING_LABEL, FailJob, RetryJob
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.client.driver import Driver
 
 REASON_CHARS_MAX: Final = 200
+_DELAY_MS_MAX: Final = 2**53
+"""The largest integer that every encoding of a frame can carry."""
 
 
 class Delivery(Event):
@@ -92,7 +95,8 @@ class Delivery(Event):
     @property
     def interruption(self) -> str:
         """Why the handler should stop: ``time limit``, ``cancelled``, ``lease lost`` or ``shutdown``; otherwise ""."""
-        return self._interruption
+        reason = "" if self._attempt is None else self._attempt.read_interruption()
+        return reason or self._interruption
 
     def progress(self, value: Any) -> None:
         """Show a JSON value of up to 4 KiB to the job's followers. The consumer needs ``track=True``.
@@ -154,7 +158,7 @@ class Delivery(Event):
         if dead:
             body["dead"] = True
         if reason:
-            body["reason"] = reason[:REASON_CHARS_MAX]
+            body["reason"] = encodable(reason, REASON_CHARS_MAX)
 
         await self._settle(build_nack(self.queue, self.offset, body), wait)
 
@@ -203,6 +207,8 @@ class Delivery(Event):
             await self.ack()
         elif self._is_blameless(error):
             await self.release()
+        elif is_verdict(error):
+            self._consumption._apply_verdict(self, error)
         else:
             await self.nack(reason=self._consumption._note_failure(error), wait=False)
 
@@ -295,10 +301,39 @@ class Consumption(MessageIterator[Delivery], Confirmable):
         if delivery._is_blameless(error):
             self._release(delivery)
         else:
-            self._nack(delivery, {"reason": reason[:REASON_CHARS_MAX]})
+            self._nack(delivery, {"reason": encodable(reason, REASON_CHARS_MAX)})
+
+    def _apply_verdict(self, delivery: Delivery, verdict: FailJob | RetryJob) -> None:
+        """Settle a job as its handler's exception asks. That is no error of the application, but its cause may be."""
+        callbacks = self._driver.callbacks
+        reason = type(verdict).__name__
+        if isinstance(verdict, RetryJob):
+            self._retry_later(delivery, verdict, encodable(reason, REASON_CHARS_MAX))
+            return
+
+        message = encodable(callbacks._mask(verdict.message), MESSAGE_CHARS_MAX)
+        if verdict.__cause__ is not None:
+            reason = callbacks.note_failed_job(self.queue, verdict.__cause__)
+            callbacks.log_error(f"the handler of {self!r} has given up on a job", verdict.__cause__)
+        # A node that does not know ``message`` keeps it for operators, as the reason.
+        self._nack(
+            delivery, {"dead": True, "reason": encodable(message or reason, REASON_CHARS_MAX), "message": message}
+        )
+
+    def _retry_later(self, delivery: Delivery, verdict: RetryJob, reason: str) -> None:
+        if delivery.settled:
+            return
+        delay_ms = int(min(verdict.delay_s * 1000, _DELAY_MS_MAX))
+        body = {"reason": reason, "delay_ms": delay_ms, "released": not verdict.counts}
+        nack = build_nack(self.queue, delivery.offset, body)
+        fallback = build_nack(self.queue, delivery.offset, {"reason": reason})
+        delivery.settled = True
+        self.holdings.drop(delivery, done=False)
+        if delivery.generation == self.entry.generation and self._driver.closed is None:
+            self._driver.run(lambda now: self._driver.core.consumers.retry_later(nack, fallback, now))
 
     def _dead_letter(self, delivery: Delivery, reason: str) -> None:
-        self._nack(delivery, {"dead": True, "reason": reason[:REASON_CHARS_MAX]})
+        self._nack(delivery, {"dead": True, "reason": encodable(reason, REASON_CHARS_MAX)})
 
     def _release(self, delivery: Delivery) -> None:
         self._nack(delivery, {"released": True})

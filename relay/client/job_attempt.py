@@ -9,7 +9,7 @@ returned only when the handler has ended, so that neither a retry nor the next j
 it. An abandoned handler is the exception. After a shutdown or a lost lease, the attempt is not counted.
 
 Progress travels in a renewal of the lease, whose reply says whether the job was cancelled. The leader keeps progress
-only in memory, so every renewal repeats it.
+only in memory, so every renewal repeats it. After ``held_s_max``, the reports go on without extending the lease.
 """
 
 from __future__ import annotations
@@ -51,8 +51,8 @@ class JobPolicy(msgspec.Struct, frozen=True, kw_only=True):
     """What a handler has opted into. ``Client.consume`` explains the first three attributes.
 
     Attributes:
-        threads: If not 0, the handler runs its jobs in this many threads. It is then never cancelled, and calls
-            ``JobAttempt.start_clock`` itself when a job has got a thread.
+        threads: If not 0, the handler runs this many jobs at once, in threads unless it clears
+            ``JobAttempt.is_in_thread``. It calls ``JobAttempt.start_clock`` itself when a job's turn has come.
         results: Applies the handler's return annotation, unless the handler does that in its thread.
     """
 
@@ -80,6 +80,7 @@ class JobAttempt:
 
     Attributes:
         task: The handler's task, which an interruption cancels.
+        is_in_thread: Whether that task only waits for a thread, and is therefore not cancelled.
     """
 
     def __init__(
@@ -91,6 +92,7 @@ class JobAttempt:
         self._abandon = abandon
         self.policy = policy
         self.task: Task = FINISHED
+        self.is_in_thread = bool(policy.threads)
         self._deadline = math.inf
         self._limit_timer: Task = FINISHED
         self._report_timer: Task = FINISHED
@@ -109,12 +111,18 @@ class JobAttempt:
 
     # --- for the handler ----------------------------------------------------------------------------------------------
 
-    def check(self) -> None:
-        """Raise ``JobInterrupted`` if the handler should stop."""
+    def read_interruption(self) -> str:
+        """Return why the handler should stop, or "". A thread that has learnt this may leave its work incomplete."""
         # The clock is read here, because a handler that blocks the event loop also blocks the timer.
         reason = self._interruption or (TIME_LIMIT if self._runtime.now() >= self._deadline else "")
         if reason:
             self._was_noticed = True
+        return reason
+
+    def check(self) -> None:
+        """Raise ``JobInterrupted`` if the handler should stop."""
+        reason = self.read_interruption()
+        if reason:
             raise JobInterrupted(reason)
 
     def set_progress(self, value: Any) -> None:
@@ -184,7 +192,7 @@ class JobAttempt:
     def interrupt(self, reason: str) -> None:
         """Make ``check`` raise, and cancel the handler unless it is in a thread. The first reason is kept."""
         self._interruption = self._delivery._interruption = self._interruption or reason
-        if not self.policy.threads:
+        if not self.is_in_thread:
             self._was_noticed = True
             self.task.cancel()
 
@@ -198,20 +206,32 @@ class JobAttempt:
         now = self._runtime.now()
         if self._delivery.settled or self._driver.closed is not None:
             return
-        if not self._delivery._consumption.holdings._may_renew(self._delivery, now):
-            return  # A report would renew the lease.
 
         needs_repeating = (self._progress or self.policy.cancellable) and now - self._reported_at >= REPORT_S
         is_due = self._progress != self._reported_progress or needs_repeating
-        if is_due and core.consumers.renews and core.link.state == "ready":
+        # A node without the feature would take any report for a renewal.
+        may_report = core.consumers.has_jobs_feature or self._may_renew(now)
+        if is_due and may_report and core.consumers.renews and core.link.state == "ready":
             self._driver.run(self._send_report)
         else:
             self._schedule_report()
 
+    def _may_renew(self, now: float) -> bool:
+        return self._delivery._consumption.holdings._may_renew(self._delivery, now)
+
+    def _is_in_new_session(self) -> bool:
+        return self._delivery.generation != self._delivery._consumption.entry.generation
+
     def _send_report(self, now: float) -> None:
         progress = self._reported_progress = self._progress
         self._reported_at = now
-        body = b'{"progress":%b}' % progress if progress else b"{}"
+        report: dict[str, Any] = {"progress": msgspec.Raw(progress)} if progress else {}
+        if not self._may_renew(now):
+            report["extend"] = False
+        if self.policy.cancellable and self._is_in_new_session():
+            report["locate"] = True
+
+        body = msgspec.json.encode(report)
         delivery = self._delivery
         self._reported_generation = delivery.generation
         message = Message(kinds.RENEW, delivery.queue, body, kinds.JSON, fields={kinds.OFFSET: delivery.offset})
@@ -230,8 +250,7 @@ class JobAttempt:
 
         leases = handshake.read(reply, ExpiredLeases)
         # A new session usually gets the job again, and the attempt then simply goes on.
-        is_new_session = delivery.generation != delivery._consumption.entry.generation
-        may_return = is_new_session and self._runtime.now() < delivery.until
+        may_return = self._is_in_new_session() and not leases.lost and self._runtime.now() < delivery.until
         has_returned = delivery.generation != self._reported_generation
         if leases.cancelled:
             self.interrupt(CANCELLED)

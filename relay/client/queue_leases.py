@@ -46,10 +46,12 @@ class ExpiredLeases(msgspec.Struct, frozen=True):
     Attributes:
         missing: The offsets that this consumer no longer holds.
         cancelled: The offsets whose jobs have been cancelled.
+        lost: Those of the missing offsets that the node knows to be deleted, or held by another consumer.
     """
 
     missing: tuple[int, ...] = ()
     cancelled: tuple[int, ...] = ()
+    lost: tuple[int, ...] = ()
 
 
 class LeaseTracker:

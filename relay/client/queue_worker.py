@@ -1,7 +1,7 @@
 """Runs the application's handler for queue messages, and acknowledges or rejects each message.
 
 A message is acknowledged if the handler returns, and returned to the queue if it raises. In ``explicit`` mode, the
-handler must call ``ack`` or ``nack`` itself.
+handler must call ``ack`` or ``nack`` itself. In both modes, it can raise ``FailJob`` or ``RetryJob``.
 
 Coroutine handlers run concurrently. A synchronous handler blocks the event loop, so the worker yields to the loop after
 a slow call. The client can then send acknowledgements and lease renewals, and receive responses.
@@ -13,11 +13,11 @@ import inspect
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeGuard
 
 from relay.client.launcher import FINISHED
 from relay.client.queue_leases import PROCESSING, UNATTENDED
-from relay.wire.job_tracking import JobInterrupted
+from relay.wire.job_tracking import FailJob, JobInterrupted, RetryJob
 
 if TYPE_CHECKING:
     from relay.client.consumption import Consumption, Delivery
@@ -101,7 +101,7 @@ class QueueWorker:
         try:
             await result
         except self._driver.callbacks._failures as error:
-            if not delivery._is_blameless(error):
+            if not delivery._is_blameless(error) and not is_verdict(error):
                 raise
             self._handle_failure(delivery, error)
         finally:
@@ -138,6 +138,9 @@ class QueueWorker:
         if delivery._is_blameless(error):
             self._release_interrupted(delivery, error)
             return
+        if is_verdict(error):
+            delivery._consumption._apply_verdict(delivery, error)
+            return
 
         failed = f"{self._description} failed"
         reason = self._driver.callbacks.note_failed_job(delivery._consumption.queue, error)
@@ -149,10 +152,17 @@ class QueueWorker:
             delivery._consumption.give_back(delivery, reason)
 
     def _release_interrupted(self, delivery: Delivery, error: BaseException) -> None:
-        if not is_interruption(error):
+        if not is_interruption(error) and not is_verdict(error):
             self._driver.callbacks.note_failed_job(delivery._consumption.queue, error)
-            self._driver.callbacks.log_error(f"{self._description} failed during a stop, which is not counted", error)
+            self._driver.callbacks.log_error(f"{self._description} failed after relay had cut it short", error)
         delivery._consumption._release(delivery)
+
+
+def is_verdict(error: BaseException | None) -> TypeGuard[FailJob | RetryJob]:
+    """Return whether an exception says how to settle its job. A subclass that skips ``__init__`` does not."""
+    if isinstance(error, FailJob):
+        return isinstance(getattr(error, "message", None), str)
+    return isinstance(error, RetryJob) and hasattr(error, "counts") and hasattr(error, "delay_s")
 
 
 def is_interruption(error: BaseException) -> bool:

@@ -7,7 +7,7 @@ from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Any, Final
 
 from relay.client.job_attempt import CANCELLED, TIME_LIMIT, JobAttempt, JobPolicy
-from relay.client.queue_worker import QueueWorker, Worker, is_interruption
+from relay.client.queue_worker import QueueWorker, Worker, is_interruption, is_verdict
 from relay.errors import BadBody, DeadlineExceeded, LimitExceeded
 from relay.wire.job_tracking import JobInterrupted
 
@@ -74,11 +74,11 @@ class SupervisedWorker(QueueWorker):
             super()._handle_failure(delivery, error)
 
     def _end_attempt(self, delivery: Delivery, error: BaseException | None = None) -> bool:
-        """End the supervision. If the handler was interrupted, return its job to the queue, and return True."""
+        """End the supervision. If the handler was interrupted and has no verdict, return its job and True."""
         assert delivery._attempt is not None
         self._abandoned.discard(delivery)
         reason = delivery._attempt.end()
-        if not reason:
+        if not reason or is_verdict(error):
             return False
 
         callbacks = self._driver.callbacks

@@ -19,7 +19,8 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay.hosting.error_records import emit_error_record
-from relay.hosting.masked_exceptions import format_message, mask_exception
+from relay.hosting.masked_exceptions import mask_exception
+from relay.util.error_text import format_message
 from relay.util.redaction import mask_values, redact
 
 ENTRIES_PER_OWNER_MAX: Final = 50

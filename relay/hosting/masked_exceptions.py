@@ -16,6 +16,8 @@ from typing import Any, Final
 
 from twisted.python.failure import Failure
 
+from relay.util.error_text import format_message
+
 RELATED_EXCEPTIONS_MAX: Final = 100
 """How many causes and members of groups are kept with an exception."""
 
@@ -84,14 +86,6 @@ def mask_exception(error: BaseException | Failure, mask: Mask) -> BaseException:
             frame = _empty_frame(file, function, None)
             stand_in.__traceback__ = TracebackType(stand_in.__traceback__, frame, -1, line or 0)
     return stand_in
-
-
-def format_message(error: BaseException) -> str:
-    """Return an exception's message, even if its ``__str__`` fails."""
-    try:
-        return str(error)
-    except Exception:  # noqa: BLE001 - the application's exception may raise anything
-        return "(its message cannot be formatted)"
 
 
 def _copy_with_relatives(original: BaseException | None, mask: Mask, copies: dict[int, _StandIn]) -> _StandIn | None:

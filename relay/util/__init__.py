@@ -35,5 +35,6 @@ The host:
 
 Text for operators:
     log_text, log_throttle             format log events, and limit their rate
+    error_text                         formats the application's exceptions safely
     escaping, redaction                escape control characters, and mask credentials
 """

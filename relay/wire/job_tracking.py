@@ -7,6 +7,7 @@ has the form of an API key, so that ``relay.util.redaction`` masks it in logs an
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Mapping
 from hashlib import sha256
@@ -22,6 +23,9 @@ HANDLE_REQUESTS: Final = "$job"
 """The name of the ``queue`` frames that present a handle, instead of needing a permission."""
 TRACKING_LABEL: Final = "job-handle-sha256"
 """The metadata key under which a tracked job carries the digest of its handle's key."""
+JOBS_FEATURE: Final = "jobs"
+"""In a welcome: the node tracks jobs, and knows ``extend`` in a renewal. Version 0.7 tracks them without saying so."""
+MESSAGE_CHARS_MAX: Final = 400
 RESULT_BYTES_MAX: Final = 65_536
 PROGRESS_BYTES_MAX: Final = 4096
 PROGRESS_DEPTH_MAX: Final = 900
@@ -50,12 +54,14 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
         progress: The value that the running attempt has reported last, or None.
         result: The handler's return value if the job is ``done``, or None.
         deliveries: The number of attempts so far, including a running one.
+        message: The message of the ``FailJob`` that has made the job ``dead``, or "".
     """
 
     state: JobState
     progress: Any = None
     result: Any = None
     deliveries: int = 0
+    message: str = ""
 
     @property
     def ended(self) -> bool:
@@ -83,12 +89,45 @@ class JobInterrupted(Exception):
     """Tells a job's handler to stop. Let it propagate.
 
     Attributes:
-        reason: ``time limit``, ``cancelled``, or ``lease lost`` if the job is no longer this consumer's.
+        reason: ``time limit``, ``cancelled``, ``shutdown``, or ``lease lost`` if the job is no longer this consumer's.
     """
 
     def __init__(self, reason: str) -> None:
         super().__init__(reason)
         self.reason = reason
+
+
+class FailJob(Exception):
+    """Raise this in a handler to make its job a dead letter, without further attempts.
+
+    Attributes:
+        message: A text for the job's followers, who see its first 400 characters.
+    """
+
+    def __init__(self, message: str = "") -> None:
+        if not isinstance(message, str):
+            raise TypeError(f"message: expected a text that the job's followers may see, not {type(message).__name__}")
+        super().__init__(message)
+        self.message = message
+
+
+class RetryJob(Exception):
+    """Raise this in a handler to have its job retried after a delay of your choice.
+
+    Attributes:
+        delay_s: The delay, which replaces the queue's backoff.
+        counts: Whether this attempt counts towards the queue's ``deliveries_max``.
+    """
+
+    def __init__(self, delay_s: float, *, counts: bool = True) -> None:
+        if not 0 <= delay_s < math.inf:
+            raise ValueError(f"delay_s: expected a finite number of seconds that is not negative, not {delay_s}")
+        super().__init__(delay_s)
+        self.delay_s = delay_s
+        self.counts = counts
+
+    def __str__(self) -> str:
+        return f"retry after {self.delay_s} s"
 
 
 class JobHandle(NamedTuple):

@@ -105,6 +105,7 @@ class JobStatusShown(Reply, frozen=True, kw_only=True):
     result: Annotated[Any, field(3, "the JSON value that the handler returned")] = None
     deliveries: Annotated[int, field(4, "number of attempts, including a running one")] = 0
     version: Annotated[str, field(5, "identifies this status")] = ""
+    message: Annotated[str, field(6, "the text that the handler of a dead job has left for its followers")] = ""
 
 
 class CancelTrackedJob(OneTrackedJob, frozen=True, kw_only=True):

@@ -12,6 +12,8 @@ export interface JobStatus<Progress = Value, Result = Value> {
   readonly result: Result | null;
   /** The number of attempts so far, including a running one. */
   readonly deliveries: number;
+  /** The message of the `FailJob` that has made the job `dead`, if it has one. */
+  readonly message?: string;
   /** Whether this is the job's last status. */
   readonly ended: boolean;
 }

@@ -23,15 +23,16 @@ async function presentHandle(client, request, options) {
   try {
     return (await client._request({ kind: "queue", name: "$job", body: request }, options)).body;
   } catch (error) {
-    if (error.code !== DENIED) throw error;
+    const isReservedName = error.code === DENIED && error.message.includes("reserved for the server");
+    if (!isReservedName || client.welcome?.features?.includes("jobs")) throw error;
     // To an earlier version, the frame's name is that of a queue which nobody may manage.
     const text = "this node runs a version of relay before 0.7; finish the upgrade first";
     throw new RequestError(text, UNAVAILABLE, true, "not_done");
   }
 }
 
-function statusOf({ state, progress = null, result = null, deliveries = 0 }) {
-  return { state, progress, result, deliveries, ended: FINAL_STATES.includes(state) };
+function statusOf({ state, progress = null, result = null, deliveries = 0, message }) {
+  return { state, progress, result, deliveries, ended: FINAL_STATES.includes(state), ...(message && { message }) };
 }
 
 /** Resolves after `ms`, or when `signal` is aborted. */

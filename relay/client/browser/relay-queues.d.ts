@@ -24,10 +24,27 @@ export interface Delivery<T = Value> extends Incoming<T> {
 export interface Job<T = Value> extends Delivery<T> {
   /** Whether the sender has a handle for this job. */
   readonly tracked: boolean;
-  /** Is aborted after the consumer's `timeLimitMs`, or by a cancellation if the consumer is `cancellable`. */
+  /**
+   * Is aborted after the consumer's `timeLimitMs`, or if the consumer is `cancellable` and should stop.
+   * Its `reason.message` is then "time limit", "cancelled", "lease lost" or "shutdown".
+   */
   readonly signal: AbortSignal;
   /** Shows a JSON value of up to 4 KiB to the job's followers. The consumer needs `track`. */
   progress(value: unknown): void;
+}
+
+/** Throw this in a handler to make its job a dead letter, without further attempts. */
+export class FailJob extends Error {
+  /** The job's followers see the first 400 characters of `message`, but nothing of the `cause`. */
+  constructor(message?: string, options?: { cause?: unknown });
+}
+
+/** Throw this in a handler to have its job retried after a delay of your choice. */
+export class RetryJob extends Error {
+  /** With `counts: false`, the attempt does not count towards the queue's limit. */
+  constructor(delayMs: number, options?: { counts?: boolean });
+  readonly delayMs: number;
+  readonly counts: boolean;
 }
 
 export interface ConsumeOptions {

@@ -32,6 +32,32 @@ const REPORT_MS = 1000;
 const ABANDONED_MAX = 100;
 const SECRET_CHARS_MIN = 16;
 const KEY_CHARS = 43;
+const MESSAGE_CHARS_MAX = 400;
+const BAD_BODY = 14;
+
+/** Throw this in a handler to make its job a dead letter, without further attempts. Its followers see `message`. */
+export class FailJob extends Error {
+  constructor(message = "", options = undefined) {
+    if (typeof message !== "string") throw new TypeError("message must be a text that the job's followers may see");
+    super(message, options);
+    this.name = "FailJob";
+  }
+}
+
+/** Throw this in a handler to have its job retried after `delayMs`. With `counts: false`, the attempt does not count. */
+export class RetryJob extends Error {
+  constructor(delayMs, { counts = true } = {}) {
+    if (!Number.isFinite(delayMs) || delayMs < 0) throw new RangeError("delayMs must be a finite number that is not negative");
+    super(`retry after ${delayMs} ms`);
+    this.name = "RetryJob";
+    this.delayMs = delayMs;
+    this.counts = counts;
+  }
+}
+
+function isVerdict(thrown) {
+  return thrown instanceof FailJob || thrown instanceof RetryJob;
+}
 
 async function sha256(text) {
   const digest = await crypto.subtle.digest("SHA-256", new TextEncoder().encode(text));
@@ -71,7 +97,7 @@ function encodeReport(client, what, value, bytesMax) {
  * Supervises one run of a handler: enforces its time limit, sends its progress and passes on a cancellation.
  *
  * Progress travels in a renewal of the lease, whose reply says whether the job was cancelled. The server keeps progress
- * only in memory, so every renewal repeats it.
+ * only in memory, so every renewal repeats it. After an hour without a time limit, it no longer extends the lease.
  */
 class Attempt {
   constructor(consumer, delivery, leaseMs) {
@@ -95,6 +121,10 @@ class Attempt {
     this.controller.abort(new DOMException("time limit", "TimeoutError"));
   }
 
+  interrupt(reason) {
+    this.controller.abort(new DOMException(reason, "AbortError"));
+  }
+
   /** Stops supervising, and returns the reason if the handler was interrupted. */
   end() {
     // A handler that blocks the event loop also blocks the timer.
@@ -111,10 +141,12 @@ class Attempt {
 
   async reportIfDue() {
     const { client, options } = this.consumer;
-    if (this.delivery.settled || client.state === "closed" || !this.consumer.mayRenew(this.delivery)) return;
+    if (this.delivery.settled || client.state === "closed") return;
     const needsRepeating = (this.progress || options.cancellable) && performance.now() - this.reportedAt >= REPORT_MS;
     const isDue = this.progress !== this.reportedProgress || needsRepeating;
-    if (isDue && client.state === "open" && client.welcome.features?.includes("renew")) {
+    // A server without the feature "jobs" would take any report for a renewal.
+    const feature = this.consumer.mayRenew(this.delivery) ? "renew" : "jobs";
+    if (isDue && client.state === "open" && client.welcome.features?.includes(feature)) {
       try {
         await this.report();
       } catch (error) {
@@ -131,13 +163,16 @@ class Attempt {
     this.reportedProgress = this.progress;
     this.reportedAt = performance.now();
     const body = { progress: this.progress && JSON.parse(this.progress) };
+    if (!consumer.mayRenew(delivery)) body.extend = false;
+    if (consumer.options.cancellable && generation !== consumer.generation) body.locate = true;
     const reply = await consumer.client._request({ kind: "renew", name: delivery.queue, offset: delivery.offset, body });
     if (!consumer.options.cancellable || delivery.settled || this.hasEnded) return;
 
     // A new session usually gets the job again, and the attempt then simply goes on.
-    const mayReturn = generation !== consumer.generation && performance.now() < delivery._until;
-    if (reply.body?.cancelled) this.controller.abort(new DOMException("cancelled", "AbortError"));
-    else if (reply.body?.missing && !mayReturn) this.controller.abort(new DOMException("lease lost", "AbortError"));
+    const mayReturn = generation !== consumer.generation && !reply.body?.lost && performance.now() < delivery._until;
+    const hasReturned = generation !== delivery._generation;
+    if (reply.body?.cancelled) this.interrupt("cancelled");
+    else if (reply.body?.missing && !mayReturn && !hasReturned) this.interrupt("lease lost");
   }
 }
 
@@ -241,7 +276,8 @@ class Delivery {
 }
 
 class Consumer {
-  constructor(client, queue, handler, options, stop) {
+  constructor(client, queue, handler, options, stop, running) {
+    this.running = running;
     this.stop = stop;
     this.client = client;
     this.queue = queue;
@@ -371,15 +407,43 @@ class Consumer {
     this.leaseMs = message.lease_ms || Infinity;
     this.watch(message.lease_ms);
     const { timeLimitMs, track, cancellable } = this.options;
+    this.running.add(delivery);
     try {
       await (timeLimitMs || track || cancellable ? this.supervise(delivery) : this.handler(delivery));
       if (!delivery.settled && !this.options.explicit) await delivery._settle({ kind: "ack" }, false);
     } catch (error) {
+      if (isVerdict(error)) {
+        await this.applyVerdict(delivery, error);
+        return;
+      }
       this.client._complain({ kind: "push", name: message.name }, error);
       const body = { reason: describeThrown(error).slice(0, REASON_MAX) };
       if (!delivery.settled && !this.options.explicit) await delivery._settle({ kind: "nack", body }, false);
     } finally {
       delivery._busy = false;
+      this.running.delete(delivery);
+    }
+  }
+
+  /** Settles a job as its handler's `FailJob` or `RetryJob` asks. */
+  async applyVerdict(delivery, verdict) {
+    if (verdict.cause) this.client._complain({ kind: "push", name: delivery.name }, verdict.cause);
+    if (delivery.settled) return;
+    if (verdict instanceof FailJob) {
+      const message = describeThrown(verdict).slice(0, MESSAGE_CHARS_MAX);
+      const reason = message || describeThrown(verdict.cause ?? "FailJob");
+      await delivery._settle({ kind: "nack", body: { dead: true, reason: reason.slice(0, REASON_MAX), message } }, false);
+      return;
+    }
+
+    const reason = "RetryJob";
+    try {
+      await delivery.nack({ delayMs: Math.round(verdict.delayMs), counts: verdict.counts, reason });
+    } catch (error) {
+      const frame = { kind: "nack", name: this.queue, offset: delivery.offset, body: { reason } };
+      this.client._complain(frame, error);
+      // The queue has refused the delay. Its backoff applies instead, or the job would keep its credit for ever.
+      if (error.code === BAD_BODY && this.client.state !== "closed") this.client._transmit(frame);
     }
   }
 
@@ -392,12 +456,14 @@ class Consumer {
     const interruption = attempt.end();
     this.abandoned.delete(delivery);
 
-    if (interruption) {
+    const isBlameless = ["lease lost", "shutdown"].includes(interruption?.message);
+    if (interruption && (isBlameless || !isVerdict(outcome.reason))) {
       // The attempt fails even if the handler has returned normally, because its work may be incomplete.
       const error = outcome.reason ?? interruption;
-      const isExpected = interruption.message === "cancelled" && error.name === "AbortError";
+      const isExpected = ["cancelled", "shutdown"].includes(interruption.message) && error.name === "AbortError";
       if (!isExpected) this.client._complain({ kind: "push", name: delivery.name }, error);
-      if (!delivery.settled) await delivery._settle({ kind: "nack", body: { reason: interruption.message } }, false);
+      const body = isBlameless ? { released: true } : { reason: interruption.message };
+      if (!delivery.settled) await delivery._settle({ kind: "nack", body }, false);
     } else if (outcome.status === "rejected") {
       throw outcome.reason;
     } else if (attempt.isTracked && !delivery.settled) {
@@ -424,10 +490,8 @@ export class Queues {
     this._waitingCount = 0; // The jobs that are being labelled, or are waiting behind one that is.
     this._lastTurn = Promise.resolve();
     this._stopping = new Set(); // The consumers whose `stop` the server has not confirmed.
-    // The server cannot tell which deliveries are still on their way, and would count those as failures.
-    client._closingFrames = () => [...this._stopping, ...this.consumers.values()].map(({ queue, held }) => (
-      { kind: "unconsume", name: queue, body: { keep: [...held.keys()] } }
-    ));
+    this._running = new Set(); // The deliveries whose handlers are running, also for consumers that have stopped.
+    client._closingFrames = () => this._closingFrames();
     client.deliveries = (message) => this._deliver(message);
     client.consumerEnded = (queue) => {
       const consumer = this.consumers.get(queue);
@@ -436,8 +500,12 @@ export class Queues {
       consumer.rest();
       this.consumers.delete(queue);
     };
-    client.addEventListener("closed", () => {
+    client.addEventListener("closed", ({ detail }) => {
       for (const consumer of this.consumers.values()) consumer.rest();
+      const reason = detail?.name === "normal" ? "shutdown" : "lease lost";
+      for (const delivery of this._running) {
+        if (delivery._consumer.options.cancellable && !delivery.settled) delivery._attempt.interrupt(reason);
+      }
     });
     client.addEventListener("reset", () => {
       for (const consumer of this.consumers.values()) consumer.renew();
@@ -477,7 +545,7 @@ export class Queues {
     }
     if (this.consumers.has(queue)) throw new RequestError(`this client is already consuming queue ${queue}`, 36, false, "not_done");
     const options = { credits, leaseMs, explicit, timeLimitMs, track, cancellable };
-    const consumer = new Consumer(this.client, queue, handler, options, () => this._stop(consumer));
+    const consumer = new Consumer(this.client, queue, handler, options, () => this._stop(consumer), this._running);
     this.consumers.set(queue, consumer);
     try {
       await consumer.ask();
@@ -486,6 +554,19 @@ export class Queues {
       throw error;
     }
     return { stop: consumer.stop };
+  }
+
+  /** Returns the frames with which a closing client gives its jobs back, without counting them as failures. */
+  _closingFrames() {
+    // The server cannot tell which deliveries are still on their way.
+    const stops = [...this._stopping, ...this.consumers.values()].map(({ queue, held }) => (
+      { kind: "unconsume", name: queue, body: { keep: [...held.keys()] } }
+    ));
+    const releases = [...this._running]
+      .filter((each) => !each.settled && each._generation === each._consumer.generation)
+      .filter((each) => !each._attempt?.controller.signal.aborted) // A job that is past its time limit has failed.
+      .map(({ queue, offset }) => ({ kind: "nack", name: queue, offset, body: { released: true } }));
+    return [...stops, ...releases.reverse()]; // Each goes to the front of its queue.
   }
 
   async _stop(consumer) {

@@ -50,6 +50,7 @@ from relay.errors import (
 from relay.util.backoff import Backoff
 from relay.util.cycles import weak_proxy
 from relay.wire import handshake, kinds
+from relay.wire.job_tracking import JOBS_FEATURE
 from relay.wire.message import Fields, Message, is_loose
 from relay.wire.size_limits import DATAGRAM_LIMIT, NODE_LIMIT
 
@@ -178,7 +179,7 @@ class ClientConnection:
         if self._resume_key is not None and resume_buffer is not None:
             resume = handshake.Resume(*self._resume_key, resume_buffer.received)
 
-        supported = (("resume", options.resume), ("renew", True), ("operate", options.operates))
+        supported = (("resume", options.resume), ("renew", True), (JOBS_FEATURE, True), ("operate", options.operates))
         hello = handshake.Hello(
             realm=identity.realm,
             user=identity.user,

@@ -18,11 +18,12 @@ import msgspec
 
 from relay.client.options import ClientOptions
 from relay.client.protocol.deadlines import Deadline, Deadlines
-from relay.client.protocol.effects import Deliver, Effect, Ended, Reject, Resolve
+from relay.client.protocol.effects import Deliver, Effect, Ended, Notice, Reject, Resolve
 from relay.client.protocol.requests import Request, Requests
-from relay.errors import ConfigError, ConnectionClosed, DeadlineExceeded, NotFound, RelayError, Unavailable
+from relay.errors import BadBody, ConfigError, ConnectionClosed, DeadlineExceeded, NotFound, RelayError, Unavailable
 from relay.util.cycles import copy_error
 from relay.wire import handshake, kinds
+from relay.wire.job_tracking import JOBS_FEATURE
 from relay.wire.message import Fields, Message
 
 CONSUME_AGAIN_S: Final = 1.0
@@ -64,10 +65,12 @@ class Consumers:
         self.busy = 0
         self.renews = False
         """Whether the server supports lease renewal."""
+        self.has_jobs_feature = False
 
     def welcomed(self, features: tuple[str, ...]) -> None:
         """Record which features the server supports, at the start of a new session."""
         self.renews = "renew" in features
+        self.has_jobs_feature = JOBS_FEATURE in features
 
     def join(self, queue: str, listener: Any, fields: Fields, now: float) -> ConsumerState:
         """Start consuming. Raises ``ConfigError`` if ``queue`` already has a consumer here, or ``ConnectionClosed``."""
@@ -132,6 +135,17 @@ class Consumers:
         else:
             # Forced, so that it works while the client is closing.
             self._requests.ask(message, waiter, now, forced=True)
+
+    def retry_later(self, nack: Message, fallback: Message, now: float) -> None:
+        """Send a nack with a delay. If the queue refuses that, send ``fallback``, or the job would keep its credit."""
+
+        def on_response(result: Message | RelayError, now: float) -> None:
+            if isinstance(result, BadBody):
+                text = f"the delay of RetryJob exceeds the queue's delay_s_max, so its backoff applies: {result}"
+                self._effects.append(Notice(nack.name, BadBody(text)))
+                self._requests.tell(fallback, now, bound=True, forced=True)
+
+        self._requests.ask(nack, None, now, timeout_s=float("inf"), fate="drop", forced=True, answer=on_response)
 
     def acknowledge_again(self, queue: str, offset: int, now: float, body: bytes = b"") -> None:
         """Acknowledge a redelivered message that the application has already finished.

@@ -22,6 +22,7 @@
     dead_letters    publishes dead letters
     registry        the node's queues, and batched writes to the store
     sessions        handles consume, credit, ack, nack and renew frames
+    lost_jobs       tells a consumer that has reconnected whether its job can still come back
     admin           inspects, pauses and purges queues
     _job_commands   the admin API's commands for single jobs, which use ``_job_listing`` and ``_job_changes``
     reads           awaitable reads from the store, for those commands

@@ -117,7 +117,7 @@ class Consumer:
 class SessionConsumer(Consumer):
     """A consumer that delivers to a client session. ``name`` is the queue name that the session uses."""
 
-    __slots__ = ("_congested", "is_suspended", "name", "request", "session")
+    __slots__ = ("_congested", "is_suspended", "name", "pending_reads", "request", "session")
 
     def __init__(self, queue: Queue, session: Session, name: str, credits: int, lease_s: float) -> None:
         super().__init__(queue, credits, lease_s)
@@ -130,6 +130,8 @@ class SessionConsumer(Consumer):
         """
         self.is_suspended = False
         """Whether the consumer gets no more messages because its node is stopping."""
+        self.pending_reads = 0
+        """The number of its questions about lost jobs that are waiting for the store."""
         self._congested = False
 
     def can_accept(self) -> bool:

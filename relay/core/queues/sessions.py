@@ -8,14 +8,18 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
+from twisted.internet.defer import Deferred
 
 from relay import errors
 from relay.core.authorization import authorize
 from relay.core.queues.cluster.claims import claim, read_claimed
 from relay.core.queues.consumers import SessionConsumer
 from relay.core.queues.enqueue import inbox_of
+from relay.core.queues.lost_jobs import is_lost
 from relay.core.queues.registry import INBOX
+from relay.core.queues.tracking.messages import private_reason, public_reason
 from relay.core.queues.tracking.reports import report_progress
+from relay.core.queues.window import LEASED, READY, RETRYING, WindowEntry
 from relay.core.sessions.internal_session import InternalSession
 from relay.wire import kinds, names
 from relay.wire.bodies import encode_body
@@ -38,7 +42,7 @@ CREDITS_DEFAULT: Final = 1
 
 
 class Settlement(msgspec.Struct, frozen=True):
-    """The body of an ack, nack or renew frame. The fields from ``delay_ms`` to ``reason`` apply only to nack.
+    """The body of an ack, nack or renew frame. The fields from ``delay_ms`` to ``message`` apply only to nack.
 
     Attributes:
         offsets: Message numbers, in addition to the frame's ``offset`` field.
@@ -46,8 +50,11 @@ class Settlement(msgspec.Struct, frozen=True):
         dead: Dead-letter the messages instead of retrying them.
         released: Do not count this delivery as a failed attempt. The message is redelivered immediately unless
             ``delay_ms`` is set.
+        message: With ``dead``, a text for the followers of tracked jobs. It replaces ``reason``, which is private.
         result: In an ack, the result of the tracked job in the frame's ``offset`` field.
         progress: In a renew, the progress of that job.
+        extend: In a renew, False only asks about the jobs, and lets their leases run out.
+        locate: In a renew, asks whether the job in ``offset``, if it is missing, is also lost; see ``lost_jobs``.
     """
 
     offsets: tuple[int, ...] = ()
@@ -55,8 +62,11 @@ class Settlement(msgspec.Struct, frozen=True):
     dead: bool = False
     released: bool = False
     reason: str = ""
+    message: str = ""
     result: Any = None
     progress: Any = None
+    extend: bool = True
+    locate: bool = False
 
 
 class UnconsumeOptions(msgspec.Struct, frozen=True):
@@ -340,12 +350,33 @@ class QueueSessions:
             entry = None if consumer is None else consumer.queue.find_entry(offset)
             if entry is not None and entry.is_cancelled:
                 cancelled.append(offset)  # A handler that has outlived its session must learn this too.
-            if consumer is None or entry is None or not self._registry.settlement_handler.extend(consumer, offset):
+            if consumer is None or entry is None or not self._keeps(consumer, entry, renewal.extend):
                 missing.append(offset)
-            elif renewal.progress is not None and offset == message.get(kinds.OFFSET):
+            elif renewal.progress is not None and entry.state == LEASED and offset == message.get(kinds.OFFSET):
                 report_progress(entry, encode_body(renewal.progress, kinds.JSON))
-        if message.seq:
+        if not message.seq:
+            return
+
+        if renewal.locate and consumer is not None and missing == [message.get(kinds.OFFSET)] and not cancelled:
+            Deferred.fromCoroutine(self._locate(consumer, message))
+        else:
             _reply_with_offsets(self._hub, session, message.seq, missing=missing, cancelled=cancelled)
+
+    def _keeps(self, consumer: SessionConsumer, entry: WindowEntry, extend: bool) -> bool:
+        """Return whether the consumer can still settle a job, and with ``extend``, restart its lease."""
+        if extend:
+            return self._registry.settlement_handler.extend(consumer, entry.number)
+        is_held = entry.consumer is consumer and entry.number in consumer.held
+        return is_held and entry.state in (LEASED, READY, RETRYING)
+
+    async def _locate(self, consumer: SessionConsumer, message: Message) -> None:
+        offset = message.get(kinds.OFFSET)
+        try:
+            lost = [offset] if await is_lost(consumer, offset) else []
+        except errors.RelayError as error:
+            self._hub.send_error(consumer.session, message, error)
+        else:
+            _reply_with_offsets(self._hub, consumer.session, message.seq, missing=[offset], lost=lost)
 
     def _settle_all(self, session: Session, message: Message, consumer: SessionConsumer) -> None:
         settlement = read(message, Settlement)
@@ -370,9 +401,7 @@ class QueueSessions:
                 elif settlement.released:
                     outcomes.release(consumer, number, delay_s or 0.0, reply.settled)
                 else:
-                    outcomes.nack(
-                        consumer, number, delay_s, settlement.dead, settlement.reason or "refused", reply.settled
-                    )
+                    outcomes.nack(consumer, number, delay_s, settlement.dead, _reason_of(settlement), reply.settled)
             except errors.NotFound as error:
                 reply.missing.append(number)
                 reply.settled(error.with_traceback(None))  # The traceback refers to ``reply``.
@@ -408,6 +437,12 @@ class _SettlementReply:
             self._hub.send_error(self._session, self._message, self._error)
         elif self._message.seq:
             _reply_with_offsets(self._hub, self._session, self._message.seq, missing=self.missing)
+
+
+def _reason_of(nack: Settlement) -> str:
+    if nack.dead and nack.message:
+        return public_reason(nack.message)
+    return private_reason(nack.reason or "refused")
 
 
 def _reply_with_offsets(hub: Hub, session: Session, seq: int, **lists: list[int]) -> None:

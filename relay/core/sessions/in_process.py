@@ -23,6 +23,7 @@ from relay.core.identity import Identity
 from relay.core.permissions import backend_permissions
 from relay.core.sessions.connection import Connection
 from relay.wire.handshake import Hello
+from relay.wire.job_tracking import JOBS_FEATURE
 
 if TYPE_CHECKING:
     from relay.core.sessions.admission import ConnectionAdmission
@@ -68,7 +69,7 @@ class InProcessConnection(Connection):
 
     def _log_in(self, hello: Hello) -> None:
         # This also drops a third-party protocol's request to continue an earlier session.
-        features = tuple(feature for feature in hello.features if feature == "renew")
+        features = tuple(feature for feature in hello.features if feature in ("renew", JOBS_FEATURE))
         hello = Hello(features=features, filters=hello.filters, client=hello.client)
         try:
             self._admission.sessions.begin(self._identity, self, hello)

@@ -10,6 +10,7 @@ import msgspec
 from relay.core.sessions.drain import OPERATE
 from relay.wire import filters
 from relay.wire.handshake import Hello, Limits, Welcome
+from relay.wire.job_tracking import JOBS_FEATURE
 from relay.wire.size_limits import WEBSOCKET_LIMIT
 
 if TYPE_CHECKING:
@@ -66,7 +67,7 @@ def _intern_filters(numbers: frozenset[int]) -> frozenset[int]:
 
 def _features(session: Session, hello: Hello) -> tuple[str, ...]:
     """Return the features that both client and server support (``docs/reference/protocol.md`` section 5)."""
-    requested = tuple(name for name in ("renew", OPERATE) if name in hello.features)
+    requested = tuple(name for name in ("renew", JOBS_FEATURE, OPERATE) if name in hello.features)
     return requested if session.unacked is None else ("resume", *requested)
 
 

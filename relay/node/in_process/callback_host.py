@@ -7,6 +7,7 @@ invocation, so the error is reported in the context of the call that raised it.
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextvars import Context, copy_context
@@ -84,6 +85,10 @@ class NodeCallbackHost:
             note = self._errors.record if propagates else self._errors.report
             note(self.owner, ErrorKind.CONSUMER, queue, error)
         return self._errors.clean(describe_exception(error))
+
+    def mask(self, text: str) -> str:
+        """Return ``text`` without the application's secrets."""
+        return self._errors.clean(text, sys.maxsize)
 
     def is_caused_by_stop(self, error: BaseException) -> bool:
         """Return whether the node's stop may have caused a job's error, by cancelling it or closing what it uses."""

@@ -7,6 +7,7 @@
     results     stores a result before its job is deleted, and holds those that have no room
     ends        stores how they ended, and finds those records again
     refusals    reports a problem while those records have no room
+    messages    keeps the message that a handler has left for the followers of a dead letter
     status      works out the status of one job
     followers   wakes the requests that wait for a change
     requests    checks the requests that present a handle, and passes them to the leader

@@ -5,7 +5,8 @@
 A job moves through these places in the order in which they are searched, so the search cannot miss one that moves
 meanwhile. The exception is a dead letter that is requeued, which is one reason why a fruitless search is repeated.
 
-A status has neither the job's body nor its errors, because a follower may be any browser.
+A status has neither the job's body nor its errors, because a follower may be any browser. Of a dead letter, it has
+only the message that its handler has made public.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from msgspec import Raw
 from relay import errors
 from relay.core.queues._job_listing import holder_of, load_item, state_of
 from relay.core.queues.tracking.labels import handle_digest_of
+from relay.core.queues.tracking.messages import message_of
 from relay.core.queues.window import CANCELLED_MARK
 from relay.wire.job_tracking import FINAL_STATES, WAIT_S_MAX
 
@@ -101,7 +103,9 @@ class TrackedJob:
 
         if item is None:
             item = await load_item(queue, self.number, is_dead=True)
-            return _describe("dead", item.deliveries) if item is not None and self._is_mine(item.frame) else None
+            if item is None or not self._is_mine(item.frame):
+                return None
+            return _describe("dead", item.deliveries, message=message_of(item.reason))
         if not self._is_mine(item.frame):
             return None
         if item.last_error != CANCELLED_MARK:
@@ -126,7 +130,7 @@ class TrackedJob:
         return handle_digest_of(self.name, frame) == self.digest
 
 
-def _describe(state: str, deliveries: int = 0, progress: bytes = b"", result: bytes = b"") -> Status:
+def _describe(state: str, deliveries: int = 0, progress: bytes = b"", result: bytes = b"", message: str = "") -> Status:
     # The version depends only on the content, so it means the same to every leader.
     version = blake2b(b"%b %d %b" % (state.encode(), deliveries, progress), digest_size=8).hexdigest()
     status: Status = {"state": state, "deliveries": deliveries, "version": version}
@@ -134,4 +138,6 @@ def _describe(state: str, deliveries: int = 0, progress: bytes = b"", result: by
         status["progress"] = Raw(progress)
     if result:
         status["result"] = Raw(result)
+    if message:
+        status["message"] = message
     return status

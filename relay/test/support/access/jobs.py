@@ -3,7 +3,8 @@
 - A session needs the job's handle and realm, and nothing else helps it.
 - An API key also needs the role ``publish`` or a higher one, and the queue among its ``names``.
 - Only the session that holds the job can report its progress or result.
-- No subscriber gets either, and the log has no handle.
+- Of a failure, a follower sees only the message with which the holder has ended the job, and no other text.
+- No subscriber gets any of these, and the log has no handle.
 """
 
 import json
@@ -14,6 +15,7 @@ from typing import NamedTuple
 import jwt
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
+from relay.core.queues.tracking.messages import public_reason
 from relay.test.support.access.clients import Login, RelayClient
 from relay.test.support.access.comparison import Disagreement
 from relay.test.support.access.keys import NoApplication
@@ -27,6 +29,8 @@ SECRET = "the secret that signs the tokens for jobs"
 ALL_PERMISSIONS = {action: ["**"] for action in ("publish", "subscribe", "enqueue", "consume", "manage")}
 HANDLES = choice("right", "right", "another job's key", "the digest that a worker sees")
 OPERATIONS = choice("status", "cancel")
+PRIVATE_TEXT = "the text of an error"
+REASONS = choice(PRIVATE_TEXT, public_reason(PRIVATE_TEXT), f"{public_reason('quoted')} {PRIVATE_TEXT}")
 REALM = choice(REALMS[0], *REALMS)
 
 
@@ -174,6 +178,32 @@ class JobMachine(RuleBasedStateMachine):
         status, reply = self.nodes.request(self.nodes[node], key.secret, f"job.{operation}", fields)
         is_allowed = handle == "right" and key.realm == self.realm and key.role != "read" and key.prefix == "exports"
         self.compare(f"{operation} by key", (handle, key), is_allowed, {"state": "gone"} if status == 403 else reply)
+
+    @rule(reason=REASONS, message=choice("", "for the user"), is_final=choice(True, True, False), node=numbers)
+    def fail_another_job(self, reason, message, is_final, node):
+        queue = f"exports.{secrets.token_hex(8)}"
+        holder = self.connect(node, self.realm, {"consume": [queue]})
+        holder.request("consume", queue, None, lease_ms=3_600_000)
+        job = self.nodes.operate("enqueue", self.realm, queue=queue, track=True)
+        wait_until(lambda: holder.received("push"), "the job")
+        stranger = self.connect(node + 1, self.realm, ALL_PERMISSIONS)
+        stranger.request("consume", queue, None)
+        stranger.request("nack", queue, {"dead": True, "message": "forged"}, offset=job["offset"])
+        nack = {"dead": is_final, "reason": reason, "message": message, "delay_ms": 3_600_000}
+        holder.request("nack", queue, nack, offset=job["offset"])
+
+        expected = ("dead", message) if is_final else ("retrying", "")
+        self.search.counts["text of a failure", "allowed" if expected[1] else "refused"] += 1
+        by_session = stranger.request("queue", "$job", {"op": "status", "handle": job["handle"]})
+        by_key = self.nodes.operate("job.status", self.realm, handle=job["handle"])
+        for status in (by_session, by_key):
+            if (status["state"], status.get("message", "")) != expected or PRIVATE_TEXT in json.dumps(status):
+                raise Disagreement("a follower got the wrong text of a failure", f"{nack}: {status}")
+
+        wrong_handle = f"{self.key}:{job['offset']}:{queue}"
+        status = stranger.request("queue", "$job", {"op": "status", "handle": wrong_handle})
+        if "message" in status or self.subscriber.received("event"):
+            raise Disagreement("the message of a failure has leaked", f"{nack}: {status}")
 
     @rule(kind=choice("renew", "renew", "ack"), is_holder=choice(True, False), realm=REALM, node=numbers)
     def report(self, kind, is_holder, realm, node):

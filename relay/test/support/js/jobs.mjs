@@ -5,7 +5,7 @@ import { once } from "node:events";
 
 const [modules, url] = process.argv.slice(2);
 const { connect } = await import(`${modules}/relay.js`);
-const { Queues } = await import(`${modules}/relay-queues.js`);
+const { FailJob, Queues } = await import(`${modules}/relay-queues.js`);
 const { cancelJob, followJob, jobStatus } = await import(`${modules}/relay-jobs.js`);
 
 const client = await connect(url, { user: "ann", backoffMinMs: 10 });
@@ -23,6 +23,17 @@ async function runOneJob(queue, handler, options, onStatus) {
 }
 
 const reasonIn = async (queue) => (await queues.command(queue, "dead")).messages[0].reason;
+
+// A follower sees the message of a FailJob.
+const failed = await runOneJob("quick.unreadable", () => Promise.reject(new FailJob("not a spreadsheet")));
+assert.deepEqual([failed.state, failed.deliveries, failed.message], ["dead", 1, "not a spreadsheet"]);
+
+// Only an earlier version's own refusal is taken for one.
+const RESERVED = "names that begin with $ are reserved for the server";
+for (const [features, message, code] of [[[], "suspended", 21], [["jobs"], RESERVED, 21], [[], RESERVED, 43]]) {
+  const refusing = { welcome: { features }, _request: () => Promise.reject(Object.assign(new Error(message), { code: 21 })) };
+  await assert.rejects(jobStatus(refusing, "handle"), { code });
+}
 
 // A follower sees the progress, and then the result.
 const seen = new EventTarget();

@@ -11,6 +11,7 @@ from relay.client.tracing import Tracing
 from relay.errors import ApplicationError, ConnectionClosed, NotFound, RelayError, Unauthenticated
 from relay.test.support.repetitions.scene import TIMEOUT_S
 from relay.test.support.samples.wamp_codes import AUTHENTICATE, CALL, HELLO, REGISTER, SUBSCRIBE
+from relay.wire.job_tracking import FailJob, RetryJob
 
 REQUESTS = []
 """The operations that use ``Scene.attempt``, and so are repeated with each ending."""
@@ -232,7 +233,14 @@ async def handle_jobs(scene):
         job.check()
         await scene.sleep(10)
 
-    cases = [(handler, options) for handler in handlers(scene) for options in ({}, {"time_limit_s": 0.1})]
+    async def give_up(job):
+        raise FailJob("unreadable")
+
+    async def postpone(job):
+        raise RetryJob(60)
+
+    endings = [*handlers(scene), give_up, postpone]
+    cases = [(handler, options) for handler in endings for options in ({}, {"time_limit_s": 0.1})]
     for handler, options in [*cases, (report, {"track": True, "cancellable": True})]:
         name = scene.name()
         async with scene.client.consume(name, handler, **options):

@@ -1,0 +1,166 @@
+"""Tests what handlers and followers learn about a job, where the table of endings cannot arrange the case."""
+
+from twisted.internet.defer import Deferred
+from zope.interface import implementer
+
+from relay.client import ClientOptions, FailJob, RetryJob
+from relay.core.queues import lost_jobs
+from relay.core.queues.tracking.messages import message_of, public_reason
+from relay.errors import Denied, NotFound
+from relay.interfaces import IRelayPlugin
+from relay.node.admission import AdmissionService
+from relay.test.support.fixtures.in_process import Gate, InProcessCase
+from relay.wire import kinds
+
+
+@implementer(IRelayPlugin)
+class Guard:
+    name = "guard"
+    refusal = ""
+
+    def before_message(self, session, message):
+        if self.refusal and message.kind == kinds.QUEUE_KIND:
+            raise Denied(self.refusal)
+
+
+class ReportCase(InProcessCase):
+    def setUp(self):
+        self.guard = Guard()
+        self.start(self.guard, queues=[{"pattern": "*", "lease_s": 20}])
+        self.client = self.connect()
+        self.handle = self.wait(self.client.enqueue("jobs", track=True)).handle
+
+    def status(self):
+        self.pass_time(0.2)
+        return self.wait(self.client.job_status(self.handle))
+
+
+class VerdictTests(ReportCase):
+    def raise_in_handler(self, error, **options):
+        async def handle(job):
+            raise error
+
+        return self.wait(self.client.consume("jobs", handle, **options))
+
+    def test_long_message_is_shortened(self):
+        self.raise_in_handler(FailJob("é" * 1000))
+        self.assertEqual(self.status().message, "é" * 400)
+
+    def test_message_must_not_be_another_error(self):
+        self.assertRaises(TypeError, FailJob, ValueError("private"))
+
+    def test_plugins_message_is_masked(self):
+        self.raise_in_handler(FailJob(f"cannot use {self.handle}"))
+        self.assertNotIn(self.handle, self.status().message)
+
+    def test_delay_must_be_a_duration(self):
+        for delay_s in (-1, float("nan"), float("inf")):
+            self.assertRaises(ValueError, RetryJob, delay_s)
+
+    def test_job_is_retried_after_its_delay(self):
+        self.raise_in_handler(RetryJob(10))
+        self.pass_time(9)
+        self.assertEqual(self.status().deliveries, 1)
+        self.pass_time(2)
+        self.assertEqual(self.status().deliveries, 2)
+
+    def test_verdict_applies_with_explicit_acks(self):
+        self.raise_in_handler(FailJob("unreadable"), ack="explicit")
+        self.assertEqual(self.status().message, "unreadable")
+
+    def test_verdict_applies_in_a_block(self):
+        async def read():
+            async with await anext(self.client.consume("jobs")):
+                raise FailJob("unreadable")
+
+        self.assertRaises(FailJob, self.wait, read())
+        self.assertEqual(self.status().message, "unreadable")
+
+    def test_verdict_applies_after_a_time_limit(self):
+        async def handle(job):
+            try:
+                await Deferred()
+            finally:
+                raise FailJob(job.interruption)
+
+        self.wait(self.client.consume("jobs", handle, time_limit_s=0.1))
+        self.assertEqual(self.status().message, "time limit")
+
+    def test_requeued_job_shows_neither_its_old_message_nor_a_forged_one(self):
+        consumer = self.raise_in_handler(FailJob("unreadable"))
+        self.pass_time(0.1)
+        self.wait(consumer.stop())
+        self.wait(self.client.consume("jobs", lambda job: job.nack(dead=True, reason=public_reason("private"))))
+        self.wait(self.client.queue("jobs", "requeue", offsets=[1]))
+        status = self.status()
+        self.assertEqual((status.state, status.message), ("dead", ""))
+
+    def test_stored_error_that_quotes_a_public_reason_stays_private(self):
+        self.assertEqual(message_of(f"db.internal has refused {public_reason('x')}"), "")
+
+
+class InterruptionTests(ReportCase):
+    def start_handler(self, **options):
+        self.jobs = []
+        self.worker = self.connect_outside(ClientOptions(resume=False, **options))
+
+        async def handle(job):
+            self.jobs.append(job)
+            await Deferred()
+
+        self.wait(self.worker.consume("jobs", handle, credits=1, cancellable=True))
+        self.wait_until(lambda: self.jobs)
+
+    def end_session(self):
+        self.service.parts[AdmissionService].admission.draining.disconnect_clients(0, "reconnect")
+
+    def interruption_after(self, seconds):
+        self.pass_time(seconds)
+        return self.jobs[0].interruption
+
+    def test_reports_do_not_renew_a_lease_after_held_s_max(self):
+        self.start_handler(held_s_max=1)
+        self.assertEqual(self.interruption_after(25), "")
+        self.wait(self.client.consume("jobs", Gate()))
+        self.assertEqual(self.interruption_after(3), "lease lost")
+        self.flushLoggedErrors(NotFound)  # The answer to the nack that frees its credit.
+
+    def test_cancellation_arrives_after_the_lease_has_expired(self):
+        self.start_handler(held_s_max=1)
+        self.pass_time(25)
+        self.wait(self.client.cancel_job(self.handle))
+        self.assertEqual(self.interruption_after(2), "cancelled")
+
+    def test_new_session_learns_that_another_consumer_has_its_job(self):
+        self.start_handler()
+        self.wait(self.client.consume("jobs", Gate()))
+        self.end_session()
+        self.assertEqual(self.interruption_after(5), "lease lost")
+
+    def test_new_session_waits_for_a_job_that_can_come_back(self):
+        self.start_handler()
+        self.wait(self.client.queue("jobs", "pause"))
+        self.end_session()
+        self.assertEqual(self.interruption_after(5), "")
+
+    def test_reads_for_lost_jobs_are_limited(self):
+        limit = self.patch(lost_jobs, "READS_MAX", 0)
+        self.start_handler()
+        self.wait(self.client.queue("jobs", "pause"))
+        self.end_session()
+        self.wait(self.client.queue("jobs", "purge"))
+        self.assertEqual(self.interruption_after(5), "")
+        limit.restore()
+        self.assertEqual(self.interruption_after(2), "lease lost")
+
+
+class RefusalTests(ReportCase):
+    def test_refusal_by_a_node_that_announces_jobs_is_never_reinterpreted(self):
+        self.guard.refusal = "names that begin with $ are reserved for the server"
+        self.assertRaises(Denied, self.wait, anext(self.connect_outside().follow_job(self.handle)))
+
+    def test_refusal_by_a_node_that_announces_nothing_arrives(self):
+        self.guard.refusal = "your account is suspended"
+        follower = self.connect_outside()
+        follower._core.consumers.welcomed(("renew",))
+        self.assertRaises(Denied, self.wait, follower.job_status(self.handle))
