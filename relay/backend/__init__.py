@@ -15,14 +15,16 @@ It needs no event loop and no Twisted. ``docs/guides/backend.md`` is the guide.
     _drivers    runs the outbox's statement with any supported database library
     transport   HTTP requests, connection reuse and error conversion
     webhooks    verifies the requests that a node sends to the back end
-    worker      runs job handlers in threads
+    worker      runs job handlers, in threads or on an event loop
+    _threads    the threads in which those handlers run
+    _signals    stops workers on SIGTERM and SIGINT
 """
 
 from relay.backend.api import Backend, Cancellation, CreatedRoom, Enqueued, LoggedOut, Published, Pushed, RoomSummary
 from relay.backend.outbox import Outbox
 from relay.backend.webhooks import verify_webhook
 from relay.backend.worker import Job, Worker
-from relay.wire.job_tracking import JobInterrupted, JobStatus
+from relay.wire.job_tracking import FailJob, JobInterrupted, JobStatus, RetryJob
 from relay.wire.names import to_segment
 
 __all__ = [
@@ -30,6 +32,7 @@ __all__ = [
     "Cancellation",
     "CreatedRoom",
     "Enqueued",
+    "FailJob",
     "Job",
     "JobInterrupted",
     "JobStatus",
@@ -37,6 +40,7 @@ __all__ = [
     "Outbox",
     "Published",
     "Pushed",
+    "RetryJob",
     "RoomSummary",
     "Worker",
     "to_segment",

@@ -1,29 +1,34 @@
-"""The ``Worker`` class, which runs blocking job handlers in threads.
+"""The ``Worker`` class, which runs job handlers.
 
-An asyncio client in the calling thread receives the jobs and renews their leases.
+An asyncio client in the calling thread receives the jobs and renews their leases. With ``serve``, coroutines run on
+that client's loop, and other handlers in pooled threads. With ``run``, each job has a new thread, and a new loop
+if it needs one.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextvars
+import inspect
 import logging
-import signal
 import sys
-import threading
 import warnings
 import weakref
 from collections.abc import Callable, Coroutine, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
+from relay.backend._signals import is_sigterm_taken, stopping_on_signals
+from relay.backend._threads import FreshThreads, PooledThreads
 from relay.backend.api import Backend
 from relay.errors import ConfigError, RelayError
 from relay.util.decimal_context import call_with_own_decimal_context
-from relay.wire.job_tracking import TRACKING_LABEL, JobInterrupted
+from relay.util.error_text import format_message
+from relay.wire.bodies import body_of, decode_body
+from relay.wire.job_tracking import TRACKING_LABEL, FailJob, JobInterrupted, RetryJob
 from relay.wire.names import check_name
 
 if TYPE_CHECKING:
@@ -32,11 +37,16 @@ if TYPE_CHECKING:
     from relay.wire.results.converter import ResultConverter
 
 _POLL_S: Final = 0.05
+_LOOP_ERRORS: Final = ("Event loop is closed", "attached to a different loop", "bound to a different event loop")
+"""asyncio has no exception class for these."""
+_LOOP_ADVICE: Final = "run() gives each job a new event loop; to share clients, use asyncio.run(worker.serve())"
+
+T = TypeVar("T")
 
 _log = logging.getLogger("relay.backend")
 
 
-class Job(msgspec.Struct, frozen=True, kw_only=True):
+class Job(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """A queue message, as passed to a ``Worker``'s handler.
 
     Attributes:
@@ -52,6 +62,23 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     offset: int = 0
     deliveries: int = 1
     metadata: Mapping[str, str] = {}
+
+    @property
+    def interruption(self) -> str:
+        """Why the handler should stop: ``time limit``, ``cancelled``, ``lease lost`` or ``shutdown``; otherwise ""."""
+        delivery: Delivery | None = getattr(self, "_delivery", None)
+        return "" if delivery is None else delivery.interruption
+
+    def decode(self, type: type[T]) -> T:
+        """Return the body as ``type``: a generated Protobuf class, or any type that msgspec or pydantic supports.
+
+        Raises ``BadBody`` if the body does not fit.
+        """
+        delivery: Delivery | None = getattr(self, "_delivery", None)
+        if delivery is not None:
+            return delivery.decode(type)
+        value: T = decode_body(*body_of(self.value), type)  # A test has constructed this job, or it was pickled.
+        return value
 
     def progress(self, value: Any) -> None:
         """Show a JSON value of up to 4 KiB to the job's followers. The handler needs ``track=True``."""
@@ -83,8 +110,66 @@ class _Registration(NamedTuple):
     validate_results: bool
 
 
+class _Runner(NamedTuple):
+    """Runs the handler of one queue.
+
+    Attributes:
+        turns: Limits its running jobs. Credits alone do not, because a new session gets new ones.
+        shares_loop: Whether its coroutines run on the worker's loop.
+        needs_thread: Whether calling it may block.
+    """
+
+    handler: Callable[[Job], object]
+    results: ResultConverter | None
+    threads: FreshThreads | PooledThreads
+    turns: asyncio.Semaphore
+    shares_loop: bool
+    needs_thread: bool
+
+    async def run(self, job: Job, delivery: Delivery) -> object:
+        """Return the handler's result, or raise its error."""
+        results = self.results if delivery.tracked else None
+        if self.needs_thread:
+            result = await self._call_in_thread(job, results)
+        else:
+            result = call_with_own_decimal_context(self.handler, job)
+        if not inspect.iscoroutine(result):
+            return result
+
+        try:
+            if delivery._attempt is not None:
+                delivery._attempt.is_in_thread = False
+            if self.needs_thread:
+                delivery.check()  # It may have been interrupted while a decorator ran in a thread.
+            value = await result
+        except SystemExit as error:  # asyncio would end all other jobs too.
+            raise _wrap(error) from error
+        finally:
+            result.close()
+        return value if results is None or value is None else results.convert(value)
+
+    async def _call_in_thread(self, job: Job, results: ResultConverter | None) -> object:
+        outcome = asyncio.get_running_loop().create_future()
+        context = contextvars.copy_context()
+        # The future will hold the job's error, so no frame in that error's traceback may keep the future.
+        complete = partial(_complete_from_thread, weakref.ref(outcome))
+        run_job = partial(_run_job, self.handler, job, complete, results, self.shares_loop)
+        self.threads.submit(partial(context.run, call_with_own_decimal_context, run_job))
+        try:
+            result = await outcome
+        except (RuntimeError, FailJob):
+            # The client logs the failure in this task, which is the job's own. A tracker reads the variables then.
+            _adopt_variables(context)
+            raise
+        finally:
+            del outcome
+        if inspect.iscoroutine(result):
+            _adopt_variables(context)
+        return result
+
+
 class Worker:
-    """Consumes queues with ordinary functions, which may block and use an ORM.
+    """Consumes queues with coroutines, or with ordinary functions, which may block and use an ORM.
 
     A job is acknowledged when its handler returns, and retried with the queue's backoff if the handler raises. Its
     lease is renewed while the handler runs: up to its time limit, or without one for an hour (``held_s_max``). Django's
@@ -95,7 +180,8 @@ class Worker:
         urls: The nodes' client addresses, as further positional arguments. The default is the WebSocket at ``/ws``
             below the back end's URL.
         user: The worker's user name. Choose one that none of your users can have.
-        shutdown_s: How long running jobs may continue after ``stop``. Unfinished ones then return to their queues.
+        shutdown_s: How long running jobs may continue after ``stop``. Unfinished ones then return to their queues,
+            without counting as failures.
         settings: Other arguments of ``relay.client.connect``, such as ``options`` or a ``token`` of your own.
     """
 
@@ -150,8 +236,11 @@ class Worker:
 
         return register
 
-    def run(self) -> None:
-        """Process jobs until ``stop`` is called or, in the main thread, until SIGTERM or SIGINT.
+    async def serve(self) -> None:
+        """Process jobs until ``stop`` is called, the task is cancelled, or the process gets SIGTERM or SIGINT.
+
+        Coroutines run on the current event loop, so they can share clients, and must not block. Other handlers run in
+        pooled threads. If the program handles SIGTERM itself, both signals are left to it.
 
         The worker waits for a node that is unreachable, and reconnects by itself.
 
@@ -159,48 +248,70 @@ class Worker:
             RelayError: If the node rejects the worker's token or one of its queues.
             DeadlineExceeded: If all threads of a queue ignore their time limit. Exit, and let a supervisor restart.
         """
-        if not self._registrations:
-            raise ConfigError("the worker has no handlers; register one with @worker.job(QUEUE)")
-        if "token" not in self._settings:
-            self._sign_token()  # The client would retry for ever if the secret were missing.
+        with nullcontext() if is_sigterm_taken() else stopping_on_signals(self.stop):
+            await self._serve(shares_loop=True)
 
-        with ExitStack() as stack:
-            if threading.current_thread() is threading.main_thread():
-                for number in (signal.SIGTERM, signal.SIGINT):
-                    previous_handler = signal.signal(number, lambda *_: self.stop())
-                    stack.callback(signal.signal, number, previous_handler)
-            asyncio.run(self._serve())
-        if self._error is not None:
-            raise self._error
+    def run(self) -> None:
+        """Process jobs like ``serve``, but give each job a new thread, and each coroutine a new event loop in it.
+
+        Coroutines may therefore block, but cannot share clients. In the main thread, this always takes the signals.
+        """
+        with stopping_on_signals(self.stop):
+            asyncio.run(self._serve(shares_loop=False))
 
     def stop(self) -> None:
-        """Make ``run`` take no more jobs, and return when the running ones have finished. Any thread may call this."""
+        """Make the worker take no more jobs, and end when the running ones have finished. Any thread may call this."""
         self._is_stopping = True
 
     def _sign_token(self) -> str:
         return self._backend.token(self._user, permissions={"consume": list(self._registrations)})
 
-    async def _serve(self) -> None:
+    async def _serve(self, shares_loop: bool) -> None:
+        if not self._registrations:
+            raise ConfigError("the worker has no handlers; register one with @worker.job(QUEUE)")
+        if "token" not in self._settings:
+            self._sign_token()  # The client would retry for ever if the secret were missing.
+        client = await self._connect()
+        if client is None:
+            return
+
+        with ExitStack() as cleanup:
+            async with client:
+                self._start_consumers(client, shares_loop, cleanup)
+                try:
+                    await _wait_until(lambda: self._is_stopping)
+                finally:
+                    self.stop()  # A cancellation is an orderly stop too.
+                    await self._finish_jobs(client, interrupts=shares_loop)
+        if self._error is not None:
+            raise self._error
+
+    async def _connect(self) -> Client | None:
+        """Return a client, or None if the worker is stopped before it has reached a node."""
         from relay.client import connect  # Imported lazily, because a web process does not need the client.
 
         settings: dict[str, Any] = {"token": self._sign_token, "keep_trying": True, "on_state": _log_state}
         settings |= self._settings
         connecting = asyncio.create_task(connect(*self._urls, **settings))
-        await _wait_until(lambda: connecting.done() or self._is_stopping)
-        if not connecting.done():
-            connecting.cancel()
-            return
+        try:
+            await _wait_until(lambda: connecting.done() or self._is_stopping)
+        except asyncio.CancelledError:
+            if not connecting.cancel() and not connecting.cancelled() and connecting.exception() is None:
+                await connecting.result().close()
+            raise
+        if connecting.done():
+            return connecting.result()
+        connecting.cancel()
+        return None
 
-        async with connecting.result() as client:
-            self._start_consumers(client)
-            await _wait_until(lambda: self._is_stopping)
-            await self._finish_jobs()
-
-    def _start_consumers(self, client: Client) -> None:
+    def _start_consumers(self, client: Client, shares_loop: bool, cleanup: ExitStack) -> None:
         for queue, (handler, policy, validate_results) in self._registrations.items():
             results = client._driver.callbacks._create_converter(handler, validate_results) if policy.track else None
-            # Credits alone are no limit, because a new session gets new ones while earlier jobs are still running.
-            handle = partial(self._handle, handler, results, asyncio.Semaphore(policy.threads))
+            threads = PooledThreads(queue, policy.threads) if shares_loop else FreshThreads(queue)
+            cleanup.callback(threads.close)
+            needs_thread = not (shares_loop and inspect.iscoroutinefunction(handler))
+            runner = _Runner(handler, results, threads, asyncio.Semaphore(policy.threads), shares_loop, needs_thread)
+            handle = partial(self._handle, runner)
             self._consumers.append(client._consume(queue, handle, policy, policy.threads, self._on_consumer_ended))
 
     def _on_consumer_ended(self, error: RelayError | None) -> None:
@@ -208,7 +319,7 @@ class Worker:
             self._error = error
             self.stop()
 
-    async def _finish_jobs(self) -> None:
+    async def _finish_jobs(self, client: Client, interrupts: bool) -> None:
         # The node's confirmation is not awaited, because the node may be unreachable.
         for consumer in self._consumers:
             consumer._abandon()
@@ -216,14 +327,11 @@ class Worker:
             await asyncio.wait_for(_wait_until(lambda: self._running_count == 0), self._shutdown_s)
         except TimeoutError:
             _log.warning("%d jobs did not finish within shutdown_s, and will be retried", self._running_count)
+        finally:
+            if interrupts:  # Closing the client then gives them ``close_timeout_s`` to clean up.
+                client._driver.running_jobs.interrupt_all()
 
-    async def _handle(
-        self,
-        handler: Callable[[Job], object],
-        results: ResultConverter | None,
-        free_threads: asyncio.Semaphore,
-        delivery: Delivery,
-    ) -> object:
+    async def _handle(self, runner: _Runner, delivery: Delivery) -> object:
         attempt = delivery._attempt
         create_job = Job if attempt is None else partial(_SupervisedJob, _delivery=delivery)
         job = create_job(
@@ -233,7 +341,9 @@ class Worker:
             deliveries=delivery.deliveries,
             metadata=delivery.metadata,
         )
-        async with free_threads:
+        if attempt is None:
+            vars(job)["_delivery"] = delivery  # As a field, it would be pickled and compared.
+        async with runner.turns:
             if self._is_stopping:
                 await delivery.release()
                 return None
@@ -241,25 +351,16 @@ class Worker:
                 attempt.check()  # The job may have been cancelled while it waited for a thread.
                 attempt.start_clock()
 
-            outcome = asyncio.get_running_loop().create_future()
-            context = contextvars.copy_context()
-            # The future will hold the job's error, so no frame in that error's traceback may keep the future.
-            complete = partial(_complete_from_thread, weakref.ref(outcome))
-            converter = results if delivery.tracked else None
-            run = partial(context.run, call_with_own_decimal_context, _run_job, handler, job, complete, converter)
-            # Unlike an executor's threads, a daemon thread cannot keep the process alive after shutdown_s.
-            threading.Thread(target=run, name=delivery.queue, daemon=True).start()
             self._running_count += 1
             try:
-                return await outcome
-            except RuntimeError:
-                # The client logs the failure in this task, which is the job's own. A tracker reads the variables then.
-                for variable, value in context.items():
-                    variable.set(value)
-                raise
+                return await runner.run(job, delivery)
             finally:
                 self._running_count -= 1
-                del outcome
+
+
+def _adopt_variables(context: contextvars.Context) -> None:
+    for variable, value in context.items():
+        variable.set(value)
 
 
 def _log_state(change: Changed) -> None:
@@ -270,31 +371,52 @@ def _log_state(change: Changed) -> None:
 
 
 def _run_job(
-    handler: Callable[[Job], object], job: Job, complete: Callable[..., None], results: ResultConverter | None = None
+    handler: Callable[[Job], object],
+    job: Job,
+    complete: Callable[..., None],
+    results: ResultConverter | None = None,
+    shares_loop: bool = False,
 ) -> None:
     try:
         result = handler(job)
+        if shares_loop and inspect.iscoroutine(result):  # A decorator has hidden an ``async def`` handler.
+            complete(asyncio.Future.set_result, result)
+            return
         if asyncio.iscoroutine(result):  # An ``async def`` handler has not done its work yet.
             result = asyncio.run(_cancel_if_interrupted(result, job) if isinstance(job, _SupervisedJob) else result)
         # This must happen in the job's thread, because reading the attributes of an ORM's row can run queries.
         if results is not None and result is not None:
             result = results.convert(result)
-    except JobInterrupted as interruption:
-        complete(asyncio.Future.set_exception, interruption)
+    except (JobInterrupted, FailJob, RetryJob) as ending:
+        complete(asyncio.Future.set_exception, ending)
     except BaseException as error:  # noqa: BLE001 - the client logs it and returns the job to its queue
-        # It is wrapped, because asyncio treats some exceptions specially, such as SystemExit and StopIteration.
-        failure = RuntimeError(f"the job failed with {error!r}")
-        failure.__cause__ = error
-        complete(asyncio.Future.set_exception, failure)
-        del failure
+        complete(asyncio.Future.set_exception, _wrap(error, has_own_loop=not shares_loop))
     else:
         # A plain handler's value stays in this thread, where its finalizer may have to run, as a cursor's does.
         reported = result if isinstance(job, _SupervisedJob) else None
         complete(asyncio.Future.set_result, reported)
     finally:
-        django_db = sys.modules.get("django.db")
-        if django_db is not None:
-            django_db.connections.close_all()
+        _close_django_connections()
+
+
+def _wrap(error: BaseException, has_own_loop: bool = False) -> RuntimeError:
+    """Wrap a job's error, because asyncio treats some exceptions specially, such as SystemExit and StopIteration."""
+    text = f"the job failed with {format_message(error, repr)}"
+    if has_own_loop and any(symptom in text for symptom in _LOOP_ERRORS):
+        text = f"{text}; {_LOOP_ADVICE}"
+    failure = RuntimeError(text)
+    failure.__cause__ = error
+    return failure
+
+
+def _close_django_connections() -> None:
+    django_db = sys.modules.get("django.db")
+    if django_db is None:
+        return
+    try:
+        django_db.connections.close_all()
+    except Exception:  # noqa: BLE001 - a pooled thread must survive this
+        _log.exception("Django's database connections could not be closed after a job")
 
 
 def _complete_from_thread(

@@ -7,6 +7,7 @@ import decimal
 import functools
 import json
 import logging
+import pickle
 import queue
 import threading
 import time
@@ -62,7 +63,7 @@ def node():
     return server.start()
 
 
-class WorkerTests(SynchronousTestCase):
+class WorkerCase(SynchronousTestCase):
     def setUp(self):
         self.backend = node().backend
         self.queue = f"jobs.{self._testMethodName}"
@@ -77,7 +78,10 @@ class WorkerTests(SynchronousTestCase):
         worker = Worker(self.backend, *urls, **options)
         worker.job(self.queue, threads=threads, **(policy or {}))(handler)
         self.addCleanup(worker.stop)
-        return worker, self.executor.submit(worker.run)
+        return worker, self.executor.submit(self.run_worker, worker)
+
+    def run_worker(self, worker):
+        worker.run()
 
     def block(self, job):
         self.jobs.put(job)
@@ -87,6 +91,8 @@ class WorkerTests(SynchronousTestCase):
         job = self.jobs.get(timeout=WAIT_S)
         return job.value, job.deliveries
 
+
+class WorkerTests(WorkerCase):
     def test_blocking_jobs_run_concurrently(self):
         barrier = threading.Barrier(3, timeout=WAIT_S)
         self.start_worker(lambda job: barrier.wait(), threads=2)
@@ -260,7 +266,29 @@ class WorkerTests(SynchronousTestCase):
             running.result(WAIT_S / 2)
 
         self.start_worker(self.jobs.put)
-        self.assertEqual(self.jobs.get(timeout=WAIT_S).value, "slow")
+        self.assertEqual(self.next_job(), ("slow", 1))
+
+    def test_closed_loop_is_explained(self):
+        loops = []
+
+        async def use_first_loop(job):
+            self.jobs.put(job)
+            loops.append(asyncio.get_running_loop())
+            if job.deliveries == 1:
+                loops[0].call_soon(int)
+
+        with self.assertLogs(level="ERROR") as logs:
+            self.start_worker(use_first_loop)
+            for value in range(2):
+                self.backend.enqueue(self.queue, value)
+            wait_until(lambda: logs.output, "the error")
+        self.assertIn("worker.serve()", logs.output[0])
+
+    def test_job_and_its_pickled_copy_decode_their_body(self):
+        self.start_worker(self.jobs.put)
+        self.backend.enqueue(self.queue, [1, 2])
+        job = self.jobs.get(timeout=WAIT_S)
+        self.assertEqual([each.decode(set[int]) for each in (job, pickle.loads(pickle.dumps(job)))], [{1, 2}] * 2)
 
     def test_denied_queue_ends_the_worker(self):
         _, running = self.start_worker(self.jobs.put, token=node().token("eve", permissions={"consume": ["other"]}))
@@ -277,6 +305,78 @@ class WorkerTests(SynchronousTestCase):
 
         worker.stop()
         running.result(WAIT_S)
+
+
+class ServingTests(WorkerCase):
+    def run_worker(self, worker):
+        async def serve():
+            self.task = asyncio.current_task()
+            await worker.serve()
+
+        asyncio.run(serve())
+
+    def run_two_jobs(self, handler):
+        self.start_worker(handler)
+        for user in ("ann", "bob"):
+            self.backend.enqueue(self.queue, user)
+        return [self.jobs.get(timeout=WAIT_S) for _ in range(2)]
+
+    async def note_loop(self, job):
+        self.jobs.put(asyncio.get_running_loop())
+
+    def test_coroutines_run_on_the_callers_loop(self):
+        self.assertEqual(self.run_two_jobs(self.note_loop), [self.task.get_loop()] * 2)
+
+    def test_coroutine_behind_a_decorator_runs_on_that_loop_too(self):
+        def decorated(job):
+            return self.note_loop(job)
+
+        self.assertEqual(self.run_two_jobs(decorated), [self.task.get_loop()] * 2)
+
+    def test_jobs_share_a_thread_but_not_their_variables(self):
+        def handle(job):
+            self.jobs.put((threading.current_thread(), TENANT.get()))
+            TENANT.set(job.value)
+
+        first, second = self.run_two_jobs(handle)
+        self.assertEqual(first, second)
+
+    def test_threads_end_with_the_worker(self):
+        worker, _ = self.start_worker(lambda job: self.jobs.put(threading.current_thread()))
+        self.backend.enqueue(self.queue)
+        thread = self.jobs.get(timeout=WAIT_S)
+        worker.stop()
+        wait_until(lambda: not thread.is_alive(), "the thread to end")
+
+    def test_coroutine_that_exits_is_retried(self):
+        async def exit_once(job):
+            if job.deliveries == 1:
+                raise SystemExit(1)
+            self.jobs.put(job)
+
+        with self.assertLogs(level="ERROR"):
+            self.start_worker(exit_once)
+            self.backend.enqueue(self.queue, "work")
+            self.assertEqual(self.next_job(), ("work", 2))
+
+    def test_cancellation_is_an_orderly_stop(self):
+        async def hang(job):
+            self.jobs.put(job)
+            try:
+                await asyncio.Future()
+            finally:
+                await asyncio.sleep(0)
+                self.jobs.put((job.interruption, self.task.done()))
+
+        _, running = self.start_worker(hang, shutdown_s=0.1)
+        self.backend.enqueue(self.queue, "slow")
+        self.next_job()
+        with self.assertLogs("relay.backend", "WARNING"):
+            self.task.get_loop().call_soon_threadsafe(self.task.cancel)
+            self.assertIsInstance(running.exception(WAIT_S), asyncio.CancelledError)
+        self.assertEqual(self.jobs.get(timeout=WAIT_S), ("shutdown", False))
+        self.start_worker(self.jobs.put)
+        self.assertEqual(self.next_job(), ("slow", 1))
 
 
 def while_connected(token, action=lambda: None):

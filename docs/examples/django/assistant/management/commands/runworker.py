@@ -1,3 +1,5 @@
+import asyncio
+
 from django.core.management.base import BaseCommand
 
 from ...jobs import worker
@@ -7,4 +9,4 @@ class Command(BaseCommand):
     help = "Runs background jobs until SIGTERM or Ctrl-C."
 
     def handle(self, *args, **options):
-        worker.run()
+        asyncio.run(worker.serve())
