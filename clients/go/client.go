@@ -51,7 +51,8 @@ type Client struct {
 	consumers     map[string]*Consumer
 	calls         map[uint32]*Request // the server's calls that have not been answered
 	runningCalls  int
-	workers       int // the goroutines that run application handlers
+	runningJobs   []*job // in the order in which they began, including those of stopped consumers
+	workers       int    // the goroutines that run application handlers
 }
 
 // Session describes the client's session on the server.
@@ -170,6 +171,9 @@ func (c *Client) shutDown(reason error) {
 	}
 	if c.conn != nil {
 		c.conn.closing = c.closingFramesLocked()
+		if reason == ErrClosed {
+			c.conn.closing = append(c.conn.closing, c.releaseFramesLocked()...)
+		}
 	}
 	c.cancel(reason)
 	for _, i := range c.interests {

@@ -27,7 +27,7 @@ type Delivery struct {
 // again with a backoff; [RetryAfter] and [Permanent] change that.
 //
 // The client renews the message's lease while the handler runs. ctx is done when the client closes, when the server
-// reports that the lease is lost, or after [HandlerTimeout].
+// reports that the lease is lost, or after [HandlerTimeout]. Closing the client does not count as a failure.
 type DeliveryHandler func(ctx context.Context, delivery *Delivery) error
 
 type nackBody struct {
@@ -85,7 +85,8 @@ type jobKey struct{ offset, acceptedAt uint64 }
 type job struct {
 	jobKey
 	frame      *wire.Frame
-	generation int // the session that holds the lease, guarded by Client.mu
+	generation int       // the session that holds the lease, guarded by Client.mu
+	deadline   time.Time // when its handler reaches HandlerTimeout
 }
 
 // Consumer processes the messages of a queue.
@@ -156,7 +157,7 @@ func (c *Client) deliveryLocked(f *wire.Frame) {
 	case slices.Contains(q.finished, key):
 		c.settleLocked(&wire.Frame{Kind: wire.Ack, Name: queue}, key.offset)
 	default:
-		j := &job{key, f, c.session.generation}
+		j := &job{jobKey: key, frame: f, generation: c.session.generation}
 		q.jobs[key] = j
 		q.waiting = append(q.waiting, j)
 		q.startLocked()
@@ -172,6 +173,8 @@ func (q *Consumer) startLocked() {
 			delete(q.jobs, j.jobKey)
 		} else if q.running < q.opts.concurrency {
 			q.running++
+			j.deadline = time.Now().Add(q.opts.timeout)
+			c.runningJobs = append(c.runningJobs, j)
 			c.workLocked(func() { q.process(j) })
 		} else {
 			return
@@ -182,7 +185,7 @@ func (q *Consumer) startLocked() {
 
 func (q *Consumer) process(j *job) {
 	c := q.client
-	ctx, cancel := context.WithTimeout(c.ctx, q.opts.timeout)
+	ctx, cancel := context.WithDeadline(c.ctx, j.deadline)
 	if lease := fromMillis(j.frame.Uint(wire.FieldLeaseMS)); lease > 0 {
 		go q.renew(ctx, cancel, j, lease/3)
 	}
@@ -209,6 +212,7 @@ func (q *Consumer) process(j *job) {
 		c.settleLocked(settlement, j.offset)
 	}
 	q.running--
+	c.runningJobs = slices.DeleteFunc(c.runningJobs, func(other *job) bool { return other == j })
 	q.startLocked()
 }
 
@@ -262,6 +266,19 @@ func (c *Client) closingFramesLocked() (frames []*wire.Frame) {
 	return frames
 }
 
+// releaseFramesLocked returns the frames that give back the messages whose handlers an orderly close interrupts, without
+// counting them. Each goes to the front of its queue, so the latest comes first.
+func (c *Client) releaseFramesLocked() (frames []*wire.Frame) {
+	for _, j := range slices.Backward(c.runningJobs) {
+		if j.generation == c.session.generation && time.Now().Before(j.deadline) {
+			f := jsonFrame(wire.Nack, j.frame.Text(wire.FieldQueue), nackBody{Released: true})
+			f.SetUint(wire.FieldOffset, j.offset)
+			frames = append(frames, f)
+		}
+	}
+	return frames
+}
+
 // releaseLocked returns a message to its queue without counting the delivery.
 func (c *Client) releaseLocked(queue string, offset uint64) {
 	c.settleLocked(jsonFrame(wire.Nack, queue, nackBody{Released: true}), offset)
@@ -271,6 +288,10 @@ func (c *Client) releaseLocked(queue string, offset uint64) {
 func (c *Client) settleLocked(f *wire.Frame, offset uint64) {
 	f.SetUint(wire.FieldOffset, offset)
 	c.sendInternalLocked(f, func(_ *wire.Frame, err error) {
+		if f.Kind == wire.Nack && len(f.Body) > 0 && errors.Is(err, ErrBadBody) {
+			// The queue has refused the delay. Its backoff applies instead, or the message would keep its credit.
+			c.settleLocked(&wire.Frame{Kind: wire.Nack, Name: f.Name}, offset)
+		}
 		if err != nil && !errors.Is(err, errSessionLost) {
 			c.report(fmt.Errorf("cannot settle message %d of queue %q: %w", offset, f.Name, err))
 		}

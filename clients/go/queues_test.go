@@ -43,6 +43,40 @@ func TestRetriesAndDeadLetters(t *testing.T) {
 	equal(t, ok(c.PurgeQueue(ctx, queue))(t), 1)
 }
 
+func TestCloseDoesNotCountARunningJob(t *testing.T) {
+	ctx, queue := begin(t), unique("jobs.")
+	c, successor := connect(t, shared.stream), connect(t, shared.stream)
+	onDelivery, deliveries := collect[*relay.Delivery]()
+	handler := func(ctx context.Context, d *relay.Delivery) error {
+		onDelivery(d)
+		<-ctx.Done()
+		return ctx.Err()
+	}
+	consumer := ok(c.Consume(ctx, queue, handler))(t)
+	ok(c.Enqueue(ctx, queue, nil))(t)
+	receive(t, deliveries)
+	check(t, consumer.Stop(ctx))
+	c.Close()
+	ok(successor.Consume(ctx, queue, handler))(t)
+	equal(t, receive(t, deliveries).Deliveries, 1)
+}
+
+func TestRefusedDelayFallsBackToTheBackoff(t *testing.T) {
+	ctx, queue := begin(t), unique("jobs.")
+	c := connect(t, shared.stream)
+	onDelivery, deliveries := collect[*relay.Delivery]()
+	ok(c.Consume(ctx, queue, func(_ context.Context, d *relay.Delivery) error {
+		onDelivery(d)
+		if d.Deliveries > 1 {
+			return nil
+		}
+		return relay.RetryAfter(100*365*24*time.Hour, nil)
+	}))(t)
+	ok(c.Enqueue(ctx, queue, nil))(t)
+	receive(t, deliveries)
+	equal(t, receive(t, deliveries).Deliveries, 2)
+}
+
 func TestLeasesAreRenewed(t *testing.T) {
 	ctx, queue := begin(t), unique("jobs.")
 	c, rival := connect(t, shared.stream), connect(t, shared.stream)
