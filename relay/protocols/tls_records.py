@@ -161,6 +161,7 @@ class FastTlsProtocol(PureTlsProtocol):
             self._shrink_call.cancel()
             self._shrink_call = None
         super().connectionLost(reason)
+        self._producer = None  # It is usually the wrapped protocol, which refers to this one as its transport.
 
     def _tlsShutdownFinished(self, reason: Failure | None) -> None:  # noqa: N802 - Twisted's name
         self._handles = None

@@ -38,6 +38,7 @@ from zope.interface import implementer
 
 from relay.redis.durability import Durability, WriteConfirmer
 from relay.redis.server_clock import ServerClock, is_forbidden
+from relay.util.coroutines import AcyclicDeferred
 
 log = Logger(namespace="relay.bridges.redis_connection")
 
@@ -405,10 +406,15 @@ class _RawDataMixin:
         return data
 
 
-class _PendingReply(Deferred[Any]):
+class _PendingReply(AcyclicDeferred[Any]):
     """The reply to a command that was sent at ``sent_at_s``."""
 
     sent_at_s: float
+
+
+def _fail_if_error(reply: object) -> object:
+    """Turn an error reply into a failure. Raising it would make a cycle with the frames that have passed it on."""
+    return Failure(reply) if isinstance(reply, Exception) else reply
 
 
 class _SendingMixin(_RawDataMixin):
@@ -430,7 +436,7 @@ class _SendingMixin(_RawDataMixin):
         self.replyQueue.waiting.append(reply)
         if self._timeout_check is None and self.factory.replyTimeout:
             self._timeout_check = self.factory.reply_clock.callLater(self.factory.replyTimeout, self._check_timeout)
-        return reply.addCallback(RedisProtocol.handle_reply)
+        return reply.addCallback(_fail_if_error)
 
     def _check_timeout(self) -> None:
         """Drop the connection if the oldest reply is overdue."""

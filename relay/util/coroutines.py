@@ -76,6 +76,12 @@ def wait_for_deferred(deferred: Deferred[T]) -> Generator[Any, None, T]:
         raise
 
 
+class AcyclicDeferred(Deferred[T]):
+    """A Deferred whose failure leaves no reference cycle when a coroutine awaits it."""
+
+    __await__ = wait_for_deferred
+
+
 def start_coroutine(coroutine: Coroutine[Any, Any, T]) -> Deferred[T]:
     """Do what ``Deferred.fromCoroutine`` does, but without a reference cycle if the coroutine fails."""
     return Deferred.fromCoroutine(coroutine).addErrback(drop_driving_frames)

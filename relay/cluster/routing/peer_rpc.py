@@ -13,6 +13,7 @@ from relay.cluster.routing.codec import PEER_REQUEST, PEER_RESPONSE
 from relay.cluster.routing.exchange import PEER_REQUESTS, MessageExchange
 from relay.cluster.routing.internal_rpc import Answer, InternalRpc
 from relay.errors import InternalError, RelayError
+from relay.util.coroutines import AcyclicDeferred
 from relay.util.node_ids import NodeId, NodeMask
 from relay.util.timer_wheel import TimerWheel
 
@@ -53,7 +54,7 @@ class PeerRpc:
         self, node: NodeId, method: str, content: object, result_type: Any, timeout_s: float | None = None
     ) -> Deferred[Any]:
         """Send one request, and wait for up to ``timeout_s``, which defaults to ``messages.answer_timeout_s``."""
-        response: Deferred[Any] = Deferred()
+        response: Deferred[Any] = AcyclicDeferred()
 
         def done(result: Any, error: RelayError | None) -> None:
             timeout.cancel()

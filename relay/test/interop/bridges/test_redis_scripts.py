@@ -1,5 +1,7 @@
 """Tests on a real Redis for sending scripts by their digests, and for the order of commands when that fails."""
 
+import contextlib
+
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.task import deferLater
@@ -11,6 +13,7 @@ from relay.redis import script_sender
 from relay.redis.connection import NotSent
 from relay.test.support.fixtures.redis import RedisTestCase, now_ms
 from relay.test.support.fixtures.redis_acls import ACL_0_2, LOGIN
+from relay.test.support.repetitions.census import Census
 
 KEY = "relay:log"
 APPEND = "return redis.call('APPEND', KEYS[1], ARGV[1])"
@@ -39,6 +42,14 @@ class DigestTests(ScriptTestCase):
     async def test_text_is_sent_only_once(self):
         await self.run_script(APPEND, "a")
         self.assertEqual((self.count("eval"), self.count("evalsha")), (0, 1))
+
+    async def test_error_reply_leaves_no_cycle(self):
+        with Census(caches=()) as census:
+            with contextlib.suppress(ResponseError):
+                await self.client.execute(KEY, "INCR", KEY)
+                self.fail("an empty text is not a number")
+            await deferLater(reactor, 0)  # Until then, the frames that have delivered the reply are still running.
+            self.assertEqual([cycle for cycle in census.collect_cycles() if "ResponseError" in cycle], [])
 
     async def test_nothing_overtakes_a_forgotten_script(self):
         self.redis.call("SCRIPT", "FLUSH")

@@ -2,6 +2,9 @@
 
 import weakref
 
+from twisted.internet.defer import Deferred, gatherResults
+
+from relay.errors import NotFound, RelayError, Unavailable
 from relay.test.support.clusters.stored_session_case import StoredSessionCase
 from relay.test.support.repetitions.census import Census
 from relay.test.support.repetitions.exemptions import is_exempt
@@ -48,6 +51,17 @@ class CycleTests(StoredSessionCase):
             self.all.run(0.5)
             self.assertIn(b"user1", client.reply_to(seq).body)
         self.assert_no_cycles()
+
+    def test_request_that_fails(self):
+        async def ask(node):
+            try:
+                await self.all.cores[1].hub.peer_requests.call(node, "unknown", None, None)
+            except RelayError as error:
+                return type(error)
+
+        outcomes = gatherResults([Deferred.fromCoroutine(ask(node)) for node in (2, 9)])
+        self.assert_no_cycles()
+        self.assertEqual(self.successResultOf(outcomes), [NotFound, Unavailable])
 
     def test_stored_session_that_ends(self):
         session_ref = self.leave_a_stored_session()

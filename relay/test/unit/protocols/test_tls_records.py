@@ -8,8 +8,9 @@ import weakref
 from unittest import mock
 
 from OpenSSL import SSL
-from twisted.internet.protocol import Factory, Protocol
+from twisted.internet.protocol import Factory, Protocol, connectionDone
 from twisted.internet.task import Clock
+from twisted.internet.testing import NonStreamingProducer
 from twisted.protocols.tls import TLSMemoryBIOFactory, TLSMemoryBIOProtocol
 from zope.interface import providedBy
 
@@ -163,6 +164,17 @@ class TwistedTests(RecordCases, TlsCase):
 
 class ListenerTests(RecordCases, TlsCase):
     protocol = tls_records.TlsProtocol
+
+    def test_lost_connection_releases_its_producer(self):
+        for _, application, transport in self.connections():
+            producer = NonStreamingProducer(application.transport)
+            application.transport.registerProducer(producer, True)
+            producer_ref = weakref.ref(producer)
+            del producer
+
+            transport.unregisterProducer()  # A real transport does this when it closes.
+            transport.protocol.connectionLost(connectionDone)
+            self.assertIsNone(producer_ref())
 
     def test_twisted_sends_what_openssl_did_not_accept(self):
         def encrypt(handles, data, whole=tls_records.encrypt):
