@@ -132,6 +132,9 @@ class Campaign:
         if need == "rollout":
             has_it = has_plugin(self.options.nodes_python, rollouts.PLUGIN_MODULE)
             return None if has_it else "the installation of --python lacks the plugin"
+        if need == "limits":
+            has_them = has_plugin(self.options.nodes_python, "relay.core.queues.limiter")
+            return None if has_them else "the installation of --python lacks the limits of queues"
         if need != "network":
             return missing(need)
         return "--no-namespaces" if self.options.no_namespaces else missing("namespaces")
@@ -143,8 +146,11 @@ class Campaign:
             names = [name for name in names if name not in ("key_groups", "documents")]
         if "wills" in names and self._why_missing("rollout"):  # Stored wills came with the same version.
             names.remove("wills")
-        if any(FAULTS[name].needs == "rollout" for name in self.options.how) and not self._why_missing("rollout"):
+        needs = {need for name in self.options.how for need in FAULTS[name].needs.split()}
+        if "rollout" in needs and not self._why_missing("rollout"):
             names.append("rollouts")
+        if "limits" in needs and "node" in deployment.parts and not self._why_missing("limits"):
+            names += ["limits", "long_jobs"]
         self.workloads = {name: WORKLOADS[name](deployment) for name in names}
         deployment.workload_settings = await self._for_all(lambda workload: workload.prepare())
         deployment.start()

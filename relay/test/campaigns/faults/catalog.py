@@ -11,9 +11,11 @@ import attrs
 from relay.test.campaigns.faults import (
     data_faults,
     disk_faults,
+    full_store,
     holder_faults,
     leader_faults,
     log_faults,
+    long_jobs,
     member_faults,
     network_faults,
     process_faults,
@@ -28,6 +30,7 @@ from relay.test.campaigns.faults.holders import Holders
 from relay.test.campaigns.faults.jobs import Jobs
 from relay.test.campaigns.faults.key_groups import KeyGroups
 from relay.test.campaigns.faults.keys import Keys
+from relay.test.campaigns.faults.limited_queues import LimitedQueues
 from relay.test.campaigns.faults.locks import Locks
 from relay.test.campaigns.faults.messages import Messages
 from relay.test.campaigns.faults.mqtt import MqttDevices
@@ -79,6 +82,8 @@ WORKLOADS: Final = {
     "terms": Terms,
     "wills": Wills,
     "rollouts": rollouts.Rollouts,
+    "long_jobs": long_jobs.LongJobs,
+    "limits": LimitedQueues,
 }
 
 
@@ -89,7 +94,8 @@ class Fault:
     Attributes:
         run: Injects the fault, and repairs it.
         target: The part that a deployment must have.
-        needs: The facilities (network, strace, mount, plugin or rollout) without which it is skipped, with spaces.
+        needs: The facilities without which it is skipped, with spaces: network, strace, mount, plugin, rollout or
+            limits.
         prepare: Runs before the round's clients start.
     """
 
@@ -116,6 +122,7 @@ _FAULTS: Final = (
     *_of_both("restart", process_faults.restart, "node"),
     Fault("roll-term", partial(rollouts.roll, in_place=False), "node", "rollout"),
     Fault("roll-restart", partial(rollouts.roll, in_place=True), "node", "rollout"),
+    Fault("roll-long", long_jobs.roll_three_times, "node", "rollout limits"),
     Fault("kill-all", process_faults.kill_all, "peers"),
     Fault("stop-long", process_faults.pause_long, "peers"),
     Fault("stop-all", process_faults.pause_all, "peers"),
@@ -150,6 +157,7 @@ _FAULTS: Final = (
     Fault("lost-writes", data_faults.lost_writes, "raft"),
     *_of_both("full", disk_faults.fill_disk, "disk", "mount"),
     Fault("full-log", log_faults.keep_filling_log, "small log", prepare=log_faults.overfill_log),
+    Fault("full-store", full_store.fill_store, "node", "limits"),
     Fault("full-redis", redis_faults.fill_memory, "redis store"),
     *_of_both("sync-fails", disk_faults.fail_syncs, "raft", "strace"),
     *_of_both("sync-slow", disk_faults.slow_syncs, "disk", "strace"),
@@ -191,6 +199,7 @@ COMMON_FAULTS: Final = (
     "clock-step",
     "full-leader",
     "full-log",
+    "full-store",
     "full-redis",
     "sync-slow-leader",
     "sync-slow-redis",

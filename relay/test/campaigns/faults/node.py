@@ -10,6 +10,7 @@ import contextlib
 import json
 import signal
 import sys
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from relay.test.campaigns.faults.clients import CLIENT, LOOK_S, WAIT_S
@@ -107,10 +108,15 @@ class FaultNode(ServerProcess):
             base = merged(base, settings)
         return base
 
-    def start(self) -> None:
-        """Start the process, without waiting until it is ready."""
+    def write_config(self) -> Path:
+        """Write the configuration file, and return its path."""
         file = self.folder / "relay.json"
         file.write_text(json.dumps(self.config()))
+        return file
+
+    def start(self) -> None:
+        """Start the process, without waiting until it is ready."""
+        file = self.write_config()
         self.outdated = self.python != sys.executable
         argv = twistd_command(file, self.python)
         if self.deployment.network is not None:
@@ -122,7 +128,7 @@ class FaultNode(ServerProcess):
 
     def reload(self) -> None:
         """Rewrite the configuration file, and make the running node read it."""
-        (self.folder / "relay.json").write_text(json.dumps(self.config()))
+        self.write_config()
         self.send(signal.SIGHUP)
 
     def signal(self, number: int) -> None:

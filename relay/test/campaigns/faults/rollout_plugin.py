@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -16,6 +17,8 @@ from relay.app import PluginSettings, singleton
 from relay.interfaces import IRelayPlugin
 
 PLUGIN_QUEUE: Final = "rollout.plugin"
+LONG_PLUGIN_QUEUE: Final = "outlasting.plugin"
+MAY_FINISH_FILE: Final = "long-jobs-may-finish"
 STEP: Final = "step"
 JOB_S: Final = 3.0
 STEP_S: Final = 0.8
@@ -46,6 +49,11 @@ def record(directory: str, kind: str, name: str, node: int, *, is_end: bool) -> 
         file.write(msgspec.json.encode(Record(kind, name, node, time.monotonic(), is_end)) + b"\n")
 
 
+def long_job_marker(directory: Path, node: int) -> Path:
+    """Return the file that a node creates when it begins a long job."""
+    return directory / f"long-job-{node}"
+
+
 @implementer(IRelayPlugin)
 class RolloutPlugin:
     """The singleton works only while the file ``rolling`` exists."""
@@ -56,6 +64,15 @@ class RolloutPlugin:
     async def start(self, node) -> None:
         self._client = await node.connect()
         await self._client.consume(PLUGIN_QUEUE, self._run_job, credits=6)
+        await self._client.consume(LONG_PLUGIN_QUEUE, self._run_long_job, credits=1)
+
+    async def _run_long_job(self, job) -> None:
+        from twisted.internet import reactor
+
+        directory = Path(self.settings.directory)
+        long_job_marker(directory, self.settings.node).touch()
+        while not (directory / MAY_FINISH_FILE).exists():
+            await deferLater(reactor, PAUSE_S)
 
     async def _run_job(self, job) -> None:
         await deferToThread(self._work, PLUGIN_QUEUE, job.value, JOB_S)

@@ -136,14 +136,19 @@ async def roll(scene: Scene, in_place: bool) -> None:
     await rollouts.start_work()
     for node in scene.deployment.nodes.values():
         await scene.wait(partial(rollouts.is_busy, node), f"node {node.node} gets no work")
-        starts = _count_starts(node)
-        scene.strike(partial(node.signal, signal.SIGUSR2 if in_place else signal.SIGTERM))
-        if not in_place:
-            await scene.stopped(node)
-            node.start()
-        await scene.wait(lambda: _count_starts(node) > starts, f"node {node.node} does not start again")  # noqa: B023
-        await scene.deployment.healthy()
+        await deploy(scene, node, signal.SIGUSR2 if in_place else signal.SIGTERM)
     await scene.hold()
+
+
+async def deploy(scene: Scene, node: FaultNode, signal_number: int) -> None:
+    """Restart a node with SIGUSR2, or stop it with SIGTERM and start it. Then wait until the deployment is healthy."""
+    starts = _count_starts(node)
+    scene.strike(partial(node.signal, signal_number))
+    if signal_number == signal.SIGTERM:
+        await scene.stopped(node)
+        node.start()
+    await scene.wait(lambda: _count_starts(node) > starts, f"node {node.node} does not start again")
+    await scene.deployment.healthy()
 
 
 def _count_starts(node: FaultNode) -> int:

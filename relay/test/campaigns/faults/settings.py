@@ -15,10 +15,12 @@ KEPT_MAX: Final = 100_000
 DAY_S: Final = 86_400
 JOB_LEASE_S: Final = 60
 """The lease of the slow workers. It outlasts most faults, so their jobs must not be cancelled meanwhile."""
+SMALL_QUEUE: Final = "small"
+SMALL_QUEUE_BYTES: Final = 45_000
 JWT_SECRET: Final = "the secret that signs the fault campaign's tokens"
 UNLIMITED: Final = {"messages_max": 0, "bytes_max": 0}
 _KEPT: Final = {"messages_max": KEPT_MAX, "bytes_max": 0, "age_s_max": DAY_S}
-_QUEUE: Final = {"lease_s": 5, "absence_s": 1, "backoff_s_min": 0, "deliveries_max": 1000, "ttl_s": DAY_S}
+QUEUE_RULE: Final = {"lease_s": 5, "absence_s": 1, "backoff_s_min": 0, "deliveries_max": 1000, "ttl_s": DAY_S}
 _ALLOWED: Final = {name: ["**"] for name in ("publish", "subscribe", "push", "consume", "manage")}
 RULES: Final = {
     "channels": [
@@ -32,8 +34,10 @@ RULES: Final = {
     ],
     "history": {"recovery_messages_max": KEPT_MAX},
     "queues": [
-        *({"pattern": f"{prefix}.*", **_QUEUE} for prefix in ("jobs", "parked", "tasks")),
-        {"pattern": "chores.*", **_QUEUE, "lease_s": JOB_LEASE_S, "ttl_s": 0},
+        *({"pattern": f"{prefix}.*", **QUEUE_RULE} for prefix in ("jobs", "parked", "tasks")),
+        {"pattern": "chores.*", **QUEUE_RULE, "lease_s": JOB_LEASE_S, "ttl_s": 0},
+        {"pattern": "outlasting.*", "deliveries_max": 1},
+        {"pattern": SMALL_QUEUE, **QUEUE_RULE, "bytes_max": SMALL_QUEUE_BYTES},
     ],
     "auth": {
         "order": ["jwt", "anonymous"],

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, Final
 
 from relay.client.aio import Client, connect
+from relay.client.options import ClientOptions
 from relay.test.campaigns.faults.clients import PATIENT, cancel, patiently
 from relay.test.campaigns.faults.deployment import Deployment
 from relay.test.campaigns.faults.node import FaultNode
@@ -79,11 +80,11 @@ class Workload:
         self._round_tasks.append(task)
         return task
 
-    async def connect(self, site: int, **arguments: Any) -> Client:
-        """Connect a client for this round. If it loses its connection, it starts a new session on any node."""
+    async def connect(self, site: int, options: ClientOptions = PATIENT, **arguments: Any) -> Client:
+        """Connect a client for this round. By default, it replaces a lost connection with a new session anywhere."""
         urls = [node.url for node in self._nodes_from(site)]
         arguments["on_notice"] = lambda name, error: self.counts.update(notices=1)
-        client = await patiently(partial(connect, *urls, prefer=True, options=PATIENT, **arguments))
+        client = await patiently(partial(connect, *urls, prefer=True, options=options, **arguments))
         self._round_clients.append(client)
         return client
 
