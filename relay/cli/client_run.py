@@ -162,6 +162,7 @@ async def connect_and_run(command: Command, options: Options) -> int:
         operates=options.get("operates", False),
         tracing=trace_env.tracing(os.environ),
         heartbeat_s=options.get("heartbeat_s", 0.0),
+        backoff_s_max=options.get("backoff_s_max", ClientOptions().backoff_s_max),
         resume=options.get("resume", True),
     )
 
@@ -177,6 +178,7 @@ async def connect_and_run(command: Command, options: Options) -> int:
         device=options["device"],
         options=settings,
         on_state=options.get("on_state", state_reporter),
+        on_notice=options.get("on_notice"),
         on_recovered=_report_recovery,
     )
     client = await _retry_connecting(connect_once, options.get("connect_wait_s", 0.0))

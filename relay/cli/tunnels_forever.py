@@ -39,6 +39,8 @@ from relay.util.backoff import equal_jitter
 
 HEARTBEAT_S: Final = 3.0
 """The client notices within 2.5 of these intervals that its NAT has silently dropped the connection."""
+BACKOFF_S_MAX: Final = 2.0
+"""A change of address can cost a whole connection timeout, so little time may be lost after that."""
 RETRY_S: Final = 3.0
 TAKEN_OVER_RETRY_S: Final = 60.0
 """How long another client may keep a name that it has taken over, so that the two do not swap it all the time."""
@@ -54,7 +56,12 @@ def run_forever(options: Options) -> int:
         await Entries(client, options, reporter, granted).run(plan)
         return 0
 
-    options = options | {"heartbeat_s": HEARTBEAT_S, "on_state": reporter.connection_changed}
+    options = options | {
+        "heartbeat_s": HEARTBEAT_S,
+        "backoff_s_max": BACKOFF_S_MAX,
+        "on_state": reporter.connection_changed,
+        "on_notice": reporter.notice,
+    }
     return run_command(serve, options, endless=True, loop=fast_loop, connector=partial(_keep_logged_in, reporter))
 
 

@@ -106,6 +106,10 @@ class StateReporter(Reporter):
             fields: dict[str, object] = {"event": "failed", "entry": entry, "error": error.label, "why": str(error)}
             self.emit(fields, f"{entry}: {error}; trying again")
 
+    def notice(self, name: str, error: RelayError) -> None:
+        """Report an error that no entry is waiting for, such as the rejection of a new token."""
+        self.failed(name or "message", error)
+
     def connection_changed(self, changed: Changed) -> None:
         """Report that the client has connected, or has lost its connection."""
         if changed.state == "ready" and self.update(CONNECTION, "ready"):

@@ -68,10 +68,10 @@ class ForeverTests(Scene):
     def forward_from(self, port):
         return {"listen": port, "user": f"peer-{self.user}", "name": "db"}
 
-    async def send_as(self, user, content):
+    async def send_as(self, user, content, **options):
         file = self.directory / "notes.txt"
         file.write_text(content)
-        await send(await self.client(user), file, self.user)
+        await send(await self.client(user), file, self.user, **options)
 
     @asyncio_test
     async def test_absent_peer_delays_only_its_forward(self):
@@ -132,6 +132,23 @@ class ForeverTests(Scene):
         await self.event("receiving")
         await self.send_as("ann", "hello")
         self.assertEqual((self.directory / "in/notes.txt").read_text(), "hello")
+
+    @asyncio_test
+    async def test_stored_file_is_fetched(self):
+        await self.send_as("ann", "hello", store="always")
+        self.write_token(permissions={"direct": ["ann"]})
+        self.start(receive={"directory": str(self.directory / "in"), "from": ["ann"]})
+        self.assertEqual((await self.event("received"))["user"], "ann")
+
+    @asyncio_test
+    async def test_operator_opens_an_allowed_tunnel(self):
+        target = await self.service(greeting_service(b"!"))
+        self.start(allow=[target])
+        await self.event("waiting")
+        operator = await self.client("", token=token("operator", permissions={"call": ["$admin.**"]}))
+        request = {"tunnel": self.user, "user": self.user, "kind": "tcp", "target": str(target)}
+        await operator.call("$admin.tunnel.open", request)
+        await self.assert_opens()
 
     @asyncio_test
     async def test_unlisted_sender_is_declined(self):

@@ -44,8 +44,8 @@ async def run_peer():
         direct.register("ready?", lambda call: True)
 
     secure = SecureChannel(private=read_identity(Path(os.environ["RELAY_KEY"])))
-    # An idle client notices a silent change of address only by its heartbeat.
-    options = ClientOptions(secure=secure, connect_rounds_max=0, heartbeat_s=3)
+    # These are the options that the tunnel guide gives for programs on such a machine.
+    options = ClientOptions(secure=secure, connect_rounds_max=0, heartbeat_s=3, backoff_s_max=2)
     async with await connect(os.environ["RELAY_URL"], options=options) as client:
         client.on_direct(answer, accept=lambda invitation: invitation.user == "office")
         sys.exit(str(await client.wait_closed()))

@@ -34,6 +34,7 @@ HOMES = {"home": 2, "office": 3}
 """The number of each machine's network in the lab."""
 SSH_GREETING = "logged in"
 STOP_S = 120
+PROBE_LINE = re.compile(r"^incoming/|'office'.*(key over|the client left)")
 
 
 def guide_block(title):
@@ -155,7 +156,8 @@ class Sites:
         lines = []
         for name, program in self.programs.items():
             if not name.endswith(("services", "sshd")):
-                lines += [f"--- {name}", *program.log.splitlines()[-20:]]
+                notable = [line for line in program.log.splitlines() if not PROBE_LINE.search(line)]
+                lines += [f"--- {name}", *notable[-20:]]
         return "\n".join(lines)
 
     def _set_up_server(self):
