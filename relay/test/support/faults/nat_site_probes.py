@@ -8,6 +8,7 @@ import secrets
 import socket
 import subprocess
 import time
+from collections import defaultdict
 from functools import partial
 
 from relay.client import connect
@@ -17,7 +18,7 @@ from relay.errors import RelayError
 from relay.node.key_files import read_identity
 from relay.test.support.faults.nat_sites import SSH_GREETING
 
-ATTEMPT_S = 10.0
+ATTEMPT_S = 30.0
 INTERVAL_S = 1.0
 CONFIRMATIONS = 2
 """How many more attempts must succeed in a row, so that a service that works only by chance does not pass."""
@@ -38,6 +39,7 @@ class Probes:
     def __init__(self, sites):
         self.errors = {}
         self._sites = sites
+        self._login_locks = defaultdict(asyncio.Lock)
         self._node = sites.lab.address
         self._office = sites.directory / "office"
         password = sites.variables["home"]["SITE_PASSWORD"]
@@ -101,6 +103,14 @@ class Probes:
         return True
 
     async def _ssh(self, host, port):
+        """Wait for sshd's greeting, and then log in. Logins take turns, because a pile of them starves a slow host."""
+        reader, writer = await asyncio.open_connection(host, port)
+        with contextlib.closing(writer):
+            expect((await reader.readline())[:4], b"SSH-")
+        async with self._login_locks[port]:
+            await self._log_in(host, port)
+
+    async def _log_in(self, host, port):
         argv = ["ssh", "-nT", "-F", os.devnull, "-i", "ssh_key", "-p", str(port)]
         argv += ["-oBatchMode=yes", "-oIdentityAgent=none", "-oUserKnownHostsFile=known_hosts", host, "true"]
         # asyncio's own subprocesses need a child watcher, which not every event loop policy has in a thread.

@@ -204,6 +204,8 @@ class Sites:
             "StrictModes=no",
             "MaxStartups=200",
             "PidFile=none",
+            f"SetEnv=HOME={self.directory}/home",  # The real user's shell files may be slow, or change things.
+            "PermitUserRC=no",
             f"ForceCommand=echo {SSH_GREETING}",
         ]
         # Since OpenSSH 9.8, sshd blocks an address after interrupted logins, and all of these come from loopback.
