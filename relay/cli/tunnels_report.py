@@ -106,6 +106,10 @@ class StateReporter(Reporter):
             fields: dict[str, object] = {"event": "failed", "entry": entry, "error": error.label, "why": str(error)}
             self.emit(fields, f"{entry}: {error}; trying again")
 
+    def path(self, forward: Forward, path: str) -> None:
+        if self.update(f"path of {forward.listen}", path):
+            super().path(forward, path)
+
     def notice(self, name: str, error: RelayError) -> None:
         """Report an error that no entry is waiting for, such as the rejection of a new token."""
         self.failed(name or "message", error)
