@@ -248,7 +248,10 @@ class AsyncioRuntime:
         return self._loop.call_at(at, call)
 
     def _check_caller(self) -> None:
-        running_loop = asyncio._get_running_loop()
+        try:
+            running_loop = asyncio.get_running_loop()
+        except RuntimeError:
+            running_loop = None
         if running_loop is self._loop:
             return
         # Synchronous methods may be called between two runs of the loop.

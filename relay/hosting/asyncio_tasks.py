@@ -187,5 +187,7 @@ def create_task(
 
 def running_task() -> asyncio.Task[Any] | None:
     """Return the task that is running, or None. Unlike ``asyncio.current_task``, this works without a running loop."""
-    loop = asyncio._get_running_loop()
-    return None if loop is None else asyncio.current_task(loop)
+    try:
+        return asyncio.current_task()
+    except RuntimeError:  # No event loop is running.
+        return None

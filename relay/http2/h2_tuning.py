@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from typing import Any, Final
 
 import msgspec
@@ -123,7 +122,8 @@ def initiate_connection(engine: H2Connection) -> None:
     The caller must enforce the limit itself.
     """
     engine.initiate_connection()
-    engine.local_settings._settings[SettingCodes.MAX_CONCURRENT_STREAMS] = deque([2**31])
+    engine.local_settings.max_concurrent_streams = 2**31
+    engine.local_settings.acknowledge()  # This applies the value at once. It is never sent.
 
 
 def create_h2_connection(options: Http2Options) -> H2Connection:

@@ -101,8 +101,10 @@ def is_cancellation(error: BaseException | None) -> bool:
 
 
 def _current_asyncio_task() -> asyncio.Task[Any] | None:
-    loop = asyncio._get_running_loop()
-    return None if loop is None else asyncio.current_task(loop)
+    try:
+        return asyncio.current_task()
+    except RuntimeError:  # No event loop is running.
+        return None
 
 
 def _current_twisted_status() -> Any:
