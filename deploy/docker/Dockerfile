@@ -9,6 +9,8 @@ FROM python:${PYTHON_VERSION} AS build
 # Optional dependencies from pyproject.toml, separated by commas.
 ARG EXTRAS=""
 COPY . /usr/src/relay
+# The tested versions of the dependencies, and of the tools that build them.
+ENV PIP_CONSTRAINT=/usr/src/relay/constraints.txt PIP_BUILD_CONSTRAINT=/usr/src/relay/constraints.txt
 RUN pip wheel --no-cache-dir --wheel-dir /wheels "/usr/src/relay${EXTRAS:+[$EXTRAS]}"
 
 FROM python:${PYTHON_VERSION}-slim

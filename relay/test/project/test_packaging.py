@@ -48,6 +48,7 @@ FILES = (
     "MANIFEST.in",
     "README.md",
     "SECURITY.md",
+    "constraints.txt",
     "eslint.config.cjs",
     "mkdocs.yml",
     "pyproject.toml",

@@ -1,4 +1,4 @@
-"""``bin/run`` and ``bin/test`` cope with a ``.venv`` that is unfinished, or that the user has made."""
+"""``bin/run`` and ``bin/test`` install the tested versions, also into an unfinished or a user's ``.venv``."""
 
 import os
 import shutil
@@ -25,6 +25,11 @@ import pathlib, sysconfig
 pip = pathlib.Path(sysconfig.get_path("purelib"), "pip.py")
 pip.write_text("if __name__ == '__main__': raise SystemExit('{INSTALLING}')")
 """
+SUCCESSFUL_PIP = """\
+import os
+if __name__ == "__main__":
+    print("installed with", os.environ["PIP_CONSTRAINT"])
+"""
 
 
 class ScriptTests:
@@ -36,6 +41,7 @@ class ScriptTests:
         shutil.copytree(ROOT / "bin", self.clone / "bin")
         for name in ("pyproject.toml", "setup.py", "relay/wire/a.c", "relay/core/fastpath/a.c", "relay/reactor/a.c"):
             self.write(name, "")
+        self.write("constraints.txt", "")
         self.write("python", PYTHON).chmod(0o755)
         self.write("ensurepip.py", ENSUREPIP)
 
@@ -71,6 +77,24 @@ class ScriptTests:
         self.make_venv_without_pip()
         self.write("ensurepip.py", "raise SystemExit(1)")
         self.assertIn("uv pip install pip", self.run_script())
+
+    def install(self):
+        self.write("pip.py", SUCCESSFUL_PIP)
+        return self.run_script()
+
+    def test_tested_versions_are_installed(self):
+        self.assertIn("installed with constraints.txt", self.install())
+
+    def test_unchanged_clone_is_not_installed_again(self):
+        self.install()
+        self.assertNotIn("installed with", self.run_script())
+
+    def test_changed_constraints_are_installed(self):
+        self.install()
+        constraints = self.write("constraints.txt", "attrs==26.1.0")
+        later = constraints.stat().st_mtime + 10
+        os.utime(constraints, (later, later))
+        self.assertIn("installed with", self.run_script())
 
     def test_users_files_survive_a_failed_creation(self):
         package = self.write(".venv/lib/mine.py", "")
