@@ -62,6 +62,8 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
         "handlers.wait_in_tests": True,
         "handlers.export_metrics": True,
         "log.extra_fields": True,
+        "log.levels.twisted": "warn",
+        "log.levels.log_legacy": "warn",
         # Queues
         "queue_limits.pause_for_results": True,
         # Tunnels

@@ -83,6 +83,14 @@ class LoadingTests(FileCase):
         config = load(None, {"RELAY_DEFAULTS_VERSION": "1", **variables})
         self.assertEqual(config.auth.jwt[0].permissions, Permit(call=("a",)))
 
+    def test_own_logger_is_added_to_the_default_levels(self):
+        levels = self.load({"log": {"levels": {"shop": "info"}}}).log.levels
+        self.assertEqual(levels, {**Config().log.levels, "shop": "info"})
+
+    def test_own_logger_replaces_the_default_levels_in_version_0(self):
+        levels = self.load({"defaults_version": 0, "log": {"levels": {"shop": "info"}}}).log.levels
+        self.assertEqual(levels, {"shop": "info"})
+
     def test_version_may_be_quoted(self):
         self.assertTrue(self.load({"defaults_version": "1"}).handlers.validate_results)
 
