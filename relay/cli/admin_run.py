@@ -19,6 +19,7 @@ from relay.cli.restart_run import waiting_for_restart
 from relay.cli.terminal import echo, echo_json, is_terminal
 from relay.client.aio import Client
 from relay.errors import BadBody, DeadlineExceeded
+from relay.util.escaping import escape
 
 TIMESTAMP_SUFFIX: Final = "_at_ms"
 """The suffix of timestamp fields."""
@@ -98,7 +99,15 @@ def run(operation: Operation[Any, Any], request: Row, options: Options) -> int:
     async def command(client: Client, options: Options) -> int:
         arguments = {name: value for name, value in request.items() if value is not None}
         timeout_s = _time_limit_s(operation, arguments, options["timeout_s"])
-        reply: Row = (await client.call(f"{PREFIX}.{operation.name}", arguments, timeout_s=timeout_s)).value
+        try:
+            reply: Row = (await client.call(f"{PREFIX}.{operation.name}", arguments, timeout_s=timeout_s)).value
+        except BadBody as error:
+            if options["as_json"] or operation.name not in ("node.reload", "node.restart"):
+                raise
+            # The fault is in the node's files rather than in this request, and its report may contain a traceback.
+            echo(f"relay: {escape(str(error), multiline=True)}", err=True, multiline=True)
+            return FAILED
+
         if options["as_json"]:
             echo_json(reply)
         else:

@@ -32,6 +32,9 @@ def waiting_for_restart(restart: Command, node: str, wait_s: float) -> Command:
             node = (await fetch_names(client)).get(node, node)
         before = await show(client)
         status = await restart(client, options)
+        if status:
+            return status
+
         await client.close()
         reason = "it does not answer"
 

@@ -170,6 +170,16 @@ class CommandTests(ApplicationCase):
         result = self.restart("--timeout=5")
         self.assertEqual(result.returncode, 0, result.stderr)
 
+    def test_refusal_shows_the_plugins_error_line_by_line(self):
+        node = self.create()
+        node.start()
+        (node.folder / "home.py").write_text("def broken(:\n")
+
+        result = self.restart("--wait", "60")
+        self.assertEqual(result.returncode, 1)
+        self.assertRegex(result.stderr, r"(?s)^relay: the node keeps running.*\nTraceback.*home\.py, line 1")
+        self.assertNotIn("the restart has begun", result.stderr)
+
 
 class OtherNodeTests(ApplicationCase):
     def test_wait_follows_a_node_that_gets_a_new_number(self):

@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import subprocess
 from pathlib import Path
 
 import yaml
@@ -16,6 +17,7 @@ from relay.config.loader.load import load
 from relay.config.loader.versioned_defaults import NEWEST_VERSION
 from relay.core.auth.chain import allows_anonymous
 from relay.test.support.paths import DATA
+from relay.test.support.requirements import require
 
 HOSTS = ("--host", "10.0.0.1", "--host", "relay2.internal", "--host", "fd00::3")
 
@@ -100,6 +102,26 @@ class NewProjectTests(InitCase):
         self.assertEqual((self.directory / ".gitignore").read_text(), "mine")
 
 
+class DataDirectoryTests(InitCase):
+    def setUp(self):
+        super().setUp()
+        subprocess.run([require("git"), "init", "--quiet"], cwd=self.directory, check=True)
+        self.gitignore = self.directory / ".gitignore"
+
+    def test_data_is_ignored(self):
+        self.init()
+        self.assertEqual(self.gitignore.read_text(), "relay-data/\n")
+
+    def test_own_gitignore_is_kept_with_a_note(self):
+        self.gitignore.write_text("mine")
+        self.assertIn("add relay-data/", self.init().stderr)
+        self.assertEqual(self.gitignore.read_text(), "mine")
+
+    def test_no_note_if_data_is_ignored_already(self):
+        self.gitignore.write_text("relay-data/\n")
+        self.assertNotIn("relay-data", self.init().stderr)
+
+
 class ProtocolTests(InitCase):
     def test_single_node(self):
         self.init()
@@ -147,7 +169,7 @@ class SharedFileTests(InitCase):
         self.assertFalse(allows_anonymous(load(str(self.file), {}).auth))
 
     def test_cluster_secret_stays_out_of_git(self):
-        self.patch(init, "_would_git_track", lambda path: True)
+        self.patch(init, "_would_git_track", lambda path, is_directory=False: True)
         self.init(*HOSTS)
         self.assertNotIn(load(str(self.file), {}).cluster.secret, self.file.read_text())
 
