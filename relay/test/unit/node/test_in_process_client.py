@@ -70,6 +70,15 @@ class UsageTests(InProcessCase):
         self.wait(self.connect().publish("news", "hello"))
         self.assertEqual([event.value for event in events], ["hello"])
 
+    def test_publishing_without_a_value_is_the_same_as_on_the_node(self):
+        self.start()
+        events = []
+        self.wait(self.connect_outside().subscribe("news", events.append))
+        self.node.publish("news")
+        self.wait(self.connect().publish("news"))
+        from_node, from_client = events
+        self.assertEqual(from_client.value, from_node.value)
+
     def test_provides_procedures_to_outside_clients(self):
         self.start()
         self.wait(self.connect().register("double", lambda call: call.value * 2))
