@@ -15,8 +15,8 @@ aioquic does no I/O: it consumes datagrams and the time, and produces datagrams 
     Pacing               The pacer waits at least ``PACER_GRAIN_S``. Event loop timers cannot measure shorter times, so
                          a shorter wait would become a busy loop.
 
-This is the only module that uses aioquic's private API. pyproject.toml restricts the version of aioquic, and this
-module's tests fail if a private name that it uses disappears.
+This is the only module that uses aioquic's private API. pyproject.toml restricts the version of aioquic, and
+``test_library_internals`` fails if a private name that it uses disappears.
 """
 
 from __future__ import annotations

@@ -1,3 +1,5 @@
+defaults_version: 1
+
 listeners:
   - name: web
     address: tcp:8080:interface=127.0.0.1
@@ -11,7 +13,6 @@ auth:
   jwt:
     - algorithms: [HS256]
       secret: {env: TOKEN_KEY}
-      permissions: {}             # a token allows only what it lists
 
 channels:
   - pattern: "room.*"

@@ -1,5 +1,7 @@
 # start.py runs relay with this file, and adds the API key. See docs/guides/django.md.
 
+defaults_version: 1
+
 listeners:
   - name: web
     address: 127.0.0.1:8080
@@ -12,7 +14,6 @@ auth:
   jwt:                                        # the worker, whose tokens carry their own permissions
     - algorithms: [HS256]
       secret: {env: TOKEN_KEY}
-      permissions: {}
   http:                                       # browsers
     - url: http://127.0.0.1:8000/relay/login
       cookies: [sessionid]

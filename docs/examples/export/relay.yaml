@@ -1,4 +1,6 @@
 # In this directory: relay run, then open http://127.0.0.1:8080/
+defaults_version: 1
+
 listeners:
   - name: web
     address: tcp:8080:interface=127.0.0.1

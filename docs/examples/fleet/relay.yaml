@@ -1,4 +1,6 @@
 # The passwords are in README.md. Replace them before other machines can reach this node.
+defaults_version: 1
+
 listeners:
   - name: web
     address: tcp:8080:interface=127.0.0.1

@@ -44,14 +44,14 @@ def covers(*names):
     return lambda test: test
 
 
-def example(*names, recipe=recipes.files, **options):
-    """Return the test of an example, with one node for each file."""
+def example(*names, recipe=recipes.files, version=0, **options):
+    """Return the test of an example, with one node for each file. ``version`` is that of its defaults."""
     paths = [f"docs/examples/{name}" for name in names]
 
     @covers(*paths)
     def test(self):
         recipe(self.site, *paths, **options)
-        self.live()
+        self.live(version=version)
 
     return test
 
@@ -62,15 +62,15 @@ class SiteCase(SynchronousTestCase):
         self.site = Site()
         self.addCleanup(self.site.close)
 
-    def assert_defaults(self, is_new):
+    def assert_defaults(self, is_new, version=0):
         for node in self.site.nodes:
             config = node.read_config()
-            self.assertEqual(config.defaults_version, 1 if is_new else 0)
+            self.assertEqual(config.defaults_version, 1 if is_new else version)
             self.assertEqual(config.user_budget is not None, is_new)
 
-    def live(self, is_new=False):
-        """Run the site. ``is_new`` says whether it must have version 1 and a budget, or must have neither."""
-        self.assert_defaults(is_new)
+    def live(self, is_new=False, version=0):
+        """Run the site. A new one must have version 1 and a budget, and any other ``version`` and no budget."""
+        self.assert_defaults(is_new, version)
         first = self.site.nodes[0]
         report = json.loads(first.relay("config", "check", "--json", first.file.name))
         if is_new:
@@ -259,11 +259,11 @@ class DeploymentTests(SiteCase):
 
 class ExampleTests(SiteCase):
     test_arena = example("arena/relay.yaml")
-    test_chat = example("chat/relay.yaml")
+    test_chat = example("chat/relay.yaml", version=1)
     test_cluster = example("cluster/n1.yaml", "cluster/n2.yaml", "cluster/n3.yaml")
-    test_django = example("django/relay.yaml")
-    test_export = example("export/relay.yaml")
-    test_fleet = example("fleet/relay.yaml", password="fleet-demo")
+    test_django = example("django/relay.yaml", version=1)
+    test_export = example("export/relay.yaml", version=1)
+    test_fleet = example("fleet/relay.yaml", version=1, password="fleet-demo")
     test_greenhouse = example("greenhouse/relay.yaml")
     test_nat = example("nat.yaml")
     test_public_node = example("relay.yaml", password="correct horse")

@@ -4,6 +4,7 @@ import asyncio
 import re
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import jwt
@@ -88,7 +89,8 @@ class GuideTests(SynchronousTestCase):
             field.send_keys(text)
 
     def log_in_with_token(self, **permissions):
-        (self.site / "relay-token").write_text(jwt.encode({"sub": "bob", "permissions": permissions}, SECRET))
+        claims = {"sub": "bob", "exp": time.time() + 3600, "permissions": permissions}
+        (self.site / "relay-token").write_text(jwt.encode(claims, SECRET))
         self.tab.driver.execute_cdp_cmd("Network.clearBrowserCache", {})
         self.tab.driver.get(self.origin)
         self.tab.one("button").click()
