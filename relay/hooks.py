@@ -274,7 +274,7 @@ class Hooks:
         for background in self._background.values():
             background.cancel_all()
         for invocation in list(self.host.running):
-            is_guard = invocation.entry.kind in (ErrorKind.HOOK, ErrorKind.ROOM)  # Only a room's ``admit`` can wait.
+            is_guard = invocation.entry.kind in (ErrorKind.HOOK, ErrorKind.ROOM)  # ``closed`` has had its time too.
             if is_guard and invocation.is_waiting and not invocation.was_cancelled:
                 invocation.cancel()  # A request is waiting for it, but its connection has had its time.
         if cancel_start and self._starting is not None:

@@ -46,6 +46,7 @@ class Runner(Protocol):
     """The operations that a ``Room`` delegates to the object that runs it."""
 
     grids: dict[tuple[int, float], Grid]
+    interruption: str
 
     def send(self, name: str, value: object, to: Member | None) -> None:
         """Send an event to one member, or to all if ``to`` is None."""
@@ -55,6 +56,13 @@ class Runner(Protocol):
 
     def close(self) -> None:
         """Close the room."""
+
+
+class _Interruption:
+    """Reads ``Room.interruption`` from the runner. Unlike a property, it yields to a game's attribute of that name."""
+
+    def __get__(self, room: Room | None, owner: type | None = None) -> str:
+        return "" if room is None else room.runner.interruption
 
 
 class Room:
@@ -99,6 +107,8 @@ class Room:
     """The players by ID, including disconnected ones."""
     watchers: dict[str, Member]
     """The spectators by ID."""
+    interruption: str = _Interruption()  # type: ignore[assignment]  # a descriptor
+    """In ``closed``, why the match was cut short, such as "shutdown". It is "" if the room has called ``close``."""
     node: IConnectableNode
     runner: Runner
 
@@ -107,10 +117,12 @@ class Room:
     def created(self) -> None:
         """Set up the initial state. Raise ``RelayError`` to reject the creation of the room."""
 
-    def admit(self, member: Member) -> Awaitable[None] | None:
+    def admit(self, member: Member) -> Awaitable[bool | None] | bool | None:
         """Check a player or spectator that wants to join. Raise ``RelayError`` to reject it.
 
-        This is the only callback that may be ``async def``. While it waits, the seat is reserved and the room runs on.
+        With ``rooms.false_refuses``, returning False rejects it too. None always admits.
+
+        It may be ``async def``. While it waits, the seat is reserved and the room runs on.
         """
 
     def joined(self, player: Member) -> None:
@@ -155,14 +167,25 @@ class Room:
         """Return the part of the state that ``member`` may see. By default, that is all of it."""
         return self.state
 
-    def closed(self) -> None:
-        """Called when the room has closed, but not when it migrates to another node."""
+    def closed(self) -> Awaitable[None] | None:
+        """Called when the room has closed, but not when it migrates to another node. Store the result here.
+
+        It may be ``async def``, and a stopping node waits for it.
+        """
 
     def save(self) -> Any:
         """Return any extra data that the room needs after it migrates to another node.
 
         ``state``, the properties, the settings and the members are transferred automatically.
         """
+
+    def convert_saved_state(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Adapt a state that another release of your game may have saved, and return it.
+
+        ``state`` consists of JSON values. The result is validated against the annotation of the room's state, and then
+        ``restore`` is called.
+        """
+        return state
 
     def restore(self, saved: Any) -> None:
         """Restore the room on a new node after a migration. This is called instead of ``created``.

@@ -87,7 +87,7 @@ class ChatModeration:
         return None if clean == text else msgspec.structs.replace(message, body=clean.encode())
 
     def before_subscribe(self, session: Any, name: str, options: Message) -> None:
-        """Reject a subscription by raising. The return value is ignored."""
+        """Reject a subscription by raising. Otherwise, return None."""
         if name.startswith("room.staff") and session.user not in MODERATORS:
             raise Denied("that room is for moderators")
 

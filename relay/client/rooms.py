@@ -199,6 +199,8 @@ class JoinedRoom:
         code: The code with which others can join a private room.
         reason: Why the membership ended: ``left``, ``kicked``, ``expired``, ``closed``, ``replaced`` or ``lost``.
             It is "" while the membership is active.
+        interruption: If ``reason`` is ``closed``, why the match was cut short, such as ``shutdown``. It is "" if the
+            room has closed itself.
     """
 
     def __init__(self, owner: Rooms, seat: Seat, more: JoinOptions) -> None:
@@ -210,6 +212,7 @@ class JoinedRoom:
         self.rate = seat.rate
         self.properties = seat.properties
         self.reason = ""
+        self.interruption = ""
 
         self._owner = owner
         self._options = more
@@ -310,6 +313,7 @@ class JoinedRoom:
         else:
             push_name, event = payload
             if push_name == rooms.LEFT:
+                self.interruption = (event.value or {}).get("interruption", "")
                 self.end(event.name)
             else:
                 self._events.append(event)

@@ -5,7 +5,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from relay.config._markers import NEEDS_RESTART
-from relay.config.types import Positive, PositiveSeconds, Section, Text
+from relay.config.types import Positive, PositiveSeconds, Seconds, Section, Text
 
 
 class Rooms(Section, frozen=True, kw_only=True):
@@ -37,6 +37,12 @@ class Rooms(Section, frozen=True, kw_only=True):
         Annotated[float, Meta(ge=3, le=3600)],
         Meta(description="players are told that their room is lost when its node has been silent for this long"),
     ] = 10.0
+    drain_s: Annotated[
+        Seconds, Meta(description="how long a stop or restart waits for running matches that no other node takes over")
+    ] = 0
+    false_refuses: Annotated[
+        bool, Meta(description="a room's `admit`, `created` or `joined` refuses the client if it returns False")
+    ] = False
     warnings: Annotated[
         bool, Meta(description="warn about rooms that would lose data in a migration, or have invalid settings")
     ] = True

@@ -13,6 +13,7 @@ coroutine in the same way. A coroutine that awaits no Deferred behaves as it doe
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Coroutine, Generator
 from contextvars import Context
 from typing import Any, TypeVar
@@ -164,6 +165,14 @@ def event_loop_of(reactor: object) -> asyncio.AbstractEventLoop | None:
     """Return the asyncio event loop on which ``reactor`` runs, or None if it has none."""
     loop: asyncio.AbstractEventLoop | None = getattr(reactor, "_asyncioEventloop", None)
     return loop
+
+
+def describe_unfinished_tasks(reactor: object) -> str:
+    """Name the functions that the tasks on the reactor's loop are running, or return "". Skip cancelled tasks."""
+    loop = event_loop_of(reactor)
+    tasks = () if loop is None else asyncio.all_tasks(loop)
+    counts = Counter(getattr(task.get_coro(), "__qualname__", "unknown") for task in tasks if not task.cancelling())
+    return ", ".join(f"{count} of {function}()" for function, count in counts.most_common())
 
 
 def allow_deferreds_in_tasks(loop: asyncio.AbstractEventLoop) -> None:

@@ -49,7 +49,7 @@ class _Wait:
 
 
 class RestartWaitService(NodeService):
-    """Tracks the calls, jobs, tunnel streams and proxied requests that were running when a restart was accepted."""
+    """Tracks the work, such as calls, jobs and matches, that was running when a restart was accepted."""
 
     def __init__(self, node: NodeServices) -> None:
         self._node = node
@@ -110,6 +110,13 @@ class RestartWaitService(NodeService):
             self._wait_for_present(
                 "proxied requests", lambda: proxy.forwarded_requests, deadline_s, runtime.overdue_requests
             )
+
+        if config.rooms.classes and config.rooms.drain_s:
+            from relay.node.rooms import RoomService  # Optional services are imported only if they are configured.
+
+            rooms = node[RoomService]
+            deadline_s = now_s + min(config.rooms.drain_s, limit_s)
+            self._wait_for_present("running matches", rooms.manager.host.running_matches, deadline_s, rooms.overdue)
         return self._is_busy()
 
     def _wait_for_present(

@@ -6,26 +6,37 @@ import math
 import os
 from collections import Counter
 from collections.abc import Iterator
+from typing import Final
 
 import attrs
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
 
 from relay.core.collaborators import HubCollaborators
 from relay.core.rooms.host import RoomHost
 from relay.core.rooms.manager import RoomManager
 from relay.core.rooms.room_types import RoomTypes
+from relay.interfaces.problems import Problem
 from relay.node.admission import AdmissionService
 from relay.node.core import CoreService
 from relay.node.data_layout import has_other_nodes
 from relay.node.plugins import import_attribute
-from relay.node.service import NodeService, NodeServices
+from relay.node.service import POLL_S, NodeService, NodeServices
 from relay.wire.results.traversal import Mode
+
+MATCHES_QUESTION: Final = "has running matches"
+RESULTS_S: Final = 5.0
+"""The part of a stop's time for running work that matches must leave to ``closed``, but at most a third of it."""
 
 
 class RoomService(NodeService):
-    """Runs the room manager. At shutdown, rooms migrate to other nodes before the clients are disconnected."""
+    """Runs the room manager. At shutdown, rooms migrate to other nodes before the clients are disconnected.
+
+    Attributes:
+        overdue: The matches for which a restart has already waited in vain.
+    """
 
     def __init__(self, node: NodeServices) -> None:
         core = node[CoreService]
@@ -33,6 +44,8 @@ class RoomService(NodeService):
         handlers = node.config.handlers
         room_classes = (import_attribute(reference, "rooms.classes") for reference in node.config.rooms.classes)
         classes = RoomTypes(room_classes, Mode.from_settings(handlers.validate_results, handlers.serialize_results))
+        self._node = node
+        self.overdue: set[object] = set()
         self._stop_deadline = node.stop_deadline
         self._is_standalone = not has_other_nodes(node.config)
         self.manager = RoomManager(
@@ -46,6 +59,7 @@ class RoomService(NodeService):
         )
         self.collectors = (RoomCollector(self.manager.host, classes),)
         core.provide(self.manager.procedures)
+        node.process.on_question(node, MATCHES_QUESTION, self._has_matches)
 
     def collaborators(self, collected: HubCollaborators) -> HubCollaborators:
         return attrs.evolve(collected, rooms=self.manager)
@@ -55,10 +69,14 @@ class RoomService(NodeService):
         super().startService()
         self.manager.start()
 
+    def problems(self) -> list[Problem]:
+        """Report the rooms that could not be saved or restored."""
+        return self.manager.problems.current()
+
     def drain(self) -> Deferred[None]:
         """Migrate the rooms to other nodes.
 
-        A room that no node accepts is closed now, while its players can still be notified.
+        A room that no node accepts is closed after ``rooms.drain_s``, while its players can still be notified.
         """
         return Deferred.fromCoroutine(self._drain())
 
@@ -72,7 +90,29 @@ class RoomService(NodeService):
             moved = self.manager.move()
             if await self._stop_deadline.wait_for("rooms to migrate", moved, math.inf):
                 await moved
-        self.manager.host.end()
+        if self._node.config.rooms.drain_s:
+            await self._wait_for_matches()
+
+        host = self.manager.host
+        host.end()
+        # Clients are still connected, so ``closed`` can call a back end's procedure.
+        timeout_s = math.inf if self._stop_deadline.is_set else self._node.config.timing.handover_max_s
+        await self._stop_deadline.wait_while("the rooms' closed() to return", host.is_storing_results, timeout_s)
+
+    async def _wait_for_matches(self) -> None:
+        remaining_s = self._stop_deadline.remaining_s()
+        timeout_s = min(self._node.config.rooms.drain_s, remaining_s - min(RESULTS_S, remaining_s / 3))
+        ended = Deferred.fromCoroutine(self._poll_matches())
+        await self._stop_deadline.wait_for("running matches", ended, timeout_s)
+
+    async def _poll_matches(self) -> None:
+        """Return when no worker has a match. This worker's clients may be playing in another's room."""
+        node = self._node
+        while self.running and (self._has_matches() or any(await node.process.ask_others(node, MATCHES_QUESTION))):
+            await deferLater(node.reactor, POLL_S)
+
+    def _has_matches(self) -> bool:
+        return not self.manager.host.running_matches() <= self.overdue
 
 
 class RoomCollector(Collector):

@@ -33,6 +33,8 @@ export interface Joined<State = Value> {
   readonly taken: number;
   /** Why the membership ended, or "" while it is active. */
   readonly reason: Reason | "";
+  /** If `reason` is "closed", why the match was cut short, such as "shutdown". It is "" if the room has closed itself. */
+  readonly interruption: string;
   /** Estimates the room time, in seconds, of a state that would arrive now. */
   now(): number;
   /** Returns the states before and after `now() - delayS`, and the interpolation factor between them, from 0 to 1. */

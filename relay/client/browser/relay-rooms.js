@@ -45,7 +45,7 @@ function without(state, [key, ...rest]) {
 class Joined {
   constructor(owner, seat, options) {
     const { room: name, member, key, code, spectator, rate, properties } = seat;
-    Object.assign(this, { name, member, key, code, spectator, rate, properties, reason: "", taken: 0 });
+    Object.assign(this, { name, member, key, code, spectator, rate, properties, reason: "", interruption: "", taken: 0 });
     Object.assign(this, { _owner: owner, _options: options, _stills: [], _events: [], _seq: 0, _value: null });
     this._behind = Infinity;
     this._saidAt = -Infinity;
@@ -102,8 +102,10 @@ class Joined {
   }
 
   _take(what, said) {
-    if (what === "left") this._end(said.name);
-    else if (what === "state") this._picture(said);
+    if (what === "left") {
+      this.interruption = said.value?.interruption ?? "";
+      this._end(said.name);
+    } else if (what === "state") this._picture(said);
     else if (this._events.length < EARLY_MAX) this._events.push(said);
     while (this._events.length && this._stills.length) {
       const { name, value } = this._events.shift();

@@ -51,6 +51,7 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
         "auth.local_sys_topics": False,
         "cluster.api": "auto",
         "redis.api": "auto",
+        "rooms.false_refuses": True,
         # Plugins
         "handlers.validate_results": True,
         "handlers.serialize_results": True,

@@ -15,5 +15,5 @@ gateway learns a room's location from the messages it receives, and a room finds
 can therefore migrate without notifying each other. ``manager`` assembles the components, ``room_types`` validates the
 application's classes, and ``migration`` serializes rooms, with ``hidden_state`` for the fields that players do not see.
 ``checks``, ``differences`` and ``mentions`` find what a migration would lose. ``settings`` reads a room's settings, and
-``reservations`` holds seats during an asynchronous ``admit``.
+``reservations`` holds seats during an asynchronous ``admit``. ``problems`` reports failed saves and restorations.
 """

@@ -77,6 +77,11 @@ class RoomChecker:
         """Warn that a room migrates without its hidden fields, because they would exceed the size limit."""
         self._warn(room_type, [LARGE_SUPPLEMENT])
 
+    def report_ignored_refusal(self, room_type: RoomType, method: str, verdict: object) -> None:
+        """Warn that a callback has returned a false value, which has not kept the client out."""
+        text = f"{method}() returned {verdict!r}, which lets the client in; raise Denied, or set rooms.false_refuses"
+        self._warn(room_type, [(f"false {method}", text)])
+
     def check_seats(self, room_type: RoomType, seats_before: object, seats_after: object) -> None:
         """Warn if ``joined`` appears to count seats in the attribute that limits them.
 

@@ -11,7 +11,7 @@ where players would see it. The sender therefore restores its own supplement bef
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import lru_cache, reduce
 from operator import getitem
 from typing import Any, Final, NamedTuple
@@ -75,28 +75,38 @@ def create_supplement(room_type: RoomType, state: Any, shown: Any) -> Supplement
     return Supplement(data, completer.skipped)
 
 
-def restore_state(room_type: RoomType, shown: Any, supplement: bytes) -> Any:
-    """Recreate a state. Raises ``msgspec.ValidationError`` if it does not fit its annotation."""
+def _unchanged(state: Any) -> Any:
+    return state
+
+
+def restore_state(room_type: RoomType, shown: Any, supplement: bytes, adapt: Callable[[Any], Any] = _unchanged) -> Any:
+    """Recreate a state. Raises ``msgspec.ValidationError`` if it does not fit its annotation.
+
+    Args:
+        adapt: Converts the state's JSON values, including the hidden ones, before they are validated.
+    """
     # This node may run a later version of the game, with other models or none.
     if supplement and room_type.state_models:
         try:
-            return _convert_complete(room_type, shown, supplement)
+            return _convert_complete(room_type, shown, supplement, adapt)
         except Exception as error:  # noqa: BLE001 - as above
             log.warn(
                 "the room {room_class} arrives without its excluded fields, which its models here refuse: {reason}",
                 room_class=room_type.room_class.__name__,
                 reason=_describe_failure(error),
             )
-    return room_type.convert_state(shown)
+    return room_type.convert_state(adapt(shown))
 
 
-def _convert_complete(room_type: RoomType, shown: Any, supplement: bytes) -> Any:
+def _convert_complete(
+    room_type: RoomType, shown: Any, supplement: bytes, adapt: Callable[[Any], Any] = _unchanged
+) -> Any:
     delta, removed = msgspec.json.decode(supplement)
     # Deleting from one copy takes linear time, whereas ``apply_delta`` would copy the parents of each removed key.
     complete = msgspec.to_builtins(apply_delta({"state": shown}, delta))
     for *parents, key in removed:
         del reduce(getitem, parents, complete)[key]
-    return room_type.convert_state(complete["state"])
+    return room_type.convert_state(adapt(complete["state"]))
 
 
 def _describe_failure(error: Exception) -> str:

@@ -187,9 +187,17 @@ class RoomHost:
                     runner.set_connected(occupant, connected=False)
 
     def end(self) -> None:
-        """Close all rooms."""
+        """Close all rooms, because the node is stopping."""
         for runner in list(self.runners.values()):
-            runner.end()
+            runner.end("shutdown")
+
+    def running_matches(self) -> set[object]:
+        """Return the rooms whose players a stop would interrupt."""
+        return {runner for runner in self.runners.values() if runner.room.players}
+
+    def is_storing_results(self) -> bool:
+        """Return whether the ``closed`` of any room is still running."""
+        return bool(self._environment.closings)
 
     # --- migration --------------------------------------------------------------------------------------------------
 
@@ -314,7 +322,8 @@ class RoomHost:
 
     def _has_capacity(self) -> bool:
         rooms_max = self._environment.hub.config.rooms.rooms_max
-        return not self._draining() and len(self.runners) + len(self._arrived) < rooms_max
+        count = len(self.runners) + len(self._arrived) + len(self._environment.closings)
+        return not self._draining() and count < rooms_max
 
     def _new_runner(self, realm: str, name: str) -> RoomRunner:
         if (realm, name) in self.runners:
@@ -349,7 +358,7 @@ class RoomHost:
         runner.room.properties = dict(criteria.properties)
         runner.code = self._environment.random_id(9) if criteria.private else ""
         try:
-            runner.call("created")
+            runner.check_verdict("created", runner.call("created"))
         except errors.RelayError:
             runner.release_room()
             raise
@@ -383,7 +392,7 @@ class RoomHost:
             return await self._admit_and_enter(runner, request)
         except errors.RelayError:
             if runner.is_provisional and not runner.remaining_wait_s() and self._is_running(runner):
-                runner.end()
+                runner.end("abandoned")
             raise
 
     async def _admit_and_enter(self, runner: RoomRunner, request: JoinRequest) -> object:
@@ -393,6 +402,7 @@ class RoomHost:
         member = Member(self._environment.random_id(6), match.user, match.wish.spectator, match.wish.info)
         admission = runner.call("admit", member)
         if not isinstance(admission, Invocation):
+            runner.check_verdict("admit", admission)
             return runner.enter(member, match)
 
         with self._delay_retries(match.join_id):

@@ -18,6 +18,7 @@ from relay.core.rooms.checks import RoomChecker
 from relay.core.rooms.gateway import MATCH_TIMEOUT_FACTOR, RoomGateway, RoomProcedures
 from relay.core.rooms.host import RoomHost
 from relay.core.rooms.matchmaking import Matchmaker
+from relay.core.rooms.problems import RoomProblems
 from relay.core.rooms.room_types import RoomTypes
 from relay.core.rooms.runner import RoomEnvironment
 from relay.core.rooms.transport import RoomTransport
@@ -78,7 +79,8 @@ class RoomManager:
         self._matching = Matchmaker(hub, nodes, random_id)
         self._moving = DeferredLock()
         self._next: IDelayedCall | None = None
-        environment = RoomEnvironment(hub, node, nodes, operations, random_id, RoomChecker(hub))
+        self.problems = RoomProblems(hub.clock)
+        environment = RoomEnvironment(hub, node, nodes, operations, random_id, RoomChecker(hub), self.problems)
         for room_type in classes.by_pattern.values():
             environment.entry_for(room_type.room_class, "admit")  # This refuses @use_asyncio without an event loop.
         self.host = RoomHost(environment, classes, draining)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import msgspec
 
 from relay import errors
@@ -94,9 +96,26 @@ def restore_room(runner: RoomRunner, transfer: PrepareMigration) -> None:
         occupant.seq = occupant.applied_seq = record.taken
         occupant.join_id = record.join_id
 
+    def adapt(state: Any) -> Any:
+        converted: Any = room.convert_saved_state(state)
+        if converted is None and state is not None:
+            raise TypeError("convert_saved_state must return the state")
+        return converted
+
     def restore() -> None:
         state, saved = msgspec.json.decode(transfer.saved)
-        room.state = restore_state(runner.room_type, state, transfer.supplement or b"")
-        room.restore(saved)
+        try:
+            room.state = restore_state(runner.room_type, state, transfer.supplement or b"", adapt)
+            room.restore(saved)
+        except Exception as error:
+            summary = f"a room of the class {type(room).__name__} cannot be restored"
+            runner.environment.problems.report(summary, _describe_failure(error))
+            raise
 
     runner.call("restore", function=restore)
+
+
+def _describe_failure(error: Exception) -> str:
+    if isinstance(error, msgspec.ValidationError):
+        return f"{error}; give the field a default, or adapt the state in convert_saved_state"
+    return f"its code raised {type(error).__name__}; 'relay application errors' has the traceback"

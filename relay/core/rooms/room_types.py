@@ -31,8 +31,8 @@ SYNCHRONOUS_CALLBACKS: Final = (
     "asked",
     "step",
     "view",
-    "closed",
     "save",
+    "convert_saved_state",
     "restore",
 )
 

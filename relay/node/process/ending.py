@@ -28,6 +28,7 @@ from typing import Any, Final, NoReturn, cast
 from twisted.internet.error import ReactorNotRunning
 from twisted.logger import ILogObserver, Logger, globalLogPublisher
 
+from relay.hosting.asyncio_tasks import describe_unfinished_tasks
 from relay.hosting.contexts import CURRENT_WORK
 from relay.node.process.logs import LogWriter
 from relay.node.process.signals import STOPPING
@@ -153,6 +154,10 @@ class ProcessEnding:
             return
         self._status = max(self._status, status)
         self._services_stopped_s = self._reactor.seconds()
+        dropped = describe_unfinished_tasks(self._reactor)
+        if dropped:
+            advice = "await such work in a room's closed(), or end it in a plugin's stop()"
+            log.warn("dropping unfinished asyncio tasks: {tasks}; {advice}", tasks=dropped, advice=advice)
         if self._start_again is not None:
             self._take_pidfile()
         atexit.register(self._finish)

@@ -46,7 +46,7 @@ ENTRY_POINTS = (
     *ROOM_METHODS,
     *COMPONENT_CALLBACKS,
 )
-ONLY_PLAIN = frozenset(ROOM_METHODS) - {"admit"}
+ONLY_PLAIN = frozenset(ROOM_METHODS) - {"admit", "closed"}
 ONLY_COROUTINES = frozenset(("stream", "singleton"))
 AT_START = frozenset(("start", "singleton", "onConnect", "onJoin"))
 AT_STOP = frozenset(("stop", "onLeave", "onDisconnect"))

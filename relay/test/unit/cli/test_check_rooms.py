@@ -21,7 +21,7 @@ class SecondArena(Arena):
 class Waiting(Room):
     pattern = "waiting.*"
 
-    async def closed(self):
+    async def save(self):
         pass
 
 
@@ -40,7 +40,7 @@ class RoomCheckTests(SynchronousTestCase):
 
     def test_each_invalid_class_is_reported(self):
         (waiting, missing), _ = self.check("Waiting", "Missing")
-        self.assertIn("closed must not wait", waiting)
+        self.assertIn("save must not wait", waiting)
         self.assertIn("has no 'Missing'", missing)
 
     def test_shared_pattern_is_reported(self):
