@@ -14,7 +14,7 @@ import sys
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.backend import Backend
-from relay.client import ClientOptions, connect
+from relay.client import ClientOptions, FailJob, connect
 from relay.client.tunnels.tunnels import Tunnels
 from relay.errors import Conflict, LimitExceeded, Unsupported
 from relay.test.campaigns import redis_upgrade, upgrade
@@ -204,6 +204,41 @@ class TrackedJobTests(SynchronousTestCase):
         statuses = [self.status_through(self.new, handle) for handle in handles]
         shown = {(status.state, status.result) for status in statuses}
         self.assertEqual(shown - {("unknown", None), ("gone", None)}, {("done", "the result")})
+
+
+class FailedJobTests(SynchronousTestCase):
+    """One data directory, which is used in turn by today's node and by 0.7, which knows nothing about messages."""
+
+    def setUp(self):
+        require("history")
+        self.node = NodeProcess({})
+        self.addCleanup(self.node.close)
+        self.handles = []
+
+    async def fail_a_job(self):
+        """Fail one more job, and return what the followers of all jobs see."""
+
+        def give_up(job):
+            raise FailJob("unreadable")
+
+        async with await connect(self.node.tcp) as client:
+            await client.consume("uploads", give_up)
+            self.handles.append((await client.enqueue("uploads", track=True)).handle)
+            ends = [[status async for status in client.follow_job(handle)][-1] for handle in self.handles]
+        return [(status.state, status.deliveries, status.message) for status in ends]
+
+    def run_with(self, python):
+        self.node.inside = lambda _: twistd_command(self.node.file, python)
+        self.node.start()
+        shown = asyncio.run(self.fail_a_job())
+        self.node.stop()
+        return shown
+
+    def test_earlier_node_keeps_the_message_without_showing_it(self):
+        shown, hidden = ("dead", 1, "unreadable"), ("dead", 1, "")
+        self.assertEqual(self.run_with(sys.executable), [shown])
+        self.assertEqual(self.run_with(previous_python("bcab778b")), [hidden, hidden])
+        self.assertEqual(self.run_with(sys.executable), [shown, hidden, shown])
 
 
 class BudgetTests(SynchronousTestCase):

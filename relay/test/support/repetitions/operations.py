@@ -248,6 +248,8 @@ async def handle_jobs(scene):
             await scene.sleep(0.1)
             await scene.peer.cancel_job(job.handle)
             await read_all(scene.peer.follow_job(job.handle))
+            if handler is give_up:
+                await scene.peer.queue(name, "remove", offsets=[job.offset])
 
 
 async def leave_a_job_unsettled(scene):

@@ -70,7 +70,7 @@ def run_job(job):
 
 
 class Site:
-    """A ``TunnelNode`` with a client that exposes a service, a peer and a ``Worker``."""
+    """A ``TunnelNode`` with a client that exposes a service, a peer and two ``Worker`` objects."""
 
     def __init__(self, node):
         self.node = node
@@ -89,6 +89,14 @@ class Site:
         worker.job("jobs", time_limit_s=0.1, track=True)(run_job)
         self.stack.push_async_callback(asyncio.gather, asyncio.create_task(asyncio.to_thread(worker.run)))
         self.stack.callback(worker.stop)
+
+        # The two workers take turns.
+        serving = Worker(Backend(secret=SECRET), self.node.tcp)
+        serving.job("jobs", threads=1, time_limit_s=0.1, track=True)(run_job)
+        self.stack.push_async_callback(
+            asyncio.gather, asyncio.create_task(asyncio.to_thread(asyncio.run, serving.serve()))
+        )
+        self.stack.callback(serving.stop)
 
     def name(self):
         return f"fresh{next(self._numbers)}"
@@ -145,7 +153,7 @@ async def detect_nat(site):
     await site.client.network()
 
 
-@operation(OPERATIONS, Worker="job run stop")
+@operation(OPERATIONS, Worker="job run serve stop")
 async def run_jobs(site):
     for value in (1, 0, "slow"):
         job = await site.client.enqueue("jobs", value, track=True)
