@@ -71,13 +71,17 @@ await queues.consume("late.js", async (delivery) => {
   counts.push([delivery.value, delivery.deliveries]);
   if (counts.filter(([value]) => value === "again").length === 1) await delivery.nack({ delayMs: 50, counts: false });
 }, { credits: 1 });
-const begun = Date.now();
-await others.enqueue("late.js", "later", { delayMs: 300 });
-await others.enqueue("late.js", "date", { deliver_at: new Date(begun + 150) });
+await others.enqueue("late.js", "tomorrow", { delayMs: 86_400_000 });
 await others.enqueue("late.js", "again");
-await until("all have come", async () => (await others.command("late.js", "info")).waiting === 0);
+await until("it has come again", () => counts.length === 2);
+const begun = Date.now();
+await others.enqueue("late.js", "date", { deliver_at: new Date(begun + 150) });
+await until("its time has come", () => counts.length === 3);
+assert.ok(Date.now() - begun >= 140);
+await others.enqueue("late.js", "later", { delayMs: 300 });
+await until("all but one have come", async () => (await others.command("late.js", "info")).waiting === 1);
 assert.deepEqual(counts, [["again", 1], ["again", 1], ["date", 1], ["later", 1]]);
-assert.ok(Date.now() - begun >= 300);
+assert.ok(Date.now() - begun >= 430);
 await assert.rejects(others.enqueue("late.js", "x", { deliver_at: Math.round(begun / 1000) }), /Unix time in ms/);
 
 // A repeated idempotency key is stored once, and a level 1 push goes to the inbox.
