@@ -8,6 +8,7 @@ from zope.interface import implementer
 from relay.cluster.routing.queue_transport import BACKLOG_QUEUES, QueueTransport
 from relay.core.queues.cluster.leader import QueueLeader
 from relay.core.queues.cluster.proxy import QueueProxy
+from relay.core.queues.migration import export_consumers, import_consumers
 from relay.interfaces import IQueueRouting
 from relay.test.support.clusters.message_cluster import MemoryTransport, MessageCluster
 from relay.test.support.fixtures.core import FakeClient
@@ -109,6 +110,18 @@ class StoppingTests(SynchronousTestCase):
 
     def test_exit_of_the_node_is_not_counted(self):
         self.cluster.leaders[1].lost(2)
+        self.assertEqual(self.attempts_of_next_delivery(), 1)
+
+    def test_migrated_session_that_never_resumes_is_not_counted(self):
+        (session,) = self.consumers.sessions
+        records = export_consumers(self.consumers, session)
+        session.peer = None
+        self.consumers._is_stopping = False  # It now stands for the session's new node.
+        (hosted,) = self.cluster.cores[1].queues.hosted.sessions.values()
+        hosted["jobs"].is_dismissed = False  # The queue's leader has changed too.
+        import_consumers(self.consumers, session, records)
+        self.cluster.settle(1)
+        self.consumers.ended(session)
         self.assertEqual(self.attempts_of_next_delivery(), 1)
 
     def test_leader_is_told_again_with_each_registration(self):

@@ -128,6 +128,14 @@ class OutsideTests(StoppedJobCase):
         self.settle()
         self.assertEqual(self.hub.metrics.queue_dead, 1)
 
+    def test_close_releases_the_job_of_a_handler_with_explicit_acks(self):
+        """``relay queue consume`` has such a handler."""
+        self.start_node()
+        client = self.connect_outside()
+        self.begin_job(client, self.work, ack="explicit")
+        self.wait(client.close())
+        self.assert_released()
+
     def test_close_releases_the_job_of_a_plain_handler_without_cancelling_it(self):
         self.start_node()
         client = self.connect_outside()
