@@ -26,7 +26,6 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
-from aioquic.buffer import Buffer  # type: ignore[attr-defined]  # its documentation exports it
 from aioquic.quic.configuration import QuicConfiguration
 from aioquic.quic.connection import (
     CONNECTION_LIMIT_FRAME_CAPACITY,
@@ -130,7 +129,7 @@ class BoundedConnection(QuicConnection):
         self._local_max_data.value = self._local_max_data.sent = 2 * WINDOW_BYTES
 
         self._logger.logger = _SILENT
-        self._loss._pacer = _Pacer(max_datagram_size=configuration.max_datagram_size)
+        self._loss._pacer = _Pacer(max_datagram_size=self._max_datagram_size)
 
     # --- state ------------------------------------------------------------------------------------------------------
 
@@ -198,7 +197,8 @@ class BoundedConnection(QuicConnection):
 
     def slim(self) -> None:
         """Free 48 KB of buffers for outgoing TLS messages. Call this on a server after the handshake."""
-        self._crypto_buffers = {epoch: Buffer(capacity=0) for epoch in self._crypto_buffers}
+        # Their class depends on the version of aioquic. Without arguments, either class allocates no room.
+        self._crypto_buffers = {epoch: type(buffer)() for epoch, buffer in self._crypto_buffers.items()}
 
     def acknowledge_now(self) -> None:
         """Send pending acknowledgements with the next datagrams."""
@@ -252,6 +252,10 @@ class BoundedConnection(QuicConnection):
         streams_limit = self._local_max_streams_uni
         if streams_limit.value - streams_limit.sent >= self._streams_update_threshold:
             self._write_limit(builder, streams_limit)
+
+        # Newer versions of aioquic skip idle streams, whose window would then stay closed after a pause.
+        if self.in_session:
+            self._write_stream_limits(builder, space, self._streams[SESSION_STREAM])
 
     def _write_limit(self, builder: QuicPacketBuilder, limit: Limit) -> None:
         frame = builder.start_frame(

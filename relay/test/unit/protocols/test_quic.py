@@ -129,7 +129,9 @@ class SessionTests(SynchronousTestCase):
         world = QuicHarness()
         client = Client(world, alpn="h3").connect()
         self.assertFalse(client.complete)
-        self.assertEqual(client.connection.outcome, ("No common ALPN protocols", False))
+        reason, is_clean = client.connection.outcome
+        self.assertIn("no common alpn protocol", reason.lower())
+        self.assertFalse(is_clean)
         self.assertEqual((world.peers, world.port.transports, world.listener_context.open), ([], set(), 0))
 
     def test_mqtt_has_its_own_alpn(self):
@@ -235,9 +237,10 @@ class AddressTests(SynchronousTestCase):
             for number in range(3):
                 client = Client(world, (HOME[0], number + 1))
                 client.start()
-                world.deliver(*client.datagrams())
+                hello = client.datagrams()  # Each of its datagrams gets a Retry.
+                world.deliver(*hello)
             world.settle()
-            self.assertEqual(world.port.retries, count, retry)
+            self.assertEqual(world.port.retries, count * len(hello), retry)
             self.assertTrue(all(client.complete for client in world.clients), retry)
             self.assertEqual(world.port.handshake_count, 0)
 
