@@ -78,6 +78,7 @@ EXTENDED_MODULES = frozenset(
         "test_stale_facts",
         "test_start",
         "test_stored_operations",
+        "test_streamed_answers",
         "test_subscription_tokens",
         "test_testing",
         "test_tracing_process",
@@ -107,6 +108,7 @@ WEEKLY_MODULES = frozenset(
         "test_nextjs",
         "test_released_configurations",
         "test_released_manuals",
+        "test_streamed_answers_deployed",
         "test_turn_clients",
         "test_windows",
     )

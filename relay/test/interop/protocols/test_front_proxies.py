@@ -22,7 +22,7 @@ from relay.client.aio import connect
 from relay.client.tunnels.options import Exposure
 from relay.client.tunnels.tunnels import Tunnels
 from relay.test.support.fixtures.listener import request_head
-from relay.test.support.servers.front_proxy import FrontProxy
+from relay.test.support.servers.front_proxy import FrontProxy, start_balancer
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.redis_process import RedisProcess
 from relay.testing._process import responds_ok
@@ -34,18 +34,6 @@ SECRET = "s" * 32
 API_KEY = "k" * 32
 CLIENT = "127.0.0.9"
 """The clients' source address, which differs from that of the proxies."""
-
-
-def start_balancer(case, node_ports):
-    """Run nginx with the file for two nodes until the test ends, and return its port."""
-    port = free_port()
-    replacements = {"listen 80;": f"listen 127.0.0.1:{port};"}
-    for number, node_port in enumerate(node_ports, 1):
-        replacements[f":808{number}"] = f":{node_port}"
-    proxy = FrontProxy("nginx", "nginx-two-nodes.conf", replacements, "-c {file}")
-    case.addCleanup(proxy.close)
-    proxy.start(port)
-    return port
 
 
 class ProxyTestCase(SynchronousTestCase):

@@ -8,6 +8,7 @@ from pathlib import Path
 from relay.test.support.paths import EXAMPLES
 from relay.test.support.requirements import require
 from relay.test.support.servers.server_process import ServerProcess, is_listening
+from relay.util.ports import free_port
 
 PROXY_EXAMPLES = EXAMPLES / "proxies"
 NGINX = "daemon off; pid {folder}/pid; error_log stderr; events {{}} http {{ access_log off; {paths} include {file}; }}"
@@ -52,3 +53,15 @@ class FrontProxy(ServerProcess):
     def close(self) -> None:
         self.end()  # SIGKILL would leave nginx's workers running.
         super().close()
+
+
+def start_balancer(case, node_ports):
+    """Run nginx with the file for two nodes until the test ends, and return its port."""
+    port = free_port()
+    replacements = {"listen 80;": f"listen 127.0.0.1:{port};"}
+    for number, node_port in enumerate(node_ports, 1):
+        replacements[f":808{number}"] = f":{node_port}"
+    proxy = FrontProxy("nginx", "nginx-two-nodes.conf", replacements, "-c {file}")
+    case.addCleanup(proxy.close)
+    proxy.start(port)
+    return port
