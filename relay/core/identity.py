@@ -55,6 +55,7 @@ class Identity:
         has_default_role: Whether its role is the ``default_role`` of an authenticator procedure, which named none.
         is_helper: Whether the node itself uses it, to act for an API caller or for its own work. Such a session has no
             role, so only its permissions apply. relay sets it, and clears it in the result of every authenticator.
+        plugin_name: The plugin that has opened this in-process client, or "". relay sets it, as a label for operators.
     """
 
     user: str
@@ -92,6 +93,7 @@ class Identity:
     has_listener_realm: bool = False
     has_default_role: bool = False
     is_helper: bool = False
+    plugin_name: str = ""
 
     @property
     def source_kind(self) -> str:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from relay.admin.handlers.procedures import UNNAMED_PLUGIN
 from relay.admin.handlers.queues import describe_queued, run_queue_command
 from relay.admin.schema import _jobs as schema
 from relay.admin.schema._jobs import (
@@ -106,6 +107,10 @@ class JobOperations:
 
     async def _list_workers(self, request: ListWorkers, caller: Caller) -> WorkerPage:
         page = await self._ask_leader(caller, request.queue, "workers", after_worker=request.after, limit=request.limit)
+        if not caller.is_node_wide:
+            for worker in page.get("workers", ()):
+                if "plugin" in worker:
+                    worker["plugin"] = UNNAMED_PLUGIN
         return msgspec.convert(page, WorkerPage)
 
     async def _purge_results(self, request: OneQueue, caller: Caller) -> MessagesChanged:

@@ -155,6 +155,7 @@ class WorkerShown(Reply, frozen=True, kw_only=True):
     prefetch: Annotated[int, field(5, "the most jobs that it takes at a time")]
     lease_s: Annotated[float, field(6, "seconds within which it must acknowledge or renew a job")]
     node: Annotated[str, field(7, "the node that it is connected to; empty: the one that answered")] = ""
+    plugin: Annotated[str, field(8, "its plugin, if it has one; a tenant sees `*` instead of the name")] = ""
 
 
 class WorkerPage(Reply, frozen=True, kw_only=True):

@@ -216,6 +216,8 @@ def _describe_worker(worker: str, consumer: Consumer) -> dict[str, Any]:
     if isinstance(consumer, SessionConsumer):
         session: object = consumer.session
         description["user"] = consumer.session.user
+        if consumer.session.identity.plugin_name:
+            description["plugin"] = consumer.session.identity.plugin_name
         if isinstance(session, RemoteSessionProxy):
             description["node"] = str(node_of(session.node))
     return description

@@ -14,6 +14,7 @@ from collections.abc import Coroutine, Mapping
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
+import attrs
 import msgspec
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.task import deferLater
@@ -71,6 +72,8 @@ class InProcessService(NodeService):
 
         async def connect() -> Client:
             identity = in_process_identity(realm, user, _permit_of(permissions))
+            if owner != NO_PLUGIN:
+                identity = attrs.evolve(identity, plugin_name=owner)
             return await self._connect(identity, options, callbacks, owner)
 
         return self._track(connect())

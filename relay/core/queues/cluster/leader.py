@@ -55,6 +55,7 @@ class _Identity(msgspec.Struct, frozen=True):
     """Allows every action. The session's own node checks permissions."""
 
     permissions: Permissions = Permissions(EVERYTHING)
+    plugin_name: str = ""
 
 
 class _Realm(msgspec.Struct, frozen=True):
@@ -196,6 +197,8 @@ class QueueLeader:
 
     def _consume(self, session: Any, node: NodeId, request: QueueRequest, message: Message) -> None:
         session.peer = None if request.away else CONNECTED
+        if request.plugin_name:
+            session.identity = _Identity(plugin_name=request.plugin_name)
         if session.node != node:
             # The session seems to have migrated, but this may be a delayed request from its old node. In that case,
             # UNCONSUME makes the node that really has the session register its consumers again.
