@@ -2,7 +2,7 @@
 
 import { ask, clusterStatus } from "./api.js";
 import { h, marked, named, update } from "./dom.js";
-import { count, duration, several, since, withNodeNames } from "./format.js";
+import { count, duration, heldBack, several, since, withNodeNames } from "./format.js";
 import { Reader } from "./reader.js";
 
 const QUEUES_MAX = 5;
@@ -13,7 +13,7 @@ const queueItem = (queue, text, query = "") => h("li", {}, h("a", { href: `#/que
 
 /** @param {import("./operations.js").QueueShown} row */
 function backlogItem(row) {
-  const state = row.paused ? "paused" : several(row.consumers, "consumer");
+  const state = heldBack(row) || several(row.consumers, "consumer");
   return queueItem(row.queue, `is ${duration(row.overdue_ms)} behind: ${count(row.waiting)} queued, ${state}`);
 }
 

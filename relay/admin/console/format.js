@@ -82,3 +82,10 @@ export const nodeNames = new Map();
 
 /** Replace the number in each "node 3" of a message from the node with the name, if it is known. @param {string} text */
 export const withNodeNames = (text) => text.replace(/(?<=\bnode )\d+\b/g, (node) => nodeNames.get(node) ?? node);
+
+/** Say what keeps a queue's due jobs from starting, or return "". @param {import("./operations.js").QueueShown} queue */
+export function heldBack({ paused, held_by }) {
+  if (paused) return "paused";
+  if (!held_by) return "";
+  return held_by === "results" ? "no room for results" : `held back by ${held_by}`;
+}

@@ -18,6 +18,7 @@ function nextRun(job, queue) {
     return h("span", {}, `in ${duration(job.due_ms - Date.now())}`, h("small", {}, dateAndTime(job.due_ms)));
   }
   if (queue?.paused) return "when the queue is resumed";
+  if (queue?.held_by) return queue.held_by === "results" ? "when results have room" : `when ${queue.held_by} allows`;
   if (queue?.consumers && job.ordering_key) return "when its ordering key and a consumer are free";
   return queue?.consumers ? "when a consumer is free" : "when a consumer connects";
 }
@@ -44,10 +45,14 @@ function lastError({ reason, last_error }) {
 
 /** @param {QueuedShown} job */
 function progress({ progress: value }) {
-  if (value === undefined) return false;
-  const text = JSON.stringify(value).slice(0, PREVIEW_CHARS);
+  if (value === undefined) return [named("")];
   const { percent } = Object(value);
-  return Number.isFinite(percent) ? h("progress", { max: 100, value: percent, title: text }) : h("small", {}, text);
+  const isObject = typeof value === "object" && value !== null && !Array.isArray(value);
+  const fields = isObject ? members(sourceOf(value)).map(([key, each]) => `${key}: ${each}`) : [JSON.stringify(value)];
+  return [
+    Number.isFinite(percent) && h("progress", { max: 100, value: percent, "aria-label": "Progress" }),
+    h("small", { dir: "auto" }, fields.join(", ").slice(0, PREVIEW_CHARS)),
+  ];
 }
 
 export class JobTable {
@@ -64,8 +69,9 @@ export class JobTable {
     this.offsets = new Set();
     const selectAll = () => this.select(this.all.checked ? this.jobs.map((job) => job.offset) : []);
     this.all = h("input", { type: "checkbox", id: "job-all", "aria-label": "Select all jobs on this page", change: selectAll });
-    const titles = ["Job", "State", "Attempts", "Last error", "Next run", "Actions"].map((title) =>
+    const titles = ["Job", "State", "Attempts", "Progress", "Last error", "Next run", "Actions"].map((title) =>
       h("th", { scope: "col" }, h("span", { class: title === "Actions" ? "unseen" : "" }, title)));
+    this.progressTitle = titles[3];
     this.body = h("tbody");
     const head = h("thead", {}, h("tr", {}, h("td", {}, h("label", { class: "tick" }, this.all)), ...titles));
     this.element = h("table", { class: "job-table", hidden: true }, head, this.body);
@@ -79,6 +85,9 @@ export class JobTable {
   show(jobs, queue) {
     this.jobs = jobs;
     this.element.hidden = !jobs.length;
+    const hasProgress = jobs.some((job) => job.progress !== undefined);
+    this.progressTitle.hidden = !hasProgress;
+    this.element.classList.toggle("with-progress", hasProgress);
     update(this.body, ...jobs.map((job) => this.#row(job, queue)));
     this.select(this.selected.map((job) => job.offset));
   }
@@ -111,8 +120,9 @@ export class JobTable {
       h("th", { scope: "row" }, title, content(job)),
       h("td", { "data-title": "State" }, h("span", { class: stateClass }, job.state)),
       h("td", { "data-title": "Attempts" }, count(job.deliveries ?? 0)),
+      !this.progressTitle.hidden && h("td", { "data-title": "Progress" }, ...progress(job)),
       h("td", { "data-title": "Last error" }, ...lastError(job)),
-      h("td", { "data-title": "Next run" }, nextRun(job, queue), progress(job)),
+      h("td", { "data-title": "Next run" }, nextRun(job, queue)),
       h("td", {}, this.rowAction(job)),
     );
   }

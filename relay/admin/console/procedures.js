@@ -20,7 +20,7 @@ const POLICIES = {
 };
 
 /** A tenant's key gets * instead of the name. @param {string} plugin */
-const pluginName = (plugin) => named(plugin === "*" ? "a plugin" : `plugin ${plugin}`);
+export const pluginName = (plugin) => named(plugin === "*" ? "a plugin" : `plugin ${plugin}`);
 
 /** @type {Listed<ProcedureShown>} */
 const KIND = {

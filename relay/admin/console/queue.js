@@ -11,6 +11,7 @@ import { bytes, count, duration, rate, several } from "./format.js";
 import { targetOf } from "./job_copy.js";
 import { JobBrowser } from "./jobs.js";
 import { nodeLabel } from "./nodes.js";
+import { pluginName } from "./procedures.js";
 import { Polled } from "./reader.js";
 
 const EACH_MS = 2000;
@@ -18,10 +19,11 @@ const WORKERS_SHOWN = 50;
 
 /** @param {WorkerShown} worker */
 function workerRow(worker) {
+  const label = worker.plugin ? pluginName(worker.plugin) : named(worker.user, worker.worker);
   const name = worker.worker.startsWith("$")
     ? "inside the node"
-    : h("a", { href: `#/sessions/${encodeURIComponent(worker.worker)}` }, named(worker.user, worker.worker));
-  const notes = [worker.node && nodeLabel(worker.node), !worker.connected && "disconnected"];
+    : h("a", { href: `#/sessions/${encodeURIComponent(worker.worker)}` }, label);
+  const notes = [worker.plugin && worker.user, worker.node && nodeLabel(worker.node), !worker.connected && "disconnected"];
   return h(
     "tr",
     { "data-id": worker.worker },
@@ -34,18 +36,32 @@ function workerRow(worker) {
 function workerTable(page) {
   if (!page?.workers.length) return [h("h2", {}, "Consumers"), h("p", { class: "warn" }, "This queue has no consumer.")];
   const { workers, next } = page;
-  const titles = h("tr", {}, h("th", { scope: "col" }, "User"), h("th", { scope: "col", class: "number" }, "Running"));
+  const titles = h("tr", {}, h("th", { scope: "col" }, "Consumer"), h("th", { scope: "col", class: "number" }, "Running"));
   return [
     h("h2", {}, next ? `Consumers, the first ${workers.length}` : `Consumers (${workers.length})`),
     h("table", { class: "small" }, h("thead", {}, titles), h("tbody", {}, ...workers.map(workerRow))),
   ];
 }
 
+/** @param {QueueShown} queue */
+function explainHold({ paused, held_by }) {
+  if (paused) return "Paused: nothing is delivered";
+  if (held_by === "results") return "No room for results: purge them, or raise the quota";
+  return held_by && `Jobs are held back by ${held_by}`;
+}
+
 /** @param {QueueShown | undefined} queue */
 function summarize(queue) {
   if (!queue) return ["Empty, with no consumers"];
-  const facts = [several(queue.consumers, "consumer"), bytes(queue.bytes), queue.oldest_ms && `oldest job: ${duration(queue.oldest_ms)}`];
-  return [queue.paused && h("strong", { class: "warn" }, "Paused: nothing is delivered · "), facts.filter(Boolean).join(" · ")];
+  const facts = [
+    queue.running_max && `at most ${count(queue.running_max)} running`,
+    queue.starts_per_s_max && `at most ${queue.starts_per_s_max} started per second`,
+    several(queue.consumers, "consumer"),
+    bytes(queue.bytes),
+    queue.oldest_ms && `oldest job: ${duration(queue.oldest_ms)}`,
+  ];
+  const hold = explainHold(queue);
+  return [hold && h("strong", { class: "warn" }, `${hold} · `), facts.filter(Boolean).join(" · ")];
 }
 
 export class QueuePage extends Polled {
@@ -104,6 +120,7 @@ export class QueuePage extends Polled {
       h("a", { class: "button", href: `#/try?${push}` }, "Enqueue a job"),
       h("a", { class: "button", href: `#/trace?queue=${encodeURIComponent(this.name)}` }, "Trace"),
       action("Purge …", () => void this.#purge(queue?.waiting ?? 0), { bad: true, cannot: !queue?.waiting && "Nothing is queued." }),
+      action("Purge results …", () => void this.#purgeResults(), { bad: true }),
     );
   }
 
@@ -113,6 +130,15 @@ export class QueuePage extends Polled {
 
   #resume() {
     return this.change(() => ask("queue.resume", { queue: this.name }), `${this.name} was resumed.`);
+  }
+
+  async #purgeResults() {
+    const consequences = [
+      "The results of its finished jobs will be deleted permanently, and their followers will see them as gone.",
+      "Queued jobs and dead letters are not affected.",
+    ];
+    if ((await confirm(`Purge the results of ${this.name}?`, consequences, "Purge results")) === null) return;
+    await this.change(() => ask("queue.forget", { queue: this.name }), `The results of ${this.name} were deleted.`);
   }
 
   /** @param {number} waiting */

@@ -8,7 +8,7 @@
 import { ask } from "./api.js";
 import { last, latestRate, spark, SPARK } from "./chart.js";
 import { h, named } from "./dom.js";
-import { bytes, count, duration } from "./format.js";
+import { bytes, count, duration, heldBack } from "./format.js";
 import { List } from "./list.js";
 import { nodeColumn } from "./nodes.js";
 import { QueuePage } from "./queue.js";
@@ -27,7 +27,7 @@ const KIND = {
   size: async () => (await ask("node.show", { node: "all" })).queues,
   id: (each) => each.queue,
   columns: [
-    { name: "queue", title: "Queue", order: (each) => each.queue, cell: (each) => h("span", { class: "who" }, named(each.queue), each.paused && h("small", { class: "warn" }, "paused"),
+    { name: "queue", title: "Queue", order: (each) => each.queue, cell: (each) => h("span", { class: "who" }, named(each.queue), heldBack(each) && h("small", { class: "warn" }, heldBack(each)),
       each.retrying > 0 && h("small", {}, `${count(each.retrying)} retrying`)) },
     { ...nodeColumn(), kind: "extra node" },
     { name: "consumers", title: "Consumers", kind: "number wide", order: (each) => each.consumers, cell: (each) => h("span", { class: each.consumers ? "" : "warn" }, count(each.consumers)) },

@@ -71,5 +71,11 @@ export class Polled extends Reader {
     this.under = h("p", { class: "under", role: "status" }, "\u00a0");
     this.tools = h("div", { class: "actions" });
     this.element = h("div", {}, h("header", { class: "head" }, h("div", {}, h("h1", {}, title), this.under), this.tools), this.failed);
+    this.element.ariaBusy = "true";
+  }
+
+  async read() {
+    await super.read();
+    this.element.ariaBusy = null;
   }
 }

@@ -524,7 +524,7 @@ class QueuePageTests(ConsoleCase):
         sign_in(self.tab, self.node, "queues/parcels")
         self.wait_for(".tabs [data-id=waiting]", "Waiting 2")
         self.wait_for(".tabs [data-id=delayed]", "Delayed 1")
-        self.wait_for("[data-title='Next run'] > small", f'"{HTML_NAME}"')
+        self.tab.wait(lambda: self.tab.texts("[data-title=Progress] small") == ["percent: 40", f'"{HTML_NAME}"'])
         self.assertEqual(self.tab.one(".jobs progress").get_property("value"), 40)
 
     def test_only_the_selected_jobs_are_cancelled(self):

@@ -42,6 +42,15 @@ class Shop:
         await Deferred()
 
 
+class Mailer:
+    name = "mailer"
+
+    async def start(self, node):
+        for realm in ("default", "acme"):
+            client = await node.connect(realm=realm)
+            await client.consume("mail", lambda job: Deferred())
+
+
 class ConsoleCase(SynchronousTestCase):
     def start(self, page, *key, **settings):
         require("chromium", "npm")
@@ -62,6 +71,52 @@ class ConsoleCase(SynchronousTestCase):
             self.tab.resize(*size)
             self.assertEqual(violations(self.tab), [])
             self.assertFalse(self.tab.scrolls_sideways())
+
+
+class QueuePageTests(ConsoleCase):
+    def test_consumers_are_named_by_their_plugin_except_for_a_tenant(self):
+        self.start("queues/mail", workers=2, handlers={"plugins": [f"{__name__}:Mailer"]})
+        self.tab.wait(lambda: self.tab.texts(".workers a") == ["plugin mailer"] * 2)
+        sign_in(self.tab, self.node, "queues/mail", TENANT)
+        self.tab.wait(lambda: self.tab.texts(".workers a") == ["a plugin"] * 2)
+
+    def test_limit_that_holds_jobs_back_is_named(self):
+        rules = [{"pattern": "mail", "running_max": 1}]
+        self.start("queues", queues=rules, handlers={"plugins": [f"{__name__}:Mailer"]})
+        for _ in range(2):
+            operate(self.node, "enqueue", {"queue": "mail"})
+        self.wait_for(".list tbody", "held back by running_max")
+        self.tab.driver.execute_script("location.hash = '#/queues/mail'")
+        self.wait_for(".queue .under", "Jobs are held back by running_max · at most 1 running")
+        self.wait_for("[data-title='Next run']", "when running_max allows")
+        self.wait_for(".workers a", "plugin mailer")
+
+    def test_purging_full_results_lets_the_queue_go_on(self):
+        rules = [{"pattern": "mail", "bytes_max": 3000, "held_bytes_max": 1500}]
+        self.start("queues/mail", queues=rules, queue_limits={"pause_for_results": True})
+        worker = Talker(self.node.stream, "worker")
+        self.addCleanup(worker.close)
+        worker.ask(kind="consume", name="mail", lease_ms=600_000)
+        for _ in range(2):
+            handle = operate(self.node, "enqueue", {"queue": "mail", "track": True})["handle"]
+            worker.ask(kind="ack", name="mail", offset=worker.hear("push")["offset"], body={"result": "x" * 2000})
+        self.wait_for(".queue .under", "No room for results")
+
+        self.tab.one("[data-id^='Purge results']").click()
+        self.tab.one("dialog .main").click()
+        self.tab.wait(lambda: operate(self.node, "job.status", {"handle": handle})["state"] == "done")
+
+
+class LoadingTests(ConsoleCase):
+    def test_page_says_that_it_is_loading_until_the_first_answer(self):
+        self.start("queues")
+        note = "return getComputedStyle(document.querySelector('h1'), '::after').content"
+        self.node.send(signal.SIGSTOP)
+        self.node.wait_until(self.node.is_suspended)
+        self.tab.driver.execute_script("location.hash = '#/network'")
+        self.tab.wait(lambda: "Loading" in self.tab.driver.execute_script(note))
+        self.node.send(signal.SIGCONT)
+        self.tab.wait(lambda: self.tab.driver.execute_script(note) == "none")
 
 
 class ApplicationPageTests(ConsoleCase):
