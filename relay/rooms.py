@@ -11,7 +11,7 @@ and must not block. See ``docs/guides/games.md``.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeVar
 
 import attrs
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 Key = TypeVar("Key")
 Thing = TypeVar("Thing")
+RoomClass = TypeVar("RoomClass", bound="type[Room]")
 
 
 @attrs.define(eq=False)
@@ -90,6 +91,7 @@ class Room:
     """Whether to send only the changes to the state. If False, the whole state is sent every time."""
     twice: bool = True
     """Whether to send each state snapshot twice, 10 ms apart, over UDP and QUIC."""
+    _relay_checkpoint_s: ClassVar[float | None] = None
 
     name: str
     realm: str
@@ -176,7 +178,8 @@ class Room:
     def save(self) -> Any:
         """Return any extra data that the room needs after it migrates to another node.
 
-        ``state``, the properties, the settings and the members are transferred automatically.
+        ``state``, the properties, the settings and the members are transferred automatically. With ``checkpointed``,
+        this is called for each checkpoint, and the room then runs on.
         """
 
     def convert_saved_state(self, state: dict[str, Any]) -> dict[str, Any]:
@@ -188,7 +191,7 @@ class Room:
         return state
 
     def restore(self, saved: Any) -> None:
-        """Restore the room on a new node after a migration. This is called instead of ``created``.
+        """Restore the room after a migration, or from a checkpoint. This is called instead of ``created``.
 
         ``saved`` is the value that ``save`` returned on the previous node.
         """
@@ -218,6 +221,20 @@ class Room:
         if key not in grids:
             grids[key] = Grid(things, radius)
         return grids[key].around(x, y)
+
+
+def checkpointed(*, every_s: float = 5.0) -> Callable[[RoomClass], RoomClass]:
+    """Return a class decorator that makes a game's rooms survive a stop or a crash of their node.
+
+    Each room is saved every ``every_s`` seconds, which may be from 0.5 to 60, and goes back to that checkpoint after a
+    crash. Its ``closed`` runs at least once, so it must be safe to repeat. Subclasses inherit the decorator.
+    """
+
+    def decorate(room_class: RoomClass) -> RoomClass:
+        room_class._relay_checkpoint_s = every_s
+        return room_class
+
+    return decorate
 
 
 class Grid:

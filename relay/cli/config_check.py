@@ -27,6 +27,7 @@ from relay.node.checks.declarations import declaration_warnings
 from relay.node.checks.missing_access import omitted_permission_warnings
 from relay.node.checks.plugin_settings import located_settings_problems
 from relay.node.checks.preflight import check_ports, unwritable_directories
+from relay.node.checks.rooms import check_checkpoints
 from relay.node.checks.singletons import singleton_problems
 from relay.node.checks.warnings import notes
 from relay.node.plugins import add_config_directory_to_path, import_attribute, load_plugins
@@ -130,6 +131,7 @@ def _import_rooms(config: Config) -> list[str]:
         try:
             room_class = import_attribute(reference, "rooms.classes")
             RoomTypes([*valid_classes, room_class])  # It may have the pattern of an earlier one.
+            check_checkpoints(config, RoomTypes([room_class]))
         except ConfigError as error:
             errors.append(str(error))
         else:

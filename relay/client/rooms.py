@@ -239,6 +239,11 @@ class JoinedRoom:
         return self._snapshots.stills[-1].tick
 
     @property
+    def rollbacks(self) -> int:
+        """How often play has gone back to a checkpoint. Each time adds 2**32 to ``tick``."""
+        return self.tick // rooms.ROLLBACK_TICKS
+
+    @property
     def taken(self) -> int:
         """The sequence number of the last input that ``state`` reflects."""
         return self._snapshots.input

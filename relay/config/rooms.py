@@ -40,6 +40,11 @@ class Rooms(Section, frozen=True, kw_only=True):
     drain_s: Annotated[
         Seconds, Meta(description="how long a stop or restart waits for running matches that no other node takes over")
     ] = 0
+    key_group: Annotated[
+        Text,
+        Meta(description="the key group that holds the rooms' checkpoints; the same on all nodes"),
+        NEEDS_RESTART,
+    ] = "default"
     false_refuses: Annotated[
         bool, Meta(description="a room's `admit`, `created` or `joined` refuses the client if it returns False")
     ] = False

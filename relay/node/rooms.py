@@ -20,6 +20,8 @@ from relay.core.rooms.manager import RoomManager
 from relay.core.rooms.room_types import RoomTypes
 from relay.interfaces.problems import Problem
 from relay.node.admission import AdmissionService
+from relay.node.application_start import ApplicationStartService
+from relay.node.checks.rooms import check_checkpoints
 from relay.node.core import CoreService
 from relay.node.data_layout import has_other_nodes
 from relay.node.plugins import import_attribute
@@ -44,6 +46,13 @@ class RoomService(NodeService):
         handlers = node.config.handlers
         room_classes = (import_attribute(reference, "rooms.classes") for reference in node.config.rooms.classes)
         classes = RoomTypes(room_classes, Mode.from_settings(handlers.validate_results, handlers.serialize_results))
+        check_checkpoints(node.config, classes)
+        checkpoint_store = None
+        if any(room_type.checkpoint_s for room_type in classes.by_pattern.values()):
+            from relay.node.room_checkpoints import connect_to_store  # Lazy: it imports the key-value store.
+
+            checkpoint_store = connect_to_store(node)
+
         self._node = node
         self.overdue: set[object] = set()
         self._stop_deadline = node.stop_deadline
@@ -56,6 +65,8 @@ class RoomService(NodeService):
             classes,
             lambda: node.is_draining or (gate.draining.is_active and not self._is_standalone),
             os.urandom,
+            checkpoint_store,
+            lambda: not node[ApplicationStartService].is_starting,
         )
         self.collectors = (RoomCollector(self.manager.host, classes),)
         core.provide(self.manager.procedures)
@@ -86,6 +97,9 @@ class RoomService(NodeService):
         self.manager.stop()
 
     async def _drain(self) -> None:
+        checkpoints = self.manager.checkpoints
+        if checkpoints is not None:
+            checkpoints.release_all()
         if not self._is_standalone:
             moved = self.manager.move()
             if await self._stop_deadline.wait_for("rooms to migrate", moved, math.inf):
@@ -97,7 +111,7 @@ class RoomService(NodeService):
         host.end()
         # Clients are still connected, so ``closed`` can call a back end's procedure.
         timeout_s = math.inf if self._stop_deadline.is_set else self._node.config.timing.handover_max_s
-        await self._stop_deadline.wait_while("the rooms' closed() to return", host.is_storing_results, timeout_s)
+        await self._stop_deadline.wait_while("the rooms' closed() or checkpoints", host.is_storing, timeout_s)
 
     async def _wait_for_matches(self) -> None:
         remaining_s = self._stop_deadline.remaining_s()

@@ -51,6 +51,9 @@ UNCONFIRMED_MAX: Final = 64
 A client that confirms none of them is sent the full state again.
 """
 
+ROLLBACK_TICKS: Final = 2**32
+"""What a room adds to the ticks of its updates each time that it goes back to a checkpoint."""
+
 State = dict[str, Any]
 Name = Annotated[str, Meta(max_length=255)]
 Number = Annotated[int, Meta(ge=0, le=2**53 - 1)]

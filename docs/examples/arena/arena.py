@@ -6,7 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from relay.rooms import Member, Room
+from relay.rooms import Member, Room, checkpointed
 
 SIZE = 1600
 SIGHT = 700
@@ -51,6 +51,7 @@ def somewhere() -> tuple[int, int]:
     return random.randrange(SIZE), random.randrange(SIZE)
 
 
+@checkpointed(every_s=2)
 class Arena(Room):
     pattern = "arena.*"
     seats = 16

@@ -29,6 +29,8 @@ export interface Joined<State = Value> {
   /** The newest state. Do not modify it. */
   readonly state: State;
   readonly tick: number;
+  /** How often play has gone back to a checkpoint. Each time adds 2³² to `tick`. */
+  readonly rollbacks: number;
   /** The sequence number of the last input that `state` reflects. */
   readonly taken: number;
   /** Why the membership ended, or "" while it is active. */

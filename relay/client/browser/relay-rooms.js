@@ -17,6 +17,7 @@ const LOOK_MS = 250;
 const FIRST_S = 30;
 const EARLY_MAX = 1000;
 const PROBED_RATE_MIN = 1; // In a room with fewer steps per second, silence is normal and does not cause a probe.
+const ROLLBACK_TICKS = 2 ** 32;
 const NOT_FOUND = 35;
 const CONFLICT = 36;
 const GONE = 37;
@@ -61,6 +62,10 @@ class Joined {
 
   get tick() {
     return this._stills.at(-1)?.tick ?? 0;
+  }
+
+  get rollbacks() {
+    return Math.floor(this.tick / ROLLBACK_TICKS);
   }
 
   /** Estimates the room time, in seconds, of a state that would arrive now. */

@@ -16,4 +16,5 @@ can therefore migrate without notifying each other. ``manager`` assembles the co
 application's classes, and ``migration`` serializes rooms, with ``hidden_state`` for the fields that players do not see.
 ``checks``, ``differences`` and ``mentions`` find what a migration would lose. ``settings`` reads a room's settings, and
 ``reservations`` holds seats during an asynchronous ``admit``. ``problems`` reports failed saves and restorations.
+``checkpoints`` lets a room outlive its process.
 """

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from relay.core.channels.channels import Channels
     from relay.core.hub import Hub
     from relay.core.identity import Identity
+    from relay.core.rooms.checkpoints.lookups import RoomLookups
     from relay.core.sessions.connection import Connection
     from relay.core.sessions.session import Session
 
@@ -88,8 +89,14 @@ class RoomGateway:
     name = "$rooms"
 
     def __init__(
-        self, hub: Hub, channels: Channels, nodes: RoomTransport, connections: Mapping[Session, Connection]
+        self,
+        hub: Hub,
+        channels: Channels,
+        nodes: RoomTransport,
+        connections: Mapping[Session, Connection],
+        stored_rooms: RoomLookups | None = None,
     ) -> None:
+        self._stored_rooms = stored_rooms
         self.locations: dict[Session, dict[str, RoomLocation]] = {}
         self._hub = hub
         self._channels = channels
@@ -182,9 +189,14 @@ class RoomGateway:
             self._probe(session, locations)
             for room, location in list(locations.items()):
                 location.silent += 1
-                if location.silent > self._hub.config.rooms.lost_s:
+                if location.silent > self._hub.config.rooms.lost_s and not self._may_return(session, room, location):
                     body = msgspec.json.encode(RoomEvent(room, "", "lost"))
                     self._leave_room(session, room, Message(kinds.PUSH, rooms.LEFT, body, kinds.JSON))
+
+    def _may_return(self, session: Session, room: str, location: RoomLocation) -> bool:
+        if self._stored_rooms is None:
+            return False
+        return self._stored_rooms.may_return(session.realm.name, room, session.id, location.silent)
 
     def session_lost(self, session: Session, reason: str) -> None:
         """Notify the session's rooms that it is disconnected."""

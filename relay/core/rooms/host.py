@@ -5,13 +5,14 @@
                           └── no node accepts it: running here again
 
 A room never runs on two nodes. The new node starts it only on ``CommitMigration``. After sending that message, the old
-node never restarts the room.
+node never restarts the room. A checkpointed room moves through the store instead; see ``checkpoints``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from itertools import islice
 from typing import Any, Final
 
@@ -21,6 +22,8 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.core.rooms import messages, migration
+from relay.core.rooms.checkpoints.keeper import CheckpointKeeper
+from relay.core.rooms.checkpoints.runner import CheckpointedRunner
 from relay.core.rooms.differences import compare_rooms
 from relay.core.rooms.matchmaking import ADMISSION_TIMEOUT_FACTOR, query_all_nodes
 from relay.core.rooms.messages import (
@@ -67,17 +70,25 @@ class RoomHost:
 
     Args:
         draining: Returns whether this node should move its rooms away and accept no new ones.
+        checkpoints: None if no class has checkpoints.
 
     Attributes:
         moved: The number of rooms that have migrated away.
     """
 
-    def __init__(self, environment: RoomEnvironment, classes: RoomTypes, draining: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        environment: RoomEnvironment,
+        classes: RoomTypes,
+        draining: Callable[[], bool],
+        checkpoints: CheckpointKeeper | None = None,
+    ) -> None:
         self.runners: dict[Key, RoomRunner] = {}
         self.moved = 0
         self._environment = environment
         self._room_types = classes
         self._draining = draining
+        self._checkpoints = checkpoints
         self._leaving: dict[Key, list[Deferred[None]]] = {}
         self._admitting: dict[str, list[Deferred[None]]] = {}
         """The retries that wait for a running ``admit``, by join ID."""
@@ -101,7 +112,7 @@ class RoomHost:
             if received.seq > occupant.seq and not occupant.member.spectator:
                 occupant.seq = received.seq
                 occupant.value = received.value
-        else:
+        elif not runner.is_paused:
             runner.set_connected(occupant, message.name == messages.BACK)
 
     def find(self, realm: str, find: FindRequest) -> FindResponse:
@@ -115,10 +126,11 @@ class RoomHost:
             runners = [runner for runner in self.runners.values() if runner.realm == realm and _matches(runner, find)]
             listings = sorted(map(_listing_of, runners), key=lambda listing: -listing.players)[: limits.listed_max]
         elif (realm, criteria.room) in self.runners:
-            listings = [_listing_of(self.runners[realm, criteria.room])]
+            runner = self.runners[realm, criteria.room]
+            listings = [] if runner.is_paused else [_listing_of(runner)]  # A paused room may be running elsewhere.
         else:
             listings = [self._migrated[realm, criteria.room][1]] if (realm, criteria.room) in self._migrated else []
-        load = len(self.runners) if self._has_capacity() else None
+        load = len(self.runners) if self.has_capacity() else None
         return FindResponse(listings, load, self._find_chosen_room(realm, find))
 
     def _find_chosen_room(self, realm: str, find: FindRequest) -> str:
@@ -130,6 +142,11 @@ class RoomHost:
 
     async def answer(self, realm: str, request: JoinRequest | MemberCall | LeaveRequest) -> object:
         """Handle a join, call or leave request, forwarding it if the room has migrated. Raises ``RelayError``."""
+        if self._checkpoints is not None and self._room_types.is_checkpointed(request.room):
+            return await self._checkpoints.fence((realm, request.room), request, partial(self._answer, realm, request))
+        return await self._answer(realm, request)
+
+    async def _answer(self, realm: str, request: JoinRequest | MemberCall | LeaveRequest) -> object:
         key = realm, request.room
         if isinstance(request, JoinRequest) and request.match.is_retry and not request.may_reserve:
             await self._wait_for_earlier_attempt(request.match.join_id)
@@ -187,16 +204,19 @@ class RoomHost:
                     runner.set_connected(occupant, connected=False)
 
     def end(self) -> None:
-        """Close all rooms, because the node is stopping."""
+        """Close the rooms that have no checkpoints, because the node is stopping."""
         for runner in list(self.runners.values()):
-            runner.end("shutdown")
+            if not runner.room_type.checkpoint_s:
+                runner.end("shutdown")
 
     def running_matches(self) -> set[object]:
         """Return the rooms whose players a stop would interrupt."""
-        return {runner for runner in self.runners.values() if runner.room.players}
+        return {runner for runner in self.runners.values() if runner.room.players and not runner.room_type.checkpoint_s}
 
-    def is_storing_results(self) -> bool:
-        """Return whether the ``closed`` of any room is still running."""
+    def is_storing(self) -> bool:
+        """Return whether the ``closed`` of any room is still running, or a room has yet to be released."""
+        if self._checkpoints is not None and self._checkpoints.has_rooms():
+            return True
         return bool(self._environment.closings)
 
     # --- migration --------------------------------------------------------------------------------------------------
@@ -237,7 +257,8 @@ class RoomHost:
         runner = self._arrived.pop((realm, request.room), None)
         if runner is None or (realm, request.room) in self.runners:
             raise errors.Gone(f"no migration of {request.room} is pending on this node")
-        self._run(runner)
+        self._require_unused_name(realm, request.room)
+        self.run(runner)
         for occupant in list(runner.occupants.values()):
             runner.send_heartbeat(occupant)
 
@@ -248,12 +269,12 @@ class RoomHost:
         """
         key = realm, name
         original = self.runners.get(key)
-        if original is None or original.closing or key in self._leaving:
+        if original is None or original.closing or original.is_paused or key in self._leaving:
             raise errors.NotFound(f"there is no room {name}")
 
         try:
             encoded = msgspec.msgpack.encode(migration.serialize_room(original))
-            restored = self._build_runner(realm, name)
+            restored = self.build_runner(realm, name)
             migration.restore_room(restored, msgspec.msgpack.decode(encoded, type=PrepareMigration))
         except errors.InternalError:
             return ["the room cannot migrate: saving or restoring it failed; the node's log has the traceback"]
@@ -262,7 +283,7 @@ class RoomHost:
 
         original.stop()
         restored.creator = original.creator
-        self._run(restored)
+        self.run(restored)
         differences = islice(compare_rooms(original.room, restored.room), DIFFERENCES_MAX)
         return [f"{difference.path} {difference.change}" for difference in differences]
 
@@ -272,6 +293,9 @@ class RoomHost:
             await self._leaving[key][-1]
 
     async def _move(self, key: Key, runner: RoomRunner, others: dict[int, int]) -> None:
+        if self._checkpoints is not None and runner.room_type.checkpoint_s:
+            self._checkpoints.release(key)
+            return
         runner.stop()
         self._leaving[key] = []
         try:
@@ -320,24 +344,36 @@ class RoomHost:
 
     # --- helpers ----------------------------------------------------------------------------------------------------
 
-    def _has_capacity(self) -> bool:
+    def has_capacity(self) -> bool:
+        """Return whether this node accepts another room."""
         rooms_max = self._environment.hub.config.rooms.rooms_max
         count = len(self.runners) + len(self._arrived) + len(self._environment.closings)
+        if self._checkpoints is not None:
+            count += self._checkpoints.idle_count
         return not self._draining() and count < rooms_max
 
-    def _new_runner(self, realm: str, name: str) -> RoomRunner:
+    def _require_unused_name(self, realm: str, name: str) -> None:
         if (realm, name) in self.runners:
             raise errors.Conflict(f"the room {name} exists already")
-        if not self._has_capacity():
+        if self._checkpoints is not None and self._checkpoints.knows((realm, name)):
+            raise errors.Unavailable(f"a room named {name} is being recovered or finished; try again")
+
+    def _new_runner(self, realm: str, name: str) -> RoomRunner:
+        self._require_unused_name(realm, name)
+        if not self.has_capacity():
             raise errors.Unavailable("the node is draining or has reached its room limit (rooms.rooms_max)")
-        return self._build_runner(realm, name)
+        return self.build_runner(realm, name)
 
-    def _build_runner(self, realm: str, name: str) -> RoomRunner:
-        return RoomRunner(
-            self._environment, self._room_types.of(name), realm, name, lambda: self.runners.pop((realm, name), None)
-        )
+    def build_runner(self, realm: str, name: str) -> RoomRunner:
+        """Return a runner that has not started. Raises ``RelayError``."""
+        room_type = self._room_types.of(name)
+        runner_class = CheckpointedRunner if room_type.checkpoint_s else RoomRunner
+        return runner_class(self._environment, room_type, realm, name, lambda: self.runners.pop((realm, name), None))
 
-    def _run(self, runner: RoomRunner) -> None:
+    def run(self, runner: RoomRunner) -> None:
+        """Start a room on this node."""
+        if self._checkpoints is not None and isinstance(runner, CheckpointedRunner):
+            self._checkpoints.keep(runner)
         self._migrated.pop((runner.realm, runner.name), None)
         self.runners[runner.realm, runner.name] = runner
         runner.start()
@@ -362,7 +398,7 @@ class RoomHost:
         except errors.RelayError:
             runner.release_room()
             raise
-        self._run(runner)
+        self.run(runner)
 
         if not match.session:
             runner.waits_until = runner.started_at + match.wait_s
@@ -385,7 +421,7 @@ class RoomHost:
                 return RoomAccess(runner.name, runner.code)
 
         try:
-            if request.may_reserve and runner.room_type.has_async_admit:
+            if request.may_reserve and (runner.room_type.has_async_admit or runner.room_type.checkpoint_s):
                 runner.check_entry(match)
                 runner.reserve_seat(match)
                 return RoomAccess(runner.name, runner.code)
@@ -471,6 +507,8 @@ def _matches(runner: RoomRunner, find: FindRequest) -> bool:
     room = runner.room
     criteria = find.wish
     if runner.room_type.pattern != criteria.room or runner.code or runner.closing or runner.has_session(find.session):
+        return False
+    if runner.is_paused:
         return False
     if any(
         name not in room.properties or room.properties[name] != value for name, value in criteria.properties.items()

@@ -14,6 +14,8 @@ from zope.interface import implementer
 
 from relay import errors
 from relay.core.rooms import messages
+from relay.core.rooms.checkpoints.keeper import CheckpointKeeper
+from relay.core.rooms.checkpoints.requests import SendRequest
 from relay.core.rooms.checks import RoomChecker
 from relay.core.rooms.gateway import MATCH_TIMEOUT_FACTOR, RoomGateway, RoomProcedures
 from relay.core.rooms.host import RoomHost
@@ -52,6 +54,8 @@ class RoomManager:
 
     Args:
         draining: Returns whether the rooms should migrate to other nodes.
+        checkpoint_store: Reaches the store of checkpoints, if any class has them.
+        may_recover: Returns whether checkpointed rooms may be recovered yet.
 
     Attributes:
         procedures: The ``$room.*`` handlers, which the caller must register.
@@ -66,6 +70,8 @@ class RoomManager:
         classes: RoomTypes,
         draining: Callable[[], bool],
         random_bytes: Callable[[int], bytes],
+        checkpoint_store: SendRequest | None = None,
+        may_recover: Callable[[], bool] = lambda: True,
     ) -> None:
         def random_id(size: int) -> str:
             return base64.urlsafe_b64encode(random_bytes(size)).decode().rstrip("=")
@@ -76,15 +82,21 @@ class RoomManager:
         self._room_types = classes
         self._draining = draining
         self._nodes = nodes = RoomTransport(hub, self)
-        self._matching = Matchmaker(hub, nodes, random_id)
         self._moving = DeferredLock()
         self._next: IDelayedCall | None = None
         self.problems = RoomProblems(hub.clock)
         environment = RoomEnvironment(hub, node, nodes, operations, random_id, RoomChecker(hub), self.problems)
         for room_type in classes.by_pattern.values():
             environment.entry_for(room_type.room_class, "admit")  # This refuses @use_asyncio without an event loop.
-        self.host = RoomHost(environment, classes, draining)
-        self.gateway = RoomGateway(hub, channels, nodes, connections)
+
+        self.checkpoints: CheckpointKeeper | None = None
+        lookups = None
+        if checkpoint_store is not None:
+            self.checkpoints = CheckpointKeeper(environment, classes, lambda: self.host, checkpoint_store, may_recover)
+            lookups = self.checkpoints.lookups
+        self._matching = Matchmaker(hub, nodes, random_id, lookups)
+        self.host: RoomHost = RoomHost(environment, classes, draining, self.checkpoints)
+        self.gateway = RoomGateway(hub, channels, nodes, connections, lookups)
         self.procedures = RoomProcedures(hub, self.gateway, nodes, classes, random_id)
 
         hub.system_procedure_guards[rooms.PREFIX] = _check_access
@@ -94,6 +106,8 @@ class RoomManager:
     def start(self, count: int = 0) -> None:
         """Send heartbeats and check whether the node is draining. Reschedules itself until ``stop``."""
         self._next = self._hub.clock.callLater(1 / HEARTBEATS_PER_S, self.start, count + 1)
+        if self.checkpoints is not None and not count:
+            self.checkpoints.start()
         is_full_second = not count % HEARTBEATS_PER_S
         self.host.send_heartbeats(is_full_second)
         if is_full_second:
@@ -110,6 +124,8 @@ class RoomManager:
         if self._next is not None:
             self._next.cancel()
             self._next = None
+        if self.checkpoints is not None:
+            self.checkpoints.stop()
         self.host.end()
 
     async def create_empty_room(self, realm: str, criteria: rooms.JoinCriteria, wait_s: float) -> messages.RoomAccess:

@@ -5,7 +5,8 @@ Simultaneous players therefore fill the same room, and no room name is used twic
 queries all nodes for each request, so any other node can replace it. During a network partition, both sides may create
 a room with the same name.
 
-A room whose ``admit`` is asynchronous first only reserves a seat. The next request can then be handled while it waits.
+A room whose ``admit`` is asynchronous, or that saves a checkpoint, first only reserves a seat. The next request can
+then be handled while it waits.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from relay.wire.rooms import Seat
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
+    from relay.core.rooms.checkpoints.lookups import RoomLookups
 
 TRIED_MAX: Final = 3
 """The number of matching rooms to try before creating a new one. A room may turn out to be full or closed."""
@@ -74,8 +76,11 @@ def least_loaded(responses: dict[int, FindResponse]) -> list[int]:
 class Matchmaker:
     """Assigns sessions to rooms, one request at a time. ``random_id(size)`` returns ``size`` random bytes as text."""
 
-    def __init__(self, hub: Hub, nodes: RoomTransport, random_id: Callable[[int], str]) -> None:
+    def __init__(
+        self, hub: Hub, nodes: RoomTransport, random_id: Callable[[int], str], stored_rooms: RoomLookups | None = None
+    ) -> None:
         self._hub = hub
+        self._stored_rooms = stored_rooms
         self._nodes = nodes
         self._random_id = random_id
         self._locks: dict[tuple[str, str], DeferredLock] = {}
@@ -148,6 +153,8 @@ class Matchmaker:
                 if is_named:
                     raise
 
+        if is_named and self._stored_rooms is not None:
+            await self._stored_rooms.require_gone(realm, criteria.room, needs_name=criteria.create)
         if not criteria.create:
             raise errors.NotFound(
                 f"there is no room {criteria.room}" + ("" if is_named else " that fits and has a free seat")

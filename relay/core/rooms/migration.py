@@ -16,8 +16,11 @@ from relay.wire.bodies import encode_json
 from relay.wire.stored_values import check_stored_value
 
 
-def serialize_room(runner: RoomRunner) -> PrepareMigration:
-    """Serialize a room. Raises ``RelayError`` if it is too large or the application's code fails."""
+def serialize_room(runner: RoomRunner, is_checkpoint: bool = False) -> PrepareMigration:
+    """Serialize a room. Raises ``RelayError`` if it is too large or the application's code fails.
+
+    A checkpoint is too frequent to be checked for losses, and never goes without its hidden fields to save space.
+    """
     room = runner.room
     checker = runner.environment.checker
     now = runner.environment.hub.clock.seconds()
@@ -31,7 +34,8 @@ def serialize_room(runner: RoomRunner) -> PrepareMigration:
             return encoded, b""
         shown, _ = msgspec.json.decode(encoded)
         supplement = create_supplement(runner.room_type, state, shown)
-        checker.check_migration(runner.room_type, state, shown, supplement)
+        if not is_checkpoint:
+            checker.check_migration(runner.room_type, state, shown, supplement)
         return encoded, supplement.data
 
     saved, supplement = runner.call("save", function=save)
@@ -69,7 +73,7 @@ def serialize_room(runner: RoomRunner) -> PrepareMigration:
 
     if supplement:
         complete_transfer = msgspec.structs.replace(transfer, supplement=supplement)
-        if len(msgspec.msgpack.encode(complete_transfer)) <= bytes_max:
+        if is_checkpoint or len(msgspec.msgpack.encode(complete_transfer)) <= bytes_max:
             return complete_transfer
         checker.report_large_supplement(runner.room_type)
     return transfer

@@ -36,6 +36,9 @@ SYNCHRONOUS_CALLBACKS: Final = (
     "restore",
 )
 
+CHECKPOINT_S_MIN: Final = 0.5
+CHECKPOINT_S_MAX: Final = 60.0
+
 # Room names replace ``{room}`` in permission patterns, so they must not contain special characters.
 _SEGMENT: Final = r"[A-Za-z0-9_-]{1,64}"
 _PATTERN: Final = re.compile(rf"(?:{_SEGMENT}\.){{1,2}}\*")
@@ -46,6 +49,7 @@ class RoomType:
     """A validated ``Room`` subclass. Raises ``ConfigError`` if the class is invalid.
 
     Attributes:
+        checkpoint_s: The interval between checkpoints, or 0 if the class has none.
         input: The annotated type of player input.
         state: The annotated type of the state.
         state_models: The outermost pydantic models in that type.
@@ -58,6 +62,7 @@ class RoomType:
             raise errors.ConfigError(f"rooms.classes: {room_class!r} is not a subclass of relay.rooms.Room")
         self.room_class: type[Room] = room_class
         self.pattern = room_class.pattern
+        self.checkpoint_s = room_class._relay_checkpoint_s or 0.0
         self.has_views = room_class.view is not Room.view
         self.handles_requests = room_class.asked is not Room.asked
         self.has_async_admit = inspect.iscoroutinefunction(room_class.admit)
@@ -107,6 +112,11 @@ class RoomTypes:
             if self.by_pattern.setdefault(room_type.pattern, room_type) is not room_type:
                 raise errors.ConfigError(f"rooms.classes: two classes have the pattern {room_type.pattern}")
 
+    def is_checkpointed(self, room: str) -> bool:
+        """Return whether a room's name belongs to a class that has checkpoints."""
+        room_type = self.by_pattern.get(room.rpartition(".")[0] + ".*")
+        return room_type is not None and bool(room_type.checkpoint_s)
+
     def of(self, room: str) -> RoomType:
         """Return the class for a room name or pattern. Raises ``NotFound`` or ``BadName``."""
         prefix, _, last = room.rpartition(".")
@@ -126,6 +136,11 @@ def _find_problem(room_class: type[Room]) -> str:
             return f"{name} must be from {RATE_MIN:g} to {RATE_MAX:g} a second, not {getattr(room_class, name)!r}"
     if room_class.seats < 1 or min(room_class.spectators, room_class.hold_s, room_class.empty_s) < 0:
         return "seats must be at least 1; spectators, hold_s and empty_s must not be negative"
+    every_s = room_class._relay_checkpoint_s
+    if every_s is not None and not (
+        isinstance(every_s, int | float) and CHECKPOINT_S_MIN <= every_s <= CHECKPOINT_S_MAX
+    ):
+        return f"every_s of @checkpointed must be from {CHECKPOINT_S_MIN:g} to {CHECKPOINT_S_MAX:g}, not {every_s!r}"
     for name in SYNCHRONOUS_CALLBACKS:
         if inspect.iscoroutinefunction(getattr(room_class, name)):
             return f"{name} must not wait: write def, not async def"

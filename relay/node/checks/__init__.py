@@ -8,6 +8,7 @@ Entry points:
 The sections of the configuration:
     listeners, auth, limits          admitting clients
     channels, queues                 messages and jobs
+    rooms                            the store for checkpoints
     key_groups, config_sources       keys and documents
     cluster, redis                   several nodes
     brokers, webhooks, egress_proxy  outside systems

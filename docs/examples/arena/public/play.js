@@ -12,7 +12,10 @@ async function enter() {
   const user = asked.get("name") || (sessionStorage.user ??= `guest ${Math.floor(Math.random() * 1000)}`);
   const rooms = new Rooms(await connect({ user }));
   const options = {
-    onEvent: (name, value) => name === "eaten" && say(`${value.by} has eaten ${value.who}`),
+    onEvent: (name, value) => {
+      if (name === "eaten") say(`${value.by} has eaten ${value.who}`);
+      if (name === "$rollback") say("The server has failed, and the game has gone back a moment");
+    },
     onLeft: (reason) => say(`The game is over (${reason})`),
   };
   if (asked.has("watch")) return rooms.join("arena.*", { ...options, spectator: true });

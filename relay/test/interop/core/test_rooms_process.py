@@ -29,6 +29,7 @@ from arena import Arena
 
 class Patient(Arena):
     hold_s = 600
+    _relay_checkpoint_s = None  # It migrates instead, as the rooms of a mesh do.
 """
 
 
@@ -130,3 +131,32 @@ class PageTests(ArenaCase):
         results = tab.driver.execute_script(f"return (async () => {{\n{script}\n}})()")
         self.assertEqual(results, ['{"a":{"c":2,"d":null},"__proto__":{"x":1}}', 2, "left", [2]])
         self.assertEqual((tab.complaints(), bot.poll()), ([], None))
+
+    def test_page_goes_on_after_its_node_is_killed(self):
+        require("chromium")
+        node = self.create_node(rooms={"classes": ["arena:Arena"]}, store={"kind": "sqlite"})
+        node.config["listeners"][0]["http"] = {"files": str(ARENA / "public")}
+        node.start()
+        tab = browsers.Tab()
+        self.addCleanup(tab.close)
+        tab.driver.get(node.page + "?name=ann")
+        tab.wait(lambda: tab.texts("li.own bdi") == ["ann"], WAIT_S)
+
+        node.kill()
+        node.start()
+        tab.wait(lambda: "gone back" in tab.texts("#news")[0], WAIT_S)
+        tab.driver.execute_script("dispatchEvent(new KeyboardEvent('keydown', { key: 'ArrowLeft' }))")
+        asyncio.run(self.join_beside(node, tab))
+
+    async def join_beside(self, node: NodeProcess, tab: browsers.Tab) -> None:
+        """Check that another player sees the page's input, and that the page sees that player."""
+        async with await connect(node.tcp, user="bob") as bob:
+            room = await until(lambda: self.try_to_join(bob))
+            await until(lambda: any(blob["dx"] == -1 for blob in room.state["blobs"].values()))
+            await asyncio.to_thread(tab.wait, lambda: sorted(tab.texts("li bdi")) == ["ann", "bob"], WAIT_S)
+
+    async def try_to_join(self, client) -> JoinedRoom | None:
+        try:
+            return await client.rooms.join("arena.*")
+        except (errors.NotFound, errors.Unavailable):  # A slow disk has paused the room.
+            return None

@@ -1,0 +1,121 @@
+"""The format of a checkpoint, and the requests that a host sends to the store of checkpoints."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, Literal
+
+import msgspec
+
+HEARTBEAT_S: Final = 1.0
+SILENT_S: Final = 5.0
+"""A host is deposed after this long without a heartbeat. All versions in a cluster must agree on it."""
+OWNED_S: Final = 0.9 * SILENT_S
+"""How long a confirmed owner may play. The margin allows for clocks that run at different rates."""
+RESUMABLE_S: Final = 600.0
+"""A match whose checkpoint is older than this is closed instead of resumed."""
+HOST_ID_BYTES: Final = 12
+FORMAT: Final = 1
+
+RoomKey = tuple[str, str]
+"""A room's realm and name."""
+
+
+class Checkpoint(msgspec.Struct, frozen=True):
+    """A stored room. A later format must keep these fields.
+
+    Attributes:
+        saved_at: The Unix time.
+        sessions: The members' sessions.
+        room: The encoded ``PrepareMigration``.
+        rollbacks: How often play had gone back when it was saved.
+        unaware: The IDs of the members that may not know of the latest rollback.
+        interruption: None unless this is the final state.
+    """
+
+    format: int
+    saved_at: float
+    sessions: list[str]
+    room: bytes
+    creator: str
+    rollbacks: int
+    unaware: set[str]
+    interruption: str | None
+
+    def __repr__(self) -> str:
+        return f"<Checkpoint of {len(self.room)} bytes>"  # It contains the keys of the seats.
+
+
+class Stamp(msgspec.Struct, frozen=True):
+    """Says who owns a room. ``serial`` increases with each write of that host."""
+
+    host: str
+    serial: int
+    rollbacks: int = 0
+    is_finished: bool = False
+
+
+class Heartbeat(msgspec.Struct, frozen=True, tag=True):
+    """Shows that a host is alive. The response is a ``Survey``."""
+
+    host: str
+
+
+class Survey(msgspec.Struct, frozen=True):
+    """The rooms that a host owns after its heartbeat, and those that nobody owns."""
+
+    owned: set[RoomKey]
+    orphans: set[RoomKey]
+
+
+class Claim(msgspec.Struct, frozen=True, tag=True):
+    """Takes over an orphan, and counts as a heartbeat. The response is ``Claimed``, or None if it is too late."""
+
+    room: RoomKey
+    host: str
+    serial: int
+
+
+class Claimed(msgspec.Struct, frozen=True):
+    """A room that has been taken over."""
+
+    stamp: Stamp
+    checkpoint: Checkpoint
+
+
+Action = Literal["create", "save", "release", "delete"]
+
+
+class Write(msgspec.Struct, frozen=True, tag=True):
+    """Changes a stored room. The response is False if the host does not own it. A creation counts as a heartbeat.
+
+    ``owned_since`` is the serial at which the ownership began. The host may have had an earlier room of that name.
+    """
+
+    room: RoomKey
+    action: Action
+    stamp: Stamp
+    owned_since: int
+    checkpoint: Checkpoint | None = None
+
+
+class Lookup(msgspec.Struct, frozen=True, tag=True):
+    """Asks about rooms. The response has a ``Summary`` of each one that is stored."""
+
+    rooms: list[RoomKey]
+
+
+class Summary(msgspec.Struct, frozen=True):
+    """What other nodes need to know of a stored room."""
+
+    room: RoomKey
+    saved_at: float
+    sessions: list[str]
+    is_finished: bool
+
+
+StoreRequest = Heartbeat | Claim | Write | Lookup
+RESPONSE_TYPES: Final[dict[type, Any]] = {Heartbeat: Survey, Claim: Claimed | None, Write: bool, Lookup: list[Summary]}
+
+SendRequest = Callable[[StoreRequest], Coroutine[Any, Any, Any]]
+"""Returns the store's response to a request, or raises ``RelayError``."""

@@ -1,0 +1,228 @@
+"""The runner of a checkpointed room. It pauses the room, and keeps its end from the members until that is stored."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any, Final
+
+import attrs
+import msgspec
+
+from relay import errors
+from relay.core.rooms import migration
+from relay.core.rooms.checkpoints.requests import FORMAT, RESUMABLE_S, Checkpoint, Claimed
+from relay.core.rooms.checkpoints.store_client import lease_time
+from relay.core.rooms.messages import PrepareMigration
+from relay.core.rooms.room_types import RoomType
+from relay.core.rooms.runner import RoomEnvironment, RoomRunner
+from relay.core.rooms.snapshots import MemberState
+from relay.wire import rooms
+from relay.wire.message import Message
+from relay.wire.rooms import Seat
+
+ROLLBACK: Final = "$rollback"
+"""The event that tells a member that play has gone back to a checkpoint."""
+RETURN_S_MIN: Final = 30.0
+"""How long the members have to return after a pause, however short the room's ``hold_s`` is."""
+PAUSED_EVENTS_MAX: Final = 10_000
+"""The number of events that wait while a room is paused. Only the application's own tasks can send any meanwhile."""
+
+
+def _do_nothing() -> None:
+    pass
+
+
+@attrs.define
+class Standing:
+    """What a room's ``Ownership`` shares with its runner. The times are those of ``lease_time``.
+
+    Attributes:
+        owned_until: When another host might claim the room.
+        saved_until: When its checkpoint is overdue.
+        is_leaving: Whether it is being released, or has been lost. This is never undone.
+        unaware: The IDs of the members that have confirmed no state since the latest rollback.
+    """
+
+    owned_until: float = -math.inf
+    saved_until: float = -math.inf
+    is_leaving: bool = False
+    rollbacks: int = 0
+    unaware: set[str] = attrs.Factory(set)
+    save_soon: Callable[[], None] = _do_nothing
+
+
+class CheckpointedRunner(RoomRunner):
+    """Runs a room for as long as its ``standing`` allows. The room's ``Ownership`` calls ``closed``."""
+
+    def __init__(
+        self, environment: RoomEnvironment, kind: RoomType, realm: str, name: str, ended: Callable[[], object]
+    ) -> None:
+        self.standing = Standing()
+        self._held_events: list[tuple[str, Message]] = []
+        self._running_callbacks = 0
+        self._told_sessions: set[str] = set()
+        super().__init__(environment, kind, realm, name, ended)
+
+    @property
+    def is_owned(self) -> bool:
+        """Whether no other host can have claimed the room."""
+        return lease_time(self.environment.hub.clock) < self.standing.owned_until
+
+    @property
+    def is_paused(self) -> bool:
+        standing = self.standing
+        if self.closing or standing.is_leaving:
+            return True
+        return lease_time(self.environment.hub.clock) >= min(standing.owned_until, standing.saved_until)
+
+    @property
+    def wire_tick(self) -> int:
+        """Clients discard ticks that they have passed, so each rollback begins a new range of them."""
+        return self.standing.rollbacks * rooms.ROLLBACK_TICKS + self.tick
+
+    # --- saving and restoring -----------------------------------------------------------------------------------------
+
+    def create_checkpoint(self) -> Checkpoint:
+        """Serialize the room. Raises ``RelayError`` if it is too large or the application's code fails."""
+        return Checkpoint(
+            format=FORMAT,
+            saved_at=self.environment.hub.unix_time(),
+            sessions=list(self.occupants),
+            room=msgspec.msgpack.encode(migration.serialize_room(self, is_checkpoint=True)),
+            creator=self.creator,
+            rollbacks=self.standing.rollbacks,
+            unaware=set(self.standing.unaware),
+            interruption=self.interruption if self.closing else None,
+        )
+
+    def restore(self, claimed: Claimed) -> None:
+        """Load a checkpoint into this new runner. Raises ``RelayError``."""
+        checkpoint = claimed.checkpoint
+        if checkpoint.format > FORMAT:
+            raise errors.Unsupported("a later version of relay has saved it; upgrade this node")
+        migration.restore_room(self, msgspec.msgpack.decode(checkpoint.room, type=PrepareMigration))
+        self.creator = checkpoint.creator
+        age_s = max(0.0, self.environment.hub.unix_time() - checkpoint.saved_at)
+        self.started_at -= age_s  # The clients' estimates of the room's clock have run on.
+        self._await_members()
+
+        self.standing.rollbacks = claimed.stamp.rollbacks
+        self.standing.unaware = checkpoint.unaware
+        if claimed.stamp.rollbacks > checkpoint.rollbacks:
+            self.standing.unaware = {occupant.member.id for occupant in self.occupants.values()}
+
+        if checkpoint.interruption is not None:
+            self.close(checkpoint.interruption)
+        elif claimed.stamp.is_finished:
+            self.close("unsaved")
+        elif age_s > RESUMABLE_S:
+            self.close("expired")
+
+    # --- playing ------------------------------------------------------------------------------------------------------
+
+    def step(self) -> None:
+        if not self.is_paused:
+            self._announce_rollback()
+            super().step()
+            return
+        self.stop()
+        self.start()
+        if self.tick:  # A new room only waits for its first checkpoint.
+            self._await_members()
+
+    def call(self, method: str, *argument: object, function: Callable[..., Any] | None = None) -> Any:
+        self._running_callbacks += 1
+        try:
+            return super().call(method, *argument, function=function)
+        finally:
+            self._running_callbacks -= 1
+            self.send_events_if_playing()
+
+    def send_heartbeat(self, occupant: MemberState) -> bool:
+        """Stay silent while paused, or gateways would send moves here although the room may run elsewhere."""
+        return self.is_paused or super().send_heartbeat(occupant)
+
+    def remove(self, occupant: MemberState, reason: str) -> None:
+        super().remove(occupant, reason)
+        self.standing.save_soon()
+
+    def _await_members(self) -> None:
+        self.holds_seats_until = self.environment.hub.clock.seconds() + max(self.settings.hold_s, RETURN_S_MIN)
+
+    def _complete_join(self, occupant: MemberState) -> Seat:
+        self._announce_rollback()
+        return super()._complete_join(occupant)
+
+    def _announce_rollback(self) -> None:
+        """Tell each session of a member once, until the member confirms a state and so proves to be listening."""
+        standing = self.standing
+        if not standing.unaware:
+            return
+        unaware = [each for each in self.occupants.values() if each.member.id in standing.unaware and not each.base]
+        standing.unaware = {occupant.member.id for occupant in unaware}
+        self._told_sessions.intersection_update(self.occupants)
+        for occupant in unaware:
+            if occupant.member.away or occupant.session in self._told_sessions:
+                continue
+            event = self._encode_event(occupant, rooms.EVENT, ROLLBACK, standing.rollbacks)
+            if self.environment.nodes.to_session(self.realm, self.name, occupant.session, event):
+                self._told_sessions.add(occupant.session)
+
+    # --- events -------------------------------------------------------------------------------------------------------
+
+    def _send_event(self, occupant: MemberState, event_name: str, name: str, value: object = None) -> None:
+        """Hold the event until the running code returns, because that may announce a winner and then close the room."""
+        event = self._encode_event(occupant, event_name, name, value)
+        if not self._running_callbacks:
+            if event_name == rooms.EVENT and len(self._held_events) >= PAUSED_EVENTS_MAX and self.is_paused:
+                raise errors.Unavailable(f"{self.name} is paused, and too many events are waiting; try again later")
+            if not self._held_events:
+                self.environment.hub.clock.callLater(0, self.send_events_if_playing)
+        self._held_events.append((occupant.session, event))
+
+    def send_events_if_playing(self) -> None:
+        """Send the held events, unless the room is paused or its code is running."""
+        if self._held_events and not self._running_callbacks and not self.is_paused:
+            self.send_events()
+
+    def send_events(self) -> None:
+        """Send the held events."""
+        events = self._held_events
+        self._held_events = []
+        for session, event in events:
+            self.environment.nodes.to_session(self.realm, self.name, session, event)
+
+    # --- ending -------------------------------------------------------------------------------------------------------
+
+    def close(self, interruption: str = "") -> None:
+        super().close(interruption)
+        self.standing.save_soon()
+
+    def end(self, interruption: str = "") -> None:
+        """Close the room once its end has been stored."""
+        self.close(interruption)
+
+    def _send_snapshots(self, now: float) -> None:
+        if not self.closing and self.is_owned:
+            super()._send_snapshots(now)
+
+    def send_final_state(self) -> None:
+        """Send the last events and the final snapshot."""
+        self.send_events()
+        self.tick += 1
+        self.notify("view", self.environment.hub.clock.seconds() - self.started_at, function=super()._send_snapshots)
+
+    def dismiss_members(self) -> None:
+        self.stop()
+        super().dismiss_members()
+        self.send_events()
+        self._ended = _do_nothing
+
+    def abandon(self) -> None:
+        """Discard this copy of the room, without telling the application or the members."""
+        self.stop()
+        self.standing.is_leaving = True
+        self.standing.save_soon = _do_nothing
+        self._ended()
+        self.release_room()

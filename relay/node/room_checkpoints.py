@@ -1,0 +1,263 @@
+"""Stores the checkpoints of rooms in the key group that ``rooms.key_group`` names.
+
+    relay.internal.rooms.host/HOST            empty; each heartbeat changes its revision
+    relay.internal.rooms.owner/ROOM/REALM     a ``Stamp``
+    relay.internal.rooms.state/ROOM/REALM     a ``Checkpoint``
+
+Checkpoints contain hidden state and the keys of seats. Their prefix keeps them from every client, from the admin API
+and from a cluster's backups, also on the nodes of earlier versions.
+
+A stamp has a fixed size, so a room can be claimed, released and finished while the group is full. It begins with the
+host and the serial, so a comparison of bytes checks both the owner and the order of its writes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from struct import Struct
+from typing import Any, Final, NamedTuple
+
+import msgspec
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IReactorTime
+
+from relay import errors
+from relay.cluster.coordination.kv_client import KeyValueClient
+from relay.cluster.kv import internal_keys
+from relay.cluster.kv.commands import Compare, Delete, Put, Step, Txn
+from relay.cluster.routing.internal_rpc import Answer, InternalRpc
+from relay.core.rooms.checkpoints.requests import (
+    HEARTBEAT_S,
+    HOST_ID_BYTES,
+    RESPONSE_TYPES,
+    SILENT_S,
+    Checkpoint,
+    Claim,
+    Claimed,
+    Heartbeat,
+    Lookup,
+    RoomKey,
+    SendRequest,
+    Stamp,
+    StoreRequest,
+    Summary,
+    Survey,
+    Write,
+)
+from relay.node.service import NodeServices
+from relay.util.coroutines import start_coroutine
+
+PREFIX: Final = internal_keys.PREFIX + "rooms."
+HOSTS: Final = PREFIX + "host/"
+OWNERS: Final = PREFIX + "owner/"
+STATES: Final = PREFIX + "state/"
+NOBODY: Final = " " * HOST_ID_BYTES
+"""The host in the stamp of a room that has been released."""
+CREATION_SHARE_MAX: Final = 0.8
+"""No room is created above this share of the group's quota. The rest is for growing rooms, and for other keys."""
+COUNTED_GAP_S_MAX: Final = 1.5 * HEARTBEAT_S
+"""The most silence that one survey adds. After a longer gap, the store itself has probably been unavailable."""
+RPC_METHOD: Final = "room checkpoints"
+
+_STAMP: Final = Struct(f">{HOST_ID_BYTES}sQI?")
+
+
+class _Silence(NamedTuple):
+    revision: int
+    duration_s: float
+
+
+class CheckpointStore:
+    """Answers the requests of a node's hosts. ``open_keys`` may raise ``RelayError``."""
+
+    def __init__(self, open_keys: Callable[[], KeyValueClient], clock: IReactorTime) -> None:
+        self._open_keys = open_keys
+        self._clock = clock
+        self._silences: dict[str, _Silence] = {}
+        self._surveyed_at = clock.seconds()
+
+    async def answer(self, request: StoreRequest) -> object:
+        """Return the response to a request. Raises ``RelayError``."""
+        keys = self._open_keys()
+        match request:
+            case Heartbeat():
+                return await self._heartbeat(keys, request.host)
+            case Claim():
+                return await _claim(keys, request)
+            case Write():
+                return await _write(keys, request)
+            case Lookup():
+                return await _look_up(keys, request.rooms)
+
+    async def _heartbeat(self, keys: KeyValueClient, host: str) -> Survey:
+        try:
+            await keys.execute(Txn((Put(HOSTS + host, b""),)))
+        except errors.Full:
+            await self._depose_silent_hosts(keys)  # This makes space for the successor of a host.
+            raise
+        await self._depose_silent_hosts(keys)
+
+        alive = {pair.key.removeprefix(HOSTS) for pair in keys.state.keys.with_prefix(HOSTS)}
+        survey = Survey(set(), set())
+        for pair in keys.state.keys.with_prefix(OWNERS):
+            owner = pair.value[:HOST_ID_BYTES].decode()
+            if owner == host:
+                survey.owned.add(_room_of(pair.key))
+            elif owner not in alive:
+                survey.orphans.add(_room_of(pair.key))
+        return survey
+
+    async def _depose_silent_hosts(self, keys: KeyValueClient) -> None:
+        now = self._clock.seconds()
+        gap_s = min(now - self._surveyed_at, COUNTED_GAP_S_MAX)
+        self._surveyed_at = now
+
+        silences = {}
+        for pair in keys.state.keys.with_prefix(HOSTS):
+            earlier = self._silences.get(pair.key)
+            if earlier is not None and earlier.revision == pair.mod_revision:
+                silences[pair.key] = _Silence(pair.mod_revision, earlier.duration_s + gap_s)
+            else:
+                silences[pair.key] = _Silence(pair.mod_revision, 0.0)
+        self._silences = silences
+
+        for key, silence in silences.items():
+            if silence.duration_s >= SILENT_S:
+                await keys.execute(Txn((Delete(key),), (Compare(key, "mod", "=", silence.revision),)))
+
+
+async def _claim(keys: KeyValueClient, claim: Claim) -> Claimed | None:
+    owner = keys.state.keys.get(_key(OWNERS, claim.room))
+    if owner is None:
+        return None
+    previous = _decode_stamp(owner.value)
+    checkpoint = _read_checkpoint(keys, claim.room)  # It never changes without the stamp.
+    conditions = [Compare(owner.key, "mod", "=", owner.mod_revision)]
+    if previous.host != claim.host:
+        conditions.append(Compare(HOSTS + previous.host, "create", "=", 0))
+    elif previous.serial > claim.serial:
+        return None
+
+    has_lost_play = previous.host != NOBODY and checkpoint.interruption is None
+    stamp = Stamp(claim.host, claim.serial, previous.rollbacks + has_lost_play, previous.is_finished)
+    steps = Put(owner.key, _encode_stamp(stamp)), Put(HOSTS + claim.host, b"")
+    result = await keys.execute(Txn(steps, tuple(conditions)))
+    return Claimed(stamp, checkpoint) if result.succeeded else None
+
+
+async def _write(keys: KeyValueClient, write: Write) -> bool:
+    owner_key = _key(OWNERS, write.room)
+    state_key = _key(STATES, write.room)
+    stamp = write.stamp
+    conditions = [
+        Compare(owner_key, "value", ">", _stamp_prefix(stamp.host, write.owned_since)),
+        Compare(owner_key, "value", "<", _stamp_prefix(stamp.host, stamp.serial)),
+    ]
+    if write.action == "release":
+        stamp = msgspec.structs.replace(stamp, host=NOBODY)
+    steps: list[Step] = [Put(owner_key, _encode_stamp(stamp))]
+
+    if write.checkpoint is not None:
+        encoded = msgspec.msgpack.encode(write.checkpoint)
+        bytes_max = keys.state.limits.value_bytes_max
+        if len(encoded) > bytes_max:
+            raise errors.LimitExceeded(f"its checkpoint has {len(encoded)} bytes, and a key holds {bytes_max}")
+        steps.append(Put(state_key, encoded))
+    if write.action == "create":
+        _require_spare_space(keys)
+        conditions = [Compare(owner_key, "create", "=", 0)]
+        steps.append(Put(HOSTS + stamp.host, b""))
+    elif write.action == "delete":
+        steps = [Delete(owner_key), Delete(state_key)]
+
+    result = await keys.execute(Txn(tuple(steps), tuple(conditions)))
+    return result.succeeded
+
+
+async def _look_up(keys: KeyValueClient, rooms: list[RoomKey]) -> list[Summary]:
+    await keys.read_barrier()
+    summaries = []
+    for room in rooms:
+        owner = keys.state.keys.get(_key(OWNERS, room))
+        if owner is not None:
+            checkpoint = _read_checkpoint(keys, room)
+            is_finished = _decode_stamp(owner.value).is_finished
+            summaries.append(Summary(room, checkpoint.saved_at, checkpoint.sessions, is_finished))
+    return summaries
+
+
+def _require_spare_space(keys: KeyValueClient) -> None:
+    count, count_max, size, size_max = keys.usage()
+    if count > CREATION_SHARE_MAX * count_max or size > CREATION_SHARE_MAX * size_max:
+        raise errors.Full(f"no room is created while its keys are more than {CREATION_SHARE_MAX:.0%} full")
+
+
+def _read_checkpoint(keys: KeyValueClient, room: RoomKey) -> Checkpoint:
+    pair = keys.state.keys.get(_key(STATES, room))
+    assert pair is not None  # It is created and deleted together with the stamp.
+    return msgspec.msgpack.decode(pair.value, type=Checkpoint)
+
+
+def _key(prefix: str, room: RoomKey) -> str:
+    realm, name = room
+    return f"{prefix}{name}/{realm}"  # Only the realm can contain a slash.
+
+
+def _room_of(owner_key: str) -> RoomKey:
+    name, _, realm = owner_key.removeprefix(OWNERS).partition("/")
+    return realm, name
+
+
+def _encode_stamp(stamp: Stamp) -> bytes:
+    return _STAMP.pack(stamp.host.encode(), stamp.serial, stamp.rollbacks, stamp.is_finished)
+
+
+def _decode_stamp(encoded: bytes) -> Stamp:
+    host, serial, rollbacks, is_finished = _STAMP.unpack_from(encoded)
+    return Stamp(host.decode(), serial, rollbacks, is_finished)
+
+
+def _stamp_prefix(host: str, serial: int) -> bytes:
+    """Return bytes that sort just before every stamp with this host and serial."""
+    return host.encode() + serial.to_bytes(8)
+
+
+# --- workers ----------------------------------------------------------------------------------------------------------
+
+
+def connect_to_store(node: NodeServices) -> SendRequest:
+    """Return the function through which this process reaches the checkpoints. Only the first worker has the keys."""
+    store = CheckpointStore(partial(node.open_keys, node.config.rooms.key_group), node.reactor)
+    if node.worker is None:
+        return store.answer
+
+    from relay.node.workers.links import WorkerLinkService
+
+    rpc = node[WorkerLinkService].rpc
+    if not node.owns_data:
+        return partial(_ask_first_worker, rpc)
+    rpc.register(RPC_METHOD, StoreRequest, lambda _, request, answer: start_coroutine(_serve(store, request, answer)))
+    return store.answer
+
+
+async def _serve(store: CheckpointStore, request: StoreRequest, answer: Answer) -> None:
+    try:
+        response = await store.answer(request)
+    except errors.RelayError as error:
+        answer(None, error)
+    else:
+        answer(response, None)
+
+
+async def _ask_first_worker(rpc: InternalRpc, request: StoreRequest) -> object:
+    answered: Deferred[Any] = Deferred(lambda _: rpc.abandon(number))
+
+    def done(response: object, error: errors.RelayError | None) -> None:
+        if error is None:
+            answered.callback(response)
+        else:
+            answered.errback(error)
+
+    number = rpc.request(0, RPC_METHOD, request, RESPONSE_TYPES[type(request)], done)
+    return await answered

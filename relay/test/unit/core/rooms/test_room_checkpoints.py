@@ -1,0 +1,389 @@
+"""Tests for checkpointed rooms on two hosts and a gate, with the real key-value state machine behind faulty links."""
+
+import msgspec
+from twisted.internet.defer import Deferred
+
+from relay import errors
+from relay.cluster.coordination.kv_client import KeyValueClient
+from relay.cluster.kv.machine import KeyValueMachine
+from relay.cluster.raft.types import Entry
+from relay.core.rooms.checkpoints.keeper import RESTORE_AGAIN_S, UNRESTORABLE_S_MAX
+from relay.core.rooms.checkpoints.ownership import WRITE_S
+from relay.core.rooms.checkpoints.requests import RESUMABLE_S, SILENT_S, Claim, Write
+from relay.core.rooms.room_types import RoomType
+from relay.node.room_checkpoints import HOSTS, OWNERS, STATES, CheckpointStore
+from relay.rooms import Room, checkpointed
+from relay.test.support.fixtures.rooms import LINK_S, RoomCase
+from relay.wire import kinds
+
+EVERY_S = 10
+RECOVERY_S = SILENT_S + 3
+ROOM = "game.one"
+
+
+class Moves(msgspec.Struct):
+    moves: list[str] = []
+
+
+@checkpointed(every_s=EVERY_S)
+class Match(Room):
+    pattern = "game.*"
+    rate = 10
+    hold_s = 1
+    state: Moves
+    case = None
+
+    def created(self):
+        self.state = Moves()
+
+    def asked(self, member, name, value):
+        self.state.moves.append(name * (value or 1))
+        self.case.during_move()
+        if name == "win":
+            self.send("won")
+            self.close()
+
+    def closed(self):
+        return self.case.store_result((self.interruption, self.state.moves))
+
+
+class Levels(Moves, kw_only=True):
+    level: int
+
+
+class IncompatibleMatch(Match):
+    state: Levels
+
+
+class Log:
+    """Applies each command after a moment."""
+
+    def __init__(self, machine, clock):
+        self._machine = machine
+        self._clock = clock
+        self._index = 0
+
+    def propose(self, data, done):
+        self._index += 1
+        entry = Entry(term=1, index=self._index, data=data)
+        self._clock.callLater(LINK_S, lambda: done(self._machine.apply([entry])[0], None))
+
+    def read_index(self, done):
+        done(None, None)
+
+
+class CheckpointCase(RoomCase):
+    """Ann plays through the gate, in a room on ``home``. The requests of the nodes in ``cut`` go to ``delayed``."""
+
+    count = 3
+
+    def setUp(self):
+        self.keys = None
+        self.cut = set()
+        self.delayed = []
+        self.results = []
+        self.patch(Match, "case", self)
+        self.start(Match)
+        self.nodes[-1].draining = True
+        self.ann = self.player("ann")
+        self.ann.join(ROOM)
+        self.spare, self.home = sorted(self.nodes[:2], key=lambda node: len(node.rooms.host.runners))
+
+    def connect_to_checkpoints(self, number, core):
+        if self.keys is None:
+            machine = KeyValueMachine()
+            self.keys = KeyValueClient(machine, Log(machine, self.clock), self.clock)
+        store = self.store = CheckpointStore(lambda: self.keys, self.clock)
+
+        async def send(request):
+            if number in self.cut:
+                self.delayed.append(request)
+                await Deferred()
+            return await store.answer(request)
+
+        return send
+
+    def during_move(self):
+        pass
+
+    def store_result(self, result):
+        self.results.append(result)
+
+    def kill(self, node):
+        node.links.disconnect()
+        node.rooms.stop()
+
+    def deliver(self, request):
+        response = Deferred.fromCoroutine(self.store.answer(request))
+        self.wait(0.05)
+        return self.successResultOf(response)
+
+    def stored(self, prefix=STATES):
+        return list(self.keys.state.keys.with_prefix(prefix))
+
+    def set_limits(self, **limits):
+        self.keys.state.limits = msgspec.structs.replace(self.keys.state.limits, **limits)
+
+    def moves(self, player=None):
+        self.wait(0.2)
+        return (player or self.ann).read()["moves"]
+
+    def events(self):
+        self.ann.read()
+        return self.ann.events
+
+    def problems(self, node):
+        return " ".join(problem.message for problem in node.rooms.problems.current())
+
+    def age_checkpoints(self, seconds):
+        for node in self.nodes:
+            node.core.set_clock(seconds)
+
+
+class CrashTests(CheckpointCase):
+    def test_play_goes_back_to_the_checkpoint_and_the_player_is_told(self):
+        self.ann.ask("kept")
+        self.wait(EVERY_S + 2)
+        self.ann.ask("undone")
+        self.assertEqual(self.moves(), ["kept", "undone"])
+        self.kill(self.home)
+        self.wait(RECOVERY_S)
+        self.ann.ask("new")
+        self.assertEqual(self.moves(), ["kept", "new"])
+        self.assertEqual(self.events(), [("$rollback", 1)])
+        self.assertEqual(self.ann.updates[-1].tick >> 32, 1)
+
+    def test_clock_of_the_room_includes_the_outage(self):
+        self.kill(self.home)
+        self.wait(RECOVERY_S)
+        self.ann.read()
+        self.assertGreater(self.ann.updates[-1].time, RECOVERY_S)
+
+    def test_player_of_the_dead_node_regains_a_seat_that_was_just_confirmed(self):
+        bob = self.player("bob", self.home.links.node_id)
+        key = bob.call("join", room=ROOM)["key"]
+        self.kill(self.home)
+        bob = self.player("bob")
+        self.assertRaises(errors.Unavailable, bob.join, ROOM, key=key)
+        self.wait(RECOVERY_S + 5 * Match.hold_s)
+        bob.join(ROOM, key=key)
+        bob.read()
+        self.assertEqual(bob.events, [("$rollback", 1)])
+
+    def test_name_of_an_orphan_is_not_given_away(self):
+        self.kill(self.home)
+        self.assertRaises(errors.Unavailable, self.player("bob").join, ROOM)
+
+    def test_room_that_never_existed_is_not_found(self):
+        self.assertRaises(errors.NotFound, self.player("bob").join, "game.other", create=False)
+
+    def test_gate_waits_until_a_host_has_capacity(self):
+        self.spare.draining = True
+        self.kill(self.home)
+        self.wait(20)
+        self.assertEqual(self.homes(), [])
+        self.spare.draining = False
+        self.wait(2)
+        self.assertEqual(self.events(), [("$rollback", 1)])
+
+    def test_gate_reports_a_room_that_has_left_the_store(self):
+        self.kill(self.home)
+        self.keys.state.delete([pair.key for pair in self.stored(OWNERS) + self.stored()])
+        self.wait(15)
+        self.assertEqual(self.events(), [("lost", None)])
+
+    def test_old_match_is_closed_instead_of_resumed(self):
+        self.kill(self.home)
+        self.age_checkpoints(RESUMABLE_S)
+        self.wait(RECOVERY_S)
+        self.assertEqual(self.results, [("expired", [])])
+        self.assertEqual((self.stored(), len(self.stored(HOSTS))), ([], 2))
+
+
+class FencingTests(CheckpointCase):
+    def test_host_without_the_store_pauses_before_another_takes_over(self):
+        self.cut.add(self.home.links.node_id)
+        self.wait(SILENT_S - 0.4)
+        self.assertRaises(errors.Unavailable, self.ann.ask, "refused")
+        (stale,) = self.home.rooms.host.runners.values()
+        self.assertEqual((self.spare.rooms.host.runners, stale.room.state.moves), ({}, []))
+
+        self.wait(3)
+        for _ in range(12):  # The paused copy must never attract the gate again.
+            self.ann.ask("new")
+            self.wait(0.1)
+        self.cut.clear()
+        self.wait(6)
+        self.assertEqual((self.homes(), self.results), ([self.spare.links.node_id], []))
+
+    def test_move_is_not_confirmed_if_the_process_was_suspended_in_it(self):
+        bob = self.player("bob", self.home.links.node_id)
+        bob.join(ROOM)
+        self.during_move = lambda: setattr(self.clock, "rightNow", self.clock.seconds() + SILENT_S)
+        self.assertEqual(self.assertRaises(errors.Unavailable, bob.ask, "late").outcome, "unknown")
+
+    def test_outage_of_the_store_loses_nothing(self):
+        self.ann.ask("kept")
+        self.cut.update((1, 2, 3))
+        self.wait(20)
+        self.cut.clear()
+        self.wait(6)
+        self.ann.ask("new")
+        self.assertEqual((self.moves(), self.events()), (["kept", "new"], []))
+
+    def test_room_of_a_living_host_cannot_be_claimed(self):
+        self.assertIsNone(self.deliver(Claim(("default", ROOM), "another host", 1)))
+
+    def test_one_of_two_hosts_recovers_a_room(self):
+        self.nodes[-1].draining = False
+        self.kill(self.home)
+        while not self.homes():
+            self.wait(0.05)
+        self.wait(0.05)
+        self.assertEqual(len(self.homes()), 1)
+
+    def test_delayed_save_does_not_revive_a_finished_match(self):
+        self.wait(EVERY_S - 0.5)
+        self.cut.add(self.home.links.node_id)
+        self.wait(1)
+        self.cut.clear()
+        self.wait(5)
+        self.store_result = lambda result: Deferred()
+        self.ann.ask("win")
+        (save,) = [request for request in self.delayed if isinstance(request, Write)]
+        self.assertFalse(self.deliver(save))
+
+
+class ReleaseTests(CheckpointCase):
+    def test_stop_loses_nothing(self):
+        self.ann.ask("kept")
+        self.home.rooms.checkpoints.release_all()
+        self.wait(0.1)
+        self.assertFalse(self.home.rooms.checkpoints.has_rooms())
+        self.assertRaises(errors.Unavailable, self.ann.ask, "refused")
+        self.kill(self.home)
+        self.wait(1.5)
+        self.ann.ask("new")
+        self.assertEqual((self.moves(), self.events(), self.results), (["kept", "new"], [], []))
+
+    def test_drain_moves_a_room_only_if_another_host_has_capacity(self):
+        self.home.draining = self.spare.draining = True
+        self.wait(3)
+        self.ann.ask("kept")
+        self.spare.draining = False
+        self.wait(3)
+        self.assertEqual((self.homes(), self.moves()), ([self.spare.links.node_id], ["kept"]))
+
+    def test_reloaded_room_is_still_saved(self):
+        self.assertEqual(self.home.rooms.host.reload("default", ROOM), [])
+        self.ann.ask("kept")
+        self.wait(EVERY_S)
+        self.assertIn(b"kept", self.stored()[0].value)
+
+    def test_room_of_a_release_without_checkpoints_gets_them_when_it_migrates(self):
+        plain = type("Plain", (Match,), {"_relay_checkpoint_s": None})
+        self.spare.rooms._room_types.by_pattern["game.*"] = RoomType(plain)
+        bob = self.player("bob")
+        bob.join("game.two")
+        self.assertEqual(len(self.stored()), 1)
+        self.spare.draining = True
+        self.wait(2.5)
+        bob.ask("new")
+        self.assertEqual(len(self.stored()), 2)
+
+    def deploy_incompatible_release(self):
+        self.spare.rooms._room_types.by_pattern["game.*"] = RoomType(IncompatibleMatch)
+        self.ann.ask("kept")
+        self.home.rooms.checkpoints.release_all()
+        self.wait(5)
+        self.assertEqual(len(self.flushLoggedErrors(msgspec.ValidationError)), 1)
+
+    def test_checkpoint_waits_for_a_release_that_can_restore_it(self):
+        self.deploy_incompatible_release()
+        self.assertIn("`level`", self.problems(self.spare))
+        self.spare.rooms._room_types.by_pattern["game.*"] = RoomType(Match)
+        self.wait(RESTORE_AGAIN_S)
+        self.ann.ask("new")
+        self.assertEqual((self.moves(), self.events()), (["kept", "new"], []))
+
+    def test_checkpoint_that_nobody_can_restore_expires(self):
+        self.deploy_incompatible_release()
+        self.age_checkpoints(UNRESTORABLE_S_MAX)
+        self.wait(RESTORE_AGAIN_S)
+        self.flushLoggedErrors(msgspec.ValidationError)
+        self.assertEqual(self.stored(), [])
+
+
+class FinishTests(CheckpointCase):
+    def test_finished_match_is_deleted_and_its_name_is_free(self):
+        self.ann.ask("win")
+        self.assertEqual((self.moves(), self.events()), (["win"], [("won", None), ("closed", None)]))
+        self.assertEqual((self.results, self.stored(), self.stored(OWNERS)), ([("", ["win"])], [], []))
+        self.ann.join(ROOM)
+
+    def test_nobody_learns_of_an_end_that_is_not_stored(self):
+        self.cut.add(self.home.links.node_id)
+        self.assertEqual(self.assertRaises(errors.Unavailable, self.ann.ask, "win").outcome, "unknown")
+        self.assertEqual((self.moves(), self.events(), self.results), ([], [], []))
+
+    def test_another_host_repeats_an_unfinished_closed(self):
+        self.store_result = lambda result: Deferred()
+        self.ann.ask("win")
+        del self.store_result
+        self.kill(self.home)
+        self.wait(RECOVERY_S)
+        self.assertEqual((self.results, self.homes(), self.stored()), ([("", ["win"])], [], []))
+
+    def test_closed_is_repeated_until_it_returns(self):
+        self.store_result = lambda result: 1 / 0
+        self.ann.ask("win")
+        self.assertTrue(self.flushLoggedErrors(ZeroDivisionError))
+        del self.store_result
+        self.wait(3)
+        self.assertEqual((self.results, self.stored()), ([("", ["win"])], []))
+
+
+class SpaceTests(CheckpointCase):
+    def fill_store(self):
+        self.set_limits(bytes_max=self.keys.state.keys.bytes)
+
+    def test_room_pauses_while_its_checkpoint_is_overdue(self):
+        self.fill_store()
+        self.ann.ask("kept")
+        self.wait(EVERY_S + WRITE_S)
+        self.assertRaises(errors.Unavailable, self.ann.ask, "refused")
+        self.assertIn("rooms.key_group", self.problems(self.home))
+        self.set_limits(bytes_max=1_000_000)
+        self.wait(1)
+        self.ann.ask("new")
+        self.assertEqual(self.moves(), ["kept", "new"])
+
+    def test_match_finishes_in_a_full_store_once_its_result_is_stored(self):
+        self.fill_store()
+        storing = Deferred()
+        self.store_result = lambda result: storing
+        self.ann.client.send(kinds.PULL, "$room.ask", {"room": ROOM, "name": "win"})
+        self.assertEqual((self.moves(), self.events()), ([], []))
+        storing.callback(None)
+        self.assertEqual((self.moves(), self.events()[-1], self.stored()), (["win"], ("closed", None), []))
+
+    def test_no_room_is_created_in_a_store_that_is_nearly_full(self):
+        self.ann.ask("x", 9000)
+        self.wait(EVERY_S)
+        self.set_limits(bytes_max=11_000)
+        self.assertRaises(errors.Unavailable, self.player("bob").join, "game.two")
+        self.wait(1)
+        self.assertEqual((len(self.homes()), self.results), (1, []))
+
+    def test_room_that_outgrows_a_key_is_closed(self):
+        self.set_limits(value_bytes_max=1000)
+        self.ann.ask("x", 1000)
+        self.wait(EVERY_S + 1)
+        self.assertEqual(self.results, [("unsaved", ["x" * 1000])])
+        self.assertEqual(self.events(), [("closed", {"interruption": "unsaved"})])
+
+    def test_join_that_does_not_fit_fails_and_spares_the_match(self):
+        self.set_limits(value_bytes_max=1000)
+        self.assertRaises(errors.Unavailable, self.player("bob").join, ROOM, info="x" * 1000)
+        self.wait(EVERY_S + 2)
+        self.ann.ask("new")
