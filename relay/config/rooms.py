@@ -5,7 +5,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from relay.config._markers import NEEDS_RESTART
-from relay.config.types import Positive, PositiveSeconds, Seconds, Section, Text
+from relay.config.types import Count, Positive, PositiveSeconds, Seconds, Section, Text
 
 
 class Rooms(Section, frozen=True, kw_only=True):
@@ -16,7 +16,7 @@ class Rooms(Section, frozen=True, kw_only=True):
         Meta(description="subclasses of `Room`, as `module:attribute`; the same on all nodes"),
         NEEDS_RESTART,
     ] = ()
-    rooms_max: Annotated[Positive, Meta(description="rooms on this node")] = 1000
+    rooms_max: Annotated[Count, Meta(description="rooms on this node; 0: it is only a gate to rooms on others")] = 1000
     rooms_per_session_max: Annotated[Positive, Meta(description="rooms that one session is in")] = 4
     rooms_per_creator_max: Annotated[
         Positive, Meta(description="rooms on this node created by one user, or by one session without a user")
