@@ -85,6 +85,7 @@ class AliasTests(SynchronousTestCase):
         for operation, new, old in (
             ("node.refusals", "node rejections --search ann", "node refusals --search ann"),
             ("queue.workers", "admin queue consumers mail", "admin queue workers mail"),
+            ("queue.forget", "admin queue purge-results mail --yes", "admin queue forget mail --yes"),
             ("retained.list", "last-values list", "retained list"),
             ("retained.list", "admin last-values list", "admin retained list"),
             ("retained.delete", "last-values delete --channel a --yes", "retained delete --channel a --yes"),

@@ -608,6 +608,7 @@ NAMED = {
     "channel.remove": ({"channel": "news", "user": "bob"}, SUBSCRIBE),
     "procedure.show": ({"procedure": "sum"}, CALL),
     **{f"queue.{command}": ({"queue": "jobs"}, MANAGE) for command in ("peek", "requeue", "purge", "pause", "resume")},
+    "queue.forget": ({"queue": "jobs"}, MANAGE),
     "queue.remove": ({"queue": "jobs", "offsets": [1]}, MANAGE),
     **{f"queue.{command}": ({"queue": "jobs"}, MANAGE) for command in ("jobs", "workers")},
     **{f"queue.{command}": ({"queue": "jobs", "offset": 1}, MANAGE) for command in ("job", "cancel", "run")},
