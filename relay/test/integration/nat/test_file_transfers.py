@@ -78,7 +78,7 @@ class ClientToClientTests(Transfers):
         await self.client("r3")
         directs: list[Any] = []
         ann = await self.client("ann")
-        call = ann.direct
+        call = ann._conversations.call
         offered = receiver.offered
 
         async def record_conversation(*arguments: Any, **more: Any) -> Any:
@@ -89,7 +89,7 @@ class ClientToClientTests(Transfers):
             await until(lambda: directs and directs[-1].path == "direct")
             return await offered(user, offer)
 
-        self.patch(ann, "direct", record_conversation)
+        self.patch(ann._conversations, "call", record_conversation)
         self.patch(receiver, "offered", accept_once_direct)
         sent: set[str] = set()
         await send(ann, self.file(), "r3", on_progress=lambda progress: sent.add(progress.path))

@@ -54,7 +54,8 @@ class ServiceScene(Scene):
     async def application(self):
         """Start a program that accepts every invitation, and return the list of its conversations."""
         conversations = []
-        (await self.client(self.owner)).on_direct(conversations.append)
+        self.accept = mock.Mock(return_value=True)
+        (await self.client(self.owner)).on_direct(conversations.append, accept=self.accept)
         return conversations
 
     async def forwards(self):
@@ -74,18 +75,18 @@ class BesideAnApplicationTests(ServiceScene):
     @asyncio_test
     async def test_forward_does_not_disturb_the_application(self):
         await self.provider()
-        conversations = await self.application()
+        await self.application()
         port = await (await self.forwards()).forward(self.ssh, port=0)
         self.assertEqual(await self.first(port), b"1")
-        self.assertEqual(conversations, [])
+        self.accept.assert_not_called()
 
     @asyncio_test
     async def test_file_does_not_disturb_the_application(self):
         inbox = await self.receive_files(await self.client(self.owner))
-        conversations = await self.application()
+        await self.application()
         await self.send_file()
         self.assertTrue((inbox / "sent").exists())
-        self.assertEqual(conversations, [])
+        self.accept.assert_not_called()
 
     @asyncio_test
     async def test_file_bypasses_a_newer_client_that_is_silent(self):
