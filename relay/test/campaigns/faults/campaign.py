@@ -135,6 +135,9 @@ class Campaign:
         if need == "limits":
             has_them = has_plugin(self.options.nodes_python, "relay.core.queues.limiter")
             return None if has_them else "the installation of --python lacks the limits of queues"
+        if need == "matches":
+            has_them = has_plugin(self.options.nodes_python, "relay.node.room_checkpoints")
+            return None if has_them else "the installation of --python lacks checkpoints"
         if need != "network":
             return missing(need)
         return "--no-namespaces" if self.options.no_namespaces else missing("namespaces")
@@ -151,6 +154,9 @@ class Campaign:
             names.append("rollouts")
         if "limits" in needs and "node" in deployment.parts and not self._why_missing("limits"):
             names += ["limits", "long_jobs"]
+        if "matches" in needs and "node" in deployment.parts and not self._why_missing("matches"):
+            has_other_faults = any("matches" not in FAULTS[name].needs for name in self.options.how)
+            names = [*names, "matches"] if has_other_faults else ["matches"]
         self.workloads = {name: WORKLOADS[name](deployment) for name in names}
         deployment.workload_settings = await self._for_all(lambda workload: workload.prepare())
         deployment.start()

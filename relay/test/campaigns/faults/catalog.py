@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
@@ -16,6 +17,7 @@ from relay.test.campaigns.faults import (
     leader_faults,
     log_faults,
     long_jobs,
+    match_faults,
     member_faults,
     network_faults,
     process_faults,
@@ -32,6 +34,7 @@ from relay.test.campaigns.faults.key_groups import KeyGroups
 from relay.test.campaigns.faults.keys import Keys
 from relay.test.campaigns.faults.limited_queues import LimitedQueues
 from relay.test.campaigns.faults.locks import Locks
+from relay.test.campaigns.faults.matches import Matches
 from relay.test.campaigns.faults.messages import Messages
 from relay.test.campaigns.faults.mqtt import MqttDevices
 from relay.test.campaigns.faults.presence import Presence
@@ -83,6 +86,7 @@ WORKLOADS: Final = {
     "wills": Wills,
     "rollouts": rollouts.Rollouts,
     "long_jobs": long_jobs.LongJobs,
+    "matches": Matches,
     "limits": LimitedQueues,
 }
 
@@ -94,8 +98,8 @@ class Fault:
     Attributes:
         run: Injects the fault, and repairs it.
         target: The part that a deployment must have.
-        needs: The facilities without which it is skipped, with spaces: network, strace, mount, plugin, rollout or
-            limits.
+        needs: The facilities without which it is skipped, with spaces: network, strace, mount, plugin, rollout,
+            limits or matches.
         prepare: Runs before the round's clients start.
     """
 
@@ -123,6 +127,15 @@ _FAULTS: Final = (
     Fault("roll-term", partial(rollouts.roll, in_place=False), "node", "rollout"),
     Fault("roll-restart", partial(rollouts.roll, in_place=True), "node", "rollout"),
     Fault("roll-long", long_jobs.roll_three_times, "node", "rollout limits"),
+    Fault("match-kill", match_faults.kill_host, "node", "matches"),
+    Fault("match-kill-gate", match_faults.kill_gate, "peers", "matches"),
+    Fault("match-kill-worker", match_faults.kill_worker, "workers", "matches"),
+    Fault("match-kill-redis", match_faults.kill_redis, "single redis", "matches"),
+    Fault("match-stop", match_faults.pause_host, "node", "matches"),
+    Fault("match-cut", match_faults.cut_host, "peers", "matches network"),
+    Fault("match-full", match_faults.fill_keys, "node", "matches"),
+    Fault("match-roll-term", partial(match_faults.roll, signal_number=signal.SIGTERM), "node", "matches"),
+    Fault("match-roll-restart", partial(match_faults.roll, signal_number=signal.SIGUSR2), "node", "matches"),
     Fault("kill-all", process_faults.kill_all, "peers"),
     Fault("stop-long", process_faults.pause_long, "peers"),
     Fault("stop-all", process_faults.pause_all, "peers"),
@@ -187,6 +200,7 @@ COMMON_FAULTS: Final = (
     "stop-leader",
     "restart-leader",
     "roll-term",
+    "match-kill",
     "stop-long",
     "stop-holder",
     "kill-worker",

@@ -39,7 +39,7 @@ def create_parser() -> argparse.ArgumentParser:
     )
     add = parser.add_argument
     add("--on", type=partial(_parse_names, DEPLOYMENTS), default="cluster", help=f"all, or {','.join(DEPLOYMENTS)}")
-    add("--how", type=_parse_faults, default="all", help="all, common, or names of faults with commas")
+    add("--how", type=_parse_faults, default="all", help="all, common, matches, or names of faults with commas")
     add("--list", action="store_true", help="print the names of the faults")
     add("--parallel", type=_parse_count, default=1, help="deployments that run side by side")
     add("--rounds", type=int, default=0, help="default: one for each fault")
@@ -91,6 +91,8 @@ def _parse_names(known: Collection[str], text: str) -> list[str]:
 
 
 def _parse_faults(text: str) -> list[str]:
+    if text == "matches":
+        return [name for name, fault in FAULTS.items() if "matches" in fault.needs]
     return list(COMMON_FAULTS) if text == "common" else _parse_names(FAULTS, text)
 
 

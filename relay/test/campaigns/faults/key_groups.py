@@ -17,6 +17,8 @@ from relay.test.campaigns.faults.keys import Keys
 
 FULL_GROUP: Final = "full"
 FULL_KEYS: Final = ["a", "b", "c"]
+BUSY_GROUP: Final = "busy"
+GROUPS: Final = [{"name": BUSY_GROUP}, {"name": FULL_GROUP, "keys_max": len(FULL_KEYS), "bytes_max": 1000}]
 
 
 def has_key_groups(python: str) -> bool:
@@ -30,15 +32,14 @@ def has_key_groups(python: str) -> bool:
 class KeyGroups(Keys):
     """Works in the group ``busy``, and tries to overfill the group ``full`` during each fault."""
 
-    group = "busy"
+    group = BUSY_GROUP
 
     def __init__(self, deployment: Deployment) -> None:
         super().__init__(deployment)
         self._workers = 1
 
     async def prepare(self) -> dict[str, Any]:
-        full = {"name": FULL_GROUP, "keys_max": len(FULL_KEYS), "bytes_max": 1000}
-        return {"key_groups": [{"name": self.group}, full]}
+        return {"key_groups": GROUPS}
 
     async def open(self) -> None:
         await super().open()

@@ -42,6 +42,8 @@ RULES: Final = {
     "auth": {
         "order": ["jwt", "anonymous"],
         "jwt": [{"algorithms": ["HS256"], "secret": JWT_SECRET}],
-        "anonymous": {"permissions": {**_ALLOWED, "call": ["$admin.**", "$raft.**", "$keys.**", "$config.**"]}},
+        "anonymous": {
+            "permissions": {**_ALLOWED, "call": ["$admin.**", "$raft.**", "$keys.**", "$config.**", "match.*"]}
+        },
     },
 }

@@ -21,6 +21,7 @@ class KeyModelTests(ModelCase):
     def test_sessions_and_api_keys(self):
         run(KeyMachine, self.search, seed=1, examples=8, steps=8)
         self.assert_exercised("call for keys", "$admin for keys", "HTTP kv.list", "HTTP kv.save")
+        self.assert_exercised("listing beside a checkpoint")
 
 
 class JobModelTests(ModelCase):

@@ -7,6 +7,7 @@ import jwt
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, rule
 
+from relay.test.support.access import vault
 from relay.test.support.access.clients import Login, RelayClient
 from relay.test.support.access.comparison import Disagreement
 from relay.test.support.access.model import REALMS
@@ -30,6 +31,23 @@ DOCUMENT_OPERATIONS = {
     "kv.save": {"name": DOCUMENT, "text": "1"},
 }
 """The admin operations, each with the fields that it needs. They may find nothing, which is no refusal."""
+CHECKPOINT_REQUESTS = (
+    ("$raft.get", {"key": vault.STATE_KEY}),
+    ("$raft.put", {"key": vault.STATE_KEY, "value": ""}),
+    ("$raft.delete", {"key": vault.STATE_KEY}),
+    ("$raft.txn", {"then": [{"do": "get", "key": vault.STATE_KEY}]}),
+    ("$raft.txn", {"then": [], "compare": [{"key": vault.STATE_KEY, "what": "value", "relation": "<", "value": "a"}]}),
+    ("$admin.kv.show", {"key": vault.STATE_KEY}),
+)
+"""These fail for everybody."""
+LISTINGS = (
+    ("$raft.range", {}),
+    ("$raft.range", {"prefix": "relay.internal.", "stale": True}),
+    ("$admin.kv.list", {}),
+    ("$admin.kv.list", {"prefix": "relay.internal.rooms.state/"}),
+    ("$admin.kv.leases", {}),
+)
+"""These mention a checkpoint to nobody."""
 
 
 def prefix_of(group):
@@ -121,6 +139,7 @@ class KeyNodes(Nodes):
         self._is_started = False
         for node in self._nodes:
             node.config["key_groups"] = [{"name": group} for group in GROUPS[1:]]
+            node.config["rooms"] = {"classes": [f"{vault.__name__}:Vault"]}
             node.config["auth"] = {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}]}
             own_keys = [
                 {"name": f"key-{number}", "role": key.role, "realm": key.realm, "hash": hash_of(key.secret)}
@@ -133,7 +152,12 @@ class KeyNodes(Nodes):
             self._restart()
             for node in self._nodes:
                 wait_until(lambda node=node: self._has_all_groups(node), "the key groups to start", interval_s=0.1)
+            wait_until(self._create_vault, "a checkpointed room", interval_s=0.1)
             self._is_started = True
+
+    def _create_vault(self):
+        status, _ = self.request(self._nodes[0], ApiKey("admin", "").secret, "room.create", {"room": vault.ROOM})
+        return status in (200, 409)
 
     def _has_all_groups(self, node):
         return not any(group["error"] for group in self.operate("kv.groups", via=node)["groups"])
@@ -142,6 +166,10 @@ class KeyNodes(Nodes):
 class KeyClient(RelayClient):
     def may_call(self, name, arguments):
         return self._request("pull", name, arguments).get("error_name") != "denied"
+
+    def try_call(self, name, arguments):
+        reply = self._request("pull", name, arguments)
+        return "error_name" not in reply, reply
 
 
 class KeyMachine(RuleBasedStateMachine):
@@ -158,6 +186,15 @@ class KeyMachine(RuleBasedStateMachine):
         if actual != expected:
             raise Disagreement(f"{question} was {'allowed' if actual else 'refused'}", f"{who}: {subject}")
 
+    def look_for_checkpoints(self, who, try_call):
+        for name, arguments in CHECKPOINT_REQUESTS:
+            has_succeeded, _ = try_call(name, arguments)
+            self.compare("request for a checkpoint", who, name, False, has_succeeded)
+        for name, arguments in LISTINGS:
+            has_succeeded, reply = try_call(name, arguments)
+            self.search.counts["listing beside a checkpoint", "allowed" if has_succeeded else "refused"] += 1
+            self.compare("listing of a checkpoint", who, name, False, vault.ROOM in str(reply))
+
     @rule(holder=holders, realm=choice("default", *REALMS), node=numbers)
     def use_session(self, holder, realm, node):
         permissions = {"call": holder.call, "publish": holder.channels, "subscribe": holder.channels}
@@ -173,6 +210,7 @@ class KeyMachine(RuleBasedStateMachine):
                 expected = holder.may_operate(operation, group, realm)
                 is_allowed = client.may_call(f"$admin.{operation}", fields)
                 self.compare("$admin for keys", holder, f"{operation} {fields}", expected, is_allowed)
+            self.look_for_checkpoints(holder, client.try_call)
         finally:
             client.disconnect()
 
@@ -181,3 +219,11 @@ class KeyMachine(RuleBasedStateMachine):
         for operation, group, fields in requests(realm):
             status, _ = self.nodes.request(self.nodes[node], key.secret, operation, fields)
             self.compare(f"HTTP {operation}", key, fields, key.may_operate(operation, group, realm), status != 403)
+
+        def try_call(name, arguments):
+            operation = name.removeprefix("$admin.")
+            request = ("call", {"name": name, "body": arguments}) if operation == name else (operation, arguments)
+            status, reply = self.nodes.request(self.nodes[node], key.secret, *request)
+            return status == 200, reply
+
+        self.look_for_checkpoints(key, try_call)

@@ -13,6 +13,7 @@ from relay.node.checks.rooms import check_checkpoints
 from relay.node.cluster.backup import key_records
 from relay.node.rooms import RoomService
 from relay.rooms import Room, checkpointed
+from relay.test.support.access import vault
 from relay.test.support.fixtures.in_process import InProcessCase
 
 
@@ -46,7 +47,8 @@ class LoneNodeTests(InProcessCase):
 
     def test_backup_that_a_client_can_request_has_no_checkpoints(self):
         state = self.service.parts.open_keys("games").state
-        self.assertTrue(len(state.keys))
+        # The model of access tries to read a key of this form.
+        self.assertIsNotNone(state.keys.get(vault.STATE_KEY.replace(vault.ROOM, self.room.name)))
         self.assertEqual(key_records(state), [])
 
     def test_closed_room_is_freed_without_the_collector(self):
