@@ -109,7 +109,7 @@ class Room:
     """The players by ID, including disconnected ones."""
     watchers: dict[str, Member]
     """The spectators by ID."""
-    interruption: str = _Interruption()  # type: ignore[assignment]  # a descriptor
+    interruption: str
     """In ``closed``, why the match was cut short, such as "shutdown". It is "" if the room has called ``close``."""
     node: IConnectableNode
     runner: Runner
@@ -221,6 +221,9 @@ class Room:
         if key not in grids:
             grids[key] = Grid(things, radius)
         return grids[key].around(x, y)
+
+
+Room.interruption = _Interruption()  # type: ignore[assignment]  # a descriptor
 
 
 def checkpointed(*, every_s: float = 5.0) -> Callable[[RoomClass], RoomClass]:

@@ -138,13 +138,16 @@ class CheckpointKeeper:
         if isinstance(request, JoinRequest) and request.may_reserve and request.match.wish.key and room in runners:
             return RoomAccess(room[1], "")  # The matchmaker asks again, without making other joins wait for the store.
 
+        earlier_members = set()
+        if isinstance(request, JoinRequest) and room in runners:
+            earlier_members = {occupant.member.id for occupant in runners[room].occupants.values()}
         response = await answer()
         ownership = self._ownerships.get(room)
         if ownership is None or room not in runners:
             return response
         if isinstance(request, JoinRequest):
             if is_creation or isinstance(response, Seat):
-                await self._store_join(ownership, request)
+                await self._store_join(ownership, request, earlier_members)
             return response
 
         # The process may have been suspended within the room's code.
@@ -153,7 +156,7 @@ class CheckpointKeeper:
             raise errors.Unavailable(f"{room[1]} was paused while it handled the request", outcome="unknown")
         return response
 
-    async def _store_join(self, ownership: Ownership, request: JoinRequest) -> None:
+    async def _store_join(self, ownership: Ownership, request: JoinRequest, earlier_members: set[str]) -> None:
         is_saved = await ownership.save()
         runner = ownership.runner
         occupant = runner.occupants.get(request.match.session)
@@ -164,7 +167,7 @@ class CheckpointKeeper:
 
         if request.new:
             ownership.abandon()
-        elif occupant is not None and occupant.join_id and occupant.join_id == request.match.join_id:
+        elif occupant is not None and occupant.member.id not in earlier_members:
             if not runner.closing and not runner.standing.is_leaving:
                 runner.remove(occupant, "kicked")
         else:

@@ -13,10 +13,11 @@ from relay import errors
 from relay.core.rooms import migration
 from relay.core.rooms.checkpoints.requests import FORMAT, RESUMABLE_S, Checkpoint, Claimed
 from relay.core.rooms.checkpoints.store_client import lease_time
-from relay.core.rooms.messages import PrepareMigration
+from relay.core.rooms.messages import MatchRequest, PrepareMigration
 from relay.core.rooms.room_types import RoomType
 from relay.core.rooms.runner import RoomEnvironment, RoomRunner
 from relay.core.rooms.snapshots import MemberState
+from relay.rooms import Member
 from relay.wire import rooms
 from relay.wire.message import Message
 from relay.wire.rooms import Seat
@@ -25,6 +26,8 @@ ROLLBACK: Final = "$rollback"
 """The event that tells a member that play has gone back to a checkpoint."""
 RETURN_S_MIN: Final = 30.0
 """How long the members have to return after a pause, however short the room's ``hold_s`` is."""
+INFO_BYTES_MAX: Final = 32_768
+"""The size of all members' ``info``. Clients choose it, and could otherwise make a room too large to be saved."""
 PAUSED_EVENTS_MAX: Final = 10_000
 """The number of events that wait while a room is paused. Only the application's own tasks can send any meanwhile."""
 
@@ -101,7 +104,11 @@ class CheckpointedRunner(RoomRunner):
         checkpoint = claimed.checkpoint
         if checkpoint.format > FORMAT:
             raise errors.Unsupported("a later version of relay has saved it; upgrade this node")
-        migration.restore_room(self, msgspec.msgpack.decode(checkpoint.room, type=PrepareMigration))
+        try:
+            transfer = msgspec.msgpack.decode(checkpoint.room, type=PrepareMigration)
+        except msgspec.ValidationError as error:  # The room's code has set an invalid property, for example.
+            raise errors.BadBody(str(error)) from None
+        migration.restore_room(self, transfer)
         self.creator = checkpoint.creator
         age_s = max(0.0, self.environment.hub.unix_time() - checkpoint.saved_at)
         self.started_at -= age_s  # The clients' estimates of the room's clock have run on.
@@ -142,6 +149,13 @@ class CheckpointedRunner(RoomRunner):
     def send_heartbeat(self, occupant: MemberState) -> bool:
         """Stay silent while paused, or gateways would send moves here although the room may run elsewhere."""
         return self.is_paused or super().send_heartbeat(occupant)
+
+    def enter(self, member: Member, match: MatchRequest) -> Seat:
+        if member.info is not None:
+            infos = [member.info, *(occupant.member.info for occupant in self.occupants.values())]
+            if len(self.call("save", infos, function=msgspec.msgpack.encode)) > INFO_BYTES_MAX:
+                raise errors.LimitExceeded(f"the info of a room's members may have {INFO_BYTES_MAX} bytes; send less")
+        return super().enter(member, match)
 
     def remove(self, occupant: MemberState, reason: str) -> None:
         super().remove(occupant, reason)

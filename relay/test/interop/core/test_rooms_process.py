@@ -27,8 +27,10 @@ ARENA = EXAMPLES / "arena"
 PATIENT = """
 from arena import Arena
 
-class Patient(Arena):
+class Checkpointed(Arena):
     hold_s = 600
+
+class Patient(Checkpointed):
     _relay_checkpoint_s = None  # It migrates instead, as the rooms of a mesh do.
 """
 
@@ -134,7 +136,7 @@ class PageTests(ArenaCase):
 
     def test_page_goes_on_after_its_node_is_killed(self):
         require("chromium")
-        node = self.create_node(rooms={"classes": ["arena:Arena"]}, store={"kind": "sqlite"})
+        node = self.create_node(rooms={"classes": ["patient:Checkpointed"]}, store={"kind": "sqlite"})
         node.config["listeners"][0]["http"] = {"files": str(ARENA / "public")}
         node.start()
         tab = browsers.Tab()

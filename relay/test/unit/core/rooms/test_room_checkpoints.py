@@ -5,11 +5,12 @@ from twisted.internet.defer import Deferred
 
 from relay import errors
 from relay.cluster.coordination.kv_client import KeyValueClient
+from relay.cluster.kv.commands import Delete, Put, Txn
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.raft.types import Entry
 from relay.core.rooms.checkpoints.keeper import RESTORE_AGAIN_S, UNRESTORABLE_S_MAX
 from relay.core.rooms.checkpoints.ownership import WRITE_S
-from relay.core.rooms.checkpoints.requests import RESUMABLE_S, SILENT_S, Claim, Write
+from relay.core.rooms.checkpoints.requests import RESUMABLE_S, SILENT_S, Claim, Heartbeat, Stamp, Write
 from relay.core.rooms.room_types import RoomType
 from relay.node.room_checkpoints import HOSTS, OWNERS, STATES, CheckpointStore
 from relay.rooms import Room, checkpointed
@@ -209,9 +210,9 @@ class FencingTests(CheckpointCase):
         self.assertEqual((self.spare.rooms.host.runners, stale.room.state.moves), ({}, []))
 
         self.wait(3)
-        for _ in range(12):  # The paused copy must never attract the gate again.
-            self.ann.ask("new")
-            self.wait(0.1)
+        self.home.rooms.host.send_heartbeats(include_all=True)  # The paused copy must not attract the gate.
+        self.clock.advance(LINK_S)
+        self.ann.ask("new")
         self.cut.clear()
         self.wait(6)
         self.assertEqual((self.homes(), self.results), ([self.spare.links.node_id], []))
@@ -224,8 +225,12 @@ class FencingTests(CheckpointCase):
 
     def test_outage_of_the_store_loses_nothing(self):
         self.ann.ask("kept")
+        self.cut.add(self.home.links.node_id)
+        self.wait(1)
         self.cut.update((1, 2, 3))
         self.wait(20)
+        self.cut.remove(self.spare.links.node_id)  # It must not count the outage against the owner.
+        self.wait(2)
         self.cut.clear()
         self.wait(6)
         self.ann.ask("new")
@@ -234,13 +239,31 @@ class FencingTests(CheckpointCase):
     def test_room_of_a_living_host_cannot_be_claimed(self):
         self.assertIsNone(self.deliver(Claim(("default", ROOM), "another host", 1)))
 
-    def test_one_of_two_hosts_recovers_a_room(self):
-        self.nodes[-1].draining = False
-        self.kill(self.home)
-        while not self.homes():
-            self.wait(0.05)
-        self.wait(0.05)
-        self.assertEqual(len(self.homes()), 1)
+    def test_only_one_of_two_simultaneous_claims_succeeds(self):
+        self.spare.draining = True
+        self.home.rooms.checkpoints.release_all()
+        self.wait(0.1)
+        first = Deferred.fromCoroutine(self.store.answer(Claim(("default", ROOM), "a first host", 1)))
+        self.assertIsNone(self.deliver(Claim(("default", ROOM), "another host", 1)))
+        self.assertIsNotNone(self.successResultOf(first))
+
+    def test_other_hosts_can_neither_overwrite_nor_recreate_a_room(self):
+        for host in ("!" * 12, "~" * 12):  # They sort before and after the owner.
+            for action in ("create", "save", "release", "delete"):
+                self.assertFalse(self.deliver(Write(("default", ROOM), action, Stamp(host, 1000), 0)))
+
+    def test_heartbeat_that_overtakes_a_deposition_prevents_it(self):
+        self.deliver(Heartbeat("a slow host."))
+        execute = self.keys.execute
+
+        async def overtake(operation):
+            if operation.then == (Delete(HOSTS + "a slow host."),):
+                await execute(Txn((Put(HOSTS + "a slow host.", b""),)))
+            return await execute(operation)
+
+        self.keys.execute = overtake
+        self.wait(RECOVERY_S)
+        self.assertGreater(self.keys.state.keys.get(HOSTS + "a slow host.").version, 1)
 
     def test_delayed_save_does_not_revive_a_finished_match(self):
         self.wait(EVERY_S - 0.5)
@@ -265,6 +288,11 @@ class ReleaseTests(CheckpointCase):
         self.wait(1.5)
         self.ann.ask("new")
         self.assertEqual((self.moves(), self.events(), self.results), (["kept", "new"], [], []))
+
+    def test_room_accepts_no_move_while_it_is_being_released(self):
+        self.cut.add(self.home.links.node_id)
+        self.home.rooms.checkpoints.release_all()
+        self.assertRaises(errors.Unavailable, self.ann.ask, "refused")
 
     def test_drain_moves_a_room_only_if_another_host_has_capacity(self):
         self.home.draining = self.spare.draining = True
@@ -306,6 +334,12 @@ class ReleaseTests(CheckpointCase):
         self.ann.ask("new")
         self.assertEqual((self.moves(), self.events()), (["kept", "new"], []))
 
+    def test_invalid_property_is_a_problem(self):
+        self.home.rooms.host.runners["default", ROOM].room.properties["teams"] = []
+        self.home.rooms.checkpoints.release_all()
+        self.wait(2)
+        self.assertIn("properties", self.problems(self.spare))
+
     def test_checkpoint_that_nobody_can_restore_expires(self):
         self.deploy_incompatible_release()
         self.age_checkpoints(UNRESTORABLE_S_MAX)
@@ -325,6 +359,12 @@ class FinishTests(CheckpointCase):
         self.cut.add(self.home.links.node_id)
         self.assertEqual(self.assertRaises(errors.Unavailable, self.ann.ask, "win").outcome, "unknown")
         self.assertEqual((self.moves(), self.events(), self.results), ([], [], []))
+
+    def test_final_state_of_a_step_is_not_shown_before_it_is_stored(self):
+        room = self.home.rooms.host.runners["default", ROOM].room
+        room.step = lambda tick, now: room.asked(None, "win", None)
+        self.cut.add(self.home.links.node_id)
+        self.assertEqual((self.moves(), self.events()), ([], []))
 
     def test_another_host_repeats_an_unfinished_closed(self):
         self.store_result = lambda result: Deferred()
@@ -381,6 +421,22 @@ class SpaceTests(CheckpointCase):
         self.wait(EVERY_S + 1)
         self.assertEqual(self.results, [("unsaved", ["x" * 1000])])
         self.assertEqual(self.events(), [("closed", {"interruption": "unsaved"})])
+
+    def test_info_of_the_members_is_limited(self):
+        for number in range(4):
+            self.player(f"p{number}").join(ROOM, info="x" * 8000)
+        self.assertRaises(errors.LimitExceeded, self.player("bob").join, ROOM, info="x" * 8000)
+
+    def test_return_that_cannot_be_saved_keeps_the_seat_and_is_not_confirmed(self):
+        self.fill_store()
+        self.ann.ask("x", 100)
+        again = self.player("ann")
+        for _ in range(2):
+            self.assertRaises(errors.Unavailable, again.join, ROOM, key=self.ann.seat["key"])
+        self.set_limits(bytes_max=1_000_000)
+        self.wait(1)
+        again.seat = self.ann.seat
+        self.assertEqual(self.moves(again), ["x" * 100])
 
     def test_join_that_does_not_fit_fails_and_spares_the_match(self):
         self.set_limits(value_bytes_max=1000)
