@@ -7,6 +7,7 @@ from unittest import mock
 
 from relay import errors
 from relay.client import connect
+from relay.client.direct.manager import ConversationManager
 from relay.client.files.receiving import Receiver
 from relay.client.files.sending import send
 from relay.client.options import ClientOptions, DirectSettings
@@ -72,6 +73,17 @@ class ServiceScene(Scene):
 
 
 class BesideAnApplicationTests(ServiceScene):
+    def setUp(self):
+        super().setUp()
+        handle_invite = ConversationManager._handle_invite
+
+        async def let_application_win(manager, request):
+            if "" not in manager._acceptors:
+                await asyncio.sleep(0.1)
+            return await handle_invite(manager, request)
+
+        self.patch(ConversationManager, "_handle_invite", let_application_win)
+
     @asyncio_test
     async def test_forward_does_not_disturb_the_application(self):
         await self.provider()
