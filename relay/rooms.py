@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 Key = TypeVar("Key")
 Thing = TypeVar("Thing")
+_Method = TypeVar("_Method", bound=Callable[..., Any])
 RoomClass = TypeVar("RoomClass", bound="type[Room]")
 
 
@@ -69,8 +70,8 @@ class _Interruption:
 class Room:
     """Base class for game rooms. Override the callbacks that your game needs.
 
-    relay sets the instance attributes before it calls ``created``. Except for ``pattern``, a room can override the
-    settings of its class at any time, as in ``self.seats = 2``.
+    relay sets the instance attributes before it calls ``created``. A room can override the settings of its class at any
+    time, as in ``self.seats = 2``, except for ``pattern``, ``matchmaking_tries`` and ``rejoin_by_user``.
     """
 
     pattern: ClassVar[str] = ""
@@ -91,6 +92,10 @@ class Room:
     """Whether to send only the changes to the state. If False, the whole state is sent every time."""
     twice: bool = True
     """Whether to send each state snapshot twice, 10 ms apart, over UDP and QUIC."""
+    matchmaking_tries: ClassVar[int] = 3
+    """How many rooms a join tries, from 1 to 100, before it creates one. ``admit`` raises ``Full`` to pass it on."""
+    rejoin_by_user: ClassVar[bool] = False
+    """Whether an authenticated user who joins without a key regains their own seat, if its player is away."""
     _relay_checkpoint_s: ClassVar[float | None] = None
 
     name: str
@@ -238,6 +243,15 @@ def checkpointed(*, every_s: float = 5.0) -> Callable[[RoomClass], RoomClass]:
         return room_class
 
     return decorate
+
+
+def backend_method(method: _Method) -> _Method:
+    """Mark a room's method as one that back ends and plugins may call, with the operation ``room.call``.
+
+    Its arguments are passed by name, and checked against their annotations. It must not wait. Players cannot call it.
+    """
+    vars(method)["_relay_backend_method"] = True
+    return method
 
 
 class Grid:

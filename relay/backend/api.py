@@ -399,6 +399,17 @@ class Backend:
             if not cursor:
                 return rooms
 
+    def call_room(self, room: str, method: str, /, **arguments: Any) -> Any:
+        """Call a method that a game room marks with ``@backend_method``, and return its result.
+
+        Raises ``NotFound`` if there is no such room, or the ``RelayError`` that the method has raised.
+        """
+        return self.request("room.call", room=room, method=method, arguments=arguments)["result"]
+
+    def close_room(self, room: str) -> None:
+        """Close a game room, or raise ``NotFound``. The API key needs the role ``operate``."""
+        self.request("room.close", room=room)
+
     def request(self, operation: str, /, **fields: Any) -> dict[str, Any]:
         """Run any operation in ``docs/reference/http-api.md``, such as ``broadcast``, and return its reply."""
         return self._transport.post(operation, fields)

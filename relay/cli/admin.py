@@ -40,6 +40,7 @@ DESTRUCTIVE_OPERATIONS: Final = frozenset(
         "queue.forget",
         "queue.remove",
         "retained.delete",
+        "room.close",
         "room.reload",
         "session.end",
         "token.revoke",
@@ -218,7 +219,7 @@ problem: Final = group("problem", "List recent problems that have ended.")
 procedure: Final = group("procedure", "List the procedures that clients provide.")
 proxy: Final = group("proxy", "Manage the reverse proxy's routes and backends.")
 retained: Final = group("retained", "List and delete last values (retained messages).")
-room: Final = group("room", "Create and list game rooms, and test their migration.")
+room: Final = group("room", "Create, list, call, close and test game rooms.")
 job: Final = group("job", "Show or cancel a tracked job by its handle.")
 schedule: Final = group("schedule", "List the schedules with their next run.")
 session: Final = group("session", "List and end sessions, or request new tokens from them.")

@@ -79,7 +79,7 @@ SECTIONS: Final = {
         "channel": ("relay.cli.admin:channel", "List and inspect channels, and manage their subscribers."),
         "procedure": ("relay.cli.admin:procedure", "List the procedures that clients provide."),
         "application": ("relay.cli.admin:application", "List the plugins and components, and their errors."),
-        "room": ("relay.cli.admin:room", "Create and list game rooms, and test their migration."),
+        "room": ("relay.cli.admin:room", "Create, list, call, close and test game rooms."),
         "trace": ("relay.cli.admin:trace", "Follow messages and time each step."),
         "listener": ("relay.cli.admin:listener", "Start and stop listeners while a node runs."),
         "logger": ("relay.cli.admin:logger", "Change log levels while a node runs."),

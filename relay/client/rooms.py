@@ -7,12 +7,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncIterator, Callable
+from itertools import count
 from typing import TYPE_CHECKING, Any, Final, TypedDict, Unpack
 
 import msgspec
 
 from relay import errors
 from relay._aliases import renamed_parameters
+from relay.client._room_requests import HeldRequests
 from relay.client.events import Event
 from relay.client.room_snapshots import SnapshotBuffer
 from relay.client.runtime import OneShotEvent, Task
@@ -226,6 +228,10 @@ class JoinedRoom:
         self._sent_at = float("-inf")
         self._started_at = driver.runtime.now()
         self._session = self._current_session_id()
+        self._routed_session = self._session
+        """The latest session whose node knows where the room is. It may learn that after it has confirmed a rejoin."""
+        self._request_numbers = count()
+        self._held_requests = HeldRequests(driver.runtime, self.name, driver.core.options.pending_max)
         self._timer: Task = driver.runtime.call_at(self._started_at + LOOK_S, self._poll)
 
     @property
@@ -279,14 +285,20 @@ class JoinedRoom:
         return self._input_seq
 
     async def ask(self, name: str, value: object = None) -> Any:
-        """Call the room's ``asked`` method and return its result. Raises ``RelayError``."""
-        return (await self._owner.pull(rooms.ASK, {"room": self.name, "name": name, "value": value})).value
+        """Call the room's ``asked`` method and return its result. Raises ``RelayError``.
+
+        While the client reconnects, the request waits for the seat, within ``request_timeout_s``. The room never gets
+        it twice.
+        """
+        # It is encoded now, because the program may change the value while the request waits.
+        request = msgspec.Raw(encode_body({"room": self.name, "name": name, "value": value}, kinds.JSON))
+        return (await self._call_from_seat(rooms.ASK, request)).value
 
     async def leave(self) -> None:
         """Leave the room and free the seat. Raises ``RelayError``."""
         if not self.reason:
             try:
-                await self._owner.pull(rooms.LEAVE, {"room": self.name, "member": self.member})
+                await self._call_from_seat(rooms.LEAVE, {"room": self.name, "member": self.member})
             finally:
                 self.end("left")
 
@@ -306,6 +318,8 @@ class JoinedRoom:
         call = self._driver.callbacks.call
         now = self._driver.runtime.now()
         if isinstance(payload, StateUpdate):
+            self._routed_session = self._latest_session_id()
+            self._release_requests()
             if not self._snapshots._add(payload, now):
                 return
             if now - self._sent_at >= CONFIRM_S:
@@ -340,6 +354,7 @@ class JoinedRoom:
 
         self.first.happen(errors.Gone(f"the seat in {self.name} has ended before its first state: {reason}"))
         self._state_changed.happen()
+        self._release_requests()
         if self._snapshots.stills:
             self._driver.callbacks.call(self._options.get("on_left"), reason)
 
@@ -352,6 +367,48 @@ class JoinedRoom:
         if welcome is None or state is None or state.state != "ready":
             return ""
         return welcome.session
+
+    def _latest_session_id(self) -> str:
+        """Return the session ID, even while the client is disconnected and hopes to resume that session."""
+        welcome = self._driver.core.link.welcome
+        return self._session if welcome is None else welcome.session
+
+    def _awaits_seat(self) -> bool:
+        return not self.reason and not self._latest_session_id() == self._session == self._routed_session
+
+    def _release_requests(self) -> None:
+        if self._held_requests and not self._awaits_seat():
+            self._held_requests.release()
+
+    async def _call_from_seat(self, procedure: str, request: object) -> Event:
+        """Call a procedure that needs the seat.
+
+        A disconnected client queues the call as usual, so that it keeps its place if the session is resumed. In a new
+        session it precedes the rejoin, and the node keeps it from the room. Only then is it sent again.
+        """
+        runtime = self._driver.runtime
+        number = next(self._request_numbers)
+        timeout_s = self._driver.core.options.request_timeout_s
+        deadline = runtime.now() + timeout_s
+        while True:
+            if self._awaits_seat() or self._held_requests:
+                runtime.call_at(runtime.now(), self._release_requests)  # The others may have been released already.
+                await self._held_requests.wait(number, deadline)
+                timeout_s = max(deadline - runtime.now(), LOOK_S)
+
+            session = self._latest_session_id()
+            try:
+                reply = await self._owner.pull(procedure, request, timeout_s)
+            except errors.NotFound as error:
+                if not self._has_outlived(session) or str(error) != rooms._NOT_SEATED.format(room=self.name):
+                    raise
+            else:
+                # A session without a seat can leave without an error.
+                if procedure != rooms.LEAVE or not self._has_outlived(session):
+                    return reply
+
+    def _has_outlived(self, session: str) -> bool:
+        return not self.reason and self._latest_session_id() != session
 
     def _send_input(self) -> None:
         """Acknowledge the newest snapshot, and send the current input if the room has not processed it."""
@@ -381,6 +438,10 @@ class JoinedRoom:
         now = self._driver.runtime.now()
         session = self._current_session_id()
         self._timer = self._driver.runtime.call_at(now + LOOK_S, self._poll)
+        if session and session == self._session:  # Requests must not depend on a state, which may be lost.
+            self._routed_session = session
+            self._release_requests()
+
         if self._driver.closed is not None:
             self.end("left" if self._driver.closed.error is None else "lost")
         elif not self._snapshots.stills and now - self._started_at > FIRST_S:
@@ -402,6 +463,7 @@ class JoinedRoom:
             elif not isinstance(error, errors.Conflict):  # Conflict means that an earlier attempt succeeded.
                 self.end("expired")
         self._session = session
+        self._release_requests()
 
 
 # Former names, kept for compatibility.

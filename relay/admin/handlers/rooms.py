@@ -1,4 +1,4 @@
-"""Admin operations that create, list and reload game rooms."""
+"""Admin operations that create, list, call, close and reload game rooms."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.pagination import keys_to_scan, name_filter, select_page
 from relay.admin.schema import rooms as schema
 from relay.core.authorization import is_allowed, require
+from relay.core.rooms.messages import BackendCall, CloseRequest
 from relay.wire.rooms import JoinCriteria, Properties
 
 if TYPE_CHECKING:
@@ -28,6 +29,8 @@ class RoomOperations:
         dispatcher.register(schema.CREATE_ROOM, self._create)
         dispatcher.register(schema.LIST_ROOMS, self._list)
         dispatcher.register(schema.RELOAD_ROOM, self._reload)
+        dispatcher.register(schema.CALL_ROOM, self._call)
+        dispatcher.register(schema.CLOSE_ROOM, self._close)
 
     async def _create(self, request: schema.CreateRoomRequest, caller: Caller) -> schema.CreateRoomResponse:
         require(caller.name_permissions, "call", "room", request.room)
@@ -64,6 +67,27 @@ class RoomOperations:
         require(caller.name_permissions, "call", "room", request.room)
         problems = self._require_manager().host.reload(caller.realm or "default", request.room)
         return schema.ReloadRoomResponse(problems=tuple(problems))
+
+    async def _call(self, request: schema.CallRoomRequest, caller: Caller) -> schema.CallRoomResponse:
+        require(caller.name_permissions, "call", "room", request.room)
+        call = BackendCall(request.room, request.method, self._encode_arguments(request.arguments))
+        result = await self._require_manager().send_backend_request(caller.realm or "default", call)
+        return schema.CallRoomResponse(result=msgspec.json.decode(result))
+
+    async def _close(self, request: schema.CloseRoomRequest, caller: Caller) -> schema.CloseRoomResponse:
+        require(caller.name_permissions, "call", "room", request.room)
+        await self._require_manager().send_backend_request(caller.realm or "default", CloseRequest(request.room))
+        return schema.CloseRoomResponse(room=request.room)
+
+    def _encode_arguments(self, arguments: dict[str, Any]) -> bytes:
+        bytes_max = self._hub.config.rooms.request_bytes_max
+        try:
+            encoded = msgspec.json.encode(arguments)
+        except (TypeError, ValueError, RecursionError) as error:
+            raise errors.BadBody(f"arguments must be JSON values: {error}") from None
+        if len(encoded) > bytes_max:
+            raise errors.LimitExceeded(f"arguments may have at most {bytes_max} bytes (rooms.request_bytes_max)")
+        return encoded
 
     def _require_manager(self) -> RoomManager:
         if self._manager is None:

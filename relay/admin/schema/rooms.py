@@ -1,4 +1,4 @@
-"""Schema of the ``room.*`` operations, which create, list and test game rooms."""
+"""Schema of the ``room.*`` operations, which create, list, call, close and test game rooms."""
 
 from __future__ import annotations
 
@@ -87,6 +87,36 @@ class ReloadRoomResponse(FromNodes, frozen=True, kw_only=True):
     problems: Annotated[tuple[str, ...], field(1, "what was lost or changed, or why the room cannot migrate", "all")]
 
 
+class CallRoomRequest(Request, frozen=True, kw_only=True):
+    """Request to call a method of a running room."""
+
+    room: Annotated[str, name(1, "name of the room", required=True)]
+    method: Annotated[str, name(2, "a method that the room's class marks with `@backend_method`", required=True)]
+    arguments: Annotated[dict[str, Any], field(3, "the method's arguments by name, as JSON values")] = {}
+
+    def redacted(self) -> CallRoomRequest:
+        """Omit the arguments, which are the application's data."""
+        return structs.replace(self, arguments={})
+
+
+class CallRoomResponse(Reply, frozen=True, kw_only=True):
+    """The result of a room's method."""
+
+    result: Annotated[Any, field(1, "the JSON value that the method returned")]
+
+
+class CloseRoomRequest(Request, frozen=True, kw_only=True):
+    """Request to end a match. The room and its members see the interruption `operator`."""
+
+    room: Annotated[str, name(1, "name of the room", required=True)]
+
+
+class CloseRoomResponse(Reply, frozen=True, kw_only=True):
+    """Confirms that a room has closed. Its `closed` method may still be running."""
+
+    room: Annotated[str, field(1, "name of the room")]
+
+
 CREATE_ROOM: Final = Operation(
     name="room.create",
     about="Create a game room for players to join.",
@@ -113,4 +143,20 @@ RELOAD_ROOM: Final = Operation(
     permission="operate",
     is_idempotent=False,
     nodes="all",
+)
+CALL_ROOM: Final = Operation(
+    name="room.call",
+    about="Call a marked method of a game room, and return its result.",
+    request=CallRoomRequest,
+    reply=CallRoomResponse,
+    permission="publish",
+    is_idempotent=False,
+)
+CLOSE_ROOM: Final = Operation(
+    name="room.close",
+    about="Close a game room, which ends its match.",
+    request=CloseRoomRequest,
+    reply=CloseRoomResponse,
+    permission="operate",
+    is_idempotent=False,
 )

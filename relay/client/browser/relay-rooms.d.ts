@@ -43,7 +43,7 @@ export interface Joined<State = Value> {
   around(delayS: number): { before: State; after: State; part: number };
   /** Sets the player's current input and returns its sequence number. The room receives it or a newer one. */
   input(value: Value): number;
-  /** Calls the room's `asked` method and resolves with its result. */
+  /** Calls the room's `asked` method and resolves with its result. It waits for the seat during a reconnect. */
   ask<Result = Value>(name: string, value?: Value): Promise<Result>;
   /** Leaves the room and frees the seat. */
   leave(): Promise<void>;

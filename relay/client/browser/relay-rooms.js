@@ -18,9 +18,11 @@ const FIRST_S = 30;
 const EARLY_MAX = 1000;
 const PROBED_RATE_MIN = 1; // In a room with fewer steps per second, silence is normal and does not cause a probe.
 const ROLLBACK_TICKS = 2 ** 32;
+const DEADLINE_EXCEEDED = 33;
 const NOT_FOUND = 35;
 const CONFLICT = 36;
 const GONE = 37;
+const LIMIT_EXCEEDED = 41;
 
 const seconds = () => performance.now() / 1000;
 const isObject = (value) => typeof value === "object" && value !== null && !Array.isArray(value);
@@ -52,6 +54,9 @@ class Joined {
     this._saidAt = -Infinity;
     this._began = seconds();
     this._session = owner.client.session;
+    this._routedSession = this._session; // Its node knows where the room is, perhaps only after confirming a rejoin.
+    this._requestCount = 0;
+    this._heldRequests = []; // Those that wait for the seat.
     this._first = new Promise((resolve, reject) => (this._waiting = { resolve, reject }));
     this._timer = setInterval(() => this._look(), LOOK_MS);
   }
@@ -92,17 +97,70 @@ class Joined {
     return this._seq;
   }
 
-  /** Calls the room's `asked` method and resolves with its result. */
+  /** Calls the room's `asked` method and resolves with its result. It waits for the seat during a reconnect. */
   ask(name, value) {
-    return this._owner.client.call("$room.ask", { room: this.name, name, value });
+    return this._callFromSeat("$room.ask", { room: this.name, name, value });
   }
 
   async leave() {
     if (this.reason) return;
     try {
-      await this._owner.client.call("$room.leave", { room: this.name, member: this.member });
+      await this._callFromSeat("$room.leave", { room: this.name, member: this.member });
     } finally {
       this._end("left");
+    }
+  }
+
+  /**
+   * A disconnected client queues the call as usual, so that it keeps its place if the session is resumed. In a new
+   * session it precedes the rejoin, and the node keeps it from the room. Only then is it sent again.
+   */
+  async _callFromSeat(procedure, body) {
+    const { client } = this._owner;
+    const request = JSON.parse(JSON.stringify(body)); // The program may change the value while the request waits.
+    const number = this._requestCount++;
+    const deadline = performance.now() + client.options.requestTimeoutMs;
+    let session;
+    const send = (options) => {
+      session = client.session;
+      return client.call(procedure, request, options);
+    };
+    const hasOutlivedSession = () => !this.reason && client.session !== session;
+
+    for (;;) {
+      try {
+        const reply = await (this._awaitsSeat() ? this._hold({ number, deadline, send }) : send());
+        // A session without a seat can leave without an error.
+        if (procedure !== "$room.leave" || !hasOutlivedSession()) return reply;
+      } catch (error) {
+        const wasUnseated = error.code === NOT_FOUND && error.message === `this session is not in ${this.name}`;
+        if (!wasUnseated || !hasOutlivedSession()) throw error;
+      }
+    }
+  }
+
+  _awaitsSeat() {
+    const { session } = this._owner.client;
+    return !this.reason && (session !== this._session || session !== this._routedSession);
+  }
+
+  _hold(request) {
+    if (this._heldRequests.length >= this._owner.client.options.pendingMax) {
+      const text = `too many requests are waiting for the seat in ${this.name} (pendingMax)`;
+      throw new RequestError(text, LIMIT_EXCEEDED, true, "not_done");
+    }
+    return new Promise((resolve, reject) => this._heldRequests.push({ ...request, resolve, reject }));
+  }
+
+  /** Rejects the held requests that are overdue, and sends the others in their order if the seat is back. */
+  _releaseRequests() {
+    for (const request of this._heldRequests.splice(0).sort((a, b) => a.number - b.number)) {
+      const timeoutMs = request.deadline - performance.now();
+      if (timeoutMs <= 0) {
+        const text = `the seat in ${this.name} was not regained in time (requestTimeoutMs)`;
+        request.reject(new RequestError(text, DEADLINE_EXCEEDED, true, "not_done"));
+      } else if (this._awaitsSeat()) this._heldRequests.push(request);
+      else request.resolve(request.send({ timeoutMs }));
     }
   }
 
@@ -119,6 +177,8 @@ class Joined {
   }
 
   _picture({ tick, time, state, base = 0, gone = [], input = 0 }) {
+    this._routedSession = this._owner.client.session;
+    this._releaseRequests();
     const old = base ? this._stills.findLast((each) => each.tick === base) : null;
     if ((this._stills.length && tick <= this.tick) || old === undefined) return;
     this._stills.push({ tick, time, state: old ? gone.reduce(without, laidOver(old.state, state)) : state });
@@ -144,6 +204,9 @@ class Joined {
 
   _look() {
     const { client } = this._owner;
+    // Requests must not depend on a state, which may be lost.
+    if (client.session === this._session) this._routedSession = client.session;
+    this._releaseRequests();
     if (client.state === "closed" || (!this._stills.length && seconds() - this._began > FIRST_S)) this._end("lost");
     else if (client.state === "open" && ![client.session, "asking"].includes(this._session)) this._takeUp();
     else if (this._seq > this.taken && seconds() - this._saidAt >= LOOK_MS / 1000) this._say();
@@ -160,12 +223,14 @@ class Joined {
       else if (error.code !== CONFLICT) this._end("expired"); // A conflict means that an earlier attempt succeeded.
     }
     this._session = session;
+    this._releaseRequests();
   }
 
   _end(reason) {
     if (this.reason) return;
     this.reason = reason;
     clearInterval(this._timer);
+    this._releaseRequests();
     if (this._owner.joined.get(this.name) === this) this._owner.joined.delete(this.name);
     if (this._stills.length) this._options.onLeft?.(reason);
     else this._waiting.reject(new RequestError(`the seat in ${this.name} has ended: ${reason}`, GONE, false, "not_done"));

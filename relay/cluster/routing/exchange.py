@@ -38,6 +38,7 @@ FEATURES: Final = (
     internode._HOLDS,
     internode.ROOMS,
     internode._EMPTY_ROOMS,
+    internode._ROOM_CALLS,
     internode._ROOM_EVENT_COPIES,
     PEER_REQUESTS,
     internode._PRESENCE_UPDATES,

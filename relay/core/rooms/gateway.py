@@ -22,6 +22,7 @@ from relay.core.authorization import authorize_async, is_allowed, session_may
 from relay.core.channel_access import grant_of, is_admitted, login_allows
 from relay.core.rooms import messages
 from relay.core.rooms.matchmaking import query_all_nodes
+from relay.core.rooms.returning_users import has_verified_user
 from relay.core.rooms.room_types import RoomTypes
 from relay.core.rooms.transport import LOCAL, RoomTransport
 from relay.hosting.portable_deferred import PortableDeferred
@@ -332,7 +333,16 @@ class RoomProcedures:
         if len(self._gateway.locations.get(session, ())) + self._joining[session] >= rooms_max:
             raise errors.LimitExceeded(f"a session may be in at most {rooms_max} rooms (rooms.rooms_per_session_max)")
 
-        match = messages.MatchRequest(wish, session.id, session.user, join_id=self._random_id(9))
+        room_class = self._room_types.of(pattern).room_class
+        match = messages.MatchRequest(
+            wish,
+            session.id,
+            session.user,
+            join_id=self._random_id(9),
+            tries=room_class.matchmaking_tries,
+            rejoin_by_user=room_class.rejoin_by_user,
+            is_user_verified=has_verified_user(session.identity),
+        )
         try:
             msgspec.msgpack.encode(wish)
         except OverflowError:
@@ -377,7 +387,7 @@ class RoomProcedures:
         session = ctx.session
         location = self._gateway.locations.get(session, {}).get(room)
         if location is None:
-            raise errors.NotFound(f"this session is not in {room}")
+            raise errors.NotFound(rooms._NOT_SEATED.format(room=room))
         request = messages.MemberCall(room, session.id, name, msgspec.json.encode(value))
         return app.Reply(await self._nodes.request(location.node, session.realm.name, request, bytes, 2), kinds.JSON)
 

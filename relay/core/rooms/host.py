@@ -22,14 +22,18 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.core.rooms import messages, migration
+from relay.core.rooms.backend_requests import answer_backend_request
 from relay.core.rooms.checkpoints.keeper import CheckpointKeeper
 from relay.core.rooms.checkpoints.runner import CheckpointedRunner
 from relay.core.rooms.differences import compare_rooms
 from relay.core.rooms.matchmaking import ADMISSION_TIMEOUT_FACTOR, query_all_nodes
 from relay.core.rooms.messages import (
+    BackendCall,
+    CloseRequest,
     CommitMigration,
     FindRequest,
     FindResponse,
+    HostRequest,
     JoinRequest,
     JoinResponse,
     LeaveRequest,
@@ -37,6 +41,7 @@ from relay.core.rooms.messages import (
     PrepareMigration,
     RoomAccess,
 )
+from relay.core.rooms.returning_users import find_held_room, regain_seat
 from relay.core.rooms.room_types import RoomTypes
 from relay.core.rooms.runner import RoomEnvironment, RoomRunner
 from relay.core.rooms.transport import LOCAL
@@ -58,7 +63,13 @@ MIGRATED_TTL_FACTOR: Final = 4
 
 It is also how long a node waits for ``CommitMigration``.
 """
-RESPONSE_TYPES: Final[dict[type, Any]] = {JoinRequest: JoinResponse, MemberCall: bytes, LeaveRequest: None}
+RESPONSE_TYPES: Final[dict[type, Any]] = {
+    JoinRequest: JoinResponse,
+    MemberCall: bytes,
+    LeaveRequest: None,
+    BackendCall: bytes,
+    CloseRequest: bytes,
+}
 DIFFERENCES_MAX: Final = 100
 """The number of differences that ``reload`` reports."""
 
@@ -131,7 +142,8 @@ class RoomHost:
         else:
             listings = [self._migrated[realm, criteria.room][1]] if (realm, criteria.room) in self._migrated else []
         load = len(self.runners) if self.has_capacity() else None
-        return FindResponse(listings, load, self._find_chosen_room(realm, find))
+        held_room = find_held_room(self.runners.values(), realm, find)
+        return FindResponse(listings, load, self._find_chosen_room(realm, find), held_room)
 
     def _find_chosen_room(self, realm: str, find: FindRequest) -> str:
         if find.join_id:
@@ -140,13 +152,13 @@ class RoomHost:
                     return runner.name
         return ""
 
-    async def answer(self, realm: str, request: JoinRequest | MemberCall | LeaveRequest) -> object:
-        """Handle a join, call or leave request, forwarding it if the room has migrated. Raises ``RelayError``."""
+    async def answer(self, realm: str, request: HostRequest) -> object:
+        """Handle a request to a room, forwarding it if the room has migrated. Raises ``RelayError``."""
         if self._checkpoints is not None and self._room_types.is_checkpointed(request.room):
             return await self._checkpoints.fence((realm, request.room), request, partial(self._answer, realm, request))
         return await self._answer(realm, request)
 
-    async def _answer(self, realm: str, request: JoinRequest | MemberCall | LeaveRequest) -> object:
+    async def _answer(self, realm: str, request: HostRequest) -> object:
         key = realm, request.room
         if isinstance(request, JoinRequest) and request.match.is_retry and not request.may_reserve:
             await self._wait_for_earlier_attempt(request.match.join_id)
@@ -166,6 +178,8 @@ class RoomHost:
             raise errors.NotFound(f"there is no room {request.room}")
         if isinstance(request, JoinRequest):
             return await self._join(runner, request)
+        if isinstance(request, BackendCall | CloseRequest):
+            return answer_backend_request(runner, request)
 
         occupant = runner.occupants.get(request.session)
         if isinstance(request, LeaveRequest):
@@ -413,6 +427,8 @@ class RoomHost:
         match = request.match
         if match.wish.key:
             return runner.reclaim_seat(match)
+        if request.regains:
+            return regain_seat(runner, match)
 
         if match.is_retry and runner.has_join(match.session, match.join_id):
             if match.session in runner.occupants:

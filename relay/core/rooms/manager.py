@@ -14,6 +14,7 @@ from zope.interface import implementer
 
 from relay import errors
 from relay.core.rooms import messages
+from relay.core.rooms.backend_requests import send_backend_request
 from relay.core.rooms.checkpoints.keeper import CheckpointKeeper
 from relay.core.rooms.checkpoints.requests import SendRequest
 from relay.core.rooms.checks import RoomChecker
@@ -140,6 +141,11 @@ class RoomManager:
         # A cancellation would release the matchmaker's lock while another node is still creating the room.
         return await shield(creation, _log_unexpected_failure)
 
+    async def send_backend_request(self, realm: str, request: messages.BackendRequest) -> bytes:
+        """Call or close a room on any node, and return the result as JSON. Raises ``RelayError``."""
+        self._room_types.of(request.room)  # For an unknown class, this error lists the patterns.
+        return await shield(send_backend_request(self._nodes, realm, request), _log_unexpected_failure)
+
     async def answer(self, realm: str, request: messages.NodeRequest) -> object:
         """Dispatch a request to the matchmaker or the host, and return the response."""
         if isinstance(request, messages.MatchRequest):
@@ -170,7 +176,7 @@ class RoomManager:
 
 def _log_unexpected_failure(failure: Failure) -> None:
     if not isinstance(failure.value, errors.RelayError):
-        log.failure("a cancelled room creation failed", failure)
+        log.failure("a cancelled room operation failed", failure)
 
 
 def _check_access(session: Session, name: str) -> None:

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+import msgspec
 from twisted.internet.defer import DeferredList, DeferredLock
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
@@ -29,18 +30,17 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.rooms.checkpoints.lookups import RoomLookups
 
-TRIED_MAX: Final = 3
-"""The number of matching rooms to try before creating a new one. A room may turn out to be full or closed."""
 ADMISSION_TIMEOUT_FACTOR: Final = 2
 """The timeout for a request that waits for an asynchronous ``admit``, in multiples of ``nodes_timeout_s``."""
 
 
 class Placement(NamedTuple):
-    """The node of the chosen room, its response, and whether the room was created for the request."""
+    """The node of the chosen room, its response, and whether the room is new, or holds the user's seat."""
 
     node: NodeMask
     response: JoinResponse
     is_new: bool
+    is_held: bool = False
 
 
 async def query_all_nodes(
@@ -102,15 +102,18 @@ class Matchmaker:
 
     async def _place_and_admit(self, realm: str, match: MatchRequest) -> JoinResponse:
         tried_rooms: list[str] = []
-        while True:  # After TRIED_MAX rooms, ``_place`` either creates one or fails.
-            node, response, is_new = await self._place_exclusively(realm, match, tried_rooms)
+        while True:  # After ``match.tries`` rooms, ``_place`` either creates one or fails.
+            node, response, is_new, is_held = await self._place_exclusively(realm, match, tried_rooms)
             if not match.session or not isinstance(response, RoomAccess):
                 return response
 
-            request = JoinRequest(response.room, match.with_code(response.code))
+            request = JoinRequest(response.room, match.with_code(response.code), regains=is_held)
             try:
                 return await self._nodes.request(node, realm, request, Seat, ADMISSION_TIMEOUT_FACTOR)
             except (errors.NotFound, errors.Full):
+                if is_held:  # The seat has expired meanwhile, or its player is back.
+                    match = msgspec.structs.replace(match, rejoin_by_user=False)
+                    continue
                 is_named = response.room == match.wish.room
                 if is_new or is_named:
                     raise
@@ -132,11 +135,15 @@ class Matchmaker:
     async def _place(self, realm: str, match: MatchRequest, tried_rooms: list[str]) -> Placement:
         criteria = match.wish
         is_named = not criteria.room.endswith("*")
-        find = FindRequest(criteria, match.session, join_id=match.join_id if match.is_retry else "")
+        join_id = match.join_id if match.is_retry else ""
+        find = FindRequest(criteria, match.session, join_id, match.returning_user)
         responses = await query_all_nodes(self._nodes, realm, find, require_all=is_named)
         for node, response in responses.items():
             if response.chosen_room and not tried_rooms:
                 return await self._request_seat(node, realm, JoinRequest(response.chosen_room, match, may_reserve=True))
+        for node, response in responses.items():
+            if response.held_room:
+                return Placement(node, RoomAccess(response.held_room, code=""), is_new=False, is_held=True)
 
         candidates = [(listing, node) for node, response in responses.items() for listing in response.rooms]
         candidates.sort(key=lambda candidate: -candidate[0].players)
@@ -144,7 +151,7 @@ class Matchmaker:
             raise errors.Conflict(f"the room {criteria.room} exists already")
 
         untried = [(listing, node) for listing, node in candidates if listing.room not in tried_rooms]
-        for listing, node in untried[: TRIED_MAX - len(tried_rooms)] if criteria.join else ():
+        for listing, node in untried[: match.tries - len(tried_rooms)] if criteria.join else ():
             try:
                 return await self._request_seat(node, realm, JoinRequest(listing.room, match, may_reserve=True))
             except errors.NotFound:

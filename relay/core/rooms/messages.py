@@ -42,7 +42,8 @@ class MatchRequest(RoomRequest, frozen=True, tag="Match"):
     If ``session`` is "", it asks for a new, empty room that waits ``wait_s`` seconds for its first player. The response
     is then a ``RoomAccess``.
 
-    ``join_id`` is the same in all attempts of one join, so that a retry cannot take a second seat.
+    ``join_id`` is the same in all attempts of one join, so that a retry cannot take a second seat. ``tries`` and
+    ``rejoin_by_user`` come from the room's class, which the matchmaker may not have during a deployment.
     """
 
     wish: JoinCriteria
@@ -51,6 +52,15 @@ class MatchRequest(RoomRequest, frozen=True, tag="Match"):
     wait_s: float = 0.0
     join_id: str = ""
     is_retry: bool = False
+    tries: int = 3
+    rejoin_by_user: bool = False
+    is_user_verified: bool = False
+
+    @property
+    def returning_user(self) -> str:
+        """The user whose seat this request may regain without a key, or ""."""
+        wants_any_seat = self.wish.join and not self.wish.key and not self.wish.spectator
+        return self.user if self.rejoin_by_user and self.is_user_verified and wants_any_seat else ""
 
     def with_code(self, code: str) -> MatchRequest:
         """Return a copy of the request that has this access code."""
@@ -67,6 +77,7 @@ class FindRequest(RoomRequest, frozen=True, tag="Find"):
     wish: JoinCriteria
     session: str = ""
     join_id: str = ""
+    returning_user: str = ""
 
 
 class FindResponse(msgspec.Struct, frozen=True):
@@ -74,24 +85,27 @@ class FindResponse(msgspec.Struct, frozen=True):
 
     ``load`` is the node's total number of rooms, or None if the node cannot host another room of this class.
     ``chosen_room`` is the room that an earlier attempt of the join has reached, if it is on this node.
+    ``held_room`` is one that holds a seat for the request's ``returning_user``.
     """
 
     rooms: list[RoomListing]
     load: int | None
     chosen_room: str = ""
+    held_room: str = ""
 
 
 class JoinRequest(RoomRequest, frozen=True, tag="Enter"):
     """Adds a session to ``room``, creating the room first if ``new`` is set. The response is a ``JoinResponse``.
 
     If ``may_reserve`` is set, a room with an asynchronous ``admit`` only reserves a seat, and responds with a
-    ``RoomAccess``. A second request then completes the join.
+    ``RoomAccess``. A second request then completes the join. With ``regains``, it asks only for the user's own seat.
     """
 
     room: str
     match: MatchRequest
     new: bool = False
     may_reserve: bool = False
+    regains: bool = False
 
 
 class MemberCall(RoomRequest, frozen=True, tag="Ask"):
@@ -111,6 +125,20 @@ class LeaveRequest(RoomRequest, frozen=True, tag="Leave"):
     member: str
 
 
+class BackendCall(RoomRequest, frozen=True, tag="Call"):
+    """Calls a room's ``@backend_method``. The arguments and the response are JSON."""
+
+    room: str
+    method: str
+    arguments: bytes
+
+
+class CloseRequest(RoomRequest, frozen=True, tag="Close"):
+    """Closes a room for an operator. The response is JSON's null."""
+
+    room: str
+
+
 class MigratingMember(msgspec.Struct, frozen=True):
     """A member of a migrating room. ``away_s`` is how long it has been disconnected, or None if it is connected."""
 
@@ -123,6 +151,7 @@ class MigratingMember(msgspec.Struct, frozen=True):
     away_s: float | None
     taken: int
     join_id: str = ""
+    is_user_verified: bool = False
 
     def __repr__(self) -> str:
         return masked_repr(self, "key")
@@ -156,4 +185,6 @@ class CommitMigration(RoomRequest, frozen=True, tag="Go"):
     room: str
 
 
-NodeRequest = MatchRequest | FindRequest | JoinRequest | MemberCall | LeaveRequest | PrepareMigration | CommitMigration
+BackendRequest = BackendCall | CloseRequest
+HostRequest = JoinRequest | MemberCall | LeaveRequest | BackendRequest
+NodeRequest = MatchRequest | FindRequest | HostRequest | PrepareMigration | CommitMigration

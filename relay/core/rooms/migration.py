@@ -50,6 +50,7 @@ def serialize_room(runner: RoomRunner, is_checkpoint: bool = False) -> PrepareMi
             now - occupant.since if occupant.member.away else None,
             occupant.applied_seq,
             occupant.join_id,
+            occupant.is_user_verified,
         )
         for occupant in runner.occupants.values()
     ]
@@ -99,6 +100,7 @@ def restore_room(runner: RoomRunner, transfer: PrepareMigration) -> None:
         occupant.since = now - (record.away_s or 0.0)
         occupant.seq = occupant.applied_seq = record.taken
         occupant.join_id = record.join_id
+        occupant.is_user_verified = record.is_user_verified
 
     def adapt(state: Any) -> Any:
         converted: Any = room.convert_saved_state(state)

@@ -11,6 +11,7 @@ import msgspec
 from twisted.logger import Logger
 
 from relay import errors
+from relay.core.rooms.backend_methods import find_backend_methods
 from relay.core.rooms.settings import RATE_MAX, RATE_MIN
 from relay.rooms import Room
 from relay.wire.bodies import convert_value
@@ -36,6 +37,7 @@ SYNCHRONOUS_CALLBACKS: Final = (
     "restore",
 )
 
+MATCHMAKING_TRIES_MAX: Final = 100
 CHECKPOINT_S_MIN: Final = 0.5
 CHECKPOINT_S_MAX: Final = 60.0
 
@@ -90,6 +92,7 @@ class RoomType:
         self.state_models: frozenset[type] = frozenset(filter(is_model_class, parts_of(self.state)))
 
         results = ResultPolicy(result_mode, lambda text: log.warn("{text}", text=text))
+        self.backend_methods = find_backend_methods(room_class, results)
         self.replies = ResultConverter.for_handler(room_class.asked, results)
         if self.has_views:
             self.views = ResultConverter.for_handler(room_class.view, results)
@@ -136,6 +139,11 @@ def _find_problem(room_class: type[Room]) -> str:
             return f"{name} must be from {RATE_MIN:g} to {RATE_MAX:g} a second, not {getattr(room_class, name)!r}"
     if room_class.seats < 1 or min(room_class.spectators, room_class.hold_s, room_class.empty_s) < 0:
         return "seats must be at least 1; spectators, hold_s and empty_s must not be negative"
+    tries = room_class.matchmaking_tries
+    if type(tries) is not int or not 1 <= tries <= MATCHMAKING_TRIES_MAX:
+        return f"matchmaking_tries must be an integer from 1 to {MATCHMAKING_TRIES_MAX}, not {tries!r}"
+    if type(room_class.rejoin_by_user) is not bool:
+        return f"rejoin_by_user must be True or False, not {room_class.rejoin_by_user!r}"
     every_s = room_class._relay_checkpoint_s
     if every_s is not None and not (
         isinstance(every_s, int | float) and CHECKPOINT_S_MIN <= every_s <= CHECKPOINT_S_MAX

@@ -29,6 +29,7 @@ class MemberState:
         seq: The sequence number of the member's latest input. The input itself is in ``value``.
         applied_seq: The sequence number of the last input passed to the room.
         join_id: The ID of the join that took the seat, or "".
+        is_user_verified: Whether the user was authenticated when the seat was taken.
         since: When the member disconnected.
         base: The tick of the latest snapshot that the member's client has acknowledged.
     """
@@ -37,6 +38,7 @@ class MemberState:
         "applied_seq",
         "base",
         "changed_tick",
+        "is_user_verified",
         "join_id",
         "key",
         "last_sent",
@@ -53,6 +55,7 @@ class MemberState:
         self.session = session
         self.key = key
         self.join_id = ""
+        self.is_user_verified = False
         self.since = 0.0
         self.value: Any = None
         self.seq = self.applied_seq = self.base = 0

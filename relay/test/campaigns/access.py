@@ -13,6 +13,7 @@ from relay.test.support.access.jobs import JobMachine, JobNodes
 from relay.test.support.access.keys import KeyMachine, KeyNodes
 from relay.test.support.access.machine import AccessMachine, RestartMachine
 from relay.test.support.access.nodes import TOPOLOGIES, ChannelNodes
+from relay.test.support.access.rooms import RoomMachine, RoomNodes
 from relay.test.support.access.sites.machine import ImportedSiteMachine, SiteMachine
 from relay.test.support.access.sites.nodes import SiteNodes
 from relay.test.support.access.sites.operations import ImportedOperationMachine, OperationMachine
@@ -35,6 +36,7 @@ def parse_arguments():
     parser.add_argument("--keys", type=int, default=20, help="examples with keys and key groups")
     parser.add_argument("--guests", type=int, default=3, help="examples with guests beside a plugin")
     parser.add_argument("--jobs", type=int, default=10, help="examples with tracked jobs")
+    parser.add_argument("--rooms", type=int, default=3, help="examples with game rooms and their seats")
     parser.add_argument("--tunnels", type=int, default=10, help="examples with the passwords of tunnels")
     parser.add_argument("--operations", type=int, default=10, help="examples of each kind of site with operators")
     parser.add_argument("--steps", type=int, default=30, help="steps in an example")
@@ -63,6 +65,7 @@ def plan_runs(arguments):
         plan[KeyNodes] = [(KeyMachine, arguments.keys)]
         plan[GuestNodes] = [(GuestMachine, arguments.guests)]
         plan[JobNodes] = [(JobMachine, arguments.jobs)]
+        plan[RoomNodes] = [(RoomMachine, arguments.rooms)]
         plan[TunnelNodes] = [(TunnelMachine, arguments.tunnels)]
         plan[OperatedNodes] = [(machine, arguments.operations) for machine in OPERATION_MACHINES]
     return plan

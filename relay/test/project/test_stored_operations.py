@@ -44,7 +44,7 @@ CHANGE_NOTHING_STORED = {
     # The state of a running process, which a restart resets.
     *under("$admin", "node.reload listener.start listener.stop logger.set logger.reset drain.start drain.cancel"),
     *under("$admin", "node.restart session.refresh webhook.retry tunnel.open tunnel.close room.create room.reload"),
-    "$admin.node.profile",
+    *under("$admin", "node.profile room.call room.close"),
     *under("$direct", "call rejoin signal send end plan result path servers verify"),
     *under("$room", "join list ask leave"),
     *under("$tunnel", "carrier open close health"),

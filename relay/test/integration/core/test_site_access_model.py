@@ -8,6 +8,7 @@ from relay.test.support.access.guests import GuestMachine, GuestNodes
 from relay.test.support.access.jobs import JobMachine, JobNodes
 from relay.test.support.access.keys import KeyMachine, KeyNodes
 from relay.test.support.access.model_case import ModelCase
+from relay.test.support.access.rooms import RoomMachine, RoomNodes
 from relay.test.support.access.sites.machine import ImportedSiteMachine, SiteMachine
 from relay.test.support.access.sites.nodes import SiteNodes
 from relay.test.support.access.sites.operations import OperationMachine
@@ -38,6 +39,14 @@ class GuestModelTests(ModelCase):
     def test_guests_beside_a_plugin(self):
         run(GuestMachine, self.search, seed=1, examples=4, steps=10)
         self.assert_exercised("guest beside a plugin")
+
+
+class RoomModelTests(ModelCase):
+    create_nodes = staticmethod(partial(RoomNodes, "one", sys.executable))
+
+    def test_back_ends_and_returning_users(self):
+        run(RoomMachine, self.search, seed=1, examples=4, steps=8)
+        self.assert_exercised("calling a room", "closing a room", "regaining a seat")
 
 
 class TunnelModelTests(ModelCase):

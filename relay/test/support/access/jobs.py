@@ -55,6 +55,8 @@ API_KEYS = [
 class JobNodes(Nodes):
     """Nodes with a token issuer, and an API key for each role, realm and group of queues."""
 
+    api_keys = API_KEYS
+
     def __init__(self, topology, python):
         super().__init__(NoApplication(), topology, python)
         self._is_started = False
@@ -66,7 +68,7 @@ class JobNodes(Nodes):
                 "names": [f"{key.prefix}.*"],
                 "hash": hash_of(key.secret),
             }
-            for key in API_KEYS
+            for key in self.api_keys
         ]
         for node in self._nodes:
             node.config["auth"] = {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}]}

@@ -71,6 +71,7 @@ REQUESTS: Final[dict[str, dict[str, Any]]] = {
     "channel.history": {"channel": "room.1", "limit": 20, "backwards": True},
     "token.issue": {"user": "ann"},
     "proxy.set": {"table": {"routes": [], "pools": []}},
+    "room.call": {"room": "race.final", "method": "set_weather", "arguments": {"weather": "rain"}},
     "room.create": {"room": "race.final", "properties": {"track": "ice"}},
 }
 """Example requests of the operations that applications use most, and of those with nested objects."""

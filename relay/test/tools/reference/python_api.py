@@ -126,7 +126,13 @@ PLUGIN_SECTIONS: Final = {
         "relay.service:IIdentity",
         "relay.admin:AdminResource",
     ),
-    "Game rooms": ("relay.rooms:Room", "relay.rooms:checkpointed", "relay.rooms:Member", "relay.rooms:Grid"),
+    "Game rooms": (
+        "relay.rooms:Room",
+        "relay.rooms:checkpointed",
+        "relay.rooms:backend_method",
+        "relay.rooms:Member",
+        "relay.rooms:Grid",
+    ),
 }
 INTERNAL: Final = {
     "ClientOptions": "traced",

@@ -15,6 +15,8 @@ from relay.admin.schema.rooms import CreateRoomRequest
 from relay.cli import admin
 from relay.config.auth import Permit
 from relay.core.permissions import permissions_for
+from relay.core.rooms.room_types import RoomType
+from relay.rooms import backend_method
 from relay.test.support.fixtures.api import ApiCase
 from relay.test.support.fixtures.rooms import Game, Links, RoomCase
 from relay.wire import internode
@@ -133,6 +135,104 @@ class SingleNodeTests(OperationsCase):
         request = ProtobufConverter(classes).make_decoder(CreateRoomRequest)(message.SerializeToString())
         self.execute("room.create", **msgspec.structs.asdict(request))
         self.assertEqual(self.player("bob").join(properties={"level": 2}), "game.c")
+
+
+class Refereed(Game):
+    @backend_method
+    def award(self, user: str, points: int = 1):
+        if points < 0:
+            raise errors.Conflict("no penalties")
+        self.state.points[user] += points
+        return self.state.points
+
+    @backend_method
+    def replay(self):
+        return "x" * 20_000_000
+
+
+class CallAndCloseTests(OperationsCase):
+    count = 3
+
+    def setUp(self):
+        self.start(Refereed)
+        self.nodes[-1].draining = True
+        self.ann = self.player("ann")
+        self.ann.join("game.a")
+
+    def error_of(self, name, caller=BACK_END, room="game.a", **fields):
+        result = self.begin(self.nodes[-1], name, caller, room=room, **fields)
+        self.wait(0.1)
+        return self.failureResultOf(result, errors.RelayError).value
+
+    def test_calls_follow_a_migration_and_run_once_each(self):
+        home = self.nodes[self.homes()[0] - 1]
+        home.draining = True
+        calls = []
+        for number in range(12):
+            calls.append(
+                self.begin(self.nodes[-1], "room.call", room="game.a", method="award", arguments={"user": "ann"})
+            )
+            if number == 3:
+                home.rooms.move()
+            self.wait(0.01)
+        self.wait(0.3)
+        self.assertEqual(home.rooms.host.moved, 1)
+        self.assertCountEqual([self.successResultOf(call).result["ann"] for call in calls], range(1, 13))
+
+    def test_unmarked_methods_are_refused(self):
+        for method in ("close", "save", "__init__", "missing"):
+            self.assertIsInstance(self.error_of("room.call", method=method), errors.NoProvider)
+
+    def test_invalid_arguments_are_refused(self):
+        for arguments in ({}, {"user": 1}, {"user": "ann", "self": 1}, {"user": object()}):
+            error = self.error_of("room.call", method="award", arguments=arguments)
+            self.assertEqual((type(error), error.outcome), (errors.BadBody, "not_done"))
+
+    def test_arguments_are_limited(self):
+        error = self.error_of("room.call", method="award", arguments={"user": "x" * 9000})
+        self.assertIn("rooms.request_bytes_max", str(error))
+
+    def test_oversized_result_does_not_deny_that_the_method_ran(self):
+        self.assertEqual(self.error_of("room.call", method="replay").outcome, "unknown")
+
+    def test_method_can_refuse(self):
+        error = self.error_of("room.call", method="award", arguments={"user": "ann", "points": -1})
+        self.assertEqual((type(error), str(error)), (errors.Conflict, "no penalties"))
+
+    def test_bug_in_a_method_is_logged(self):
+        error = self.error_of("room.call", method="award", arguments={"user": "nobody"})
+        self.assertIsInstance(error, errors.InternalError)
+        self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
+
+    def test_close_tells_the_room_and_its_players(self):
+        self.execute("room.close", room="game.a")
+        self.ann.read()
+        self.assertEqual(self.ann.events[-1], ("closed", {"interruption": "operator"}))
+        self.assertEqual(Game.heard, ["closed"])
+
+    def test_pattern_is_refused(self):
+        self.assertRaises(msgspec.ValidationError, self.execute, "room.close", room="game.*")
+
+    def test_key_is_limited_to_its_names(self):
+        self.assertIsInstance(self.error_of("room.call", RESTRICTED, "game.b", method="award"), errors.Denied)
+        self.assertIsInstance(self.error_of("room.close", RESTRICTED, "game.b"), errors.Denied)
+
+    def test_key_is_limited_to_its_realm(self):
+        caller = Caller(name="tenant", realm="other")
+        self.assertIsInstance(self.error_of("room.call", caller, method="award"), errors.NotFound)
+        self.assertIsInstance(self.error_of("room.close", caller), errors.NotFound)
+
+    def test_older_node_prevents_requests(self):
+        self.patch(Links, "features", (internode.ROOMS,))
+        self.assertIsInstance(self.error_of("room.close"), errors.Unsupported)
+
+    def test_unsuitable_methods_are_refused_at_the_start(self):
+        async def waits(self):
+            pass
+
+        for method in (waits, lambda self, *values: None, staticmethod(lambda: None)):
+            room_class = type("Bad", (Game,), {"pause": backend_method(method)})
+            self.assertIn("@backend_method pause", str(self.assertRaises(errors.ConfigError, RoomType, room_class)))
 
 
 class WithoutRoomsTests(ApiCase):

@@ -561,7 +561,7 @@ generate(FastPathTests, FAST)
 # --- admin operations -------------------------------------------------------------------------------------------------
 
 ROLES = {
-    "publish": "publish push enqueue call broadcast batch room.create queue.withdraw job.status job.cancel",
+    "publish": "publish push enqueue call broadcast batch room.create room.call queue.withdraw job.status job.cancel",
     "read": """
         channel.list channel.show channel.presence channel.history queue.list queue.peek session.list session.show
         user.list user.show procedure.list procedure.show webhook.list cluster.show cluster.status node.show
@@ -573,7 +573,7 @@ ROLES = {
     "operate": """
         channel.purge channel.subscribe channel.unsubscribe channel.remove queue.requeue queue.remove queue.purge
         queue.pause queue.resume session.end session.refresh token.revoke token.check webhook.retry tunnel.close
-        room.reload queue.forget queue.cancel queue.run retained.delete
+        room.reload room.close queue.forget queue.cancel queue.run retained.delete
     """,
     "admin": """
         application.running

@@ -70,7 +70,8 @@ OPERATIONS = {
     "queue.withdraw": _named("publish", queue=NAME, offset=1, cancel_key="a key that no job of this queue has"),
     **_each("job.status job.cancel", _named("publish", handle=f"relay_{'A' * 43}:1:{NAME}")),
     "room.create": _named("publish", room=NAME),
-    "room.reload": _named("operate", room=NAME),
+    "room.call": _named("publish", room=NAME, method=ABSENT),
+    **_each("room.reload room.close", _named("operate", room=NAME)),
     **_each(
         "channel.list retained.list queue.list schedule.list session.list user.list procedure.list "
         "room.list tunnel.list direct.list turn.list webhook.list bridge.list node.show node.figures node.refusals "

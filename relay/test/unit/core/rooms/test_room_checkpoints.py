@@ -11,9 +11,10 @@ from relay.cluster.raft.types import Entry
 from relay.core.rooms.checkpoints.keeper import RESTORE_AGAIN_S, UNRESTORABLE_S_MAX
 from relay.core.rooms.checkpoints.ownership import WRITE_S
 from relay.core.rooms.checkpoints.requests import RESUMABLE_S, SILENT_S, Claim, Heartbeat, Stamp, Write
+from relay.core.rooms.messages import BackendCall, CloseRequest
 from relay.core.rooms.room_types import RoomType
 from relay.node.room_checkpoints import HOSTS, OWNERS, STATES, CheckpointStore
-from relay.rooms import Room, checkpointed
+from relay.rooms import Room, backend_method, checkpointed
 from relay.test.support.fixtures.rooms import LINK_S, RoomCase
 from relay.wire import kinds
 
@@ -46,6 +47,10 @@ class Match(Room):
 
     def closed(self):
         return self.case.store_result((self.interruption, self.state.moves))
+
+    @backend_method
+    def count_moves(self):
+        return len(self.state.moves)
 
 
 class Levels(Moves, kw_only=True):
@@ -139,6 +144,34 @@ class CheckpointCase(RoomCase):
     def age_checkpoints(self, seconds):
         for node in self.nodes:
             node.core.set_clock(seconds)
+
+
+class BackendAndSeatTests(CheckpointCase):
+    def send(self, request):
+        result = Deferred.fromCoroutine(self.nodes[-1].rooms.send_backend_request("default", request))
+        self.wait(0.3)
+        return result
+
+    def test_call_is_unavailable_until_the_room_is_recovered(self):
+        call = BackendCall(ROOM, "count_moves", b"{}")
+        self.kill(self.home)
+        self.failureResultOf(self.send(call), errors.Unavailable)
+        self.wait(RECOVERY_S)
+        self.assertEqual(self.successResultOf(self.send(call)), b"0")
+
+    def test_closed_room_leaves_its_result_and_no_checkpoint(self):
+        self.successResultOf(self.send(CloseRequest(ROOM)))
+        self.assertEqual(self.results, [("operator", [])])
+        self.assertEqual(self.stored(), [])
+
+    def test_user_regains_the_seat_in_a_recovered_room(self):
+        self.patch(Match, "rejoin_by_user", True)
+        self.kill(self.home)
+        self.ann.client.send(kinds.GOODBYE, seq=0)
+        self.wait(RECOVERY_S + 1)
+        returned = self.player("ann")
+        returned.join()
+        self.assertEqual(returned.seat["member"], self.ann.seat["member"])
 
 
 class CrashTests(CheckpointCase):

@@ -1,0 +1,177 @@
+"""Tests for moves on a whole node: from a client that reconnects, and through due's protocol as in the guide."""
+
+import json
+import struct
+
+import msgspec
+from twisted.internet.defer import ensureDeferred, gatherResults
+from twisted.protocols.basic import Int32StringReceiver
+
+from relay import errors
+from relay.client.options import ClientOptions
+from relay.core.rooms.runner import RoomRunner
+from relay.rooms import Room
+from relay.test.support.fixtures.in_process import InProcessCase
+from relay.test.support.paths import ROOT
+from relay.wire import kinds
+
+ROOMS = {"classes": [f"{__name__}:Race"]}
+JOIN, ASK, LEAVE, INPUT, STATE, EVENT, LEFT = range(1, 8)
+HEADER = struct.Struct(">Bhh")
+
+
+class Race(Room):
+    pattern = "race.*"
+    empty_s = 60
+
+    def created(self):
+        self.state = {"moves": [], "speed": 0}
+
+    def input(self, player, speed: int):
+        self.state["speed"] = speed
+
+    def asked(self, member, name, value):
+        self.state["moves"].append(value)
+        self.send(name)
+        self.after_move()
+        return len(self.state["moves"])
+
+    def after_move(self):
+        pass
+
+
+class ReconnectTests(InProcessCase):
+    def setUp(self):
+        self.start(rooms=ROOMS)
+        self.client = self.connect_outside(ClientOptions(request_timeout_s=10, pending_max=5), user="ann")
+        self.room = self.wait(self.client.rooms.create("race.a"))
+        self.race = self.hub.rooms.host.runners["default", "race.a"].room
+
+    def dial(self, protocol):
+        super().dial(protocol)
+        self.node_end = protocol.transport.other
+
+    def lose_session(self):
+        session = self.session_of(self.client)
+        self.node_end.abortConnection()
+        session.close(kinds.KICKED)
+
+    def disconnect(self):
+        self.lose_session()
+        self.settle()
+
+    def wait_for_new_session(self):
+        self.wait_until(lambda: self.client.welcome.session in self.hub.sessions)
+
+    def move(self, value):
+        return ensureDeferred(self.room.ask("move", value))
+
+    def refuse_rejoins(self):
+        def refuse(runner, match):
+            raise errors.Unavailable("the room is paused")
+
+        return self.patch(RoomRunner, "reclaim_seat", refuse)
+
+    def test_moves_wait_for_the_seat_and_keep_their_order_and_values(self):
+        self.disconnect()
+        value = [1]
+        moves = [self.move(value), self.move([2])]
+        value[0] = 3
+        self.wait_for_new_session()
+        moves.append(self.move(value))
+        self.assertEqual(self.wait(gatherResults(moves)), [1, 2, 3])
+        self.assertEqual(self.race.state["moves"], [[1], [2], [3]])
+
+    def test_move_whose_reply_is_lost_is_not_repeated(self):
+        patch = self.patch(Race, "after_move", self.lose_session)
+        error = self.assertRaises(errors.RelayError, self.wait, self.move(1))
+        self.assertEqual(error.outcome, "unknown")
+        patch.restore()
+        self.assertEqual(self.wait(self.move(2)), 2)
+
+    def test_move_fails_if_the_seat_is_gone(self):
+        self.disconnect()
+        self.race.kick(self.race.players[self.room.member])
+        self.assertRaises(errors.NotFound, self.wait, self.move(1))
+        self.assertEqual(self.room.reason, "expired")
+
+    def test_move_that_has_timed_out_is_never_made(self):
+        patch = self.refuse_rejoins()
+        self.disconnect()
+        error = self.assertRaises(errors.DeadlineExceeded, self.wait, self.move(1))
+        self.assertEqual(error.outcome, "not_done")
+        patch.restore()
+        self.assertEqual(self.wait(self.move(2)), 1)
+
+    def test_waiting_moves_are_limited(self):
+        patch = self.refuse_rejoins()
+        self.disconnect()
+        self.wait_for_new_session()
+        moves = [self.move(number) for number in range(5)]
+        self.failureResultOf(self.move(5), errors.LimitExceeded)
+        patch.restore()
+        self.wait(gatherResults(moves))
+
+    def test_leaving_meanwhile_frees_the_seat(self):
+        self.disconnect()
+        self.wait(self.room.leave())
+        self.assertEqual(self.race.players, {})
+
+
+class Engine(Int32StringReceiver):
+    """A game that knows only the guide's frame layout. ``latest`` has the last body for each route and seq."""
+
+    def __init__(self):
+        self.latest = {}
+
+    def send(self, route, body, seq=0):
+        self.sendString(HEADER.pack(0, route, seq) + json.dumps(body).encode())
+
+    def stringReceived(self, frame):  # noqa: N802 - Twisted's name
+        _, route, seq = HEADER.unpack_from(frame)
+        self.latest[route, seq] = json.loads(frame[HEADER.size :] or "null")
+
+
+class DueRecipeTests(InProcessCase):
+    def setUp(self):
+        section = (ROOT / "docs/guides/games.md").read_text("utf-8").split("## Unity and Godot")[1]
+        (listener,) = msgspec.yaml.decode(section.split("```")[1].removeprefix("yaml"))["listeners"]
+        listener.update(name="clients", address="external")
+        self.start(defaults_version=1, auth={}, rooms=ROOMS, listeners=[listener])
+        self.connect_engine()
+        self.seat = self.call(JOIN, room="race.*", create=True)
+        self.name = self.seat["room"]
+
+    def connect_engine(self):
+        self.engine = Engine()
+        self.dial(self.engine)
+
+    def receive(self, route, seq=0):
+        self.pass_time(0.2)
+        return self.engine.latest.pop((route, seq))
+
+    def call(self, route, **body):
+        self.engine.send(route, body, seq=9)
+        return self.receive(route, seq=9)
+
+    def test_input_and_moves_reach_the_room(self):
+        self.engine.send(INPUT, {"room": self.name, "seq": 1, "value": 50})
+        self.assertEqual(self.call(ASK, room=self.name, name="honk", value=2), 1)
+        self.assertEqual(self.receive(EVENT)["name"], "honk")
+        self.assertEqual(self.receive(STATE)["state"], {"moves": [2], "speed": 50})
+
+    def test_player_stays_present_with_one_frame_a_second(self):
+        for _ in range(40):
+            self.engine.send(INPUT, {"room": self.name})
+            self.pass_time(0.8)
+            self.engine.latest.clear()
+            self.assertEqual(self.receive(STATE)["state"], {"moves": [], "speed": 0})
+
+    def test_player_returns_with_the_key(self):
+        self.engine.transport.abortConnection()
+        self.connect_engine()
+        self.assertEqual(self.call(JOIN, room=self.name, key=self.seat["key"]), self.seat)
+
+    def test_player_leaves(self):
+        self.call(LEAVE, room=self.name, member=self.seat["member"])
+        self.assertEqual(self.receive(LEFT)["name"], "left")
