@@ -22,10 +22,12 @@ class RunningJobs:
 
     Attributes:
         tasks: Each job's task, in the order in which the jobs began.
+        has_program_failed: Whether an exception is closing the client, which is no orderly stop.
     """
 
     def __init__(self) -> None:
         self.tasks: dict[Delivery, Task] = {}
+        self.has_program_failed = False
 
     def __len__(self) -> int:
         return len(self.tasks)
@@ -43,6 +45,8 @@ class RunningJobs:
 
     def closing_frames(self) -> list[Message]:
         """Return the frames that release the unfinished jobs. A job that is past its time limit has failed, though."""
+        if self.has_program_failed:
+            return []  # One of the jobs may be the cause, and would otherwise crash every program that gets it.
         return [
             build_nack(delivery.queue, delivery.offset, {"released": True})
             for delivery in self._latest_first()

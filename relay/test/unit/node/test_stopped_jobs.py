@@ -143,3 +143,25 @@ class OutsideTests(StoppedJobCase):
         self.wait(client.close())
         self.assert_released()
         self.assertEqual(self.events, [])
+
+    def leave_client_block_with(self, error):
+        async def main():
+            async with client:
+                raise error
+
+        self.start_node()
+        client = self.connect_outside()
+        self.begin_job(client, self.work, cancellable=True)
+        program = Deferred.fromCoroutine(main())
+        self.wait(client.wait_closed())
+        self.settle()
+        self.failureResultOf(program, type(error))
+
+    def test_program_that_crashes_is_counted(self):
+        """Otherwise a job that crashes its program would run for ever."""
+        self.leave_client_block_with(ValueError("the job has broken a shared task"))
+        self.assertEqual(self.hub.metrics.queue_dead, 1)
+
+    def test_program_that_is_cancelled_is_not_counted(self):
+        self.leave_client_block_with(CancelledError())
+        self.assert_released()
