@@ -150,8 +150,9 @@ async def _poll_store(
                 async with inbox.fetching:
                     await receiver.fetch(file)
             except RelayError as error:
-                inbox.bar.clear()
-                show_error(error, as_json)
+                with suppress(OSError):  # The log may be on the same full disk as the file.
+                    inbox.bar.clear()
+                    show_error(error, as_json)
                 if not error.temporary:
                     failed_ids.add(file.id)
 

@@ -14,7 +14,7 @@ import asyncio
 import os
 import random
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -28,7 +28,7 @@ from relay.cli.tunnels_plan import describe_exposure, read_plan
 from relay.cli.tunnels_report import StateReporter
 from relay.cli.tunnels_run import POLL_S, check_offer, log_in_and_run, stop_gracefully, wait_until
 from relay.client.api import Client
-from relay.client.files.receiving import Receiver
+from relay.client.files.receiving import Received, Receiver
 from relay.client.tunnels.forward import Forwards
 from relay.client.tunnels.options import Exposure, Forward, Receiving, TunnelsFile, target_of
 from relay.client.tunnels.service import reason_of
@@ -202,7 +202,7 @@ class Entries:
     async def _start_receiving(self, receiving: Receiving, entry: str) -> None:
         client = self._client
         inbox = Inbox(self._options | {"users": receiving.senders, "size_max": receiving.size_max, "count": None})
-        receiver = Receiver(client, Path(receiving.directory), inbox.accept, inbox.received)
+        receiver = Receiver(client, Path(receiving.directory), inbox.accept, partial(_report_received, inbox))
         await asyncio.to_thread(_prepare_directory, Path(receiving.directory))
         await self._stack.enter_async_context(receiver)
         self._start(entry, partial(self._watch_directory, receiving))
@@ -214,6 +214,11 @@ class Entries:
             if self._reporter.update(entry, "receiving"):
                 self._reporter.receiving(receiving)
             await asyncio.sleep(RETRY_S)
+
+
+def _report_received(inbox: Inbox, received: Received) -> None:
+    with suppress(OSError, RelayError):  # As in ``Reporter``, output that cannot be written must end nothing.
+        inbox.received(received)
 
 
 def _prepare_directory(directory: Path) -> None:
