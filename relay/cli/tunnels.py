@@ -6,6 +6,7 @@ import os
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from relay.cli.client import connection
 from relay.cli.param_types import FiniteRange
@@ -85,6 +86,9 @@ def expose(**options: Any) -> None:
     if not options["target"] and (options["kind"] or not (options["file"] or options["targets"])):
         raise click.UsageError("give a kind and a target, as in: relay expose http 3000")
     _check_http_password(options)
+    source_of = click.get_current_context().get_parameter_source
+    if source_of("token") is ParameterSource.COMMANDLINE and source_of("token_file") is ParameterSource.ENVIRONMENT:
+        options["token_file"] = None
     if options["forever"]:
         from relay.cli.tunnels_forever import run_forever
 

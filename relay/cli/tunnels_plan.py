@@ -86,11 +86,24 @@ def _resolve_passwords(entries: Any) -> None:
 def _reject_what_retries_cannot_fix(plan: TunnelsFile) -> None:
     if plan == TunnelsFile():
         raise ConfigError("there is nothing to run; add expose, forward, receive or allow to the file")
-    for target in plan.allow:
-        target_of(target)
+    addresses = [exposure.target for exposure in plan.expose]
+    addresses += [forward.listen for forward in plan.forward]
+    for address in (*addresses, *plan.allow):
+        _check_address(address)
 
     entries = [describe_exposure(exposure) for exposure in plan.expose]
     entries += [f"forward {target_of(forward.listen)}" for forward in plan.forward]
     for entry, count in Counter(entries).items():
         if count > 1:
             raise ConfigError(f"{entry} is listed more than once; give each entry its own name or address")
+
+
+def _check_address(address: str | int) -> None:
+    """Refuse a host for which a lookup raises ``UnicodeError``, which would end the other entries too."""
+    host, port = target_of(address)
+    if not port:
+        return  # This is the path of a Unix socket.
+    try:
+        host.encode("idna")
+    except UnicodeError:
+        raise ConfigError(f"{host} is not a valid host name; each part between dots needs 1 to 63 characters") from None

@@ -62,6 +62,12 @@ class FileTests(FileCase):
     def test_invalid_allowed_target_is_refused(self):
         self.assert_invalid("expected PORT", allow=["nowhere"])
 
+    def test_host_that_cannot_be_looked_up_is_refused(self):
+        address = "nas..invalid:53"
+        self.assert_invalid("not a valid host name", forward=[{"listen": address, "user": "bob", "name": "ssh"}])
+        self.assert_invalid("not a valid host name", expose=[{"kind": "udp", "target": address}])
+        self.assert_invalid("not a valid host name", allow=[address])
+
 
 class PasswordTests(FileCase):
     def assert_usage_error(self, words, arguments, **variables):
@@ -98,6 +104,17 @@ class TokenFileTests(FileCase):
         self.file.write_text("first\n")
         self.get_token = TokenFile(str(self.file))
         self.get_token.read()
+
+    def token_file_for(self, *flags, **variables):
+        with mock.patch.object(tunnels_run, "run_expose", return_value=0) as run_expose:
+            CliRunner(env=variables).invoke(expose, ["tcp", "22", *flags])
+        return run_expose.call_args.args[0]["token_file"]
+
+    def test_token_on_the_command_line_overrides_the_variable(self):
+        self.assertIsNone(self.token_file_for("--token", "mine", RELAY_TOKEN_FILE="token"))
+
+    def test_variable_overrides_a_token_in_the_environment(self):
+        self.assertEqual(self.token_file_for(RELAY_TOKEN="mine", RELAY_TOKEN_FILE="token"), "token")
 
     def test_file_is_read_again(self):
         self.file.write_text("second\n")
