@@ -10,6 +10,7 @@ Modules:
     data_layout: Says which data a node shares, and checks its data directory.
     sharing: Connects queues and sessions to other processes, for all deployments.
     storage, core, auth, http_hooks, handlers, rooms, admission, health, admin, listeners: Each defines one service.
+    room_checkpoints: Stores the checkpoints of game rooms in the keys.
     capacity: The service that reports shared limits that are nearly reached.
     endpoints, grpc, listener_control: Listener addresses, the gRPC methods, and run-time listener changes.
     command_line: Applies the options that override the configuration.

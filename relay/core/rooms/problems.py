@@ -13,17 +13,17 @@ DETAIL_CHARACTERS_MAX: Final = 500
 
 
 class RoomProblems:
-    """Keeps the latest failure of each kind for ``SHOWN_S`` seconds."""
+    """Keeps the latest failure of each kind for a limited time."""
 
     def __init__(self, clock: IReactorTime) -> None:
         self._clock = clock
         self._latest: dict[str, tuple[Problem, float]] = {}
 
-    def report(self, summary: str, detail: str) -> None:
+    def report(self, summary: str, detail: str, shown_s: float = SHOWN_S) -> None:
         """Record a failure. ``summary`` identifies its kind and is public, so only ``detail`` may quote a state."""
         line = " ".join(detail.split())[:DETAIL_CHARACTERS_MAX]
         problem = Problem("application", f"{summary}: {line}", public_message=summary)
-        self._latest[summary] = problem, self._clock.seconds() + SHOWN_S
+        self._latest[summary] = problem, self._clock.seconds() + shown_s
 
     def current(self) -> list[Problem]:
         """Return the problems that have occurred recently."""

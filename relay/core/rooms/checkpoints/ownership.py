@@ -7,7 +7,6 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred, maybeDeferred
-from twisted.internet.interfaces import IDelayedCall
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
@@ -15,6 +14,7 @@ from relay import errors
 from relay.core.rooms.checkpoints.requests import OWNED_S, RESUMABLE_S, Action, Checkpoint, Stamp, Write
 from relay.core.rooms.checkpoints.runner import CheckpointedRunner
 from relay.core.rooms.checkpoints.store_client import REQUEST_S_MAX, StoreClient, lease_time
+from relay.core.rooms.problems import SHOWN_S
 from relay.util.backoff import Backoff
 
 log = Logger(namespace="relay.rooms")
@@ -22,6 +22,8 @@ log = Logger(namespace="relay.rooms")
 WRITE_S: Final = 1.0
 """How long a room plays on while the checkpoint that is due is being written."""
 RETRY_S: Final = 0.5
+FULL_SHOWN_S: Final = 20.0
+"""Each retry renews the problem of a full store, so it can end soon after there is space again."""
 CLOSED_RETRY_S: Final = 1.0
 CLOSED_RETRY_S_MAX: Final = 60.0
 
@@ -48,6 +50,7 @@ class Ownership:
         self.runner = runner
         self.is_stored = claim is not None
         self.gives_up_at = math.inf
+        self._standing = runner.standing
         self._store = store
         self._on_dismissed = on_dismissed
         self._clock = runner.environment.hub.clock
@@ -56,42 +59,34 @@ class Ownership:
         self._is_finished = claim is not None and claim.is_finished
         self._has_final_state = True
         self._has_ended = False
-        self._saved_at = self._due_at = self._clock.seconds()
-        self._timer: IDelayedCall | None = None
+        self._saved_at = self._clock.seconds()
         self._waiters: list[Deferred[bool]] = []
         self._saving_waiters: list[Deferred[bool]] = []
-        runner.standing.save_soon = self.save_soon
 
     def confirm(self, sent_at: float) -> None:
         """Note that a heartbeat, sent at this ``lease_time``, has found the room to be this host's."""
-        standing = self.runner.standing
+        standing = self._standing
         standing.owned_until = max(standing.owned_until, sent_at + OWNED_S)
-
-    def save_soon(self) -> None:
-        """Begin the next checkpoint as soon as the running one has been written."""
-        self._due_at = -math.inf
-        if self._timer is not None and self._timer.active():
-            self._timer.reset(0)
 
     async def save(self) -> bool:
         """Store the room as it is now, and return whether that has certainly succeeded."""
         saved: Deferred[bool] = Deferred(lambda waiter: waiter.callback(False))
         self._waiters.append(saved)
-        self.save_soon()
+        self._standing.save_soon()
         return await saved.addTimeout(REQUEST_S_MAX, self._clock)
 
     def release(self) -> None:
         """Pause the room, save it, and leave it to another host. A room that is closing is finished instead."""
-        if not self.runner.standing.is_leaving:
-            self.runner.standing.is_leaving = True
-            self.save_soon()
+        if not self._standing.is_leaving:
+            self._standing.is_leaving = True
+            self._standing.save_soon()
 
     def abandon(self) -> None:
         """Discard this copy of the room, and leave the stored one as it is."""
         if not self._has_ended:
             self._has_ended = True
             self.runner.abandon()
-            self.save_soon()  # This wakes ``keep``.
+            self._standing.save_soon()  # This wakes ``keep``.
             self._answer_all(is_saved=False)
 
     async def keep(self) -> None:
@@ -129,12 +124,12 @@ class Ownership:
         runner = self.runner
         interval_s = runner.room_type.checkpoint_s
         taken_at = lease_time(self._clock)
-        self._due_at = self._clock.seconds() + interval_s
-        is_release = runner.standing.is_leaving and self.is_stored
+        self._standing.due_at = self._clock.seconds() + interval_s
+        is_release = self._standing.is_leaving and self.is_stored
         await self._write("release" if is_release else "save", runner.create_checkpoint())
 
         self._saved_at = self._clock.seconds()
-        runner.standing.saved_until = taken_at + interval_s + WRITE_S
+        self._standing.saved_until = taken_at + interval_s + WRITE_S
         if is_release and not runner.closing:
             runner.send_events()
         else:
@@ -142,11 +137,11 @@ class Ownership:
         _answer(self._saving_waiters, is_saved=True)
         if is_release:
             raise OwnershipEnded
-        if runner.standing.is_leaving:
-            self.save_soon()
+        if self._standing.is_leaving:
+            self._standing.save_soon()
 
     async def _save_end(self) -> None:
-        self._due_at = math.inf
+        self._standing.due_at = math.inf
         try:
             await self._write("save", self.runner.create_checkpoint(), is_finished=True)
         except (errors.Full, errors.LimitExceeded, errors.InternalError) as error:
@@ -160,7 +155,7 @@ class Ownership:
         self._require_ownership()
         self._report(error)
         now = self._clock.seconds()
-        self._due_at = now + RETRY_S
+        self._standing.due_at = now + RETRY_S
         if now >= self.gives_up_at:
             log.warn(
                 "the room {room} stops without a last checkpoint: {error}", room=self.runner.name, error=str(error)
@@ -182,13 +177,14 @@ class Ownership:
         }
         if type(error) in remedies:  # The store reports its own outages.
             summary = f"a room of the class {type(self.runner.room).__name__} cannot be saved"
-            self.runner.environment.problems.report(summary, f"{error}; {remedies[type(error)]}")
+            shown_s = FULL_SHOWN_S if isinstance(error, errors.Full) else SHOWN_S
+            self.runner.environment.problems.report(summary, f"{error}; {remedies[type(error)]}", shown_s)
 
     async def _write(self, action: Action, checkpoint: Checkpoint | None = None, is_finished: bool = False) -> None:
         runner = self.runner
         if self._may_create:
             action = "create"
-        stamp = Stamp(self._store.host, next(self._store.serials), runner.standing.rollbacks, is_finished)
+        stamp = Stamp(self._store.host, next(self._store.serials), self._standing.rollbacks, is_finished)
         write = Write((runner.realm, runner.name), action, stamp, self._owned_since, checkpoint)
         sent_at = lease_time(self._clock)
         try:
@@ -254,15 +250,16 @@ class Ownership:
     # --- waiting ------------------------------------------------------------------------------------------------------
 
     async def _wait_to_retry(self, delay_s: float) -> None:
-        self._due_at = self._clock.seconds() + delay_s
-        if self._due_at >= self.gives_up_at:
+        self._standing.due_at = self._clock.seconds() + delay_s
+        if self._standing.due_at >= self.gives_up_at:
             raise OwnershipEnded  # The next owner tries again.
         await self._wait_until_due()
 
     async def _wait_until_due(self) -> None:
         self._require_ownership()
         due: Deferred[None] = Deferred()
-        self._timer = self._clock.callLater(max(0.0, self._due_at - self._clock.seconds()), due.callback, None)
+        delay_s = max(0.0, self._standing.due_at - self._clock.seconds())
+        self._standing.timer = self._clock.callLater(delay_s, due.callback, None)
         await due
         self._require_ownership()
 

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import attrs
 import msgspec
+from twisted.internet.interfaces import IDelayedCall
 
 from relay import errors
 from relay.core.rooms import migration
@@ -38,13 +39,15 @@ def _do_nothing() -> None:
 
 @attrs.define
 class Standing:
-    """What a room's ``Ownership`` shares with its runner. The times are those of ``lease_time``.
+    """What a room's ``Ownership`` shares with its runner.
 
     Attributes:
-        owned_until: When another host might claim the room.
-        saved_until: When its checkpoint is overdue.
+        owned_until: The ``lease_time`` at which another host might claim the room.
+        saved_until: The ``lease_time`` at which its checkpoint is overdue.
         is_leaving: Whether it is being released, or has been lost. This is never undone.
         unaware: The IDs of the members that have confirmed no state since the latest rollback.
+        due_at: The reactor's time for the next write or retry.
+        timer: Wakes the ownership then.
     """
 
     owned_until: float = -math.inf
@@ -52,7 +55,14 @@ class Standing:
     is_leaving: bool = False
     rollbacks: int = 0
     unaware: set[str] = attrs.Factory(set)
-    save_soon: Callable[[], None] = _do_nothing
+    due_at: float = -math.inf
+    timer: IDelayedCall | None = None
+
+    def save_soon(self) -> None:
+        """Begin the next checkpoint as soon as the running one has been written."""
+        self.due_at = -math.inf
+        if self.timer is not None and self.timer.active():
+            self.timer.reset(0)
 
 
 class CheckpointedRunner(RoomRunner):
@@ -64,7 +74,7 @@ class CheckpointedRunner(RoomRunner):
         self.standing = Standing()
         self._held_events: list[tuple[str, Message]] = []
         self._running_callbacks = 0
-        self._told_sessions: set[str] = set()
+        self._told_sessions: dict[str, str] = {}  # by member ID
         super().__init__(environment, kind, realm, name, ended)
 
     @property
@@ -130,7 +140,6 @@ class CheckpointedRunner(RoomRunner):
 
     def step(self) -> None:
         if not self.is_paused:
-            self._announce_rollback()
             super().step()
             return
         self.stop()
@@ -148,7 +157,10 @@ class CheckpointedRunner(RoomRunner):
 
     def send_heartbeat(self, occupant: MemberState) -> bool:
         """Stay silent while paused, or gateways would send moves here although the room may run elsewhere."""
-        return self.is_paused or super().send_heartbeat(occupant)
+        if self.is_paused:
+            return True
+        self._announce_rollback(occupant)  # This comes first, because the heartbeat lets the member move again.
+        return super().send_heartbeat(occupant)
 
     def enter(self, member: Member, match: MatchRequest) -> Seat:
         if member.info is not None:
@@ -158,30 +170,23 @@ class CheckpointedRunner(RoomRunner):
         return super().enter(member, match)
 
     def remove(self, occupant: MemberState, reason: str) -> None:
+        self.standing.unaware.discard(occupant.member.id)
         super().remove(occupant, reason)
         self.standing.save_soon()
 
     def _await_members(self) -> None:
         self.holds_seats_until = self.environment.hub.clock.seconds() + max(self.settings.hold_s, RETURN_S_MIN)
 
-    def _complete_join(self, occupant: MemberState) -> Seat:
-        self._announce_rollback()
-        return super()._complete_join(occupant)
-
-    def _announce_rollback(self) -> None:
+    def _announce_rollback(self, occupant: MemberState) -> None:
         """Tell each session of a member once, until the member confirms a state and so proves to be listening."""
         standing = self.standing
-        if not standing.unaware:
-            return
-        unaware = [each for each in self.occupants.values() if each.member.id in standing.unaware and not each.base]
-        standing.unaware = {occupant.member.id for occupant in unaware}
-        self._told_sessions.intersection_update(self.occupants)
-        for occupant in unaware:
-            if occupant.member.away or occupant.session in self._told_sessions:
-                continue
+        member_id = occupant.member.id
+        if occupant.base:
+            standing.unaware.discard(member_id)
+        if member_id in standing.unaware and self._told_sessions.get(member_id) != occupant.session:
             event = self._encode_event(occupant, rooms.EVENT, ROLLBACK, standing.rollbacks)
             if self.environment.nodes.to_session(self.realm, self.name, occupant.session, event):
-                self._told_sessions.add(occupant.session)
+                self._told_sessions[member_id] = occupant.session
 
     # --- events -------------------------------------------------------------------------------------------------------
 
@@ -219,13 +224,19 @@ class CheckpointedRunner(RoomRunner):
 
     def _send_snapshots(self, now: float) -> None:
         if not self.closing and self.is_owned:
-            super()._send_snapshots(now)
+            self._show_state(now)
+
+    def _show_state(self, now: float) -> None:
+        if self.standing.unaware:
+            for occupant in list(self.occupants.values()):
+                self._announce_rollback(occupant)
+        super()._send_snapshots(now)
 
     def send_final_state(self) -> None:
         """Send the last events and the final snapshot."""
         self.send_events()
         self.tick += 1
-        self.notify("view", self.environment.hub.clock.seconds() - self.started_at, function=super()._send_snapshots)
+        self.notify("view", self.environment.hub.clock.seconds() - self.started_at, function=self._show_state)
 
     def dismiss_members(self) -> None:
         self.stop()
@@ -237,6 +248,5 @@ class CheckpointedRunner(RoomRunner):
         """Discard this copy of the room, without telling the application or the members."""
         self.stop()
         self.standing.is_leaving = True
-        self.standing.save_soon = _do_nothing
         self._ended()
         self.release_room()

@@ -9,7 +9,7 @@ from relay.cluster.kv.commands import Delete, Put, Txn
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.raft.types import Entry
 from relay.core.rooms.checkpoints.keeper import RESTORE_AGAIN_S, UNRESTORABLE_S_MAX
-from relay.core.rooms.checkpoints.ownership import WRITE_S
+from relay.core.rooms.checkpoints.ownership import FULL_SHOWN_S, WRITE_S
 from relay.core.rooms.checkpoints.requests import RESUMABLE_S, SILENT_S, Claim, Heartbeat, Stamp, Write
 from relay.core.rooms.messages import BackendCall, CloseRequest
 from relay.core.rooms.room_types import RoomType
@@ -186,6 +186,13 @@ class CrashTests(CheckpointCase):
         self.assertEqual(self.moves(), ["kept", "new"])
         self.assertEqual(self.events(), [("$rollback", 1)])
         self.assertEqual(self.ann.updates[-1].tick >> 32, 1)
+
+    def test_player_is_told_before_the_first_move_after_a_rollback(self):
+        self.kill(self.home)
+        self.patch(Match, "rate", 0.1)
+        self.wait(RECOVERY_S)
+        self.ann.ask("new")
+        self.assertEqual(self.events(), [("$rollback", 1)])
 
     def test_clock_of_the_room_includes_the_outage(self):
         self.kill(self.home)
@@ -430,6 +437,8 @@ class SpaceTests(CheckpointCase):
         self.wait(1)
         self.ann.ask("new")
         self.assertEqual(self.moves(), ["kept", "new"])
+        self.wait(FULL_SHOWN_S)
+        self.assertEqual(self.problems(self.home), "")
 
     def test_match_finishes_in_a_full_store_once_its_result_is_stored(self):
         self.fill_store()
