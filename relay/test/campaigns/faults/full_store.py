@@ -71,11 +71,21 @@ async def _pause_for_results(scene: Scene, client: Client) -> None:
     held = await _enqueue_unless_full(client, SMALL_QUEUE)
     is_paused = partial(_is_paused_and_reported, scene, client)
     await scene.wait(is_paused, "a queue with full results does not pause, or is not reported", look_s=POLL_S)
-    waiting = [await _enqueue_unless_full(client, SMALL_QUEUE) for _ in range(WAITING_JOBS)]
+
+    async def has_run_again() -> bool:
+        status = await patiently(partial(client.job_status, held))
+        return status.ended or await is_paused()
 
     # The held result is lost with the nodes, so its job must run again.
     await _crash_and_start(scene)
+    await scene.wait(has_run_again, "the job of a held result does not run again after a crash", look_s=POLL_S)
+    if "raft" in scene.deployment.parts and (await patiently(partial(client.job_status, held))).state == "done":
+        # A replica that has just started learns the size of the results only when it stores one more.
+        finished.append(held)
+        held = await _enqueue_unless_full(client, SMALL_QUEUE)
     await scene.wait(is_paused, "the queue does not pause again after a crash", look_s=POLL_S)
+
+    waiting = [await _enqueue_unless_full(client, SMALL_QUEUE) for _ in range(WAITING_JOBS)]
     await patiently(partial(client.call, "$admin.queue.forget", {"queue": SMALL_QUEUE}))
     await _expect_state(scene, client, finished, "gone")
     await _expect_state(scene, client, [held, *waiting], "done")
