@@ -27,6 +27,7 @@ job_attempt                 supervises one run of such a handler
 running_jobs                interrupts and releases the jobs that outlast a stop
 job_following               follows and cancels tracked jobs
 room_snapshots              buffers a game room's snapshots, and estimates its clock
+_room_requests              holds a player's moves while a new session regains the seat
 coordination                keys, locks, elections and application configuration
 options                     the client's identity and limits
 protocol                    the state machine: handshake, resume, subscriptions, calls, queues

@@ -20,7 +20,7 @@ from zope.interface import implementer
 from relay.app import Context, PluginSettings, push, route, singleton, unknown, use_asyncio
 from relay.errors import RelayError
 from relay.node.core import CoreService
-from relay.rooms import Room
+from relay.rooms import Room, backend_method
 from relay.test.support.fixtures.in_process import InProcessCase, ThreadedLoopClock
 from relay.util.coroutines import drop_driving_frames
 from relay.wire import kinds
@@ -35,7 +35,7 @@ MESSAGE_HOOKS = ("before_message", "before_publish", "before_subscribe", "after_
 SESSION_HOOKS = ("accept", "authenticate", "session_started", "session_lost", "session_resumed", "session_ended")
 PLUGIN_METHODS = ("tick", "start", "stop", "changed", "singleton")
 CLIENT_CALLBACKS = ("provider", "job", "subscription", "on_push", "on_end", "on_state", "on_unclaimed")
-ROOM_METHODS = ("created", "admit", "joined", "asked", "input", "step", "view", "left", "closed")
+ROOM_METHODS = ("created", "admit", "joined", "asked", "backend_method", "input", "step", "view", "left", "closed")
 COMPONENT_CALLBACKS = ("onConnect", "onJoin", "onLeave", "onDisconnect", "procedure", "event")
 ENTRY_POINTS = (
     *HANDLERS,
@@ -209,6 +209,7 @@ def create_room_class(script):
 
     for name in ROOM_METHODS:
         setattr(Game, name, script.function(name))
+    Game.backend_method = backend_method(lambda self: script.perform("backend_method"))
     Game.input = lambda self, player, value: script.perform("input")
     Game.view = lambda self, member: script.perform("view") or {}
     return use_asyncio(Game) if script.style == ASYNCIO else Game
@@ -372,6 +373,8 @@ class EntryPointCase(InProcessCase):
             return lambda: self.start_node(waits=False)
         if name in AT_STOP:
             return self._stop_node
+        if name == "backend_method":
+            return self._call_room
         if name in ROOM_METHODS:
             return self._play
         if name in SESSION_HOOKS:
@@ -383,6 +386,13 @@ class EntryPointCase(InProcessCase):
     def _stop_node(self):
         self.is_usable = False
         return self.service.stopService()
+
+    async def _call_room(self):
+        room = await self.outside.rooms.create(f"game.{next(self._numbers)}")
+        try:
+            await self.node.operate("room.call", {"room": room.name, "method": "backend_method"})
+        finally:
+            await room.leave()
 
     async def _play(self):
         room = await self.outside.rooms.create(f"game.{next(self._numbers)}")

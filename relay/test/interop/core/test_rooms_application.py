@@ -9,7 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.schema.base import PAGE_DEFAULT
 from relay.client.aio import connect
-from relay.rooms import Room
+from relay.rooms import Room, backend_method
 from relay.test.support.paths import JS, ROOT
 from relay.test.support.polling import until
 from relay.test.support.requirements import require
@@ -28,6 +28,10 @@ class Cards(Room):
 
     def asked(self, member, name, value):
         return getattr(self, "deck", None)
+
+    @backend_method
+    def add_card(self, card: str):
+        self.deck.append(card)
 
 
 class ApplicationTests(SynchronousTestCase):
@@ -56,6 +60,18 @@ class ApplicationTests(SynchronousTestCase):
 
             self.assertEqual(self.server.migrate_room(room.name), ["self.deck is lost"])
             self.assertIsNone(await room.ask("deck"))
+
+        self.play(scenario)
+
+    def test_back_end_calls_and_closes_a_room(self):
+        async def scenario(client):
+            room = await client.rooms.create("cards.*")
+            self.assertIsNone(self.server.backend.call_room(room.name, "add_card", card="king"))
+            self.assertEqual(await room.ask("deck"), ["ace", "king"])
+
+            self.server.backend.close_room(room.name)
+            await until(lambda: room.reason)
+            self.assertEqual((room.reason, room.interruption), ("closed", "operator"))
 
         self.play(scenario)
 

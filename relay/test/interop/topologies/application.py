@@ -5,7 +5,7 @@ from zope.interface import implementer
 from relay.app import Context
 from relay.errors import Denied, Unavailable
 from relay.interfaces import IRelayPlugin
-from relay.rooms import Room
+from relay.rooms import Room, backend_method
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -26,6 +26,10 @@ class Tournament(Table):
 
     async def admit(self, member):
         await self.node.publish("plain.entrants", member.user)
+
+    @backend_method
+    def prize_money(self, stake: int):
+        return stake * len(self.players)
 
 
 class Ticker(Room):

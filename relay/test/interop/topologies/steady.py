@@ -225,6 +225,12 @@ async def back_end_creates_and_lists_rooms(fleet):
         rows = (await endpoint.api("room.list", pattern="tournament.*"))["rooms"]
         assert_equal([(row["room"], row["players"]) for row in rows], [(name, 1) for name in names])
 
+    for name in names:
+        reply = await fleet.a.api("room.call", room=name, method="prize_money", arguments={"stake": 5})
+        assert_equal(reply["result"], 5)
+        await fleet.b.api("room.close", room=name)
+        await fleet.c.api("room.close", room=name, expected_status=404)
+
 
 @behaviour("resuming sessions")
 async def session_resumes_elsewhere(fleet):
