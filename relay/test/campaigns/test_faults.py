@@ -39,6 +39,11 @@ class SampleTests(SynchronousTestCase):
         for kind in ("rollout.plugin", "rollout.clients", "step"):
             self.assertGreater(counts[f"{kind} completed"], 0, kind)
 
+    def test_matches_survive_the_loss_of_a_worker(self):
+        counts = self.run_campaign("workers", "--how=match-kill-worker", "--grace=80")["matches"]
+
+        self.assertGreater(counts["rollbacks"], 0, "no fault had an effect")
+
     def test_crash_of_all_workers_publishes_each_will_once(self):
         self.patch(Workers, "workloads", ("wills",))  # The others would wait for leases to expire.
         counts = self.run_campaign("workers", "--how=kill-leader")["wills"]

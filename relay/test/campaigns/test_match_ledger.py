@@ -29,6 +29,10 @@ class ViolationTests(SynchronousTestCase):
         self.results.append(replace(self.results[0], moves=["a"]))
         self.assertIn("different results", self.violations())
 
+    def test_second_match_with_the_same_name(self):
+        self.results.append(replace(self.results[0], match="another"))
+        self.assertIn("another match", self.violations())
+
     def test_loss_in_an_orderly_stop(self):
         self.assertIn("without a crash", self.violations(has_crash=False))
 

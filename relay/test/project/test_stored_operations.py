@@ -43,10 +43,10 @@ CHANGE_NOTHING_STORED = {
     *under("$admin.token", "issue check"),
     # The state of a running process, which a restart resets.
     *under("$admin", "node.reload listener.start listener.stop logger.set logger.reset drain.start drain.cancel"),
-    *under("$admin", "node.restart session.refresh webhook.retry tunnel.open tunnel.close room.create room.reload"),
-    *under("$admin", "node.profile room.call room.close"),
+    *under("$admin", "node.restart session.refresh webhook.retry tunnel.open tunnel.close room.reload"),
+    "$admin.node.profile",
     *under("$direct", "call rejoin signal send end plan result path servers verify"),
-    *under("$room", "join list ask leave"),
+    "$room.list",
     *under("$tunnel", "carrier open close health"),
     *("$turn.credentials", "$route"),
     # Leadership, which any election may change.
@@ -61,6 +61,10 @@ EXEMPTIONS = {
     "It runs the code of other procedures: those of $raft in a key group, and $config.put.": [
         "$keys",
         "$admin.kv.save",
+    ],
+    "It changes only the checkpoint of a room. The faults named match-… cover those, in rounds of their own.": [
+        *under("$room", "join ask leave"),
+        *under("$admin.room", "create call close"),
     ],
     "It compacts the log without changing any answer, and only a cluster has it.": ["$raft.snapshot"],
     "It writes to one node's directory, whatever the store; see test_file_transfers.": under(

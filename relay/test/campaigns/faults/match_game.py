@@ -15,11 +15,13 @@ STORING_S = 0.5
 
 
 class FirstState(msgspec.Struct):
+    match: str
     moves: list[str]
     ended_s: float = 0.0
 
 
 class SecondState(msgspec.Struct):
+    match: str
     history: list[str]
     ended_s: float = 0.0
 
@@ -39,7 +41,7 @@ class FirstRelease(Room):
         self.copy = uuid4().hex
 
     def created(self):
-        self.state = FirstState([])
+        self.state = FirstState(self.copy, [])
 
     def asked(self, member, move, is_last):
         self.state.moves.append(move)
@@ -51,7 +53,7 @@ class FirstRelease(Room):
         return receipt
 
     def view(self, member):
-        return {"count": len(self.state.moves)}
+        return {"match": self.state.match, "count": len(self.state.moves)}
 
     def convert_saved_state(self, state):
         return {"moves": state.get("history"), **state}
@@ -63,7 +65,7 @@ class FirstRelease(Room):
         self._store_result()
 
     def _store_result(self):
-        result = Result(self.name, self.state.moves, self.state.ended_s, self.interruption)
+        result = Result(self.name, self.state.moves, self.state.ended_s, self.interruption, self.state.match)
         with open(self.properties["results"], "ab") as table:
             table.write(msgspec.json.encode(result) + b"\n")
 
@@ -72,7 +74,7 @@ class SecondRelease(FirstRelease):
     state: SecondState
 
     def created(self):
-        self.state = SecondState([])
+        self.state = SecondState(self.copy, [])
 
     def convert_saved_state(self, state):
         return {"history": state.get("moves"), **state}

@@ -27,12 +27,13 @@ class Receipt(msgspec.Struct):
 
 
 class Result(msgspec.Struct):
-    """A row of the table of results."""
+    """A row of the table of results. ``match`` is the ID that ``created`` has chosen."""
 
     room: str
     moves: list[str]
     ended_s: float
     interruption: str
+    match: str = ""
 
 
 class PlayerRecord(msgspec.Struct):
@@ -45,10 +46,16 @@ class PlayerRecord(msgspec.Struct):
     count: int = 0
     reason: str = ""
     left_s: float = 0.0
+    match: str = ""
 
 
 def find_violations(players: list[PlayerRecord], results: list[Result], *, has_crash: bool, is_full: bool) -> list[str]:
     """Return what is wrong with one match that has ended."""
+    # A paused node may carry out a creation that has been repeated elsewhere. Nobody may play in that other match.
+    match = players[0].match
+    if any(result.match != match and result.moves for result in results):
+        return [f"another match with its name was played: {results}"]
+    results = [result for result in results if result.match == match]
     if not results:
         return ["its closed() has stored no result"]
     copies: dict[str, list[Receipt]] = defaultdict(list)
@@ -72,7 +79,7 @@ def _check_results(results: list[Result], excused: tuple[str, ...]) -> Iterator[
     if first.interruption not in ("", *excused):
         yield f"it was cut short: {first.interruption}"
     if any(result != first and result.interruption not in excused for result in results):
-        yield "it has different results"
+        yield f"it has different results: {results}"
     if len(set(first.moves)) < len(first.moves):
         yield "a move was applied twice"
 

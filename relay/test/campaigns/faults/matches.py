@@ -89,6 +89,7 @@ class Matches(Workload):
 
         def on_state(state):
             player.count = state["count"]
+            player.match = state["match"]
 
         def on_event(event, value):
             if event == "$rollback":
@@ -137,6 +138,7 @@ class Matches(Workload):
         for name, players in self._players.items():
             violations = find_violations(players, results[name], has_crash=self.has_crash, is_full=self.is_full)
             problems += [f"{name}: {violation}" for violation in violations]
+            self.counts["namesakes"] += sum(result.match != players[0].match for result in results[name])
             kept = {move for result in results[name][:1] for move in result.moves}
             answered = {receipt.move for player in players for receipt in player.receipts}
             rollbacks = sum(player.rollbacks for player in players)
