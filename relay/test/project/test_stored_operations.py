@@ -47,7 +47,7 @@ CHANGE_NOTHING_STORED = {
     "$admin.node.profile",
     *under("$direct", "call rejoin signal send end plan result path servers verify"),
     "$room.list",
-    *under("$tunnel", "carrier open close health"),
+    *under("$tunnel", "carrier open open_protected close health"),
     *("$turn.credentials", "$route"),
     # Leadership, which any election may change.
     *("$admin.cluster.transfer", "$raft.transfer"),
