@@ -8,7 +8,7 @@ from relay.test.support.access.guests import GuestMachine, GuestNodes
 from relay.test.support.access.jobs import JobMachine, JobNodes
 from relay.test.support.access.keys import KeyMachine, KeyNodes
 from relay.test.support.access.model_case import ModelCase
-from relay.test.support.access.rooms import RoomMachine, RoomNodes
+from relay.test.support.access.rooms import Person, RoomMachine, RoomNodes
 from relay.test.support.access.sites.machine import ImportedSiteMachine, SiteMachine
 from relay.test.support.access.sites.nodes import SiteNodes
 from relay.test.support.access.sites.operations import OperationMachine
@@ -45,7 +45,11 @@ class RoomModelTests(ModelCase):
     create_nodes = staticmethod(partial(RoomNodes, "one", sys.executable))
 
     def test_back_ends_and_returning_users(self):
-        run(RoomMachine, self.search, seed=1, examples=4, steps=8)
+        machine = RoomMachine(self.search)  # So few draws might miss the cases in which access is allowed.
+        machine.call_and_close("marked", node=0)
+        machine.return_without_the_key("personal", Person(), leaves=True, by_name=False, node=0)
+        machine.teardown()
+        run(RoomMachine, self.search, seed=1, examples=2, steps=6)
         self.assert_exercised("calling a room", "closing a room", "regaining a seat")
 
 
