@@ -8,6 +8,7 @@ from collections import Counter
 from functools import partial
 
 from relay.test.support.access.comparison import Disagreement, Search, run
+from relay.test.support.access.discovery import DiscoveryMachine, DiscoveryNodes
 from relay.test.support.access.guests import GuestMachine, GuestNodes
 from relay.test.support.access.jobs import JobMachine, JobNodes
 from relay.test.support.access.keys import KeyMachine, KeyNodes
@@ -38,6 +39,7 @@ def parse_arguments():
     parser.add_argument("--jobs", type=int, default=10, help="examples with tracked jobs")
     parser.add_argument("--rooms", type=int, default=3, help="examples with game rooms and their seats")
     parser.add_argument("--tunnels", type=int, default=10, help="examples with the passwords of tunnels")
+    parser.add_argument("--discovery", type=int, default=5, help="examples with lookups of services and workers")
     parser.add_argument("--operations", type=int, default=10, help="examples of each kind of site with operators")
     parser.add_argument("--steps", type=int, default=30, help="steps in an example")
     parser.add_argument("--patience", type=float, default=TIMEOUT_S, help="seconds to wait for a delivery or a close")
@@ -67,6 +69,7 @@ def plan_runs(arguments):
         plan[JobNodes] = [(JobMachine, arguments.jobs)]
         plan[RoomNodes] = [(RoomMachine, arguments.rooms)]
         plan[TunnelNodes] = [(TunnelMachine, arguments.tunnels)]
+        plan[DiscoveryNodes] = [(DiscoveryMachine, arguments.discovery)]
         plan[OperatedNodes] = [(machine, arguments.operations) for machine in OPERATION_MACHINES]
     return plan
 

@@ -2,10 +2,12 @@
 
 import sys
 from functools import partial
+from itertools import product
 
 from relay.test.support.access.comparison import run
+from relay.test.support.access.discovery import CONDITIONS, QUESTIONS, DiscoveryMachine, DiscoveryNodes, Situation
 from relay.test.support.access.guests import GuestMachine, GuestNodes
-from relay.test.support.access.jobs import JobMachine, JobNodes
+from relay.test.support.access.jobs import API_KEYS, JobMachine, JobNodes
 from relay.test.support.access.keys import KeyMachine, KeyNodes
 from relay.test.support.access.model_case import ModelCase
 from relay.test.support.access.rooms import Person, RoomMachine, RoomNodes
@@ -59,6 +61,23 @@ class TunnelModelTests(ModelCase):
     def test_passwords(self):
         run(TunnelMachine, self.search, seed=1, examples=10, steps=15)
         self.assert_exercised("request to shop.localhost", "request to pool.test", "password after guesses")
+
+
+class DiscoveryModelTests(ModelCase):
+    create_nodes = staticmethod(partial(DiscoveryNodes, "one", sys.executable))
+
+    def test_services_and_workers(self):
+        """There are so few cases that trying each is quicker than drawing them."""
+        machine = DiscoveryMachine(self.search)
+        for lacks, is_by_session in product(("", *CONDITIONS), (False, True)):
+            situation = Situation(lacks, "acme", is_by_session, node=0)
+            for question in QUESTIONS:
+                machine.find_service(situation, question)
+            machine.skip_provider(situation)
+        for key in API_KEYS:
+            machine.list_workers_by_key(key, node=0)
+        machine.list_workers_by_session("acme", "$admin.**", node=0)
+        self.assert_exercised(*QUESTIONS, "effect of skip", "name of a worker's plugin")
 
 
 class SiteModelTests(ModelCase):
