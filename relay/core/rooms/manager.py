@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from twisted.internet.defer import Deferred, DeferredLock
 from twisted.internet.interfaces import IDelayedCall
+from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
@@ -144,6 +145,9 @@ class RoomManager:
     async def send_backend_request(self, realm: str, request: messages.BackendRequest) -> bytes:
         """Call or close a room on any node, and return the result as JSON. Raises ``RelayError``."""
         self._room_types.of(request.room)  # For an unknown class, this error lists the patterns.
+        if isinstance(request, messages.CloseRequest):
+            # The caller may be one of the room's own callbacks, which must return before the final step begins.
+            await deferLater(self._hub.clock, 0)
         return await shield(send_backend_request(self._nodes, realm, request), _log_unexpected_failure)
 
     async def answer(self, realm: str, request: messages.NodeRequest) -> object:

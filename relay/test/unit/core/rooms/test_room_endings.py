@@ -3,6 +3,7 @@
 import asyncio
 
 import msgspec
+from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import deferLater
 from twisted.logger import capturedLogs, formatEvent
 
@@ -90,6 +91,17 @@ class EndingTests(NodeCase):
         self.wait(self.create_room().leave())
         self.pass_time(2)
         self.assertEqual(RESULTS, [("abandoned", [])])
+
+    def test_operation_that_closes_a_room_during_its_step_stores_one_result(self):
+        def step(room, tick, now):
+            if tick == 10:
+                ensureDeferred(room.node.operate("room.close", {"room": room.name}))
+
+        self.patch(Duel, "step", step)
+        self.start_node()
+        self.create_room()
+        self.pass_time(3)
+        self.assertEqual(RESULTS, [("operator", ["ann"])])
 
     def test_stop_gives_up_on_closed_at_its_deadline(self):
         self.start_node(timing={"stop_max_s": 9})
