@@ -12,7 +12,6 @@ import msgspec
 
 from relay import errors
 from relay.core.auth.wamp_logins import ANONYMOUS, APPROVED_GUEST
-from relay.core.authorization import is_allowed
 
 if TYPE_CHECKING:
     from relay.core.identity import Identity
@@ -28,9 +27,9 @@ def has_verified_user(identity: Identity) -> bool:
         return False
     if identity.source_kind not in (ANONYMOUS, APPROVED_GUEST):
         return True
-    # A guest with the permission ``bind`` may have bound itself.
+    # A guest with the permission ``bind`` may have bound itself, even if patterns with {user} no longer match its name.
     is_bound = identity.subject is not None
-    return is_bound and not is_allowed(identity.permissions, "bind", "user", identity.user)
+    return is_bound and not identity.permissions.permit.bind
 
 
 def find_held_room(runners: Iterable[RoomRunner], realm: str, find: FindRequest) -> str:

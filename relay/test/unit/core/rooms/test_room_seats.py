@@ -77,6 +77,7 @@ class ReturningUserTests(RoomCase):
         self.assertFalse(self.regains(self.player("ann"), seat))
 
     def test_guest_whom_a_handler_has_bound_gets_it(self):
+        self.start(Personal, permit=Permit(call=("game.*",)))
         seat = self.join_and_vanish(self.player("ann"))
         guest = self.guest("")
         self.nodes[-1].core.node.bind(self.session_of(guest), "ann")
@@ -86,6 +87,13 @@ class ReturningUserTests(RoomCase):
         seat = self.join_and_vanish(self.player("cyd"))
         guest = self.guest("")
         guest.answer(guest.client.send(kinds.BIND, "", {"user": "cyd"}))
+        self.assertFalse(self.regains(guest, seat))
+
+    def test_guest_that_has_bound_itself_below_its_own_name_does_not_get_it(self):
+        self.start(Personal, permit=Permit(call=("game.*",), bind=("{user}.*",)))
+        seat = self.join_and_vanish(self.player("red.ann"))
+        guest = self.guest("red")
+        guest.answer(guest.client.send(kinds.BIND, "", {"user": "red.ann"}))
         self.assertFalse(self.regains(guest, seat))
 
     def test_other_kinds_of_join_leave_it_alone(self):
