@@ -79,17 +79,26 @@ def _unchanged(state: Any) -> Any:
     return state
 
 
-def restore_state(room_type: RoomType, shown: Any, supplement: bytes, adapt: Callable[[Any], Any] = _unchanged) -> Any:
+def restore_state(
+    room_type: RoomType,
+    shown: Any,
+    supplement: bytes,
+    adapt: Callable[[Any], Any] = _unchanged,
+    requires_supplement: bool = False,
+) -> Any:
     """Recreate a state. Raises ``msgspec.ValidationError`` if it does not fit its annotation.
 
     Args:
         adapt: Converts the state's JSON values, including the hidden ones, before they are validated.
+        requires_supplement: Whether to fail, instead of dropping the hidden fields, if the models refuse them.
     """
     # This node may run a later version of the game, with other models or none.
     if supplement and room_type.state_models:
         try:
             return _convert_complete(room_type, shown, supplement, adapt)
-        except Exception as error:  # noqa: BLE001 - as above
+        except Exception as error:
+            if requires_supplement:
+                raise
             log.warn(
                 "the room {room_class} arrives without its excluded fields, which its models here refuse: {reason}",
                 room_class=room_type.room_class.__name__,

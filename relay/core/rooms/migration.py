@@ -80,8 +80,11 @@ def serialize_room(runner: RoomRunner, is_checkpoint: bool = False) -> PrepareMi
     return transfer
 
 
-def restore_room(runner: RoomRunner, transfer: PrepareMigration) -> None:
-    """Restore a serialized room into a new runner. Raises ``RelayError`` if the application's code fails."""
+def restore_room(runner: RoomRunner, transfer: PrepareMigration, is_checkpoint: bool = False) -> None:
+    """Restore a serialized room into a new runner. Raises ``RelayError`` if the application's code fails.
+
+    A checkpoint can wait for a release that accepts its hidden fields, so it is not restored without them.
+    """
     now = runner.environment.hub.clock.seconds()
     runner.code = transfer.code
     runner.tick = transfer.tick
@@ -110,8 +113,9 @@ def restore_room(runner: RoomRunner, transfer: PrepareMigration) -> None:
 
     def restore() -> None:
         state, saved = msgspec.json.decode(transfer.saved)
+        supplement = transfer.supplement or b""
         try:
-            room.state = restore_state(runner.room_type, state, transfer.supplement or b"", adapt)
+            room.state = restore_state(runner.room_type, state, supplement, adapt, requires_supplement=is_checkpoint)
             room.restore(saved)
         except Exception as error:
             summary = f"a room of the class {type(room).__name__} cannot be restored"

@@ -118,7 +118,7 @@ class CheckpointedRunner(RoomRunner):
             transfer = msgspec.msgpack.decode(checkpoint.room, type=PrepareMigration)
         except msgspec.ValidationError as error:  # The room's code has set an invalid property, for example.
             raise errors.BadBody(str(error)) from None
-        migration.restore_room(self, transfer)
+        migration.restore_room(self, transfer, is_checkpoint=True)
         self.creator = checkpoint.creator
         age_s = max(0.0, self.environment.hub.unix_time() - checkpoint.saved_at)
         self.started_at -= age_s  # The clients' estimates of the room's clock have run on.

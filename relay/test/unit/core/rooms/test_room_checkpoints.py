@@ -1,6 +1,7 @@
 """Tests for checkpointed rooms on two hosts and a gate, with the real key-value state machine behind faulty links."""
 
 import msgspec
+from pydantic import BaseModel, Field
 from twisted.internet.defer import Deferred
 
 from relay import errors
@@ -59,6 +60,25 @@ class Levels(Moves, kw_only=True):
 
 class IncompatibleMatch(Match):
     state: Levels
+
+
+class NamedCards(BaseModel):
+    deck: list[str] = Field([], exclude=True)
+
+
+class NumberedCards(BaseModel):
+    deck: list[int] = Field([], exclude=True)
+
+
+class CardMatch(Match):
+    state: NamedCards
+
+    def created(self):
+        self.state = NamedCards(deck=["ace"])
+
+
+class IncompatibleCardMatch(Match):
+    state: NumberedCards
 
 
 class Log:
@@ -373,6 +393,16 @@ class ReleaseTests(CheckpointCase):
         self.wait(RESTORE_AGAIN_S)
         self.ann.ask("new")
         self.assertEqual((self.moves(), self.events()), (["kept", "new"], []))
+
+    def test_checkpoint_is_not_resumed_without_its_hidden_fields(self):
+        self.spare.rooms._room_types.by_pattern["game.*"] = RoomType(CardMatch)
+        self.home.rooms._room_types.by_pattern["game.*"] = RoomType(IncompatibleCardMatch)
+        self.player("bob").join("game.two")
+        self.spare.rooms.checkpoints.release_all()
+        self.wait(2)
+        self.assertIn(b'["ace"]', self.stored(STATES + "game.two")[0].value)
+        self.assertIn("deck", self.problems(self.home))
+        self.assertEqual(len(self.flushLoggedErrors(msgspec.ValidationError)), 1)
 
     def test_invalid_property_is_a_problem(self):
         self.home.rooms.host.runners["default", ROOM].room.properties["teams"] = []
