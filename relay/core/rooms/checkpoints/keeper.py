@@ -92,8 +92,11 @@ class CheckpointKeeper:
         """Begin to release every room, because the node is stopping."""
         self._is_stopping = True
         for ownership in self._ownerships.values():
-            ownership.gives_up_at = self._clock.seconds() + STOP_RETRIES_S
-            ownership.release()
+            self._release_for_stop(ownership)
+
+    def _release_for_stop(self, ownership: Ownership) -> None:
+        ownership.gives_up_at = self._clock.seconds() + STOP_RETRIES_S
+        ownership.release()
 
     def has_rooms(self) -> bool:
         """Return whether any room has yet to be released or finished."""
@@ -179,6 +182,8 @@ class CheckpointKeeper:
         room = runner.realm, runner.name
         ownership = self._ownerships[room] = Ownership(runner, self._store, claim, partial(self._note_dismissal, room))
         _run_in_background(self._keep_until_ended(room, ownership))
+        if self._is_stopping:  # A migration that was prepared before the stop can be committed during it.
+            self._release_for_stop(ownership)
         return ownership
 
     def _note_dismissal(self, room: RoomKey) -> None:

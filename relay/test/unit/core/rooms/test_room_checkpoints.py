@@ -12,7 +12,8 @@ from relay.cluster.raft.types import Entry
 from relay.core.rooms.checkpoints.keeper import RESTORE_AGAIN_S, UNRESTORABLE_S_MAX
 from relay.core.rooms.checkpoints.ownership import FULL_SHOWN_S, WRITE_S
 from relay.core.rooms.checkpoints.requests import RESUMABLE_S, SILENT_S, Claim, Heartbeat, Stamp, Write
-from relay.core.rooms.messages import BackendCall, CloseRequest
+from relay.core.rooms.messages import BackendCall, CloseRequest, CommitMigration
+from relay.core.rooms.migration import serialize_room
 from relay.core.rooms.room_types import RoomType
 from relay.node.room_checkpoints import HOSTS, OWNERS, STATES, CheckpointStore
 from relay.rooms import Room, backend_method, checkpointed
@@ -378,6 +379,14 @@ class ReleaseTests(CheckpointCase):
         self.wait(2.5)
         bob.ask("new")
         self.assertEqual(len(self.stored()), 2)
+
+    def test_room_that_arrives_during_a_stop_is_released_too(self):
+        transfer = serialize_room(self.home.rooms.host.runners["default", ROOM])
+        self.spare.rooms.host.prepare_migration("default", msgspec.structs.replace(transfer, room="game.two"))
+        self.spare.rooms.checkpoints.release_all()
+        self.spare.rooms.host.commit_migration("default", CommitMigration("game.two"))
+        self.wait(2)
+        self.assertEqual(self.homes(), [self.home.links.node_id] * 2)
 
     def deploy_incompatible_release(self):
         self.spare.rooms._room_types.by_pattern["game.*"] = RoomType(IncompatibleMatch)
