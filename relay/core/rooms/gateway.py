@@ -150,6 +150,9 @@ class RoomGateway:
         if action == rooms.LEFT:
             self._leave_room(session, room, message)
             return
+        if action == messages.UNSEATED:
+            self._forget_room(session, room)
+            return
 
         location = self.locations.get(session, {}).get(room) or self._enter_room(session, room)
         location.node = node
@@ -282,6 +285,10 @@ class RoomGateway:
         return location
 
     def _leave_room(self, session: Session, room: str, left: Message) -> None:
+        self._forget_room(session, room)
+        self._hub.deliver(left, (session,))
+
+    def _forget_room(self, session: Session, room: str) -> None:
         """Remove a session from a room, and revoke the subscriptions that depended on being in that room."""
         locations = self.locations.get(session, {})
         locations.pop(room, None)
@@ -295,7 +302,6 @@ class RoomGateway:
         for name in self._channels.names_of(session) if in_room is not current else ():
             if login_allows(member, name) and not is_admitted(session, name, grant_of(session, name)):
                 self._channels.revoke(session, name, errors.Denied(f"the session is no longer in {room}"))
-        self._hub.deliver(left, (session,))
 
     def _update_permissions(self, session: Session) -> None:
         permissions = session.identity.permissions.in_rooms(tuple(self.locations.get(session, ())))

@@ -20,6 +20,8 @@ REPEAT: Final = "again"
 HEARTBEAT: Final = "beat"
 HEARTBEAT_AWAY: Final = "beat.away"
 """Heartbeats to a gateway, showing whether the room considers the session connected or disconnected."""
+UNSEATED: Final = "unseated"
+"""Tells a gateway that a session's return to its seat has been undone. The client learns that from its failed join."""
 
 
 class RoomAccess(NamedTuple):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -75,6 +74,7 @@ class CheckpointKeeper:
         self._orphans: list[RoomKey] = []
         self._claiming: set[RoomKey] = set()
         self._restore_again_at: dict[RoomKey, float] = {}
+        self._unsaved_joins: set[tuple[str, str]] = set()  # the names of rooms, with sessions
         self._is_stopping = False
         self._heartbeats = LoopingCall(self._poll)
         self._heartbeats.clock = self._clock
@@ -138,8 +138,11 @@ class CheckpointKeeper:
             await self.lookups.require_gone(*room)
         if room in runners and runners[room].is_paused:
             raise paused_error(room[1])
-        if isinstance(request, JoinRequest) and request.may_reserve and request.match.wish.key and room in runners:
-            return RoomAccess(room[1], "")  # The matchmaker asks again, without making other joins wait for the store.
+        if isinstance(request, JoinRequest) and request.match.wish.key and room in runners:
+            if (request.room, request.match.session) in self._unsaved_joins:
+                raise paused_error(room[1])  # The client would take ``Conflict`` to confirm its earlier attempt.
+            if request.may_reserve:
+                return RoomAccess(room[1], "")  # The matchmaker asks again, so other joins do not wait for the store.
 
         earlier_members = set()
         if isinstance(request, JoinRequest) and room in runners:
@@ -160,7 +163,12 @@ class CheckpointKeeper:
         return response
 
     async def _store_join(self, ownership: Ownership, request: JoinRequest, earlier_members: set[str]) -> None:
-        is_saved = await ownership.save()
+        join = request.room, request.match.session
+        self._unsaved_joins.add(join)
+        try:
+            is_saved = await ownership.save()
+        finally:
+            self._unsaved_joins.discard(join)
         runner = ownership.runner
         occupant = runner.occupants.get(request.match.session)
         if is_saved:
@@ -173,9 +181,8 @@ class CheckpointKeeper:
         elif occupant is not None and occupant.member.id not in earlier_members:
             if not runner.closing and not runner.standing.is_leaving:
                 runner.remove(occupant, "kicked")
-        else:
-            # The client would take the answer to its next attempt as a confirmation, so that must wait for a save.
-            runner.standing.saved_until = -math.inf
+        elif occupant is not None:
+            runner.undo_return(occupant)
         raise errors.Unavailable(f"{runner.name} cannot be saved now; try again, or see the node's problems")
 
     def _own(self, runner: CheckpointedRunner, claim: Stamp | None) -> Ownership:

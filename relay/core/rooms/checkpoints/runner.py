@@ -14,12 +14,12 @@ from relay import errors
 from relay.core.rooms import migration
 from relay.core.rooms.checkpoints.requests import FORMAT, RESUMABLE_S, Checkpoint, Claimed
 from relay.core.rooms.checkpoints.store_client import lease_time
-from relay.core.rooms.messages import MatchRequest, PrepareMigration
+from relay.core.rooms.messages import UNSEATED, MatchRequest, PrepareMigration
 from relay.core.rooms.room_types import RoomType
 from relay.core.rooms.runner import RoomEnvironment, RoomRunner
 from relay.core.rooms.snapshots import MemberState
 from relay.rooms import Member
-from relay.wire import rooms
+from relay.wire import kinds, rooms
 from relay.wire.message import Message
 from relay.wire.rooms import Seat
 
@@ -173,6 +173,23 @@ class CheckpointedRunner(RoomRunner):
         self.standing.unaware.discard(occupant.member.id)
         super().remove(occupant, reason)
         self.standing.save_soon()
+
+    def undo_return(self, occupant: MemberState) -> None:
+        """Take a seat from the session whose return could not be saved, and hold it for the member's next attempt.
+
+        A client gives its seat up if it gets a state after a failed join, or if its gateway reports the room as lost.
+        """
+        session = occupant.session
+        del self.occupants[session]
+        occupant.session = f"nobody-{occupant.member.id}"
+        self.occupants[occupant.session] = occupant
+        self._held_events = [(receiver, event) for receiver, event in self._held_events if receiver != session]
+        self._told_sessions.pop(occupant.member.id, None)
+        self.environment.nodes.to_session(self.realm, self.name, session, Message(kinds.PUSH, UNSEATED))
+
+        self._await_members()
+        if not self.is_paused:  # Otherwise, the first heartbeat after the pause finds that the member is away.
+            self.set_connected(occupant, connected=False)
 
     def _await_members(self) -> None:
         self.holds_seats_until = self.environment.hub.clock.seconds() + max(self.settings.hold_s, RETURN_S_MIN)

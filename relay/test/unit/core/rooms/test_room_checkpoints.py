@@ -111,6 +111,8 @@ class CheckpointCase(RoomCase):
         self.results = []
         self.patch(Match, "case", self)
         self.start(Match)
+        for node in self.nodes:  # Otherwise, the collector ends the pending saves during a later test.
+            self.addCleanup(node.rooms.stop)
         self.nodes[-1].draining = True
         self.ann = self.player("ann")
         self.ann.join(ROOM)
@@ -516,8 +518,38 @@ class SpaceTests(CheckpointCase):
             self.assertRaises(errors.Unavailable, again.join, ROOM, key=self.ann.seat["key"])
         self.set_limits(bytes_max=1_000_000)
         self.wait(1)
-        again.seat = self.ann.seat
-        self.assertEqual(self.moves(again), ["x" * 100])
+        again.join(ROOM, key=self.ann.seat["key"])
+        self.assertEqual((again.seat["member"], self.moves(again)), (self.ann.seat["member"], ["x" * 100]))
+
+    def test_client_whose_return_has_failed_gets_nothing_that_makes_it_give_up_the_seat(self):
+        self.fill_store()
+        self.ann.ask("x", 100)
+        again = self.player("ann")
+        self.assertRaises(errors.Unavailable, again.join, ROOM, key=self.ann.seat["key"])
+        again.client.inbox.clear()
+        self.wait(15)
+        self.set_limits(bytes_max=1_000_000)
+        self.wait(2)
+        self.assertEqual([message.name for message in again.client.receive(kinds.PUSH)], [])
+        again.join(ROOM, key=self.ann.seat["key"])
+
+    def test_user_whose_return_has_failed_can_try_again_without_the_key(self):
+        self.patch(Match, "rejoin_by_user", True)
+        self.fill_store()
+        self.ann.ask("x", 100)
+        self.ann.client.send(kinds.GOODBYE, seq=0)
+        again = self.player("ann")
+        self.assertRaises(errors.Unavailable, again.join, ROOM)
+        self.set_limits(bytes_max=1_000_000)
+        again.join(ROOM)
+        self.assertEqual(again.seat["member"], self.ann.seat["member"])
+
+    def test_second_attempt_does_not_confirm_a_return_that_is_being_saved(self):
+        self.cut.add(self.home.links.node_id)
+        again = self.player("ann")
+        again.client.send(kinds.PULL, "$room.join", {"room": ROOM, "key": self.ann.seat["key"]})
+        self.wait(0.3)
+        self.assertRaises(errors.Unavailable, again.join, ROOM, key=self.ann.seat["key"])
 
     def test_join_that_does_not_fit_fails_and_spares_the_match(self):
         self.set_limits(value_bytes_max=1000)
