@@ -12,5 +12,6 @@ class TagTests(SynchronousTestCase):
         types = [msgspec.inspect.type_info(request_type) for request_type in RoomRequest.__subclasses__()]
         self.assertEqual({request_type.tag_field for request_type in types}, {"type"})
         self.assertEqual(
-            [request_type.tag for request_type in types], ["Match", "Find", "Enter", "Ask", "Leave", "Arrive", "Go"]
+            [request_type.tag for request_type in types],
+            ["Match", "Find", "Enter", "Ask", "Leave", "Call", "Close", "Arrive", "Go"],
         )
