@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import ipaddress
 import os
 from collections import Counter
-from typing import Any
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, Final
 
 import msgspec
 
@@ -13,16 +16,22 @@ from relay.cli.terminal import echo
 from relay.client.tunnels.options import Exposure, TunnelsFile, describe_validation_error, target_of
 from relay.errors import ConfigError
 
+_EMPTY_RESTRICTIONS: Final = {
+    "to": "`to` is empty, which makes the service public; list its users, or remove `to` if it is for everybody",
+    "allow": "`allow` is empty, which admits every network; list the networks, or remove `allow` to admit all",
+}
+
 
 def read_plan(options: Options) -> TunnelsFile:
     """Return the entries of the file and of the flags together. Raises ``ConfigError``."""
-    plan = _read_file(options["file"]) if options["file"] else TunnelsFile()
-    exposures = (_exposure_of(options),) if options["kind"] else ()
+    is_strict = options["forever"]
+    plan = _read_file(options["file"], is_strict) if options["file"] else TunnelsFile()
+    exposures = (_exposure_of(options, is_strict),) if options["kind"] else ()
+    for target in options["targets"]:
+        _check_address(target, is_strict)
     plan = msgspec.structs.replace(plan, expose=(*plan.expose, *exposures), allow=(*plan.allow, *options["targets"]))
 
-    for exposure in plan.expose:
-        exposure.wanted()  # This raises ConfigError for invalid options.
-    if options["forever"]:
+    if is_strict:
         _reject_what_retries_cannot_fix(plan)
     elif plan.receive is not None:
         raise ConfigError(f"{options['file']}: receive needs the option --forever")
@@ -40,37 +49,80 @@ def describe_exposure(exposure: Exposure) -> str:
     return f"{exposure.kind} tunnel at {address}" if address else f"{exposure.kind} tunnel to {target}"
 
 
-def _exposure_of(options: Options) -> Exposure:
+def _exposure_of(options: Options, is_strict: bool) -> Exposure:
     # The option that is called password is the login's, which visitors must never be asked for.
     flags = options | {"password": options["http_password"]}
     settings = {name: flags[name] for name in Exposure.__struct_fields__ if flags.get(name)}
+    exposure = _parse_exposure(settings, is_strict)
+    _check_restrictions(settings, "the command line", is_strict)
+    return exposure
+
+
+def _parse_exposure(settings: Any, is_strict: bool) -> Exposure:
     try:
-        return msgspec.convert(settings, Exposure)
+        exposure = msgspec.convert(settings, Exposure)
     except msgspec.ValidationError as error:
         raise describe_validation_error(error, settings) from None
+    exposure.wanted()  # This raises ConfigError for invalid options.
+    _check_address(exposure.target, is_strict)
+    if is_strict:
+        _reject_what_every_node_refuses(exposure)
+    return exposure
 
 
-def _read_file(path: str) -> TunnelsFile:
+def _check_restrictions(settings: dict[str, Any], location: str, is_strict: bool) -> None:
+    """Refuse an empty restriction if ``is_strict``. Otherwise only warn, because earlier releases accept it."""
+    problems = [text for name, text in _EMPTY_RESTRICTIONS.items() if name in settings and not settings[name]]
+    if "" in settings.get("to", ()):
+        problems.append("`to` has an empty name, which matches nobody; give the name of a user")
+    for problem in problems:
+        if is_strict:
+            raise ConfigError(f"{location}: {problem}")
+        echo(f"relay: warning: {location}: {problem}", err=True)
+
+
+@contextmanager
+def _errors_at(location: str) -> Iterator[None]:
+    """Put ``location`` in front of the block's validation errors."""
+    try:
+        yield
+    except (ConfigError, msgspec.ValidationError) as error:
+        raise ConfigError(f"{location}: {error}") from None
+
+
+def _read_file(path: str, is_strict: bool) -> TunnelsFile:
     from relay.config.loader.file_notes import yaml_file_notes
     from relay.config.loader.parsers import read_file
 
     for note in yaml_file_notes(path):
         echo(f"relay: {path}: {note}", err=True)
     tree, _ = read_file(path, settings=TunnelsFile)
-    try:
-        _resolve_passwords(tree.get("expose"))
-        return msgspec.convert(tree, TunnelsFile)
-    except (ConfigError, msgspec.ValidationError) as error:
-        raise ConfigError(f"{path}: {error}") from None
+    entries = tree.get("expose")
+    if isinstance(entries, list):
+        with _errors_at(path):
+            _resolve_passwords(entries)
+        for index, entry in enumerate(entries):
+            location = f"{path}: expose[{index}]"
+            with _errors_at(location):
+                _parse_exposure(entry, is_strict)
+            _check_restrictions(entry, location, is_strict)
+
+    with _errors_at(path):
+        plan = msgspec.convert(tree, TunnelsFile)
+    for index, forward in enumerate(plan.forward):
+        with _errors_at(f"{path}: forward[{index}].listen"):
+            _check_address(forward.listen, is_strict)
+    for index, target in enumerate(plan.allow):
+        with _errors_at(f"{path}: allow[{index}]"):
+            _check_address(target, is_strict)
+    return plan
 
 
-def _resolve_passwords(entries: Any) -> None:
+def _resolve_passwords(entries: list[Any]) -> None:
     """Replace each reference to a variable or a file with the password, in entries that are not validated yet."""
     from relay.config.loader.load import resolve_secret
     from relay.config.types import Secret
 
-    if not isinstance(entries, list):
-        return
     for index, entry in enumerate(entries):
         if not isinstance(entry, dict) or "password" not in entry:
             continue
@@ -86,10 +138,6 @@ def _resolve_passwords(entries: Any) -> None:
 def _reject_what_retries_cannot_fix(plan: TunnelsFile) -> None:
     if plan == TunnelsFile():
         raise ConfigError("there is nothing to run; add expose, forward, receive or allow to the file")
-    addresses = [exposure.target for exposure in plan.expose]
-    addresses += [forward.listen for forward in plan.forward]
-    for address in (*addresses, *plan.allow):
-        _check_address(address)
 
     entries = [describe_exposure(exposure) for exposure in plan.expose]
     entries += [f"forward {target_of(forward.listen)}" for forward in plan.forward]
@@ -98,9 +146,26 @@ def _reject_what_retries_cannot_fix(plan: TunnelsFile) -> None:
             raise ConfigError(f"{entry} is listed more than once; give each entry its own name or address")
 
 
-def _check_address(address: str | int) -> None:
-    """Refuse a host for which a lookup raises ``UnicodeError``, which would end the other entries too."""
+def _reject_what_every_node_refuses(exposure: Exposure) -> None:
+    if exposure.kind == "http" and exposure.port:
+        raise ConfigError("an http tunnel gets a host name instead of a port; remove `port`, or use the kind tcp")
+    if exposure.kind != "http" and (exposure.host or exposure.path):
+        raise ConfigError("only http tunnels have a `host` or a `path`; the service's address belongs in `target`")
+    for network in (*exposure.allow, *exposure.deny):
+        try:
+            ipaddress.ip_network(network, strict=False)
+        except ValueError:
+            raise ConfigError(f"expected a network such as 10.0.0.0/8, got {network!r}") from None
+
+
+def _check_address(address: str | int, is_strict: bool) -> None:
+    """Refuse an invalid address.
+
+    If ``is_strict``, also refuse a host whose lookup raises ``UnicodeError``, which would end the other entries too.
+    """
     host, port = target_of(address)
+    if not is_strict:
+        return
     if not port:
         return  # This is the path of a Unix socket.
     try:

@@ -9,13 +9,14 @@ from unittest import mock
 from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cli import tunnels_run
+from relay.cli import tunnels_plan, tunnels_run
 from relay.cli.token_file import TokenFile
 from relay.cli.tunnels import expose
 from relay.cli.tunnels_plan import read_plan
 from relay.errors import ConfigError
 
 SITE = {"kind": "http", "target": 3000, "name": "site"}
+SSH = {"kind": "tcp", "target": 22}
 
 
 def plan_of(*arguments):
@@ -67,6 +68,50 @@ class FileTests(FileCase):
         self.assert_invalid("not a valid host name", forward=[{"listen": address, "user": "bob", "name": "ssh"}])
         self.assert_invalid("not a valid host name", expose=[{"kind": "udp", "target": address}])
         self.assert_invalid("not a valid host name", allow=[address])
+
+    def test_what_every_node_refuses_is_not_retried(self):
+        self.assert_invalid("remove `port`", expose=[SITE | {"port": 20022}])
+        self.assert_invalid("only http tunnels have", expose=[SSH | {"host": "nas"}])
+        self.assert_invalid("expected a network", expose=[SSH | {"allow": [""]}])
+
+    def test_invalid_name_is_explained(self):
+        self.assert_invalid("expose[0]: name: expected small letters", expose=[SITE | {"name": "My_Home"}])
+
+    def test_errors_name_the_file_and_the_entry(self):
+        forward = {"listen": "abc", "user": "bob", "name": "ssh"}
+        for flags in ((), ("--forever",)):
+            self.assert_invalid(f"{self.file}: expose[1]", flags=flags, expose=[SITE, SSH | {"target": 99999}])
+            self.assert_invalid(f"{self.file}: expose[0]", flags=flags, expose=[SSH | {"password": "sesame"}])
+            self.assert_invalid(f"{self.file}: forward[0].listen", flags=flags, forward=[forward])
+
+
+class EmptyRestrictionTests(FileCase):
+    def test_empty_list_is_refused(self):
+        for name in ("to", "allow"):
+            self.assert_invalid(f"expose[0]: `{name}` is empty", expose=[SSH | {name: []}])
+
+    def test_key_without_a_value_is_refused(self):
+        file = self.file.with_suffix(".yaml")
+        file.write_text("expose:\n  - kind: tcp\n    target: 22\n    to:\n")
+        error = self.assertRaises(ConfigError, plan_of, "--config", str(file))
+        self.assertIn("expose[0]: Expected `array`", str(error))
+
+    def test_empty_list_is_a_warning_without_forever(self):
+        with mock.patch.object(tunnels_plan, "echo") as echo:
+            plan = self.read(flags=(), expose=[SSH | {"to": []}])
+        self.assertEqual(plan.expose[0].to, ())
+        self.assertIn("makes the service public", echo.call_args.args[0])
+
+    def test_empty_flag_is_refused(self):
+        error = self.assertRaises(ConfigError, plan_of, "tcp", "22", "--to", "", "--forever")
+        self.assertIn("matches nobody", str(error))
+
+
+class UrlTests(SynchronousTestCase):
+    def test_variable_takes_two_urls_with_a_space(self):
+        urls = ("tcp://a.example.org:8000?key=SHA256:a", "tcp://b.example.org:8000?key=SHA256:b")
+        with mock.patch.dict(os.environ, RELAY_URL=" ".join(urls)):
+            self.assertEqual(expose.make_context("expose", []).params["urls"], urls)
 
 
 class PasswordTests(FileCase):
