@@ -28,7 +28,7 @@ from relay.cli.tunnels_plan import describe_exposure, read_plan
 from relay.cli.tunnels_report import StateReporter
 from relay.cli.tunnels_run import POLL_S, check_offer, log_in_and_run, stop_gracefully, wait_until
 from relay.client.api import Client
-from relay.client.files.receiving import Received, Receiver
+from relay.client.files.receiving import Incoming, Received, Receiver
 from relay.client.tunnels.forward import Forwards
 from relay.client.tunnels.options import Exposure, Forward, Receiving, TunnelsFile, target_of
 from relay.client.tunnels.service import reason_of
@@ -202,7 +202,14 @@ class Entries:
     async def _start_receiving(self, receiving: Receiving, entry: str) -> None:
         client = self._client
         inbox = Inbox(self._options | {"users": receiving.senders, "size_max": receiving.size_max, "count": None})
-        receiver = Receiver(client, Path(receiving.directory), inbox.accept, partial(_report_received, inbox))
+
+        async def accept(incoming: Incoming) -> bool:
+            is_accepted = await inbox.accept(incoming)
+            if not is_accepted:
+                self._reporter.declined(receiving, incoming.user)
+            return is_accepted
+
+        receiver = Receiver(client, Path(receiving.directory), accept, partial(_report_received, inbox))
         await asyncio.to_thread(_prepare_directory, Path(receiving.directory))
         await self._stack.enter_async_context(receiver)
         self._start(entry, partial(self._watch_directory, receiving))

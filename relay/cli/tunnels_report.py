@@ -6,6 +6,7 @@ import io
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from types import SimpleNamespace
 from typing import Final
 
 from relay.cli.output import show_result
@@ -15,8 +16,11 @@ from relay.client.tunnels.options import Exposure, Forward, Receiving, target_of
 from relay.client.tunnels.service import AccessRecord
 from relay.client.tunnels.tunnels import Tunnel
 from relay.errors import RelayError, Unavailable
+from relay.util.log_throttle import LogThrottle
 
 CONNECTION: Final = "connection"
+DECLINED_PERIOD_S: Final = 60.0
+DECLINED_LINES_MAX: Final = 10
 
 
 class Reporter:
@@ -93,6 +97,8 @@ class StateReporter(Reporter):
     def __init__(self, as_json: bool, quiet: bool) -> None:
         super().__init__(as_json, quiet)
         self._states: dict[str, object] = {}
+        clock = SimpleNamespace(seconds=time.monotonic)
+        self._declined = LogThrottle(clock, DECLINED_PERIOD_S, DECLINED_LINES_MAX)
 
     def update(self, entry: str, state: object) -> bool:
         """Record the state of an entry, and return whether it has changed."""
@@ -109,6 +115,14 @@ class StateReporter(Reporter):
     def path(self, forward: Forward, path: str) -> None:
         if self.update(f"path of {forward.listen}", path):
             super().path(forward, path)
+
+    def declined(self, receiving: Receiving, user: str) -> None:
+        """Report that a file from ``user`` was declined, unless that has been reported recently."""
+        if not self._declined.allows(user):
+            return
+        reason = "it is larger than `size_max`" if user in receiving.senders else "`from` does not list this user"
+        line = f"receive: declined a file from {user or 'a client without a user'}: {reason}"
+        self.emit({"event": "declined", "user": user, "why": reason}, line)
 
     def notice(self, name: str, error: RelayError) -> None:
         """Report an error that no entry is waiting for, such as the rejection of a new token."""

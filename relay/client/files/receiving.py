@@ -114,6 +114,8 @@ class Receiver:
         self._offered_by: dict[str, str] = {}
         """The sender of each transfer in ``_opening``."""
         self._cleanups: list[Callable[[], object]] = []
+        self._welcome_without_store: object = None
+        """The ``welcome`` of the last connection whose node had no file store."""
 
     async def __aenter__(self) -> Self:
         on_call = self._client.on_call
@@ -143,9 +145,13 @@ class Receiver:
 
     async def waiting(self) -> list[StoredFileInfo]:
         """Return the files that the node has stored for this user, or an empty list if it has no file store."""
+        welcome = self._client.welcome
+        if welcome is self._welcome_without_store and self._client.state == "ready":
+            return []  # The node would log another rejection, and it gets a store only by restarting.
         try:
             return read_answer(await self._client.call(f"{STORE}.waiting"), list[StoredFileInfo])
         except errors.Unsupported:
+            self._welcome_without_store = welcome
             return []
 
     async def fetch(self, stored: StoredFileInfo) -> None:

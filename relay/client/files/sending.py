@@ -103,8 +103,7 @@ async def send(
                 await upload.run()
             except (errors.NoReceiver, errors.NoProvider) as error:
                 if store == "never":
-                    hint = "run `relay receive` there, or let the node store it"
-                    raise type(error)(f"no client of {to} is receiving files; {hint}") from None
+                    raise type(error)(_describe_missing_receiver(to, error)) from None
             else:
                 return None
             finally:
@@ -117,6 +116,17 @@ async def send(
         return uploader.stored or read_answer(await client.call(f"{STORE}.done", upload.transfer), StoredFileInfo)
     finally:
         os.close(descriptor)
+
+
+def _describe_missing_receiver(user: str, error: RelayError) -> str:
+    remedy = "run `relay receive` there, or let the node store it"
+    if isinstance(error, errors.NoReceiver):
+        return f"no client of {user} is receiving files; {remedy}"
+    # The user is online, and may have a receiver that this sender cannot invite.
+    return (
+        f"no client of {user} is receiving files from you; {remedy}. If a receiver is running but is not the newest "
+        f"client of {user}, both sides need the permission `direct` for each other, and must not use --through-node"
+    )
 
 
 def _expect_traffic_and_report(client: Client, on_progress: Callable[[Progress], object], progress: Progress) -> None:

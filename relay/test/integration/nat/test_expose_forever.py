@@ -14,7 +14,7 @@ from relay.cli.tunnels_run import check_offer
 from relay.client.files.sending import send
 from relay.client.tunnels.forward import Forwards
 from relay.client.tunnels.options import Exposure
-from relay.errors import ConfigError, Denied, Refused
+from relay.errors import ConfigError, Denied, NoProvider, Refused
 from relay.test.support.fixtures.tunnel import WAIT_S, Scene, asyncio_test, greeting_service, token
 from relay.test.support.polling import until
 from relay.util.ports import free_port
@@ -155,6 +155,32 @@ class ForeverTests(Scene):
         self.start(receive={"directory": str(self.directory / "in"), "from": ["ann"]})
         await self.event("receiving")
         await self.refused(Refused, "declined", self.send_as("eve", "hello"))
+
+    @asyncio_test
+    async def test_declined_sender_is_reported_once(self):
+        self.start(receive={"directory": str(self.directory / "in"), "from": ["ann"]})
+        await self.event("receiving")
+        for user in ("eve", "eve", "joe"):
+            await self.refused(Refused, "declined", self.send_as(user, "hello"))
+        self.assertEqual([event["user"] for event in self.reported("declined")], ["eve", "joe"])
+
+    @asyncio_test
+    async def test_sender_is_told_why_it_cannot_find_the_receiver(self):
+        self.write_token(permissions={"direct": ["ann"]})
+        self.start(receive={"directory": str(self.directory / "in"), "from": ["ann"]})
+        await self.event("receiving")
+        await self.client(self.user)
+        await self.refused(NoProvider, "permission `direct`", self.send_as("eve", "hello"))
+
+    @asyncio_test
+    async def test_revocation_closes_the_tunnel(self):
+        self.write_token(jti=self.user)
+        self.start(expose=[await self.entry()])
+        await self.assert_opens()
+        admin = await self.client("admin")
+        await admin.call("$admin.token.revoke", {"token": self.user})
+        listing = await admin.call("$admin.tunnel.list", {})
+        self.assertNotIn(self.user, [row["user"] for row in listing.value["tunnels"]])
 
     @asyncio_test
     async def test_large_file_is_declined(self):

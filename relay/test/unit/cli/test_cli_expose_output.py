@@ -1,4 +1,4 @@
-"""Tests that ``relay expose --forever`` goes on receiving stored files when it cannot write its output."""
+"""Tests for fetching stored files with ``relay expose --forever``, when its output or the store is missing."""
 
 import asyncio
 import errno
@@ -10,9 +10,25 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cli import terminal, tunnels_forever
 from relay.cli.tunnels_report import StateReporter
-from relay.client.files.receiving import Received
+from relay.client.files.receiving import Received, Receiver
 from relay.client.tunnels.options import Receiving, TunnelsFile
-from relay.errors import ConnectionClosed, Full
+from relay.errors import ConnectionClosed, Full, Unsupported
+
+
+class MissingStoreTests(SynchronousTestCase):
+    def setUp(self):
+        self.client = mock.Mock(state="ready", call=mock.AsyncMock(side_effect=Unsupported("no store")))
+        self.receiver = Receiver(self.client, Path("incoming"), lambda incoming: True)
+        asyncio.run(self.receiver.waiting())
+
+    def test_node_is_asked_once(self):
+        self.assertEqual(asyncio.run(self.receiver.waiting()), [])
+        self.assertEqual(self.client.call.call_count, 1)
+
+    def test_node_is_asked_again_after_a_reconnect(self):
+        self.client.welcome = mock.Mock()
+        asyncio.run(self.receiver.waiting())
+        self.assertEqual(self.client.call.call_count, 2)
 
 
 class LostOutputTests(SynchronousTestCase):
