@@ -50,6 +50,7 @@ WARNINGS: Final = {"cluster.remove": REMOVAL_WARNING}
 """What to say before a destructive operation, where its description would not name the target."""
 YAML_FIELDS: Final = frozenset(("settings", "table"))
 """The request fields that hold a part of the configuration. Their options also accept the name of a file."""
+ARGUMENT_LABELS: Final = {"token.revoke": "JTI"}
 GROUP_NAMES: Final = {"retained": "last-values"}
 COMMAND_NAMES: Final = {
     "node.refusals": "rejections",
@@ -96,7 +97,8 @@ def _build_command(operation: Operation[Any, Any], noun: str) -> click.Command:
     for field in _request_fields(operation.request):
         if field.name == noun:
             key = f"the_{noun}"
-            metavar = noun.upper() if field.required else f"[{noun.upper()}]"
+            label = ARGUMENT_LABELS.get(operation.name, noun.upper())
+            metavar = label if field.required else f"[{label}]"
             options.append(click.Argument([key], required=field.required, metavar=metavar))
         else:
             key = f"of_{field.name}" if field.name in used_names else field.name

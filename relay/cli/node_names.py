@@ -7,7 +7,7 @@ from typing import Any, Final
 from relay.admin.schema.catalog import PREFIX
 from relay.cli.terminal import echo
 from relay.client.aio import Client
-from relay.errors import RelayError
+from relay.errors import Denied, RelayError
 
 RANDOMLY_NUMBERED: Final = ("redis", "mesh", "bus")
 """The topologies in which a node's number changes whenever it starts."""
@@ -24,6 +24,8 @@ async def add_node_names(client: Client, operation_name: str, reply: dict[str, A
     try:
         names = await fetch_names(client)
     except RelayError as error:
+        if operation_name == "tunnel.list" and isinstance(error, Denied):
+            return  # The owners of tunnels list them too, and should not need an operator's permissions.
         echo(f"relay: showing nodes by number, because their names are not available: {error}", err=True)
         return
 

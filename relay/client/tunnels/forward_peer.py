@@ -148,7 +148,8 @@ class ForwardPeer:
                 cause = f"a program of {user} has accepted the invitation, but does not serve {name}"
             else:
                 cause = f"{user} offers this user no service {name}"
-            remedy = f"{user} must run: relay expose tcp {name} --to {self._client.welcome.user or 'USER'}"
+            service = name if str(name).isdecimal() else f"PORT --name {name}"
+            remedy = f"{user} must run: relay expose tcp {service} --to {self._client.welcome.user or 'USER'}"
             raise errors.Refused(f"{cause}; {remedy}") from None
 
         if self._session is not None:

@@ -468,10 +468,10 @@ class ForwardingTests(Scene):
         file = Path(self.mktemp() + ".yaml")
         file.write_text(f"expose:\n  - {{kind: tcp, target: {target}, name: hash, to: [joe]}}\n")  # noqa: ASYNC240 - a small file
         await (await self.command("expose", "--config", str(file), "--user", "sue")).event("offered")
-        for user, name in (("eve", "hash"), ("joe", target)):
+        for user, name, service in (("eve", "hash", "PORT --name hash"), ("joe", target, target)):
             forwards = await self.stack.enter_async_context(Forwards(await self.client(user)))
             forwarding = forwards.forward(Forward(listen=port, user="sue", name=name))
-            await self.refused(errors.Refused, f"sue must run: relay expose tcp {name} --to {user}", forwarding)
+            await self.refused(errors.Refused, f"sue must run: relay expose tcp {service} --to {user}", forwarding)
         self.assertEqual(await listed(await self.client("admin"), "hash"), [])
         joe = await self.command("forward", str(port), "sue:hash", "--user", "joe")
         await joe.event("forwarding")

@@ -24,6 +24,8 @@ from relay.node.process.logs import LogLevelFilter
 class ScriptedClient:
     """Answers the operations in ``replies``, and denies all others."""
 
+    address = SimpleNamespace(host="example.org")
+
     def __init__(self):
         self.replies = {}
         self.requests = {}
@@ -121,6 +123,9 @@ class FormatTests(ReplyCase):
         headings, _ = format_table([{"cure": "wait", "taken_at_ms": 1000}])
         self.assertEqual(headings, "remedy  last delivery")
 
+    def test_usage_of_token_revoke_asks_for_the_id(self):
+        self.assertIn("[JTI]", self.invoke("token revoke --help").stdout)
+
     def test_help_refers_to_commands_instead_of_operations(self):
         self.assertIn("`relay channel subscribe`", self.invoke("channel unsubscribe --help").stdout)
 
@@ -159,6 +164,13 @@ class NodeNameTests(ReplyCase):
         result = self.invoke("session list")
         self.assertIn("ann   9041", result.stdout)
         self.assertIn("may not call $admin.cluster.status", result.stderr)
+
+    def test_tunnels_are_listed_without_a_warning_when_names_are_denied(self):
+        del self.replies["cluster.show"]
+        self.replies["tunnel.list"] = {"tunnels": [{"url": "tcp://example.org:20022", "node": "9041"}]}
+        result = self.invoke("tunnel list")
+        self.assertIn("9041", result.stdout)
+        self.assertEqual(result.stderr, "")
 
 
 class QueueInfoTests(ReplyCase):
