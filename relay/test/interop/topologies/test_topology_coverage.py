@@ -37,6 +37,7 @@ BEHAVIOURS_BY_GUIDE = {
     "reconnection": [steady.session_resumes_elsewhere, changes.recovery_hides_no_gap],
     "rpc": [steady.calls_are_balanced, features.replies_are_streamed, features.cancellation_reaches_the_provider],
     "server-sent-events": [features.event_stream_gets_publications, steady.ticket_is_valid_once_anywhere],
+    "streamed-answers": [admin.tracked_job_is_followed_anywhere, steady.histories_are_identical],
     "tasks": [features.lock_passes_to_its_waiter],
     "tunnels": [tunnels.tunnel_has_one_owner_and_is_reachable_anywhere, tunnels.udp_tunnel_is_reachable_anywhere],
     "webhooks": [steady.webhook_reports_a_user_once, changes.pending_webhooks_survive_scale_in],
