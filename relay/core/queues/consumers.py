@@ -10,7 +10,7 @@ In a cluster, one node at a time runs a queue: the queue's *leader*. In a *leade
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -39,6 +39,7 @@ class Consumer:
     __slots__ = (
         "claimed",
         "credits",
+        "excused",
         "held",
         "held_bytes",
         "in_rotation",
@@ -68,6 +69,8 @@ class Consumer:
         """Whether the consumer's connection closed without a goodbye frame, and its session has not resumed."""
         self.is_dismissed = False
         """Whether the consumer's node is stopping or has sent it away. Losing it then is no failure of its jobs."""
+        self.excused: Container[int] = ()
+        """While the consumer's node is lost, the jobs whose attempts are refunded if they have to be taken back."""
 
     def can_accept(self) -> bool:
         """Return whether the consumer can take another message now."""

@@ -427,8 +427,12 @@ class Queue:
         for number, entry in consumer.held.items():
             if entry is None:
                 self.registry.settlement_handler.extend(consumer, number)
+                restored = consumer.held[number]
+                if restored is not None and number in consumer.excused and not restored.is_cancelled:
+                    restored.deliveries += 1  # The refunded attempt goes on after all.
             elif entry.state == LEASED:
                 self.registry.wheel.add(entry, consumer.lease_s)
+        consumer.excused = ()
         if not consumer.stopped:
             self.join(consumer)
         self.run()

@@ -154,6 +154,12 @@ class QueueSessions:
         for consumer in self.sessions.get(session, _NO_CONSUMERS).values():
             consumer.queue.shorten_leases(consumer)
 
+    def excuse_jobs(self, session: Session) -> None:
+        """Keep the loss of a session's node from counting against its jobs, unless the client had crashed before."""
+        for consumer in self.sessions.get(session, _NO_CONSUMERS).values():
+            if not consumer.lost_connection:
+                consumer.excused = {number for number, entry in consumer.held.items() if entry is not None}
+
     def ended(self, session: Session) -> None:
         """Remove an ended session's consumers, and requeue their messages."""
         for consumer in self.sessions.pop(session, {}).values():

@@ -182,10 +182,14 @@ class SettlementHandler:
         queue.run()
 
     def take_back(self, entry: WindowEntry, consumer: Consumer, reason: str) -> None:
-        """Requeue the message of a consumer that is gone. That counts as a failure, unless a node has sent it away."""
+        """Requeue the message of a consumer that is gone. That counts as a failure, unless its node is the cause."""
         if consumer.is_dismissed and not entry.is_cancelled:
             entry.deliveries -= 1
             entry.consumer = None  # Otherwise it could restore its lease, and get the same attempt refunded again.
+            reason = ""
+        elif entry.number in consumer.excused and not entry.is_cancelled:
+            # Its node may only be cut off, so it remains the job's holder. ``Queue.renew`` undoes the refund.
+            entry.deliveries -= 1
             reason = ""
         self.retry(entry, 0.0, reason)
 

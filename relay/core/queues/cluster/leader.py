@@ -82,6 +82,7 @@ class RemoteSessionProxy:
         "hub",
         "id",
         "identity",
+        "is_external",
         "node",
         "nodes",
         "peer",
@@ -100,6 +101,8 @@ class RemoteSessionProxy:
         self.sender = sender
         self.realm = _Realm(realm)
         self.identity = _Identity()
+        self.is_external = False
+        """Whether the client is known to run outside its node's process."""
         self.filters = _AllFilters()
         self.peer: _Peer | None = CONNECTED
         self.ended = False
@@ -197,6 +200,8 @@ class QueueLeader:
 
     def _consume(self, session: Any, node: NodeId, request: QueueRequest, message: Message) -> None:
         session.peer = None if request.away else CONNECTED
+        if request.is_external:
+            session.is_external = True
         if request.plugin_name:
             session.identity = _Identity(plugin_name=request.plugin_name)
         if session.node != node:
@@ -228,6 +233,9 @@ class QueueLeader:
         for proxy in list(self._proxies.values()):
             if proxy.node == node and proxy.end_timer is None:
                 proxy.peer = None
+                # A plugin's job may itself have killed the process, and must not go on to kill others for ever.
+                if proxy.is_external:
+                    self._queues.hosted.excuse_jobs(_as_session(proxy))
                 self._update_state(proxy, internode.CUT)
                 end = partial(self._update_state, proxy, internode.ENDED)
                 proxy.end_timer = self._hub.wheel.call_later(self._grace_s(_as_session(proxy)), end)

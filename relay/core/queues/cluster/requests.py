@@ -18,6 +18,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
+from msgspec.structs import replace
+
 from relay import errors
 from relay.core.hub import error_message
 from relay.core.queues.cluster.put_order import PutOrder
@@ -174,15 +176,22 @@ class LeaderRequests:
         incarnation: A unique ID that changes whenever the node restarts.
         joined: Called as ``joined(consuming, node, answer)`` with the response to a consumer's registration, before the
             request's own callback.
+        is_away: Returns whether the leaders must deliver nothing to a session.
     """
 
     def __init__(
-        self, hub: Hub, nodes: IQueueRouting, incarnation: str, joined: Callable[[RemoteConsumer, int, Message], object]
+        self,
+        hub: Hub,
+        nodes: IQueueRouting,
+        incarnation: str,
+        joined: Callable[[RemoteConsumer, int, Message], object],
+        is_away: Callable[[Session], bool],
     ) -> None:
         self._hub = hub
         self._nodes = nodes
         self._incarnation = incarnation
         self._joined = joined
+        self._is_away = is_away
         self._puts = 0
         self._open = 0
         self._bytes = 0
@@ -300,6 +309,9 @@ class LeaderRequests:
             node = self._nodes.leader(pending.realm, pending.request.queue)
         else:
             node = consumer.node  # the node that delivered its messages
+            if pending.message.kind == kinds.CONSUME:
+                # The client may have left or returned while this waited, and the leader believes the latest report.
+                pending.request = replace(pending.request, away=self._is_away(consumer.session))
         self._send_to(node, pending)
 
     def _send_to(self, node: NodeId, pending: PendingRequest) -> None:

@@ -133,6 +133,99 @@ class StoppingTests(SynchronousTestCase):
         self.assertEqual(self.attempts_of_next_delivery(), 1)
 
 
+class LostNodeTests(SynchronousTestCase):
+    """Bob consumes on the node that does not lead the queue, and Ann later takes over from him."""
+
+    def setUp(self):
+        self.cluster = Cluster()
+        self.ann = self.cluster.connect(1, "ann")
+        self.bob = self.cluster.connect(2, "bob", features=["resume"])
+        self.ann.send(kinds.PUSH, "job", b"x", queue="jobs")
+        self.cluster.settle(1)
+
+    def start_job(self, is_in_process=False):
+        (session,) = self.cluster.cores[2].hub.sessions.values()
+        session.is_in_process = is_in_process
+        self.bob.send(kinds.CONSUME, "jobs")
+        self.cluster.settle()
+        self.assertEqual(len(self.bob.receive(kinds.PUSH)), 1)
+
+    def next_attempts(self, within_s=7):
+        self.ann.send(kinds.CONSUME, "jobs")
+        self.cluster.settle(within_s)
+        return [job.get(kinds.DELIVERIES) for job in self.ann.receive(kinds.PUSH)]
+
+    def cut_off_and_return(self):
+        self.cluster.partition(2)
+        self.cluster.settle(7)
+        self.cluster.join(2)
+        self.cluster.settle(2)
+
+    def test_client_that_disconnects_during_its_registration_gets_no_job(self):
+        self.bob.send(kinds.CONSUME, "jobs")
+        self.bob.disconnect()
+        self.cluster.settle(1)
+        self.assertEqual(self.next_attempts(within_s=1), [1])
+
+    def test_buffered_request_does_not_make_a_client_seem_connected(self):
+        self.bob.send(kinds.CONSUME, "jobs")
+        self.bob.send(kinds.CONSUME, "jobs", credits=2)
+        self.bob.disconnect()
+        self.cluster.settle(1)
+        self.assertEqual(self.next_attempts(within_s=1), [1])
+
+    def test_crash_of_an_outside_consumers_node_is_not_counted(self):
+        self.start_job()
+        self.cluster.kill(2)
+        self.assertEqual(self.next_attempts(), [1])
+
+    def test_crash_of_a_plugins_process_is_counted(self):
+        self.start_job(is_in_process=True)
+        self.cluster.kill(2)
+        self.assertEqual(self.next_attempts(), [2])
+
+    def test_consumers_crash_before_that_of_its_node_is_counted(self):
+        self.start_job()
+        self.bob.disconnect()
+        self.cluster.settle()
+        self.cluster.kill(2)
+        self.assertEqual(self.next_attempts(), [2])
+
+    def test_consumers_crash_after_its_node_has_returned_is_counted(self):
+        self.start_job()
+        self.cut_off_and_return()
+        self.bob.disconnect()
+        self.assertEqual(self.next_attempts(), [2])
+
+    def test_consumer_keeps_its_job_if_its_node_returns(self):
+        self.start_job()
+        self.cut_off_and_return()
+        self.bob.send(kinds.ACK, "jobs", offset=1)
+        self.assertEqual((self.next_attempts(), self.bob.receive(kinds.PUSH, kinds.ERROR)), ([], []))
+
+    def test_leaving_a_frozen_node_is_not_counted(self):
+        self.start_job()
+        self.cluster.clock.rightNow += 4
+        self.bob.disconnect()
+        self.assertEqual(self.next_attempts(), [1])
+
+    def test_ending_a_session_on_a_frozen_node_is_not_counted(self):
+        self.start_job()
+        self.cluster.clock.rightNow += 4
+        self.bob.send(kinds.GOODBYE, "", seq=0)
+        self.assertEqual(self.next_attempts(), [1])
+
+    def test_claim_by_an_abandoned_session_is_not_counted(self):
+        self.start_job()
+        self.cluster.partition(2)
+        self.cluster.settle(40)
+        self.cluster.clock.rightNow += 4
+        self.bob.disconnect()
+        self.cluster.join(2)
+        self.cluster.settle(2)
+        self.assertEqual(self.next_attempts(within_s=35), [1])
+
+
 class LinkTests(SynchronousTestCase):
     """Ann is a client of the leader, bob of the other node."""
 
