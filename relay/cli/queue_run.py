@@ -175,6 +175,12 @@ async def _run_operation(client: Client, options: Options) -> int:
     if options["op"] == "info" and reply["waiting"] and not options["as_json"]:
         lines.append(f"{'delayed':10} {await _describe_delayed(client, options['queue'])}")
     show_result(options["as_json"], reply, "\n".join(lines), multiline=True)
+    if reply.get("held_by") == "results" and not options["as_json"]:
+        echo(
+            "relay: no job starts, because the results of tracked jobs have no room; "
+            "run `relay admin queue purge-results`, or raise the limit that the node's log names",
+            err=True,
+        )
     if options["op"] == "info" and not any(reply.values()) and not options["as_json"]:
         # This is not an error, because a node keeps no record of a queue that has been emptied.
         echo(

@@ -110,6 +110,8 @@ class QueueOperations:
     def _describe_queue(self, queue: Queue, sample_count: int, oldest_ms: int) -> QueueShown:
         samples = self.activity.samples(queue.realm, queue.name, sample_count)
         in_flight, retrying, _ = queue.window_counts()
+        if queue.held_results is not None:
+            in_flight += len(queue.held_results)  # Their acks are not stored yet, and they are listed as running.
         return QueueShown(
             queue=queue.name,
             waiting=queue.waiting,

@@ -144,7 +144,9 @@ def _earlier_holder_of(queue: Queue, number: int) -> Consumer | None:
 
 async def _report_running(queue: Queue, holder: Consumer, number: int) -> dict[str, Any]:
     holders = queue.registry.holders
-    if holders is not None:
+    # The consumer's node has forgotten a job whose result waits for room, but that result proves the delivery.
+    has_result = queue.held_results is not None and number in queue.held_results
+    if holders is not None and not has_result:
         await holders.confirm_holder(holder, number)
     return {"outcome": "running"}
 

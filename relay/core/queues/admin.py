@@ -108,20 +108,19 @@ class QueueAdmin:
             # The queue is empty and has no consumers. Use an unregistered Queue to report its statistics.
             queue = Queue(self._registry, session.realm.name, name, self._registry.rule(name))
         leased, retrying, ready = queue.window_counts()
-        self._reply(
-            session,
-            message,
-            {
-                "waiting": queue.waiting,
-                "dead": queue.dead,
-                "bytes": queue.bytes,
-                "paused": queue.paused,
-                "consumers": len(queue.consumers or ()),
-                "leased": leased,
-                "retrying": retrying,
-                "ready": ready,
-            },
-        )
+        info: dict[str, Any] = {
+            "waiting": queue.waiting,
+            "dead": queue.dead,
+            "bytes": queue.bytes,
+            "paused": queue.paused,
+            "consumers": len(queue.consumers or ()),
+            "leased": leased,
+            "retrying": retrying,
+            "ready": ready,
+        }
+        if queue.held_by:
+            info["held_by"] = queue.held_by
+        self._reply(session, message, info)
 
     def _peek(self, session: Session, message: Message, name: str, command: QueueCommand) -> None:
         limits = self._hub.config.queue_limits

@@ -48,6 +48,10 @@ PLACEMENT_MASK: Final = 0xFF
 """The bits of a name's CRC-32 that select its slot in a cluster and its partition in Redis."""
 PAGE_RECORDS: Final = 250
 SWEEP_S: Final = 60.0
+WARNING_INTERVAL_S: Final = 60.0
+"""How often a queue repeats a warning. A held result is refused every second, possibly for hours."""
+WARNINGS_MAX: Final = 20
+"""The most warnings of all queues together in that interval."""
 
 
 class JobEnd(NamedTuple):
@@ -138,7 +142,7 @@ class JobEnds:
         self._registry = registry
         self._indexes: dict[tuple[str, str], _LogIndex] = {}
         self._sweeps = TimerCall(self._sweep)
-        self._throttle = LogThrottle(registry.clock)
+        self._throttle = LogThrottle(registry.clock, WARNING_INTERVAL_S, WARNINGS_MAX)
         self.writing = 0
         self.refusals = RefusedResults(registry.clock)
 
@@ -185,7 +189,7 @@ class JobEnds:
         self._registry.store.put([put], stored)
 
     def _log_failure(self, queue: Queue, error: errors.RelayError) -> None:
-        suppressed = self._throttle.check("record")
+        suppressed = self._throttle.check((queue.realm, queue.name, type(error)))
         if suppressed is not None:
             log.warn(
                 "queue {queue}: the end of a tracked job cannot be stored: {error} ({others} more suppressed)",

@@ -119,6 +119,12 @@ class HeldResults:
         self._bytes = 0
         self._retry_later()
 
+    def __len__(self) -> int:
+        return len(self._results)
+
+    def __contains__(self, number: int) -> bool:
+        return any(entry.number == number for entry, _ in self._results)
+
     def try_add(self, entry: WindowEntry, end: JobEnd) -> bool:
         """Hold a result, or return False if that would take too much memory. One result is always held."""
         queue = self._queue

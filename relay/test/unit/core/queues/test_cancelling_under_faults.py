@@ -514,6 +514,16 @@ class TrackedJobTests(FaultCase):
         store.advance()
         self.assertEqual((self.ask(handle)["result"], store.waiting), (7, []))
 
+    def test_job_whose_result_waits_for_room_is_running(self):
+        worker = self.start_worker(3)
+        handle = self.enqueue_tracked()
+        registry = self.cluster.cores[1].queues.registry
+        self.patch(type(registry), "pauses_for_results", True)
+        self.patch(registry.job_ends, "record", lambda queue, end, size, done: done(errors.Full("no room")))
+        worker.send(kinds.ACK, "jobs", {"result": 7}, offset=handle.offset)
+        self.cluster.settle()
+        self.assertEqual(self.ask(handle, "cancel"), {"outcome": "running"})
+
     def test_former_leader_drops_its_index(self):
         handle = self.enqueue_tracked()
         self.ask(handle, "cancel")

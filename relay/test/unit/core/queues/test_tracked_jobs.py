@@ -4,8 +4,11 @@ import os
 
 import msgspec
 from msgspec.structs import replace
+from twisted.logger import capturedLogs, formatEvent
 
 from relay import errors
+from relay.admin.handlers.queues import QueueOperations
+from relay.admin.handlers.router_requests import RouterRequester
 from relay.cluster.slots.manager import slot_number
 from relay.config import Config
 from relay.config.queues import QueueLimits
@@ -443,6 +446,21 @@ class PauseForResultsTests(TrackedCase):
         self.track()
         self.retry()
         self.assertEqual((self.received(self.worker), self.queue.held_by), ([], "results"))
+
+    def test_info_gives_the_reason(self):
+        self.assertEqual(self.core.command(self.follower, "info")["held_by"], "results")
+
+    def test_held_job_is_counted_with_the_running_ones(self):
+        QueueOperations(self.dispatcher, self.core.hub, self.core.queues, RouterRequester(self.core.hub))
+        (row,) = self.execute("queue.list").queues
+        self.assertEqual(row.in_flight, 2)
+
+    def test_warning_is_repeated_once_a_minute(self):
+        self.core.later.error = errors.Full("no room")
+        with capturedLogs() as events:
+            for _ in range(60):
+                self.retry()
+        self.assertEqual(sum("cannot be stored" in formatEvent(event) for event in events), 1)
 
     def test_job_is_still_running(self):
         self.retry()
