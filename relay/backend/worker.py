@@ -17,6 +17,7 @@ import weakref
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import ExitStack, nullcontext, suppress
 from functools import partial
+from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 import msgspec
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
     from relay.wire.results.converter import ResultConverter
 
 _POLL_S: Final = 0.05
+_WARNING_INTERVAL_S: Final = 60.0
 _LOOP_ERRORS: Final = ("Event loop is closed", "attached to a different loop", "bound to a different event loop")
 """asyncio has no exception class for these."""
 _LOOP_ADVICE: Final = "run() gives each job a new event loop; to share clients, use asyncio.run(worker.serve())"
@@ -290,7 +292,7 @@ class Worker:
         """Return a client, or None if the worker is stopped before it has reached a node."""
         from relay.client import connect  # Imported lazily, because a web process does not need the client.
 
-        settings: dict[str, Any] = {"token": self._sign_token, "keep_trying": True, "on_state": _log_state}
+        settings: dict[str, Any] = {"token": self._sign_token, "keep_trying": True, "on_state": _ConnectionLog()}
         settings |= self._settings
         connecting = asyncio.create_task(connect(*self._urls, **settings))
         try:
@@ -363,11 +365,26 @@ def _adopt_variables(context: contextvars.Context) -> None:
         variable.set(value)
 
 
-def _log_state(change: Changed) -> None:
-    if change.state == "ready":
-        _log.info("the worker is connected")
-    elif change.state == "waiting":
-        _log.info("the worker has no connection, and will try again: %s", change.reason)
+class _ConnectionLog:
+    """Logs the state of a worker's connection.
+
+    A lost connection is routine. A failure to connect is a warning, which Python shows even if logging is not set up.
+    """
+
+    def __init__(self) -> None:
+        self._was_connected = False
+        self._next_warning_s = 0.0
+
+    def __call__(self, change: Changed) -> None:
+        if change.state == "ready":
+            _log.info("the worker is connected")
+        elif change.state == "waiting":
+            level = logging.INFO
+            if not self._was_connected and monotonic() >= self._next_warning_s:
+                level = logging.WARNING
+                self._next_warning_s = monotonic() + _WARNING_INTERVAL_S
+            _log.log(level, "the worker has no connection, and will try again: %s", change.reason)
+        self._was_connected = change.state == "ready"
 
 
 def _run_job(

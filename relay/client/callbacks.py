@@ -127,6 +127,16 @@ class Callbacks:
         else:
             self.call(self._on_notice, name, error)
 
+    def _notice_lost_job(self, queue: str, error: RelayError) -> None:
+        """Pass the refusal of a late ack or nack to ``on_notice``, or warn of it. It is no error of the application."""
+        if self._on_notice is not None:
+            self.notice(queue, error)
+            return
+        what = f"a job of queue {queue} ended after its lease was lost, so another consumer may have run it too"
+        suppressed_note = self._log_throttle.due(what)
+        if suppressed_note is not None:
+            self._warn(f"{what}: {error}{suppressed_note}")
+
     async def guard(self, awaitable: Awaitable[Any], what: str) -> None:
         """Await ``awaitable`` and log any exception."""
         try:

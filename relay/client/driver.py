@@ -91,7 +91,7 @@ class Driver:
             effects.Changed: self._handle_state_change,
             effects.Recovered: lambda effect: callbacks.call(callbacks.on_recovered, effect.channel, effect.recovered),
             effects.Gap: lambda effect: callbacks.call(callbacks.on_gap, effect.frames),
-            effects.Notice: lambda effect: callbacks.notice(effect.name, effect.error),
+            effects.Notice: self._handle_notice,
             effects.Closed: self._handle_closed,
         }
 
@@ -310,6 +310,12 @@ class Driver:
         if effect.state == "ready":
             self.ready.happen()
         self.callbacks.call(self.callbacks.on_state, effect)
+
+    def _handle_notice(self, notice: effects.Notice) -> None:
+        if self.core.consumers._is_about_lost_job(notice):
+            self.callbacks._notice_lost_job(notice.name, notice.error)
+        else:
+            self.callbacks.notice(notice.name, notice.error)
 
     def _handle_closed(self, effect: effects.Closed) -> None:
         self.closed = effect

@@ -11,7 +11,7 @@ import math
 import re
 from collections.abc import Callable, Mapping
 from hashlib import sha256
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, SupportsFloat
 
 import msgspec
 
@@ -120,6 +120,9 @@ class RetryJob(Exception):
     """
 
     def __init__(self, delay_s: float, *, counts: bool = True) -> None:
+        if not isinstance(delay_s, SupportsFloat):
+            kind = type(delay_s).__name__
+            raise TypeError(f"delay_s: expected a number of seconds, not {kind}; convert a text with float()")
         if not 0 <= delay_s < math.inf:
             raise ValueError(f"delay_s: expected a finite number of seconds that is not negative, not {delay_s}")
         super().__init__(delay_s)

@@ -188,6 +188,10 @@ class Consumers:
 
     # --- internals --------------------------------------------------------------------------------------------------
 
+    def _is_about_lost_job(self, notice: Notice) -> bool:
+        """Return whether a notice refuses an ack or nack that came too late. Its error frame names only the queue."""
+        return isinstance(notice.error, NotFound) and notice.name in self._entries
+
     def _listeners(self) -> list[Any]:
         return [entry.listener for entry in self._entries.values()]
 

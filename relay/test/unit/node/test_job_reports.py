@@ -1,12 +1,13 @@
 """Tests what handlers and followers learn about a job, where the table of endings cannot arrange the case."""
 
 from twisted.internet.defer import Deferred
+from twisted.logger import LogLevel, capturedLogs, formatEvent
 from zope.interface import implementer
 
 from relay.client import ClientOptions, FailJob, RetryJob
 from relay.core.queues import lost_jobs
 from relay.core.queues.tracking.messages import message_of, public_reason
-from relay.errors import Denied, NotFound
+from relay.errors import Denied
 from relay.interfaces import IRelayPlugin
 from relay.node.admission import AdmissionService
 from relay.test.support.fixtures.in_process import Gate, InProcessCase
@@ -56,6 +57,10 @@ class VerdictTests(ReportCase):
     def test_delay_must_be_a_duration(self):
         for delay_s in (-1, float("nan"), float("inf")):
             self.assertRaises(ValueError, RetryJob, delay_s)
+
+    def test_delay_as_a_text_is_explained(self):
+        error = self.assertRaises(TypeError, RetryJob, "3")
+        self.assertIn("delay_s: expected a number of seconds, not str", str(error))
 
     def test_job_is_retried_after_its_delay(self):
         self.raise_in_handler(RetryJob(10))
@@ -123,7 +128,17 @@ class InterruptionTests(ReportCase):
         self.assertEqual(self.interruption_after(25), "")
         self.wait(self.client.consume("jobs", Gate()))
         self.assertEqual(self.interruption_after(3), "lease lost")
-        self.flushLoggedErrors(NotFound)  # The answer to the nack that frees its credit.
+
+    def test_late_ack_is_a_warning_that_names_the_cause(self):
+        finished = Deferred()
+        self.wait(self.client.consume("jobs", lambda job: finished))
+        self.pass_time(0.2)
+        self.wait(self.client.queue("jobs", "purge"))
+        with capturedLogs() as events:
+            finished.callback(None)
+            self.pass_time(0.2)
+        levels = [event["log_level"] for event in events if "its lease was lost" in formatEvent(event)]
+        self.assertEqual(levels, [LogLevel.warn])
 
     def test_cancellation_arrives_after_the_lease_has_expired(self):
         self.start_handler(held_s_max=1)
