@@ -15,6 +15,15 @@ class GuideTests(AssistantCase):
         self.cancel()
         self.ask("Hello")
         self.assert_shows("Please ask a question.")
+        self.replace_wrong_token()
+
+    def replace_wrong_token(self):
+        self.tab.driver.execute_script("sessionStorage.login = 'wrong'")
+        self.tab.driver.refresh()
+        self.tab.wait(lambda: self.tab.texts("[role=alert] button"))
+        self.tab.one("[role=alert] button").click()
+        self.paste_token()
+        self.assert_shows("Please ask a question.")
 
     def reload_in_the_middle(self):
         self.ask()

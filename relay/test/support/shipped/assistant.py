@@ -89,13 +89,16 @@ class AssistantCase(SynchronousTestCase):
         self.site.shell(f"export NODE_ENV=development npm_config_offline=true\n{commands}", "assistant")
 
     def _log_in(self, port):
-        token = self.site.nodes[0].relay("token", "create", "ann@example.org").strip()
+        self.token = self.site.nodes[0].relay("token", "create", "ann@example.org").strip()
         self.tab = Tab()
         self.addCleanup(self.tab.close)
+        self.tab.driver.get(f"http://127.0.0.1:{port}/assistant/")
+        self.paste_token()
+
+    def paste_token(self):
         driver = self.tab.driver
-        driver.get(f"http://127.0.0.1:{port}/assistant/")
         self.tab.wait(lambda: alert_is_present()(driver))
-        driver.switch_to.alert.send_keys(token)
+        driver.switch_to.alert.send_keys(self.token)
         driver.switch_to.alert.accept()
 
     def ask(self, question="Why?"):
