@@ -42,7 +42,7 @@ class CarrierHost:
         requests.register(OPEN_PROTECTED, tuple[SessionDescription, int, TunnelRequest], self._open)
         requests.register(CLOSE, tuple[SessionDescription, int, str], self._close)
         requests.register(HEALTH, tuple[SessionDescription, int, bool], self._set_health)
-        requests.register(RELEASE, SessionDescription, self._release)
+        requests.register(RELEASE, SessionDescription, lambda description: self._end(self._find(description)))
 
     def poll(self) -> None:
         """Detect the sessions that have ended without notice, as in a crash. Call this every second."""
@@ -63,14 +63,11 @@ class CarrierHost:
             if session.id not in active_ids:
                 self._end(session)
 
-    def _release(self, description: SessionDescription) -> None:
-        self._end(self._find(description), description.end_reason)
-
-    def _end(self, session: RemoteSession, reason: str = "") -> None:
+    def _end(self, session: RemoteSession) -> None:
         if not session.ended:
             session.ended = True
             del self._sessions[session.process, session.id]
-            self._registry.session_ended(session, reason)
+            self._registry.session_ended(session, "")
 
     def _find(self, description: SessionDescription) -> RemoteSession:
         session = self._sessions.get((description.process, description.id))

@@ -11,7 +11,7 @@ ticket.
 Each carrier belongs to a relay session, and data flows only while that session exists. When the session ends, the
 carrier's connection is closed. The carrier then rejects connections until another session of the same user claims the
 carrier by presenting the ticket. As a result, a client that an administrator disconnects loses access immediately, but
-a client that merely reconnects loses no data. If the session's key or token is revoked, the carrier closes at once.
+a client that merely reconnects loses no data.
 """
 
 from __future__ import annotations

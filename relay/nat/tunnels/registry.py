@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -40,9 +40,6 @@ MakeIngress = Callable[[TunnelEndpoint, Iterable[int] | int], Ingress]
 An ingress that needs a port listens on the first of the given ports that is free. Given a single number, which
 another node has chosen, it takes that port and does not listen yet.
 """
-
-REVOKED: Final = f"{kinds.CLOSE_REASONS[kinds.REVOKED][0]}:"
-"""How the text of the ``session_ended`` hook begins if the session's key or token has been revoked."""
 
 
 class TunnelRegistry:
@@ -245,15 +242,12 @@ class TunnelRegistry:
         """Disconnect the carrier of a session that has ended. This is a plugin hook.
 
         If the node is draining, the carrier's tunnels are closed instead, and its open streams are allowed to finish.
-        After a revocation, both are closed, so that visitors do not wait for a client that cannot return.
         """
         mux_session = self._by_session.pop(session, None)
         if mux_session is None:
             return
         mux_session.session = None
-        if text.startswith(REVOKED):
-            mux_session.close("the client's key or token has been revoked")
-        elif self._stopping():
+        if self._stopping():
             for tunnel in list(mux_session.tunnels.values()):
                 self.close(tunnel)
         else:

@@ -122,7 +122,7 @@ class RemoteCarriers:
 
     def session_ended(self, session: Session, text: str) -> None:
         """Disconnect the carrier of a session that has ended. This is a plugin hook."""
-        self._release(session, text)
+        self._release(session)
 
     async def _lease_from(self, home: NodeId, session: Session, ticket: str) -> Lease:
         previous = self._carriers.get(session.id)
@@ -147,17 +147,17 @@ class RemoteCarriers:
         content = self._describe(carrier.session), *arguments
         return await self._requests.call(carrier.home, method, content, result_type, REQUEST_TIMEOUT_S)
 
-    def _describe(self, session: Session, end_reason: str = "") -> SessionDescription:
+    def _describe(self, session: Session) -> SessionDescription:
         identity = session.identity
         return SessionDescription(
-            self._requests.node, session.id, identity.realm, session.user, session.device, identity.token_id, end_reason
+            self._requests.node, session.id, identity.realm, session.user, session.device, identity.token_id
         )
 
-    def _release(self, session: Session, end_reason: str = "") -> None:
-        """Give up a session's carrier. If the request is lost, the home's next review disconnects the carrier."""
+    def _release(self, session: Session) -> None:
+        """Give up a session's carrier. If the request is lost, the home's next review has the same effect."""
         carrier = self._carriers.pop(session.id, None)
         if carrier is not None:
-            self._requests.call_each([carrier.home], RELEASE, self._describe(session, end_reason), None)
+            self._requests.call_each([carrier.home], RELEASE, self._describe(session), None)
 
     def _recheck_permissions(self, carrier: RemoteCarrier) -> None:
         def repeat_if_lost(responses: list[object]) -> None:

@@ -46,8 +46,6 @@ class SessionDescription(msgspec.Struct, frozen=True):
     user: str
     device: str
     token_id: str
-    end_reason: str = ""
-    """In ``RELEASE``, the text of the ``session_ended`` hook. Nodes before version 0.8 neither send nor read it."""
 
 
 class SessionMessage(msgspec.Struct, frozen=True):

@@ -241,29 +241,6 @@ async def tunnel_closes_with_its_permission(fleet):
 
 
 @behaviour("tunnels")
-async def revocation_closes_tunnel_and_streams(fleet):
-    """The session has moved away from its carrier's process, which must learn why it has ended."""
-    user = new_user()
-    balancer = await Balancer(fleet.a).start()
-    client = await balancer.client(user)
-    tunnel = await expose(fleet, client)
-    reader, writer = await visit(fleet.c, tunnel)
-    assert_equal(await reader.read(1), b"1")
-    balancer.target = fleet.b
-    balancer.cut_connections()
-    writer.write(b"x")
-    assert_equal(await reader.read(1), b"x")
-    await client.refresh(token_for(user, jti=user))
-    await client.call("$tunnel.carrier", tunnel.carrier.lease.ticket)  # The client may not have claimed it yet.
-
-    await fleet.c.api("token.revoke", token=user)
-    async with asyncio.timeout(tunnel.carrier.lease.away_s - 10):  # After ``away_s``, they would close anyway.
-        with contextlib.suppress(ConnectionError):
-            assert_equal(await reader.read(), b"")
-        await wait_for_greeting(fleet, tunnel, b"")
-
-
-@behaviour("tunnels")
 async def operator_manages_tunnels_anywhere(fleet):
     user = new_user()
     target = await start_service(fleet, greeting_service(b"1"))

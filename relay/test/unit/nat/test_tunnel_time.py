@@ -119,20 +119,6 @@ class OutageTests(SynchronousTestCase):
         self.run_for(1)
         self.assertEqual((service.got, visitor.got, visitor.events), (b"in", b"out", []))
 
-    def test_revocation_closes_tunnels_and_streams(self) -> None:
-        self.open_tunnel()
-        _, visitor, _ = self.open_stream()
-        self.registry.session_ended(self.session, "revoked: the token was revoked")
-        self.assertEqual(visitor.events, ["closed the client's key or token has been revoked"])
-        self.assertEqual((self.registry.endpoints, self.registry.mux_sessions), ({}, {}))
-
-    def test_expiry_keeps_tunnels_and_streams(self) -> None:
-        self.open_tunnel()
-        _, visitor, _ = self.open_stream()
-        self.registry.session_ended(self.session, "expired: the token has expired")
-        self.run_for(1)
-        self.assertEqual((visitor.events, list(self.registry.endpoints)), ([], ["demo"]))
-
     def test_long_outage_disconnects_visitor(self) -> None:
         self.open_tunnel()
         _, visitor, _ = self.open_stream()
