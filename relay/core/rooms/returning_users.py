@@ -12,6 +12,7 @@ import msgspec
 
 from relay import errors
 from relay.core.auth.wamp_logins import ANONYMOUS, APPROVED_GUEST
+from relay.core.authorization import explicit_patterns
 
 if TYPE_CHECKING:
     from relay.core.identity import Identity
@@ -29,7 +30,7 @@ def has_verified_user(identity: Identity) -> bool:
         return True
     # A guest with the permission ``bind`` may have bound itself, even if patterns with {user} no longer match its name.
     is_bound = identity.subject is not None
-    return is_bound and not identity.permissions.permit.bind
+    return is_bound and not explicit_patterns(identity.permissions, "bind")
 
 
 def find_held_room(runners: Iterable[RoomRunner], realm: str, find: FindRequest) -> str:
