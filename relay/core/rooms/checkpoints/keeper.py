@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
@@ -42,9 +42,17 @@ CLAIMS_MAX: Final = 32
 RESTORE_AGAIN_S: Final = 30.0
 """How long a host leaves a room that it could not restore to the others, which may run another release."""
 UNRESTORABLE_S_MAX: Final = 3600.0
-"""The age at which a checkpoint that cannot be restored is deleted."""
+"""For how long a host reports a checkpoint that it cannot restore, before it deletes it."""
 STOP_RETRIES_S: Final = 3.0
 """For how long a stopping node retries what has failed."""
+
+
+class _FailedRestore(NamedTuple):
+    """A checkpoint that this host could not restore. ``saved_at`` tells it from later ones of the same room."""
+
+    saved_at: float
+    reported_s: float
+    retry_at: float
 
 
 class CheckpointKeeper:
@@ -73,7 +81,7 @@ class CheckpointKeeper:
         self._dismissed: set[Ownership] = set()
         self._orphans: list[RoomKey] = []
         self._claiming: set[RoomKey] = set()
-        self._restore_again_at: dict[RoomKey, float] = {}
+        self._failed_restores: dict[RoomKey, _FailedRestore] = {}
         self._unsaved_joins: set[tuple[str, str]] = set()  # the names of rooms, with sessions
         self._is_stopping = False
         self._heartbeats = LoopingCall(self._poll)
@@ -236,9 +244,14 @@ class CheckpointKeeper:
 
     def _recover_orphans(self, orphans: set[RoomKey]) -> None:
         now = self._clock.seconds()
-        self._restore_again_at = {room: time for room, time in self._restore_again_at.items() if now < time}
+        # A failure is remembered beyond its retry, because the room is no orphan while another host tries it.
+        self._failed_restores = {
+            room: failed for room, failed in self._failed_restores.items() if now < failed.retry_at + UNRESTORABLE_S_MAX
+        }
+        postponed = {room for room, failed in self._failed_restores.items() if now < failed.retry_at}
+
         # Each host takes them in another order, so that few claims collide.
-        self._orphans = sorted(orphans - self._restore_again_at.keys(), key=lambda room: hash((self._store.host, room)))
+        self._orphans = sorted(orphans - postponed, key=lambda room: hash((self._store.host, room)))
         for _ in range(min(len(self._orphans), CLAIMS_MAX - len(self._claiming))):
             _run_in_background(self._recover_in_turn())
 
@@ -293,11 +306,18 @@ class CheckpointKeeper:
 
     async def _set_aside(self, room: RoomKey, claimed: Claimed, reason: str) -> None:
         """Leave a room that cannot be restored to another host or release, or delete it if that has taken too long."""
-        self._restore_again_at[room] = self._clock.seconds() + RESTORE_AGAIN_S
+        # Attempts are counted instead of the checkpoint's age, because nobody sees the problem during an outage.
+        saved_at = claimed.checkpoint.saved_at
+        earlier = self._failed_restores.get(room)
+        reported_s = 0.0
+        if earlier is not None and earlier.saved_at == saved_at:
+            reported_s = earlier.reported_s + RESTORE_AGAIN_S
+        self._failed_restores[room] = _FailedRestore(saved_at, reported_s, self._clock.seconds() + RESTORE_AGAIN_S)
+
         self._environment.problems.report(
             "a checkpoint waits for a release that can restore it", f"{room[1]}: {reason}"
         )
-        if self._environment.hub.unix_time() - claimed.checkpoint.saved_at <= UNRESTORABLE_S_MAX:
+        if reported_s < UNRESTORABLE_S_MAX:
             await self._give_back(room, claimed, "release")
         else:
             log.warn("deleting the room {room}, which cannot be restored: {reason}", room=room[1], reason=reason)

@@ -9,6 +9,7 @@ from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.kv.commands import Delete, Put, Txn
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.raft.types import Entry
+from relay.core.rooms.checkpoints import keeper
 from relay.core.rooms.checkpoints.keeper import RESTORE_AGAIN_S, UNRESTORABLE_S_MAX
 from relay.core.rooms.checkpoints.ownership import FULL_SHOWN_S, WRITE_S
 from relay.core.rooms.checkpoints.requests import RESUMABLE_S, SILENT_S, Claim, Heartbeat, Stamp, Write
@@ -422,11 +423,39 @@ class ReleaseTests(CheckpointCase):
         self.assertIn("properties", self.problems(self.spare))
 
     def test_checkpoint_that_nobody_can_restore_expires(self):
+        self.patch(keeper, "UNRESTORABLE_S_MAX", 2 * RESTORE_AGAIN_S)
         self.deploy_incompatible_release()
-        self.age_checkpoints(UNRESTORABLE_S_MAX)
+        self.wait(RESTORE_AGAIN_S)
+        self.assertEqual(len(self.stored()), 1)
         self.wait(RESTORE_AGAIN_S)
         self.flushLoggedErrors(msgspec.ValidationError)
         self.assertEqual(self.stored(), [])
+
+    def test_failures_of_an_earlier_checkpoint_do_not_count(self):
+        self.patch(keeper, "UNRESTORABLE_S_MAX", RESTORE_AGAIN_S)
+        self.deploy_incompatible_release()
+        gate = self.nodes[-1]
+        gate.draining = False
+        self.wait(2)
+        self.ann.ask("new")
+        gate.rooms.checkpoints.release_all()
+        self.wait(RESTORE_AGAIN_S)
+        self.assertEqual(len(self.flushLoggedErrors(msgspec.ValidationError)), 1)
+        self.assertEqual(len(self.stored()), 1)
+
+    def test_result_waits_for_a_fix_even_after_a_long_outage(self):
+        self.spare.rooms._room_types.by_pattern["game.*"] = RoomType(IncompatibleMatch)
+        self.store_result = lambda result: Deferred()
+        self.ann.ask("win")
+        del self.store_result
+        self.kill(self.home)
+        self.age_checkpoints(2 * UNRESTORABLE_S_MAX)
+        self.wait(RECOVERY_S)
+        self.assertTrue(self.flushLoggedErrors(msgspec.ValidationError))
+
+        self.spare.rooms._room_types.by_pattern["game.*"] = RoomType(Match)
+        self.wait(RESTORE_AGAIN_S + 1)
+        self.assertEqual(self.results, [("", ["win"])])
 
 
 class FinishTests(CheckpointCase):
