@@ -52,6 +52,8 @@ class RoomType:
 
     Attributes:
         checkpoint_s: The interval between checkpoints, or 0 if the class has none.
+        lasts_until_closed: Whether a room keeps its players and its capacity while ``closed`` waits, which then has a
+            time limit. Earlier versions ignored what a plain ``def closed`` returns, so only a stop waits for that.
         input: The annotated type of player input.
         state: The annotated type of the state.
         state_models: The outermost pydantic models in that type.
@@ -68,6 +70,8 @@ class RoomType:
         self.has_views = room_class.view is not Room.view
         self.handles_requests = room_class.asked is not Room.asked
         self.has_async_admit = inspect.iscoroutinefunction(room_class.admit)
+        closed = inspect.unwrap(room_class.closed, stop=inspect.iscoroutinefunction)
+        self.lasts_until_closed = inspect.iscoroutinefunction(closed) or bool(self.checkpoint_s)
         problem = _find_problem(room_class)
         if problem:
             raise errors.ConfigError(f"the room {room_class.__name__}: {problem}")

@@ -226,7 +226,7 @@ class Ownership:
 
     def _call_closed(self) -> Deferred[bool]:
         """Return a Deferred that says whether ``closed`` has returned. Its entry reports an exception."""
-        attempt: Deferred[Any] = maybeDeferred(self.runner.call, "closed")
+        attempt: Deferred[Any] = maybeDeferred(self.runner.call_closed)
         return attempt.addCallbacks(lambda _: True, lambda _: False)
 
     async def _repeat_closed(self, attempt: Deferred[bool]) -> None:

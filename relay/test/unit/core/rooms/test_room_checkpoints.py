@@ -9,7 +9,8 @@ from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.kv.commands import Delete, Put, Txn
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.raft.types import Entry
-from relay.core.rooms.checkpoints import keeper
+from relay.core.rooms import runner
+from relay.core.rooms.checkpoints import keeper, ownership
 from relay.core.rooms.checkpoints.keeper import RESTORE_AGAIN_S, UNRESTORABLE_S_MAX
 from relay.core.rooms.checkpoints.ownership import FULL_SHOWN_S, WRITE_S
 from relay.core.rooms.checkpoints.requests import RESUMABLE_S, SILENT_S, Claim, Heartbeat, Stamp, Write
@@ -491,6 +492,16 @@ class FinishTests(CheckpointCase):
         del self.store_result
         self.wait(3)
         self.assertEqual((self.results, self.stored()), ([("", ["win"])], []))
+
+    def test_closed_that_never_returns_is_repeated_and_then_given_up(self):
+        self.patch(runner, "CLOSED_S_MAX", 4)
+        self.patch(ownership, "RESUMABLE_S", 8)
+        self.store_result = lambda result: Deferred()
+        self.ann.ask("win")
+        self.wait(13)
+        self.assertEqual(len(self.flushLoggedErrors(errors.DeadlineExceeded)), 2)
+        self.assertEqual((self.stored(), self.home.rooms.checkpoints.idle_count), ([], 0))
+        self.ann.join(ROOM)
 
 
 class SpaceTests(CheckpointCase):

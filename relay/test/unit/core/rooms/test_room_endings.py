@@ -3,12 +3,13 @@
 import asyncio
 
 import msgspec
-from twisted.internet.defer import ensureDeferred
+from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.internet.task import deferLater
 from twisted.logger import capturedLogs, formatEvent
 
 from relay import errors
 from relay.app import use_asyncio
+from relay.core.rooms import runner
 from relay.core.rooms.problems import SHOWN_S
 from relay.core.rooms.room_types import RoomType
 from relay.hosting.asyncio_tasks import describe_unfinished_tasks
@@ -117,6 +118,26 @@ class EndingTests(NodeCase):
         self.assertRaises(errors.Unavailable, self.create_room)
         self.pass_time(2)
         self.create_room()
+
+    def test_closed_that_takes_too_long_is_cancelled_and_frees_the_capacity(self):
+        self.patch(runner, "CLOSED_S_MAX", 2)
+        self.start_node({"rooms_max": 1})
+        self.create_room(length_s=0.2, write_s=1000)
+        self.pass_time(5)
+        self.assertEqual(len(self.flushLoggedErrors(errors.DeadlineExceeded)), 1)
+        self.create_room()
+        self.assertEqual(describe_unfinished_tasks(self.clock), "")
+
+    def test_deferred_of_a_plain_closed_needs_no_capacity_and_has_no_time_limit(self):
+        writing = Deferred()
+        self.patch(Guarded, "closed", lambda room: writing)
+        self.patch(runner, "CLOSED_S_MAX", 2)
+        self.start_node({"rooms_max": 1})
+        self.wait(self.create_room("guarded.*").leave())
+        self.pass_time(5)
+        self.create_room()
+        self.assertFalse(writing.called)
+        writing.callback(None)
 
     def test_stop_can_wait_for_a_match(self):
         self.start_node({"drain_s": 60})
