@@ -243,6 +243,10 @@ class CheckpointedRunner(RoomRunner):
         if not self.closing and self.is_owned:
             self._show_state(now)
 
+    def _send_first_snapshot(self, occupant: MemberState) -> None:
+        if not self.closing:  # If the join has ended the match, the member's first state is the final one.
+            super()._send_first_snapshot(occupant)
+
     def _show_state(self, now: float) -> None:
         if self.standing.unaware:
             for occupant in list(self.occupants.values()):

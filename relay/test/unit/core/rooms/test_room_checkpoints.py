@@ -477,6 +477,22 @@ class FinishTests(CheckpointCase):
         self.cut.add(self.home.links.node_id)
         self.assertEqual((self.moves(), self.events()), ([], []))
 
+    def send_join_that_ends_a_slow_match(self):
+        room = self.home.rooms.host.runners["default", ROOM].room
+        room.rate = 1
+        room.joined = lambda player: room.asked(player, "win", None)
+        bob = self.player("bob")
+        bob.client.send(kinds.PULL, "$room.join", {"room": ROOM})
+        self.wait(1)
+        return [message.name for message in bob.client.receive(kinds.PUSH)]
+
+    def test_join_does_not_show_an_end_that_is_not_stored(self):
+        self.during_move = lambda: self.cut.add(self.home.links.node_id)
+        self.assertEqual(self.send_join_that_ends_a_slow_match(), [])
+
+    def test_join_shows_the_end_once_it_is_stored(self):
+        self.assertEqual(self.send_join_that_ends_a_slow_match(), ["$room.event", "$room.state", "$room.left"])
+
     def test_another_host_repeats_an_unfinished_closed(self):
         self.store_result = lambda result: Deferred()
         self.ann.ask("win")
