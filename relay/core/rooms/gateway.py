@@ -339,14 +339,14 @@ class RoomProcedures:
         if len(self._gateway.locations.get(session, ())) + self._joining[session] >= rooms_max:
             raise errors.LimitExceeded(f"a session may be in at most {rooms_max} rooms (rooms.rooms_per_session_max)")
 
-        room_class = self._room_types.of(pattern).room_class
+        room_type = self._room_types.of(pattern)
         match = messages.MatchRequest(
             wish,
             session.id,
             session.user,
             join_id=self._random_id(9),
-            tries=room_class.matchmaking_tries,
-            rejoin_by_user=room_class.rejoin_by_user,
+            tries=room_type.matchmaking_tries,
+            rejoin_by_user=room_type.rejoin_by_user,
             is_user_verified=has_verified_user(session.identity),
         )
         try:

@@ -61,7 +61,7 @@ def regain_seat(runner: RoomRunner, match: MatchRequest) -> Seat:
 
 
 def _find_held_seat(runner: RoomRunner, user: str, session: str) -> MemberState | None:
-    if not runner.room_type.room_class.rejoin_by_user or runner.closing or runner.has_session(session):
+    if not runner.room_type.rejoin_by_user or runner.closing or runner.has_session(session):
         return None
     for occupant in runner.occupants.values():
         member = occupant.member

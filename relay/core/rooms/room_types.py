@@ -12,7 +12,7 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.core.rooms.backend_methods import find_backend_methods
-from relay.core.rooms.settings import RATE_MAX, RATE_MIN
+from relay.core.rooms.settings import CLASS_CONSTRAINTS, RATE_MAX, RATE_MIN
 from relay.rooms import Room
 from relay.wire.bodies import convert_value
 from relay.wire.pydantic_bodies import find_validator, is_model_class
@@ -37,7 +37,6 @@ SYNCHRONOUS_CALLBACKS: Final = (
     "restore",
 )
 
-MATCHMAKING_TRIES_MAX: Final = 100
 CHECKPOINT_S_MIN: Final = 0.5
 CHECKPOINT_S_MAX: Final = 60.0
 
@@ -75,6 +74,8 @@ class RoomType:
         problem = _find_problem(room_class)
         if problem:
             raise errors.ConfigError(f"the room {room_class.__name__}: {problem}")
+        self.matchmaking_tries: int = _read_class_setting(room_class, "matchmaking_tries")
+        self.rejoin_by_user: bool = _read_class_setting(room_class, "rejoin_by_user")
 
         try:
             parameter = list(inspect.signature(room_class.input).parameters)[2]
@@ -135,6 +136,25 @@ class RoomTypes:
         return room_type
 
 
+def _read_class_setting(room_class: type[Room], name: str) -> Any:
+    """Return a setting, or its default if it is invalid: a game that predates it may use the name for its own data."""
+    value = getattr(room_class, name)
+    constraint = CLASS_CONSTRAINTS[name]
+    if constraint.accepts(value):
+        return value
+
+    default = getattr(Room, name)
+    log.warn(
+        "the room {room}: the setting {name} must be {expected}, so relay uses {default}; "
+        "correct it, or rename the attribute if it is your game's own",
+        room=room_class.__name__,
+        name=name,
+        expected=constraint.description,
+        default=default,
+    )
+    return default
+
+
 def _find_problem(room_class: type[Room]) -> str:
     if not _PATTERN.fullmatch(room_class.pattern):
         return f"pattern must be one or two segments and a final *, such as arena.*, not {room_class.pattern!r}"
@@ -143,11 +163,6 @@ def _find_problem(room_class: type[Room]) -> str:
             return f"{name} must be from {RATE_MIN:g} to {RATE_MAX:g} a second, not {getattr(room_class, name)!r}"
     if room_class.seats < 1 or min(room_class.spectators, room_class.hold_s, room_class.empty_s) < 0:
         return "seats must be at least 1; spectators, hold_s and empty_s must not be negative"
-    tries = room_class.matchmaking_tries
-    if type(tries) is not int or not 1 <= tries <= MATCHMAKING_TRIES_MAX:
-        return f"matchmaking_tries must be an integer from 1 to {MATCHMAKING_TRIES_MAX}, not {tries!r}"
-    if type(room_class.rejoin_by_user) is not bool:
-        return f"rejoin_by_user must be True or False, not {room_class.rejoin_by_user!r}"
     every_s = room_class._relay_checkpoint_s
     if every_s is not None and not (
         isinstance(every_s, int | float) and CHECKPOINT_S_MIN <= every_s <= CHECKPOINT_S_MAX

@@ -166,6 +166,10 @@ class CheckpointCase(RoomCase):
     def problems(self, node):
         return " ".join(problem.message for problem in node.rooms.problems.current())
 
+    def allow_rejoin_by_user(self):
+        for node in self.nodes:
+            node.rooms._room_types.of(ROOM).rejoin_by_user = True
+
     def age_checkpoints(self, seconds):
         for node in self.nodes:
             node.core.set_clock(seconds)
@@ -190,7 +194,7 @@ class BackendAndSeatTests(CheckpointCase):
         self.assertEqual(self.stored(), [])
 
     def test_user_regains_the_seat_in_a_recovered_room(self):
-        self.patch(Match, "rejoin_by_user", True)
+        self.allow_rejoin_by_user()
         self.kill(self.home)
         self.ann.client.send(kinds.GOODBYE, seq=0)
         self.wait(RECOVERY_S + 1)
@@ -590,7 +594,7 @@ class SpaceTests(CheckpointCase):
         again.join(ROOM, key=self.ann.seat["key"])
 
     def test_user_whose_return_has_failed_can_try_again_without_the_key(self):
-        self.patch(Match, "rejoin_by_user", True)
+        self.allow_rejoin_by_user()
         self.fill_store()
         self.ann.ask("x", 100)
         self.ann.client.send(kinds.GOODBYE, seq=0)

@@ -1,6 +1,7 @@
 """Tests for which seat a join gets: the user's own, or one beside players of the same rank."""
 
 import attrs
+from twisted.logger import capturedLogs, formatEvent
 
 from relay import errors
 from relay.config.auth import Permit
@@ -134,7 +135,22 @@ class RankTests(RoomCase):
         for base in (Ranked, SlowlyRanked):
             self.assertFalse(self.finds_the_fifth_room(base, matchmaking_tries=4))
 
-    def test_invalid_settings_are_refused(self):
+
+class OwnAttributeTests(RoomCase):
+    def test_invalid_setting_gets_a_warning_and_the_default(self):
         for name, value in (("matchmaking_tries", 0), ("matchmaking_tries", 2.5), ("rejoin_by_user", "no")):
-            error = self.assertRaises(errors.ConfigError, RoomType, type("Bad", (Game,), {name: value}))
-            self.assertIn(name, str(error))
+            with capturedLogs() as events:
+                room_type = RoomType(type("Older", (Game,), {name: value}))
+            self.assertEqual((room_type.matchmaking_tries, room_type.rejoin_by_user), (3, False))
+            (warning,) = events
+            self.assertIn(name, formatEvent(warning))
+
+    def test_methods_with_the_names_of_settings_do_not_affect_joins(self):
+        self.start(type("Older", (Game,), {"matchmaking_tries": lambda room: 0, "rejoin_by_user": lambda room: True}))
+        ann = self.player("ann")
+        room = ann.join()
+        ann.client.send(kinds.GOODBYE, seq=0)
+        self.wait(0.1)
+        returned = self.player("ann")
+        self.assertEqual(returned.join(), room)
+        self.assertNotEqual(returned.seat["member"], ann.seat["member"])
