@@ -48,6 +48,14 @@ class ViolationTests(SynchronousTestCase):
         self.player.receipts.append(Receipt("d", "third", 20, 3))
         self.assertIn("after it had finished", self.violations())
 
+    def test_only_an_operator_may_cut_a_match_short(self):
+        self.results[0].interruption = "operator"
+        self.assertEqual(self.violations(is_operator=True, closed_s=13), "")
+        self.assertIn("cut short", self.violations())
+
+    def test_confirmed_close_that_is_undone(self):
+        self.assertIn("after room.close", self.violations(is_operator=True, closed_s=6))
+
     def test_end_that_is_undone(self):
         self.assertIn("end that was undone", self.violations(winning_moves=["b"]))
 

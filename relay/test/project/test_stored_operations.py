@@ -64,8 +64,9 @@ EXEMPTIONS = {
     ],
     "It changes only the checkpoint of a room. The faults named match-… cover those, in rounds of their own.": [
         *under("$room", "join ask leave"),
-        *under("$admin.room", "create call close"),
+        "$admin.room.close",
     ],
+    "It reaches a room's checkpoint in the same way as $room.join or $room.ask.": under("$admin.room", "create call"),
     "It compacts the log without changing any answer, and only a cluster has it.": ["$raft.snapshot"],
     "It writes to one node's directory, whatever the store; see test_file_transfers.": under(
         "$files", "offer data done cancel remove"

@@ -6,6 +6,7 @@ All times are those of the monotonic clock, which the processes of one machine s
 from __future__ import annotations
 
 import itertools
+import math
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final
@@ -37,7 +38,10 @@ class Result(msgspec.Struct):
 
 
 class PlayerRecord(msgspec.Struct):
-    """What one player has seen. ``count`` is the number of moves in the latest state."""
+    """What one player has seen. ``count`` is the number of moves in the latest state.
+
+    With ``is_operator``, the player ends the match with ``room.close``, which was confirmed at ``closed_s``.
+    """
 
     receipts: list[Receipt] = []
     refused: list[str] = []
@@ -47,6 +51,8 @@ class PlayerRecord(msgspec.Struct):
     reason: str = ""
     left_s: float = 0.0
     match: str = ""
+    is_operator: bool = False
+    closed_s: float = math.inf
 
 
 def find_violations(players: list[PlayerRecord], results: list[Result], *, has_crash: bool, is_full: bool) -> list[str]:
@@ -64,9 +70,10 @@ def find_violations(players: list[PlayerRecord], results: list[Result], *, has_c
 
     # A final state that found no space is lost in a crash. The players must then not have seen it either.
     excused = ("unsaved",) if has_crash and is_full else ()
+    expected = "operator" if players[0].is_operator else ""
     result = results[0]
     problems = [
-        *_check_results(results, excused),
+        *_check_results(results, expected, excused),
         *_check_copies(list(copies.values()), result, has_crash),
     ]
     for player in players:
@@ -74,9 +81,9 @@ def find_violations(players: list[PlayerRecord], results: list[Result], *, has_c
     return problems
 
 
-def _check_results(results: list[Result], excused: tuple[str, ...]) -> Iterator[str]:
+def _check_results(results: list[Result], expected: str, excused: tuple[str, ...]) -> Iterator[str]:
     first = results[0]
-    if first.interruption not in ("", *excused):
+    if first.interruption not in (expected, *excused):
         yield f"it was cut short: {first.interruption}"
     if any(result != first and result.interruption not in excused for result in results):
         yield f"it has different results: {results}"
@@ -101,6 +108,8 @@ def _check_copies(copies: list[list[Receipt]], result: Result, has_crash: bool) 
 def _check_player(player: PlayerRecord, result: Result, copies: list[list[Receipt]]) -> Iterator[str]:
     if not set(player.refused).isdisjoint(result.moves):
         yield "a refused move was applied"
+    if any(receipt.at_s > player.closed_s for receipt in player.receipts):
+        yield "it accepted a move after room.close was confirmed"
     if any([move] != result.moves[-1:] for move in player.winning_moves):
         yield "a player saw an end that was undone"
     if player.reason == "closed" and player.count != len(result.moves):

@@ -106,6 +106,7 @@ class Matches(Workload):
         return room, player
 
     async def _play_short_matches(self, client: Client) -> None:
+        closes_by_operation = itertools.cycle((False, True, False))
         while not self._is_ending:
             try:
                 room, player = await self._create(client)
@@ -113,12 +114,29 @@ class Matches(Workload):
                 self.counts["creations_refused"] += 1
                 await asyncio.sleep(4 * MOVE_EVERY_S)
             else:
+                player.is_operator = next(closes_by_operation)
+                if player.is_operator:
+                    self.spawn(self._close_as_operator(client, room, player))
                 await self._play(room, player, is_short=True)
+
+    async def _close_as_operator(self, client: Client, room: JoinedRoom, player: PlayerRecord) -> None:
+        """Close a room while its player keeps moving."""
+        while not room.reason:
+            await asyncio.sleep(SHORT_MOVES * MOVE_EVERY_S)
+            try:
+                await client.call("$admin.room.close", {"room": room.name})
+            except RelayError:
+                self.counts["closes_failed"] += 1
+            else:
+                player.closed_s = time.monotonic()
+                self.counts["closes"] += 1
+                return
 
     async def _play(self, room: JoinedRoom, player: PlayerRecord, is_short: bool = False) -> None:
         while not room.reason:
             move = str(next(self._numbers))
-            is_last = self._is_ending or (is_short and len(player.receipts) >= SHORT_MOVES)
+            is_due = self._is_ending or (is_short and len(player.receipts) >= SHORT_MOVES)
+            is_last = is_due and not player.is_operator
             try:
                 player.receipts.append(msgspec.convert(await room.ask(move, is_last), Receipt))
             except RelayError as error:
