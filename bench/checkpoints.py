@@ -12,6 +12,7 @@ import contextlib
 import time
 from collections.abc import Iterator
 from typing import Final
+from uuid import uuid4
 
 from relay.bench.server import cpu_s
 from relay.client.aio import connect
@@ -37,7 +38,7 @@ class Saved(Plain):
     pattern = "saved.*"
 """
 SETTINGS: Final = {
-    "rooms": {"classes": ["game:Plain", "game:Saved"], "rooms_max": 2000},
+    "rooms": {"classes": ["game:Plain", "game:Saved"], "rooms_max": 3000},
     "store": {"kind": "sqlite"},
     "auth": {"anonymous": {"permissions": {"call": ["$admin.**", "**"]}}},
 }
@@ -62,7 +63,7 @@ async def create_rooms(node: NodeProcess, pattern: str, count: int) -> None:
     async with await connect(node.tcp) as client:
         while created < count:
             try:
-                await client.call("$admin.room.create", {"room": pattern})
+                await client.call("$admin.room.create", {"room": pattern.replace("*", uuid4().hex)})
             except Unavailable:  # A new cluster has no leader yet.
                 if time.monotonic() > started_at + CREATION_S_MAX:
                     raise

@@ -67,11 +67,13 @@ class RoomLocation:
         node: The node that sent the room's most recent message.
         silent: The number of seconds since that message.
         has_sent_state: Whether the room has sent a state, which the client confirms, in the current second.
+        last_rollback: The body of the latest rollback event that the session has been sent.
     """
 
     node: NodeMask
     silent: int = 0
     has_sent_state: bool = False
+    last_rollback: bytes = b""
 
 
 class SeatsRecord(msgspec.Struct, frozen=True):
@@ -157,6 +159,11 @@ class RoomGateway:
         location = self.locations.get(session, {}).get(room) or self._enter_room(session, room)
         location.node = node
         location.silent = 0
+        if action == messages.ROLLBACK:
+            if message.body != location.last_rollback:
+                location.last_rollback = bytes(message.body)
+                self._deliver(session, msgspec.structs.replace(message, name=rooms.EVENT))
+            return
         if action in (rooms.STATE, rooms.EVENT):
             location.has_sent_state |= action == rooms.STATE
             self._deliver(session, message)

@@ -11,7 +11,7 @@ import msgspec
 from twisted.internet.interfaces import IDelayedCall
 
 from relay import errors
-from relay.core.rooms import migration
+from relay.core.rooms import messages, migration
 from relay.core.rooms.checkpoints.requests import FORMAT, RESUMABLE_S, Checkpoint, Claimed
 from relay.core.rooms.checkpoints.store_client import lease_time
 from relay.core.rooms.messages import UNSEATED, MatchRequest, PrepareMigration
@@ -74,7 +74,6 @@ class CheckpointedRunner(RoomRunner):
         self.standing = Standing()
         self._held_events: list[tuple[str, Message]] = []
         self._running_callbacks = 0
-        self._told_sessions: dict[str, str] = {}  # by member ID
         super().__init__(environment, kind, realm, name, ended)
 
     @property
@@ -184,7 +183,6 @@ class CheckpointedRunner(RoomRunner):
         occupant.session = f"nobody-{occupant.member.id}"
         self.occupants[occupant.session] = occupant
         self._held_events = [(receiver, event) for receiver, event in self._held_events if receiver != session]
-        self._told_sessions.pop(occupant.member.id, None)
         self.environment.nodes.to_session(self.realm, self.name, session, Message(kinds.PUSH, UNSEATED))
 
         self._await_members()
@@ -195,15 +193,14 @@ class CheckpointedRunner(RoomRunner):
         self.holds_seats_until = self.environment.hub.clock.seconds() + max(self.settings.hold_s, RETURN_S_MIN)
 
     def _announce_rollback(self, occupant: MemberState) -> None:
-        """Tell each session of a member once, until the member confirms a state and so proves to be listening."""
+        """Repeat the event until the member confirms a state, because a failing link may lose it."""
         standing = self.standing
         member_id = occupant.member.id
         if occupant.base:
             standing.unaware.discard(member_id)
-        if member_id in standing.unaware and self._told_sessions.get(member_id) != occupant.session:
-            event = self._encode_event(occupant, rooms.EVENT, ROLLBACK, standing.rollbacks)
-            if self.environment.nodes.to_session(self.realm, self.name, occupant.session, event):
-                self._told_sessions[member_id] = occupant.session
+        if member_id in standing.unaware:
+            event = self._encode_event(occupant, messages.ROLLBACK, ROLLBACK, standing.rollbacks)
+            self.environment.nodes.to_session(self.realm, self.name, occupant.session, event)
 
     # --- events -------------------------------------------------------------------------------------------------------
 

@@ -223,6 +223,14 @@ class CrashTests(CheckpointCase):
         self.ann.ask("new")
         self.assertEqual(self.events(), [("$rollback", 1)])
 
+    def test_player_is_told_although_the_link_to_the_gate_was_failing(self):
+        self.kill(self.home)
+        self.nodes[-1].links.silent = True
+        self.wait(RECOVERY_S)
+        self.nodes[-1].links.silent = False
+        self.wait(1)
+        self.assertEqual(self.events(), [("$rollback", 1)])
+
     def test_clock_of_the_room_includes_the_outage(self):
         self.kill(self.home)
         self.wait(RECOVERY_S)
