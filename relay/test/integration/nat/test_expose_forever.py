@@ -173,14 +173,14 @@ class ForeverTests(Scene):
         await self.refused(NoProvider, "permission `direct`", self.send_as("eve", "hello"))
 
     @asyncio_test
-    async def test_revocation_closes_the_tunnel(self):
+    async def test_revocation_disconnects_the_tunnel(self):
         self.write_token(jti=self.user)
         self.start(expose=[await self.entry()])
         await self.assert_opens()
         admin = await self.client("admin")
         await admin.call("$admin.token.revoke", {"token": self.user})
         listing = await admin.call("$admin.tunnel.list", {})
-        self.assertNotIn(self.user, [row["user"] for row in listing.value["tunnels"]])
+        self.assertEqual([row["state"] for row in listing.value["tunnels"] if row["user"] == self.user], ["away"])
 
     @asyncio_test
     async def test_large_file_is_declined(self):
