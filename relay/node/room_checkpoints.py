@@ -38,6 +38,7 @@ from relay.core.rooms.checkpoints.requests import (
     Heartbeat,
     Lookup,
     RoomKey,
+    SeatLookup,
     SendRequest,
     Stamp,
     StoreRequest,
@@ -68,6 +69,16 @@ class _Silence(NamedTuple):
     duration_s: float
 
 
+class _Seats(msgspec.Struct):
+    """A part of a ``Checkpoint``, which can be decoded without copying the room's state."""
+
+    sessions: list[str]
+    users: list[str] = []
+
+
+_decode_seats: Final = msgspec.msgpack.Decoder(_Seats).decode
+
+
 class CheckpointStore:
     """Answers the requests of a node's hosts. ``open_keys`` may raise ``RelayError``."""
 
@@ -89,6 +100,8 @@ class CheckpointStore:
                 return await _write(keys, request)
             case Lookup():
                 return await _look_up(keys, request.rooms)
+            case SeatLookup():
+                return await _find_seats(keys, request)
 
     async def _heartbeat(self, keys: KeyValueClient, host: str) -> Survey:
         try:
@@ -187,6 +200,18 @@ async def _look_up(keys: KeyValueClient, rooms: list[RoomKey]) -> list[Summary]:
     return summaries
 
 
+async def _find_seats(keys: KeyValueClient, lookup: SeatLookup) -> list[str]:
+    await keys.read_barrier()
+    names = []
+    for pair in keys.state.keys.with_prefix(STATES + lookup.pattern.removesuffix("*")):
+        seats = _decode_seats(pair.value)
+        if lookup.user in seats.users and lookup.session not in seats.sessions:
+            realm, name = _room_of(pair.key)
+            if realm == lookup.realm and name.rpartition(".")[0] + ".*" == lookup.pattern:
+                names.append(name)
+    return names
+
+
 def _require_spare_space(keys: KeyValueClient) -> None:
     count, count_max, size, size_max = keys.usage()
     if count > CREATION_SHARE_MAX * count_max or size > CREATION_SHARE_MAX * size_max:
@@ -204,8 +229,8 @@ def _key(prefix: str, room: RoomKey) -> str:
     return f"{prefix}{name}/{realm}"  # Only the realm can contain a slash.
 
 
-def _room_of(owner_key: str) -> RoomKey:
-    name, _, realm = owner_key.removeprefix(OWNERS).partition("/")
+def _room_of(key: str) -> RoomKey:
+    _prefix, name, realm = key.split("/", 2)
     return realm, name
 
 

@@ -143,7 +143,12 @@ class RoomHost:
             listings = [self._migrated[realm, criteria.room][1]] if (realm, criteria.room) in self._migrated else []
         load = len(self.runners) if self.has_capacity() else None
         held_room = find_held_room(self.runners.values(), realm, find)
-        return FindResponse(listings, load, self._find_chosen_room(realm, find), held_room)
+        active_rooms = [name for name in find.own_rooms if self._is_active((realm, name))]
+        return FindResponse(listings, load, self._find_chosen_room(realm, find), held_room, active_rooms)
+
+    def _is_active(self, key: Key) -> bool:
+        runner = self.runners.get(key)
+        return runner is not None and (runner.closing or not runner.is_paused)
 
     def _find_chosen_room(self, realm: str, find: FindRequest) -> str:
         if find.join_id:

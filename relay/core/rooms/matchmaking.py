@@ -120,6 +120,11 @@ class Matchmaker:
                 tried_rooms.append(response.room)
 
     async def _place_exclusively(self, realm: str, match: MatchRequest, tried_rooms: list[str]) -> Placement:
+        # This precedes the lock, so that other joins do not wait for the store.
+        own_rooms = []
+        if self._stored_rooms is not None and not tried_rooms:
+            own_rooms = await self._stored_rooms.find_own_rooms(realm, match)
+
         key = realm, match.wish.room.rpartition(".")[0]
         lock = self._locks.setdefault(key, DeferredLock())
         try:
@@ -127,16 +132,16 @@ class Matchmaker:
                 # Yield to the reactor, or a thousand waiting joins would run nested on the stack.
                 if lock.waiting:
                     await deferLater(self._hub.clock, 0)
-                return await self._place(realm, match, tried_rooms)
+                return await self._place(realm, match, tried_rooms, own_rooms)
         finally:
             if not lock.locked and self._locks.get(key) is lock:
                 del self._locks[key]
 
-    async def _place(self, realm: str, match: MatchRequest, tried_rooms: list[str]) -> Placement:
+    async def _place(self, realm: str, match: MatchRequest, tried_rooms: list[str], own_rooms: list[str]) -> Placement:
         criteria = match.wish
         is_named = not criteria.room.endswith("*")
         join_id = match.join_id if match.is_retry else ""
-        find = FindRequest(criteria, match.session, join_id, match.returning_user)
+        find = FindRequest(criteria, match.session, join_id, match.returning_user, own_rooms)
         responses = await query_all_nodes(self._nodes, realm, find, require_all=is_named)
         for node, response in responses.items():
             if response.chosen_room and not tried_rooms:
@@ -144,6 +149,12 @@ class Matchmaker:
         for node, response in responses.items():
             if response.held_room:
                 return Placement(node, RoomAccess(response.held_room, code=""), is_new=False, is_held=True)
+
+        # A user whose match is between two nodes must not be given a second one.
+        if self._stored_rooms is not None:
+            for room in own_rooms:
+                if not any(room in response.active_rooms for response in responses.values()):
+                    await self._stored_rooms.require_gone(realm, room)
 
         candidates = [(listing, node) for node, response in responses.items() for listing in response.rooms]
         candidates.sort(key=lambda candidate: -candidate[0].players)

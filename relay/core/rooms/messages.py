@@ -75,13 +75,14 @@ class FindRequest(RoomRequest, frozen=True, tag="Find"):
     """Asks a node which of its rooms match the criteria in ``wish``. The response is a ``FindResponse``.
 
     ``session`` is the ID of the session that wants to join, or "" if the rooms are only being listed.
-    ``join_id`` is set if the join is being retried.
+    ``join_id`` is set if the join is being retried. ``own_rooms`` have a stored seat for ``returning_user``.
     """
 
     wish: JoinCriteria
     session: str = ""
     join_id: str = ""
     returning_user: str = ""
+    own_rooms: list[str] = []
 
 
 class FindResponse(msgspec.Struct, frozen=True):
@@ -90,12 +91,14 @@ class FindResponse(msgspec.Struct, frozen=True):
     ``load`` is the node's total number of rooms, or None if the node cannot host another room of this class.
     ``chosen_room`` is the room that an earlier attempt of the join has reached, if it is on this node.
     ``held_room`` is one that holds a seat for the request's ``returning_user``.
+    ``active_rooms`` are those of its ``own_rooms`` that are playing or closing on this node.
     """
 
     rooms: list[RoomListing]
     load: int | None
     chosen_room: str = ""
     held_room: str = ""
+    active_rooms: list[str] = []
 
 
 class JoinRequest(RoomRequest, frozen=True, tag="Enter"):

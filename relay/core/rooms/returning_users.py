@@ -60,6 +60,14 @@ def regain_seat(runner: RoomRunner, match: MatchRequest) -> Seat:
     return seat
 
 
+def list_returnable_users(runner: RoomRunner) -> list[str]:
+    """Return the users who could regain a seat in a room if they were away."""
+    if not runner.room_type.rejoin_by_user or runner.closing:
+        return []
+    verified = (occupant.member for occupant in runner.occupants.values() if occupant.is_user_verified)
+    return [member.user for member in verified if not member.spectator]
+
+
 def _find_held_seat(runner: RoomRunner, user: str, session: str) -> MemberState | None:
     if not runner.room_type.rejoin_by_user or runner.closing or runner.has_session(session):
         return None

@@ -287,7 +287,9 @@ class CheckpointKeeper:
         self._own(runner, claimed.stamp).confirm(sent_at)
         self._host().run(runner)
         for occupant in list(runner.occupants.values()):
-            runner.send_heartbeat(occupant)
+            has_session = runner.send_heartbeat(occupant)
+            if not has_session and runner.room_type.rejoin_by_user:  # A user can only regain a seat that is away.
+                runner.set_connected(occupant, connected=False)
         if claimed.stamp.rollbacks > claimed.checkpoint.rollbacks:
             log.info("the room {room} has been recovered from its last checkpoint", room=runner.name)
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.task import deferLater
 
 from relay import errors
-from relay.core.rooms.checkpoints.requests import RESUMABLE_S, Lookup, RoomKey, Summary
+from relay.core.rooms.checkpoints.requests import RESUMABLE_S, Lookup, RoomKey, SeatLookup, Summary
 from relay.core.rooms.checkpoints.store_client import StoreClient
+from relay.core.rooms.messages import MatchRequest
 from relay.core.rooms.room_types import RoomTypes
 
 if TYPE_CHECKING:
@@ -56,15 +57,26 @@ class RoomLookups:
                 raise errors.Unavailable(f"the previous match in {room} has not stored its result yet; try again")
             await deferLater(clock, NAME_POLL_S)
 
+    async def find_own_rooms(self, realm: str, match: MatchRequest) -> list[str]:
+        """Return the stored rooms in which a join by pattern might regain a seat. Raises ``Unavailable``."""
+        pattern = match.wish.room
+        if not match.returning_user or not pattern.endswith("*") or not self._room_types.is_checkpointed(pattern):
+            return []
+        names: list[str] = await self._read(pattern, SeatLookup(realm, pattern, match.returning_user, match.session))
+        return names
+
     async def _look_up(self, realm: str, room: str) -> Summary | None:
+        summaries: list[Summary] = await self._read(room, Lookup([(realm, room)]))
+        return summaries[0] if summaries else None
+
+    async def _read(self, room: str, request: Lookup | SeatLookup) -> Any:
         unreadable = f"the checkpoint of {room} cannot be read now; try again"
         if not self.is_store_reachable:  # The matchmaker handles one join at a time, so timeouts would add up.
             raise errors.Unavailable(unreadable)
         try:
-            summaries: list[Summary] = await self._store.request(Lookup([(realm, room)]))
+            return await self._store.request(request)
         except errors.RelayError:
             raise errors.Unavailable(unreadable) from None
-        return summaries[0] if summaries else None
 
     def may_return(self, realm: str, room: str, session: str, silent_s: float) -> bool:
         """Return whether a session should keep waiting for a silent room. Ask again after each ``refresh``."""

@@ -31,6 +31,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
         rollbacks: How often play had gone back when it was saved.
         unaware: The IDs of the members that may not know of the latest rollback.
         interruption: None unless this is the final state.
+        users: The users who can regain a seat without its key.
     """
 
     format: int
@@ -41,6 +42,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
     rollbacks: int
     unaware: set[str]
     interruption: str | None
+    users: list[str] = []
 
     def __repr__(self) -> str:
         return f"<Checkpoint of {len(self.room)} bytes>"  # It contains the keys of the seats.
@@ -105,6 +107,15 @@ class Lookup(msgspec.Struct, frozen=True, tag=True):
     rooms: list[RoomKey]
 
 
+class SeatLookup(msgspec.Struct, frozen=True, tag=True):
+    """Asks for the names of the rooms of a pattern in which ``user`` has a seat, but ``session`` has none."""
+
+    realm: str
+    pattern: str
+    user: str
+    session: str
+
+
 class Summary(msgspec.Struct, frozen=True):
     """What other nodes need to know of a stored room."""
 
@@ -114,8 +125,14 @@ class Summary(msgspec.Struct, frozen=True):
     is_finished: bool
 
 
-StoreRequest = Heartbeat | Claim | Write | Lookup
-RESPONSE_TYPES: Final[dict[type, Any]] = {Heartbeat: Survey, Claim: Claimed | None, Write: bool, Lookup: list[Summary]}
+StoreRequest = Heartbeat | Claim | Write | Lookup | SeatLookup
+RESPONSE_TYPES: Final[dict[type, Any]] = {
+    Heartbeat: Survey,
+    Claim: Claimed | None,
+    Write: bool,
+    Lookup: list[Summary],
+    SeatLookup: list[str],
+}
 
 SendRequest = Callable[[StoreRequest], Coroutine[Any, Any, Any]]
 """Returns the store's response to a request, or raises ``RelayError``."""

@@ -15,6 +15,7 @@ from relay.core.rooms import messages, migration
 from relay.core.rooms.checkpoints.requests import FORMAT, RESUMABLE_S, Checkpoint, Claimed
 from relay.core.rooms.checkpoints.store_client import lease_time
 from relay.core.rooms.messages import UNSEATED, MatchRequest, PrepareMigration
+from relay.core.rooms.returning_users import list_returnable_users
 from relay.core.rooms.room_types import RoomType
 from relay.core.rooms.runner import RoomEnvironment, RoomRunner
 from relay.core.rooms.snapshots import MemberState
@@ -106,6 +107,7 @@ class CheckpointedRunner(RoomRunner):
             rollbacks=self.standing.rollbacks,
             unaware=set(self.standing.unaware),
             interruption=self.interruption if self.closing else None,
+            users=list_returnable_users(self),
         )
 
     def restore(self, claimed: Claimed) -> None:

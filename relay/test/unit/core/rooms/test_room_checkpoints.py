@@ -13,7 +13,7 @@ from relay.core.rooms import runner
 from relay.core.rooms.checkpoints import keeper, ownership
 from relay.core.rooms.checkpoints.keeper import RESTORE_AGAIN_S, UNRESTORABLE_S_MAX
 from relay.core.rooms.checkpoints.ownership import FULL_SHOWN_S, WRITE_S
-from relay.core.rooms.checkpoints.requests import RESUMABLE_S, SILENT_S, Claim, Heartbeat, Stamp, Write
+from relay.core.rooms.checkpoints.requests import RESUMABLE_S, SILENT_S, Claim, Heartbeat, SeatLookup, Stamp, Write
 from relay.core.rooms.messages import BackendCall, CloseRequest, CommitMigration
 from relay.core.rooms.migration import serialize_room
 from relay.core.rooms.room_types import RoomType
@@ -201,6 +201,43 @@ class BackendAndSeatTests(CheckpointCase):
         returned = self.player("ann")
         returned.join()
         self.assertEqual(returned.seat["member"], self.ann.seat["member"])
+
+
+class ReturningUserTests(CheckpointCase):
+    def setUp(self):
+        self.patch(Match, "rejoin_by_user", True)
+        super().setUp()
+
+    def test_user_gets_no_second_match_while_the_first_is_between_nodes(self):
+        self.kill(self.home)
+        self.ann.client.send(kinds.GOODBYE, seq=0)
+        returned = self.player("ann")
+        self.assertRaises(errors.Unavailable, returned.join)
+        for _ in range(round(RECOVERY_S / LINK_S)):
+            if not self.homes():
+                self.wait(LINK_S)
+        returned.join()
+        self.assertEqual(returned.seat["member"], self.ann.seat["member"])
+
+    def test_user_gets_no_second_match_while_the_first_is_paused(self):
+        (paused,) = self.home.rooms.host.runners.values()
+        paused.standing.saved_until = 0
+        self.ann.client.send(kinds.GOODBYE, seq=0)
+        self.assertRaises(errors.Unavailable, self.player("ann").join)
+
+    def test_other_users_get_a_match_meanwhile(self):
+        self.kill(self.home)
+        self.assertNotEqual(self.player("bob").join(), ROOM)
+
+    def test_seat_in_a_running_room_does_not_block_a_second_tab(self):
+        second = self.player("ann")
+        second.join()
+        self.assertNotEqual(second.seat["member"], self.ann.seat["member"])
+
+    def test_seat_is_found_only_for_another_session_in_its_realm(self):
+        self.assertEqual(self.deliver(SeatLookup("default", "game.*", "ann", "new")), [ROOM])
+        self.assertEqual(self.deliver(SeatLookup("other", "game.*", "ann", "new")), [])
+        self.assertEqual(self.deliver(SeatLookup("default", "game.*", "ann", self.ann.welcome.session)), [])
 
 
 class CrashTests(CheckpointCase):
