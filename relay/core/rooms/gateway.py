@@ -402,7 +402,7 @@ class RoomProcedures:
         if location is None:
             raise errors.NotFound(rooms._NOT_SEATED.format(room=room))
         request = messages.MemberCall(room, session.id, name, msgspec.json.encode(value))
-        return app.Reply(await self._nodes.request(location.node, session.realm.name, request, bytes, 2), kinds.JSON)
+        return app.Reply(await self._send_to_room(session, location, request, bytes), kinds.JSON)
 
     @app.pull
     async def leave(self, ctx: app.Context, room: Name, member: Name) -> None:
@@ -411,7 +411,14 @@ class RoomProcedures:
         location = self._gateway.locations.get(session, {}).get(room)
         if location is not None:
             request = messages.LeaveRequest(room, session.id, member)
-            await self._nodes.request(location.node, session.realm.name, request, type(None), 2)
+            await self._send_to_room(session, location, request, type(None))
+
+    async def _send_to_room(
+        self, session: Session, location: RoomLocation, request: messages.HostRequest, response_type: type[Any]
+    ) -> Any:
+        """Return the room's response. A checkpointed room outlives its node, so it is only unavailable without it."""
+        unreachable = errors.Unavailable if self._room_types.is_checkpointed(request.room) else errors.NoReceiver
+        return await self._nodes.request(location.node, session.realm.name, request, response_type, 2, unreachable)
 
     async def _request_seat(self, realm: str, pattern: str, match: messages.MatchRequest) -> Seat:
         """Ask the matchmaker for a seat, and retry if a node that handles the join leaves meanwhile."""

@@ -119,12 +119,18 @@ class RoomTransport:
             self._hub.remote_nodes.send_message(realm, target, message, sender, None)
 
     async def request(
-        self, node: NodeMask, realm: str, request: NodeRequest, answer: type[T], timeout_factor: int = 1
+        self,
+        node: NodeMask,
+        realm: str,
+        request: NodeRequest,
+        answer: type[T],
+        timeout_factor: int = 1,
+        unreachable: type[errors.RelayError] = errors.NoReceiver,
     ) -> T:
         """Send a request to ``node``, and return its response as type ``answer``.
 
         Raises:
-            NoReceiver: The node is unreachable or was lost.
+            NoReceiver: The node is unreachable or was lost. ``unreachable`` can name another class for this.
             DeadlineExceeded: There was no response within ``timeout_factor`` times ``nodes_timeout_s``.
             RelayError: The node responded with this error.
         """
@@ -134,7 +140,7 @@ class RoomTransport:
 
         remote_nodes = self._hub.remote_nodes
         if remote_nodes is None or node not in self.node_ids_by_mask():
-            raise errors.NoReceiver("the node of the room cannot be reached", temporary=True)
+            raise unreachable("the node of the room cannot be reached", temporary=True)
         message = Message(kinds.PULL, "room", msgspec.msgpack.encode(request), kinds.MSGPACK)
         reply: Deferred[Message | None] = Deferred()
         timeout_s = self._hub.config.rooms.nodes_timeout_s * timeout_factor
@@ -155,7 +161,7 @@ class RoomTransport:
             cancel_call()
 
         if received is None:
-            raise errors.NoReceiver("the link to the node of the room was lost", temporary=True, outcome="unknown")
+            raise unreachable("the link to the node of the room was lost", temporary=True, outcome="unknown")
         if received.kind == kinds.ERROR:
             raise error_of(received)
         return msgspec.msgpack.decode(received.body, type=answer)

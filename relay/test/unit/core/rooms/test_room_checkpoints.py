@@ -268,6 +268,10 @@ class CrashTests(CheckpointCase):
         self.wait(1)
         self.assertEqual(self.events(), [("$rollback", 1)])
 
+    def test_move_is_unavailable_while_the_room_has_no_node(self):
+        self.kill(self.home)
+        self.assertEqual(self.assertRaises(errors.Unavailable, self.ann.ask, "refused").outcome, "not_done")
+
     def test_clock_of_the_room_includes_the_outage(self):
         self.kill(self.home)
         self.wait(RECOVERY_S)
