@@ -314,10 +314,12 @@ class CheckpointKeeper:
         reported_s = 0.0
         if earlier is not None and earlier.saved_at == saved_at:
             reported_s = earlier.reported_s + RESTORE_AGAIN_S
-        self._failed_restores[room] = _FailedRestore(saved_at, reported_s, self._clock.seconds() + RESTORE_AGAIN_S)
+        now = self._clock.seconds()
+        self._failed_restores[room] = _FailedRestore(saved_at, reported_s, now + RESTORE_AGAIN_S)
 
+        count = sum(now < failed.retry_at + RESTORE_AGAIN_S for failed in self._failed_restores.values())
         self._environment.problems.report(
-            "a checkpoint waits for a release that can restore it", f"{room[1]}: {reason}"
+            "a checkpoint waits for a release that can restore it", f"{room[1]} ({count} in all): {reason}"
         )
         if reported_s < UNRESTORABLE_S_MAX:
             await self._give_back(room, claimed, "release")

@@ -3,6 +3,7 @@
 import msgspec
 from pydantic import BaseModel, Field
 from twisted.internet.defer import Deferred
+from twisted.logger import capturedLogs, formatEvent
 
 from relay import errors
 from relay.cluster.coordination.kv_client import KeyValueClient
@@ -459,6 +460,18 @@ class ReleaseTests(CheckpointCase):
         self.wait(RESTORE_AGAIN_S)
         self.ann.ask("new")
         self.assertEqual((self.moves(), self.events()), (["kept", "new"], []))
+
+    def test_problems_name_a_room_and_count_them(self):
+        self.spare.draining = True
+        self.player("bob").join("game.two")
+        self.spare.draining = False
+        self.deploy_incompatible_release()
+        self.assertRegex(self.problems(self.spare), r"cannot be restored: game\.\w+: .* game\.\w+ \(2 in all\)")
+
+    def test_log_does_not_blame_restore_for_an_invalid_state(self):
+        with capturedLogs() as events:
+            self.deploy_incompatible_release()
+        self.assertIn("restoring the room IncompatibleMatch failed", " ".join(map(formatEvent, events)))
 
     def test_checkpoint_is_not_resumed_without_its_hidden_fields(self):
         self.spare.rooms._room_types.by_pattern["game.*"] = RoomType(CardMatch)
