@@ -400,7 +400,10 @@ class JoinedRoom:
             try:
                 reply = await self._owner.pull(procedure, request, timeout_s)
             except errors.NotFound as error:
-                if not self._has_outlived(session) or str(error) != rooms._NOT_SEATED.format(room=self.name):
+                was_unseated = str(error) == rooms._NOT_SEATED.format(room=self.name)
+                if was_unseated and self.reason:
+                    raise errors.NotFound(f"{error}: the membership has ended ({self.reason})") from None
+                if not was_unseated or not self._has_outlived(session):
                     raise
             else:
                 # A session without a seat can leave without an error.

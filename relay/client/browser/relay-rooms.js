@@ -134,6 +134,7 @@ class Joined {
         if (procedure !== "$room.leave" || !hasOutlivedSession()) return reply;
       } catch (error) {
         const wasUnseated = error.code === NOT_FOUND && error.message === `this session is not in ${this.name}`;
+        if (wasUnseated && this.reason) error.message += `: the membership has ended (${this.reason})`;
         if (!wasUnseated || !hasOutlivedSession()) throw error;
       }
     }

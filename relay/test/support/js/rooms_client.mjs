@@ -75,6 +75,12 @@ test("leaving during a reconnect frees the seat", async () => {
   assert.deepEqual(received, ["$room.leave"]);
 });
 
+test("a move after the end of the membership says why it fails", async () => {
+  const { room } = await joinBeforeNewSession({ isRoomPaused: true });
+  room._end("closed");
+  await assert.rejects(room.ask("move", 1), { code: NOT_FOUND, message: /has ended \(closed\)/ });
+});
+
 test("a move that may have reached the room is not repeated", async () => {
   for (const error of [{ code: 44, outcome: "unknown" }, { code: NOT_FOUND, message: "no such card" }]) {
     const { client, room, received } = await joinBeforeNewSession();

@@ -95,6 +95,13 @@ class ReconnectTests(InProcessCase):
         self.assertRaises(errors.NotFound, self.wait, self.move(1))
         self.assertEqual(self.room.reason, "expired")
 
+    def test_move_after_the_end_says_that_the_room_has_closed(self):
+        self.race.close()
+        self.wait_until(lambda: self.room.reason)
+        error = self.assertRaises(errors.NotFound, self.wait, self.move(1))
+        self.assertIn("has ended (closed)", str(error))
+        self.assertEqual(error.outcome, "not_done")
+
     def test_move_that_has_timed_out_is_never_made(self):
         patch = self.refuse_rejoins()
         self.disconnect()
