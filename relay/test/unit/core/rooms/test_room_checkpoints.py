@@ -532,6 +532,13 @@ class FinishTests(CheckpointCase):
         self.assertEqual((self.results, self.stored(), self.stored(OWNERS)), ([("", ["win"])], [], []))
         self.ann.join(ROOM)
 
+    def test_player_who_still_counts_as_away_gets_the_final_state(self):
+        runner = self.home.rooms.host.runners["default", ROOM]
+        (occupant,) = runner.occupants.values()
+        runner.set_connected(occupant, connected=False)
+        runner.room.asked(occupant.member, "win", None)
+        self.assertEqual(self.moves(), ["win"])
+
     def test_nobody_learns_of_an_end_that_is_not_stored(self):
         self.cut.add(self.home.links.node_id)
         self.assertEqual(self.assertRaises(errors.Unavailable, self.ann.ask, "win").outcome, "unknown")
