@@ -20,6 +20,12 @@ ZOPE_USAGE = TESTS / "data" / "zope_usage.txt"
 LIBRARIES_OF_SAMPLES = ("asyncpg", "fastapi", "httpx", "pydantic")
 ASYNCPG_STUB = "from typing import Any\n\ndef create_pool(dsn: str) -> Any: ...\n"
 """asyncpg has no annotations, so strict mode rejects any use of it without a stub."""
+STUBS_OF_THE_READER = {
+    "shop/__init__.pyi": "",
+    "shop/ranks.pyi": "def rank_of(user: str) -> int: ...\n",
+    "shop/results.pyi": "def insert_result(match: str, outcome: str, winner: str | None) -> None: ...\n",
+}
+"""The modules that samples import, and leave for the reader to write."""
 REFERENCE_WITH_PROGRAMS = ("plugin-behavior.md",)
 """The other reference pages show only signatures and fragments."""
 
@@ -37,6 +43,10 @@ def copy_samples(project):
                 if sample.language == "python" and not sample.source and has_annotations(sample.code):
                     name = re.sub(r"\W", "_", sample.place.replace(".md", ""))
                     (project / f"{name}.py").write_text(sample.code, "utf-8")
+                    _copy_imported_files(sample, project)
+    for name, stub in STUBS_OF_THE_READER.items():
+        (project / name).parent.mkdir(exist_ok=True)
+        (project / name).write_text(stub, "utf-8")
 
     # Each example runs in its own directory, so that directory is where its imports start.
     for file in (DOCS / "examples").rglob("*.py"):
@@ -49,6 +59,13 @@ def copy_samples(project):
 
     annotated = (file for file in project.rglob("*.py") if has_annotations(file.read_text("utf-8")))
     return sorted(file.relative_to(project).as_posix() for file in annotated)
+
+
+def _copy_imported_files(sample, project):
+    """Write those of the page's earlier files from which the sample imports."""
+    for name, content in sample.setup.files:
+        if f"from {name.removesuffix('.py')} import " in sample.code:
+            (project / name).write_text(content, "utf-8")
 
 
 def marked_mistakes(program):

@@ -1,7 +1,6 @@
 """Background jobs, which ``manage.py runworker`` runs."""
 
 import time
-from dataclasses import dataclass
 
 from django.contrib.auth.models import User
 
@@ -10,12 +9,6 @@ from relay.backend import Worker
 from .realtime import notify, relay
 
 worker = Worker(relay)
-
-
-@dataclass
-class Question:
-    text: str
-    channel: str
 
 
 def generate_answer(question):
@@ -27,9 +20,8 @@ def generate_answer(question):
 
 @worker.job("jobs.answer")
 def answer(job):
-    question = job.decode(Question)
-    for index, text in enumerate(generate_answer(question.text)):
-        relay.publish(question.channel, {"index": index, "text": text})
+    for index, text in enumerate(generate_answer(job.value["text"])):
+        relay.publish(job.value["channel"], {"index": index, "text": text})
 
 
 @worker.job("jobs.export")
