@@ -59,7 +59,7 @@ API_KEYS = [{"name": "bench", "role": "publish", "hash": "sha256$" + hashlib.sha
 PEER_PROGRAMS = ROOT / "bench" / "peers"
 SHOP_OPTIONS: dict[str, object] = {"channel": "room", "procedure": "shop.bill"}
 WORKER_ARGUMENTS = {
-    "relay": ["-c", "import asyncio, python_jobs; asyncio.run(python_jobs.worker.serve())"],
+    "relay": ["-c", "from python_jobs import worker; worker.run()"],
     "celery": ["-m", "celery", "--app=python_jobs", "worker", "--concurrency=8", "--loglevel=warning"],
     "dramatiq": ["-m", "dramatiq", "python_jobs", "--processes=1", "--threads=8"],
 }
