@@ -7,6 +7,8 @@ import functools
 import importlib
 
 ENTRIES_MAX = 200
+KEY_LOG_BYTES_MAX = 64 << 10
+"""SQLite caches the pages of a single node's key log, which grows until it is replaced by a snapshot."""
 BOUNDS = (
     "relay.bridges.lifecycle.tracker.CLOSED_IDS_MAX",
     "relay.client.queue_leases.DONE_MAX",
@@ -29,7 +31,10 @@ CACHED_FUNCTIONS = (
 
 
 def shrink_caches():
-    """Limit each of this process's large caches to ``ENTRIES_MAX`` entries."""
+    """Make each of this process's large caches small."""
+    from relay.node.local_keys import command_log  # The clients' processes import this module too.
+
+    command_log.SNAPSHOT_LOG_BYTES = min(command_log.SNAPSHOT_LOG_BYTES, KEY_LOG_BYTES_MAX)
     for path in BOUNDS:
         module, name = _locate(path)
         setattr(module, name, min(getattr(module, name), ENTRIES_MAX))
