@@ -119,7 +119,7 @@ class Joined {
     const { client } = this._owner;
     const request = JSON.parse(JSON.stringify(body)); // The program may change the value while the request waits.
     const number = this._requestCount++;
-    const deadline = performance.now() + client.options.requestTimeoutMs;
+    const madeAt = performance.now();
     let session;
     const send = (options) => {
       session = client.session;
@@ -129,7 +129,7 @@ class Joined {
 
     for (;;) {
       try {
-        const reply = await (this._awaitsSeat() ? this._hold({ number, deadline, send }) : send());
+        const reply = await (this._awaitsSeat() ? this._hold({ number, madeAt, send }) : send());
         // A session without a seat can leave without an error.
         if (procedure !== "$room.leave" || !hasOutlivedSession()) return reply;
       } catch (error) {
@@ -156,7 +156,7 @@ class Joined {
   /** Rejects the held requests that are overdue, and sends the others in their order if the seat is back. */
   _releaseRequests() {
     for (const request of this._heldRequests.splice(0).sort((a, b) => a.number - b.number)) {
-      const timeoutMs = request.deadline - performance.now();
+      const timeoutMs = request.madeAt + this._owner.client.options.requestTimeoutMs - performance.now();
       if (timeoutMs <= 0) {
         const text = `the seat in ${this.name} was not regained in time (requestTimeoutMs)`;
         request.reject(new RequestError(text, DEADLINE_EXCEEDED, true, "not_done"));
