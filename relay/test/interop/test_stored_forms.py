@@ -46,7 +46,9 @@ for source, foreign_transfer in json.load(sys.stdin):
 
     case = RoomCase()
     case.start(Game)
-    runner = case.nodes[0].rooms.host._build_runner("default", "game.1")
+    host = case.nodes[0].rooms.host
+    build_runner = getattr(host, "build_runner", None) or host._build_runner  # The release has the latter.
+    runner = build_runner("default", "game.1")
     runner.room.state = {"value": module.value}
     transfer = migration.serialize_room(runner)
     packed = msgspec.msgpack.encode(transfer).hex()
