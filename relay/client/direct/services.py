@@ -78,12 +78,16 @@ async def wait_for_provider(client: Client, user: str, info: dict[str, Any], dev
 
 
 async def race(*coroutines: Coroutine[Any, Any, T]) -> T:
-    """Run the coroutines until one ends, and cancel the others. Return its result, or raise its error."""
+    """Run the coroutines until one ends, and cancel the others. Return its result, or raise its error.
+
+    If several end together, the one that is listed first counts.
+    """
     tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
         await cancel_all(*tasks)
+    done = {min(done, key=tasks.index)}
     del tasks  # A task holds its error, whose traceback will refer to this frame.
     return done.pop().result()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from typing import Any
 
@@ -11,6 +12,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.client.direct.kcp_link import SecureKcpLink
 from relay.client.direct.sequencing import FRAMES_MAX, BinaryEncoding, Line, SequencedChannel, TextEncoding
+from relay.client.direct.services import race
 from relay.client.direct.webrtc import may_probe
 from relay.errors import RemoteProtocolError
 from relay.nat.ice import hole_punch, stun
@@ -254,3 +256,15 @@ class PuncherTests(SynchronousTestCase):
         self.assertEqual(
             {ports: classify_nat([(LOCAL_HOST, port) for port in ports]).kind for ports in expected}, expected
         )
+
+
+class RaceTests(SynchronousTestCase):
+    def test_first_coroutine_wins_a_tie(self):
+        async def answer():
+            return "answered"
+
+        async def give_up():
+            raise TimeoutError
+
+        with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+            self.assertEqual(runner.run(race(answer(), *(give_up() for _ in range(200)))), "answered")
