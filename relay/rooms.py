@@ -48,7 +48,6 @@ class Runner(Protocol):
     """The operations that a ``Room`` delegates to the object that runs it."""
 
     grids: dict[tuple[int, float], Grid]
-    interruption: str
 
     def send(self, name: str, value: object, to: Member | None) -> None:
         """Send an event to one member, or to all if ``to`` is None."""
@@ -64,14 +63,17 @@ class _Interruption:
     """Reads ``Room.interruption`` from the runner. Unlike a property, it yields to a game's attribute of that name."""
 
     def __get__(self, room: Room | None, owner: type | None = None) -> str:
-        return "" if room is None else room.runner.interruption
+        runner = getattr(room, "runner", None)  # A game's own test may have none, or a stand-in.
+        reported = getattr(runner, "interruption", "")
+        # The game's attribute may also come from a mixin that is listed after ``Room``.
+        return getattr(super(Room, owner if room is None else room), "interruption", reported)
 
 
 class Room:
     """Base class for game rooms. Override the callbacks that your game needs.
 
-    relay sets the instance attributes before it calls ``created``. A room can override the settings of its class at any
-    time, as in ``self.seats = 2``, except for ``pattern``, ``matchmaking_tries`` and ``rejoin_by_user``.
+    relay sets the instance attributes before it calls ``created``. Except for ``pattern``, a room can override the
+    settings of its class at any time, as in ``self.seats = 2``.
     """
 
     pattern: ClassVar[str] = ""
@@ -92,10 +94,9 @@ class Room:
     """Whether to send only the changes to the state. If False, the whole state is sent every time."""
     twice: bool = True
     """Whether to send each state snapshot twice, 10 ms apart, over UDP and QUIC."""
-    matchmaking_tries: ClassVar[int] = 3
-    """How many rooms a join tries, from 1 to 100, before it creates one. ``admit`` raises ``Full`` to pass it on."""
-    rejoin_by_user: ClassVar[bool] = False
-    """Whether an authenticated user who joins without a key regains their own seat, if its player is away."""
+    # Newer settings come from decorators, because a game may already use any plain name for an attribute of its own.
+    _relay_matchmaking_tries: ClassVar[int] = 3
+    _relay_rejoin_by_user: ClassVar[bool] = False
     _relay_checkpoint_s: ClassVar[float | None] = None
 
     name: str
@@ -187,14 +188,6 @@ class Room:
         this is called for each checkpoint, and the room then runs on.
         """
 
-    def convert_saved_state(self, state: dict[str, Any]) -> dict[str, Any]:
-        """Adapt a state that another release of your game may have saved, and return it.
-
-        ``state`` consists of JSON values. The result is validated against the annotation of the room's state, and then
-        ``restore`` is called.
-        """
-        return state
-
     def restore(self, saved: Any) -> None:
         """Restore the room after a migration, or from a checkpoint. This is called instead of ``created``.
 
@@ -243,6 +236,34 @@ def checkpointed(*, every_s: float = 5.0) -> Callable[[RoomClass], RoomClass]:
         return room_class
 
     return decorate
+
+
+def matchmaking(*, tries: int = 3, rejoin_by_user: bool = False) -> Callable[[RoomClass], RoomClass]:
+    """Return a class decorator that sets how a join finds its seat. Subclasses inherit the decorator.
+
+    Args:
+        tries: How many rooms a join tries, from 1 to 100, before it creates one. ``admit`` raises ``Full`` to pass
+            it on.
+        rejoin_by_user: Whether an authenticated user who joins without a key regains their own seat, if its player
+            is away.
+    """
+
+    def decorate(room_class: RoomClass) -> RoomClass:
+        room_class._relay_matchmaking_tries = tries
+        room_class._relay_rejoin_by_user = rejoin_by_user
+        return room_class
+
+    return decorate
+
+
+def state_converter(method: _Method) -> _Method:
+    """Mark the method that adapts a state that another release of your game may have saved.
+
+    It gets the state as JSON values, and returns it. The result is validated against the annotation of the room's
+    state, and then ``restore`` is called. A class can have one such method, which subclasses may override.
+    """
+    vars(method)["_relay_state_converter"] = True
+    return method
 
 
 def backend_method(method: _Method) -> _Method:

@@ -45,6 +45,9 @@ class Rooms(Section, frozen=True, kw_only=True):
         Meta(description="the key group that holds the rooms' checkpoints; the same on all nodes"),
         NEEDS_RESTART,
     ] = "default"
+    await_closed: Annotated[
+        bool, Meta(description="wait for an awaitable that a room's plain `def closed` returns, as for `async def`")
+    ] = False
     false_refuses: Annotated[
         bool, Meta(description="a room's `admit`, `created` or `joined` refuses the client if it returns False")
     ] = False

@@ -62,6 +62,7 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
         "handlers.cancel_jobs": True,
         "handlers.wait_in_tests": True,
         "handlers.export_metrics": True,
+        "rooms.await_closed": True,
         "log.extra_fields": True,
         "log.levels.twisted": "warn",
         "log.levels.log_legacy": "warn",

@@ -366,7 +366,7 @@ class RoomHost:
     def has_capacity(self) -> bool:
         """Return whether this node accepts another room."""
         rooms_max = self._environment.hub.config.rooms.rooms_max
-        count = len(self.runners) + len(self._arrived) + len(self._environment.counted_closings)
+        count = len(self.runners) + len(self._arrived) + len(self._environment.closings)
         if self._checkpoints is not None:
             count += self._checkpoints.idle_count
         return not self._draining() and count < rooms_max

@@ -106,9 +106,12 @@ def restore_room(runner: RoomRunner, transfer: PrepareMigration, is_checkpoint: 
         occupant.is_user_verified = record.is_user_verified
 
     def adapt(state: Any) -> Any:
-        converted: Any = room.convert_saved_state(state)
+        name = runner.room_type.state_converter
+        if not name:
+            return state
+        converted = getattr(room, name)(state)
         if converted is None and state is not None:
-            raise TypeError("convert_saved_state must return the state")
+            raise TypeError(f"{name} must return the state")
         return converted
 
     def restore() -> None:
@@ -127,5 +130,5 @@ def restore_room(runner: RoomRunner, transfer: PrepareMigration, is_checkpoint: 
 
 def _describe_failure(error: Exception) -> str:
     if isinstance(error, msgspec.ValidationError):
-        return f"{error}; give the field a default, or adapt the state in convert_saved_state"
+        return f"{error}; give the field a default, or adapt the state in a method with @state_converter"
     return f"its code raised {type(error).__name__}; 'relay application errors' has the traceback"

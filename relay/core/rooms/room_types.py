@@ -12,7 +12,7 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.core.rooms.backend_methods import find_backend_methods
-from relay.core.rooms.settings import CLASS_CONSTRAINTS, RATE_MAX, RATE_MIN
+from relay.core.rooms.settings import RATE_MAX, RATE_MIN
 from relay.rooms import Room
 from relay.wire.bodies import convert_value
 from relay.wire.pydantic_bodies import find_validator, is_model_class
@@ -33,10 +33,10 @@ SYNCHRONOUS_CALLBACKS: Final = (
     "step",
     "view",
     "save",
-    "convert_saved_state",
     "restore",
 )
 
+MATCHMAKING_TRIES_MAX: Final = 100
 CHECKPOINT_S_MIN: Final = 0.5
 CHECKPOINT_S_MAX: Final = 60.0
 
@@ -51,8 +51,8 @@ class RoomType:
 
     Attributes:
         checkpoint_s: The interval between checkpoints, or 0 if the class has none.
-        lasts_until_closed: Whether a room keeps its players and its capacity while ``closed`` waits, which then has a
-            time limit. Earlier versions ignored what a plain ``def closed`` returns, so only a stop waits for that.
+        awaits_closed: Whether ``closed`` is waited for even without ``rooms.await_closed``.
+        state_converter: The name of the method with ``@state_converter``, or "".
         input: The annotated type of player input.
         state: The annotated type of the state.
         state_models: The outermost pydantic models in that type.
@@ -70,12 +70,13 @@ class RoomType:
         self.handles_requests = room_class.asked is not Room.asked
         self.has_async_admit = inspect.iscoroutinefunction(room_class.admit)
         closed = inspect.unwrap(room_class.closed, stop=inspect.iscoroutinefunction)
-        self.lasts_until_closed = inspect.iscoroutinefunction(closed) or bool(self.checkpoint_s)
+        self.awaits_closed = inspect.iscoroutinefunction(closed) or bool(self.checkpoint_s)
         problem = _find_problem(room_class)
         if problem:
             raise errors.ConfigError(f"the room {room_class.__name__}: {problem}")
-        self.matchmaking_tries: int = _read_class_setting(room_class, "matchmaking_tries")
-        self.rejoin_by_user: bool = _read_class_setting(room_class, "rejoin_by_user")
+        self.matchmaking_tries = room_class._relay_matchmaking_tries
+        self.rejoin_by_user = room_class._relay_rejoin_by_user
+        self.state_converter = _find_state_converter(room_class)
 
         try:
             parameter = list(inspect.signature(room_class.input).parameters)[2]
@@ -136,23 +137,24 @@ class RoomTypes:
         return room_type
 
 
-def _read_class_setting(room_class: type[Room], name: str) -> Any:
-    """Return a setting, or its default if it is invalid: a game that predates it may use the name for its own data."""
-    value = getattr(room_class, name)
-    constraint = CLASS_CONSTRAINTS[name]
-    if constraint.accepts(value):
-        return value
+def _find_state_converter(room_class: type[Room]) -> str:
+    """Return the name of the method that the class or one of its bases has marked, or "". Raises ``ConfigError``."""
+    names = {
+        name
+        for base in room_class.__mro__
+        for name, member in vars(base).items()
+        if inspect.getattr_static(member, "_relay_state_converter", False)
+    }
+    if not names:
+        return ""
 
-    default = getattr(Room, name)
-    log.warn(
-        "the room {room}: the setting {name} must be {expected}, so relay uses {default}; "
-        "correct it, or rename the attribute if it is your game's own",
-        room=room_class.__name__,
-        name=name,
-        expected=constraint.description,
-        default=default,
-    )
-    return default
+    where = f"the room {room_class.__name__}"
+    if len(names) > 1:
+        raise errors.ConfigError(f"{where}: only one of {', '.join(sorted(names))} may have @state_converter")
+    (name,) = names
+    if inspect.iscoroutinefunction(getattr(room_class, name)):
+        raise errors.ConfigError(f"{where}: @state_converter {name} must not wait: write def, not async def")
+    return name
 
 
 def _find_problem(room_class: type[Room]) -> str:
@@ -163,6 +165,11 @@ def _find_problem(room_class: type[Room]) -> str:
             return f"{name} must be from {RATE_MIN:g} to {RATE_MAX:g} a second, not {getattr(room_class, name)!r}"
     if room_class.seats < 1 or min(room_class.spectators, room_class.hold_s, room_class.empty_s) < 0:
         return "seats must be at least 1; spectators, hold_s and empty_s must not be negative"
+    tries = room_class._relay_matchmaking_tries
+    if type(tries) is not int or not 1 <= tries <= MATCHMAKING_TRIES_MAX:
+        return f"tries of @matchmaking must be an integer from 1 to {MATCHMAKING_TRIES_MAX}, not {tries!r}"
+    if type(room_class._relay_rejoin_by_user) is not bool:
+        return "rejoin_by_user of @matchmaking must be True or False"
     every_s = room_class._relay_checkpoint_s
     if every_s is not None and not (
         isinstance(every_s, int | float) and CHECKPOINT_S_MIN <= every_s <= CHECKPOINT_S_MAX

@@ -10,7 +10,6 @@ from relay.rooms import Room
 
 RATE_MIN: Final = 0.1
 RATE_MAX: Final = 200.0
-MATCHMAKING_TRIES_MAX: Final = 100
 
 
 class RoomSettings(NamedTuple):
@@ -52,14 +51,6 @@ CONSTRAINTS: Final = {
     "changes": _FLAG,
     "twice": _FLAG,
 }
-CLASS_CONSTRAINTS: Final = {
-    "matchmaking_tries": Constraint(
-        f"an integer from 1 to {MATCHMAKING_TRIES_MAX}", (int,), minimum=1, maximum=MATCHMAKING_TRIES_MAX
-    ),
-    "rejoin_by_user": _FLAG,
-}
-"""The settings that are read only from the class."""
-
 _get_settings: Final = attrgetter(*RoomSettings._fields)
 
 

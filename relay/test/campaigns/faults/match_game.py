@@ -7,7 +7,7 @@ from uuid import uuid4
 import msgspec
 from twisted.internet.task import deferLater
 
-from relay.rooms import Room, checkpointed
+from relay.rooms import Room, checkpointed, state_converter
 from relay.test.campaigns.faults.match_ledger import EVERY_S, Receipt, Result
 
 STORING_S = 0.5
@@ -55,6 +55,7 @@ class FirstRelease(Room):
     def view(self, member):
         return {"match": self.state.match, "count": len(self.state.moves)}
 
+    @state_converter
     def convert_saved_state(self, state):
         return {"moves": state.get("history"), **state}
 
@@ -76,5 +77,6 @@ class SecondRelease(FirstRelease):
     def created(self):
         self.state = SecondState(self.copy, [])
 
+    @state_converter
     def convert_saved_state(self, state):
         return {"history": state.get("moves"), **state}

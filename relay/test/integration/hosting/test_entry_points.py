@@ -60,7 +60,6 @@ EXEMPT = {
     "back": "It is called as left is.",
     "save": "It is called as created is, and needs a second node.",
     "restore": "It is called as created is, and needs a second node.",
-    "convert_saved_state": "It is called as a part of restore.",
     "routes": "Like imports and constructors, it runs once in the base context, and its exception stops the node.",
     "Worker": "It runs in a process of its own. test_backend_application has the same tests for it.",
     "collect": "A Prometheus collector runs in a thread of relay's, and is no invocation.",

@@ -1,6 +1,6 @@
 """The games that the nodes run for the model of rooms."""
 
-from relay.rooms import Room, backend_method
+from relay.rooms import Room, backend_method, matchmaking
 
 
 class Keyed(Room):
@@ -26,6 +26,6 @@ class Keyed(Room):
         self.state["touched"] = True
 
 
+@matchmaking(rejoin_by_user=True)
 class Personal(Keyed):
     pattern = "personal.*"
-    rejoin_by_user = True

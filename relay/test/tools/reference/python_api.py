@@ -130,6 +130,8 @@ PLUGIN_SECTIONS: Final = {
         "relay.rooms:Room",
         "relay.rooms:checkpointed",
         "relay.rooms:backend_method",
+        "relay.rooms:matchmaking",
+        "relay.rooms:state_converter",
         "relay.rooms:Member",
         "relay.rooms:Grid",
     ),

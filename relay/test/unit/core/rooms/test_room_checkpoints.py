@@ -206,7 +206,7 @@ class BackendAndSeatTests(CheckpointCase):
 
 class ReturningUserTests(CheckpointCase):
     def setUp(self):
-        self.patch(Match, "rejoin_by_user", True)
+        self.patch(Match, "_relay_rejoin_by_user", True)
         super().setUp()
 
     def test_user_gets_no_second_match_while_the_first_is_between_nodes(self):

@@ -14,7 +14,7 @@ from relay.core.rooms.problems import SHOWN_S
 from relay.core.rooms.room_types import RoomType
 from relay.hosting.asyncio_tasks import describe_unfinished_tasks
 from relay.node.restart_wait import RestartWaitService
-from relay.rooms import Room
+from relay.rooms import Room, state_converter
 from relay.test.support.fixtures.in_process import InProcessCase, ThreadedLoopClock
 from relay.test.support.fixtures.rooms import Game, RoomCase
 
@@ -139,6 +139,20 @@ class EndingTests(NodeCase):
         self.assertFalse(writing.called)
         writing.callback(None)
 
+    def stop_during_a_plain_closed(self, **settings):
+        self.patch(Guarded, "closed", lambda room: deferLater(self.clock, 10, RESULTS.append, "stored"))
+        self.start_node(**settings)
+        self.create_room("guarded.*")
+        self.stop()
+
+    def test_stop_does_not_wait_for_a_plain_closed_by_default(self):
+        self.stop_during_a_plain_closed()
+        self.assertEqual(RESULTS, [])
+
+    def test_stop_waits_for_a_plain_closed_with_version_1(self):
+        self.stop_during_a_plain_closed(defaults_version=1)
+        self.assertEqual(RESULTS, ["stored"])
+
     def test_stop_can_wait_for_a_match(self):
         self.start_node({"drain_s": 60})
         self.create_room(length_s=10)
@@ -173,6 +187,15 @@ class EndingTests(NodeCase):
         room.interruption = "half-time"
         self.assertEqual(room.interruption, "half-time")
 
+    def test_mixin_may_have_an_attribute_named_interruption(self):
+        class Breaks:
+            interruption = "half-time"
+
+        class Football(Room, Breaks):
+            pass
+
+        self.assertEqual(Football().interruption, "half-time")
+
 
 class VerdictTests(NodeCase):
     def test_false_refuses_with_version_1(self):
@@ -204,7 +227,8 @@ class NewGame(Game):
 
 
 class ConvertingGame(NewGame):
-    def convert_saved_state(self, state):
+    @state_converter
+    def add_level(self, state):
         return {"level": 1, **state}
 
 
@@ -225,6 +249,34 @@ class NewReleaseTests(RoomCase):
     def test_state_is_converted_before_it_is_validated(self):
         self.deploy(ConvertingGame)
         self.assertEqual(self.ann.read()["level"], 1)
+
+    def test_subclass_can_override_the_converter(self):
+        class Harder(ConvertingGame):
+            def add_level(self, state):
+                return {"level": 2, **state}
+
+        self.deploy(Harder)
+        self.assertEqual(self.ann.read()["level"], 2)
+
+    def test_method_without_the_mark_is_the_games_own(self):
+        class Older(Game):
+            async def convert_saved_state(self):
+                pass
+
+        self.assertEqual(len(self.deploy(Older).rooms.host.runners), 1)
+
+    def test_second_converter_is_refused(self):
+        class Ambiguous(ConvertingGame):
+            keep = state_converter(lambda room, state: state)
+
+        self.assertRaises(errors.ConfigError, RoomType, Ambiguous)
+
+    def test_converter_that_waits_is_refused(self):
+        class Waiting(ConvertingGame):
+            async def add_level(self, state):
+                return state
+
+        self.assertRaises(errors.ConfigError, RoomType, Waiting)
 
     def test_state_that_cannot_be_restored_is_a_problem_that_names_the_field(self):
         problems = self.deploy(NewGame).rooms.problems

@@ -1,17 +1,18 @@
 """Tests for which seat a join gets: the user's own, or one beside players of the same rank."""
 
 import attrs
-from twisted.logger import capturedLogs, formatEvent
 
 from relay import errors
 from relay.config.auth import Permit
 from relay.core.rooms.room_types import RoomType
+from relay.rooms import matchmaking
 from relay.test.support.fixtures.rooms import Game, RoomCase
 from relay.wire import kinds
 
 
+@matchmaking(rejoin_by_user=True)
 class Personal(Game):
-    rejoin_by_user = True
+    pass
 
 
 class ReturningUserTests(RoomCase):
@@ -123,30 +124,28 @@ class SlowlyRanked(Ranked):
 
 class RankTests(RoomCase):
     def finds_the_fifth_room(self, base, **settings):
-        self.start(type("Ladder", (base,), settings))
+        self.start(matchmaking(**settings)(type("Ladder", (base,), {})))
         rooms = [self.player(f"user{rank}").join(info=rank) for rank in range(5)]
         return self.player("ann").join(info=4) == rooms[4]
 
     def test_enough_tries_find_the_equal_player(self):
         for base in (Ranked, SlowlyRanked):
-            self.assertTrue(self.finds_the_fifth_room(base, matchmaking_tries=5))
+            self.assertTrue(self.finds_the_fifth_room(base, tries=5))
 
     def test_tries_are_limited(self):
         for base in (Ranked, SlowlyRanked):
-            self.assertFalse(self.finds_the_fifth_room(base, matchmaking_tries=4))
+            self.assertFalse(self.finds_the_fifth_room(base, tries=4))
+
+    def test_invalid_settings_are_refused(self):
+        for name, value in (("tries", 0), ("tries", 101), ("tries", 2.5), ("rejoin_by_user", "no")):
+            room_class = matchmaking(**{name: value})(type("Ladder", (Game,), {}))
+            error = self.assertRaises(errors.ConfigError, RoomType, room_class)
+            self.assertIn(f"{name} of @matchmaking", str(error))
 
 
 class OwnAttributeTests(RoomCase):
-    def test_invalid_setting_gets_a_warning_and_the_default(self):
-        for name, value in (("matchmaking_tries", 0), ("matchmaking_tries", 2.5), ("rejoin_by_user", "no")):
-            with capturedLogs() as events:
-                room_type = RoomType(type("Older", (Game,), {name: value}))
-            self.assertEqual((room_type.matchmaking_tries, room_type.rejoin_by_user), (3, False))
-            (warning,) = events
-            self.assertIn(name, formatEvent(warning))
-
-    def test_methods_with_the_names_of_settings_do_not_affect_joins(self):
-        self.start(type("Older", (Game,), {"matchmaking_tries": lambda room: 0, "rejoin_by_user": lambda room: True}))
+    def test_games_own_attribute_does_not_affect_joins(self):
+        self.start(type("Older", (Game,), {"rejoin_by_user": True}))
         ann = self.player("ann")
         room = ann.join()
         ann.client.send(kinds.GOODBYE, seq=0)
