@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Mapping
+from contextlib import redirect_stdout
 from functools import partial
 from typing import Any
 
@@ -34,11 +35,14 @@ from relay.node.plugins import add_config_directory_to_path, import_attribute, l
 from relay.node.process.directories import visit_working_directory
 
 
-def examine(file: str, environ: Mapping[str, str], connect: bool = False) -> tuple[list[str], list[str]]:
+def examine(
+    file: str, environ: Mapping[str, str], connect: bool = False, requires_rooms: bool = False
+) -> tuple[list[str], list[str]]:
     """Return the configuration's errors and notes.
 
     Notes are warnings. They are collected only if the file itself has no errors, and only then does ``connect`` try
-    the servers that it names.
+    the servers that it names. A room's module that cannot be imported is only a note, since the game may be installed
+    on the nodes alone, unless ``requires_rooms`` is true.
     """
     try:
         config, errors, bad_paths, source = review(file, environ)
@@ -47,7 +51,9 @@ def examine(file: str, environ: Mapping[str, str], connect: bool = False) -> tup
 
     check_errors = problems(config)
     earlier_modules = set(sys.modules)
-    plugins, plugin_errors, class_errors = _import_application(config, os.path.abspath(file))
+    plugins, plugin_errors, class_errors, missing_rooms = _import_application(config, os.path.abspath(file))
+    if requires_rooms:
+        class_errors += missing_rooms
     check_errors = [*check_errors, *plugin_errors, *singleton_problems(config, plugins), *class_errors]
     check_errors += code_overlaps(config)
     check_errors = _without_side_effects(check_errors, bad_paths)
@@ -64,6 +70,7 @@ def examine(file: str, environ: Mapping[str, str], connect: bool = False) -> tup
         return errors, []
 
     warnings = [*file_notes(file), *variable_notes(environ)]
+    warnings += [f"{message}; a node would not start here" for message in missing_rooms]
     warnings += [message for message, _ in notes(config)]
     warnings += omitted_permission_warnings(config, settings_left_to_version(file, environ))
     warnings += declaration_warnings(plugins, sys.modules.keys() - earlier_modules)
@@ -93,8 +100,11 @@ def _without_side_effects(errors: list[str], bad_paths: list[Path]) -> list[str]
     return [error for error in errors if not any(is_caused_by_placeholder(error, path) for path in bad_paths)]
 
 
-def _import_application(config: Config, file: str) -> tuple[list[Any], list[str], list[str]]:
-    """Import the application in its working directory. Return the plugins, their errors and all other errors."""
+def _import_application(config: Config, file: str) -> tuple[list[Any], list[str], list[str], list[str]]:
+    """Import the application in its working directory.
+
+    Return the plugins, their errors, the errors of other classes, and the failures to import the modules of rooms.
+    """
     components = [
         replace(each, directory=each.directory and os.path.abspath(each.directory)) for each in config.components
     ]
@@ -102,9 +112,11 @@ def _import_application(config: Config, file: str) -> tuple[list[Any], list[str]
         with visit_working_directory(config):
             plugins, plugin_errors = _import_plugins(config, file)
             component_errors = _import_components(replace(config, components=tuple(components)))
-            return plugins, plugin_errors, [*component_errors, *_import_rooms(config)]
+            with redirect_stdout(sys.stderr):  # A library's greeting, such as pygame's, must not spoil ``--json``.
+                room_errors, missing_rooms = _import_rooms(config)
+            return plugins, plugin_errors, [*component_errors, *room_errors], missing_rooms
     except ConfigError as error:
-        return [], [str(error)], []
+        return [], [str(error)], [], []
 
 
 def _import_components(config: Config) -> list[str]:
@@ -123,20 +135,29 @@ def _import_components(config: Config) -> list[str]:
     return errors
 
 
-def _import_rooms(config: Config) -> list[str]:
-    """Build the room types as the node does, and return the errors. Call this after ``_import_plugins``."""
+def _import_rooms(config: Config) -> tuple[list[str], list[str]]:
+    """Build the room types, and return their errors and the failed imports. Call this after ``_import_plugins``."""
     valid_classes: list[object] = []
     errors = []
+    failed_imports = []
     for reference in config.rooms.classes:
         try:
             room_class = import_attribute(reference, "rooms.classes")
+        except ConfigError as error:
+            if error.__cause__ is None:  # The reference itself is wrong.
+                errors.append(str(error))
+            else:
+                failed_imports.append(str(error))
+            continue
+
+        try:
             RoomTypes([*valid_classes, room_class])  # It may have the pattern of an earlier one.
             check_checkpoints(config, RoomTypes([room_class]))
         except ConfigError as error:
             errors.append(str(error))
         else:
             valid_classes.append(room_class)
-    return errors
+    return errors, failed_imports
 
 
 def _import_plugins(config: Config, file: str) -> tuple[list[Any], list[str]]:

@@ -59,7 +59,7 @@ def init(file: str, redis_url: str | None, hosts: tuple[str, ...], node_count: i
     All nodes of a cluster use the same file, and the command that starts each of them is printed.
 
     If git would track FILE, the secrets go into the directory relay-secrets beside it, which git ignores. A Redis
-    password always goes there. If git would track relay-data, a .gitignore is written, unless there is one.
+    password always goes there. With --defaults 1, a missing .gitignore is written if git would track relay-data.
     """
     if sum((redis_url is not None, bool(hosts), node_count is not None)) > 1:
         raise click.UsageError("give only one of --redis, --host and --nodes")
@@ -100,7 +100,7 @@ def init(file: str, redis_url: str | None, hosts: tuple[str, ...], node_count: i
     _create_private_file(path, "\n".join(sections))
 
     echo(f"wrote {written}")
-    _keep_data_out_of_git(path.parent)
+    _keep_data_out_of_git(path.parent, may_write=bool(version))
     _print_next_steps(file, peers, keys)
     if redis is not None:
         echo(f"\nTo add a node, copy {file} and any {SECRETS_DIRECTORY} directory to another host.", multiline=True)
@@ -209,16 +209,16 @@ def _is_unmodified_sample(path: Path) -> bool:
     return hashlib.sha256(content).hexdigest() == SAMPLE_SHA256
 
 
-def _keep_data_out_of_git(directory: Path) -> None:
-    """Write a ``.gitignore`` for the data directory if git would track it. The user's own file is never changed."""
+def _keep_data_out_of_git(directory: Path, may_write: bool) -> None:
+    """Write a ``.gitignore``, or else a note, if git would track the data. The user's own file is never changed."""
     data = directory / Node().data
     if not _would_git_track(data, is_directory=True):
         return
 
-    try:
-        with (directory / ".gitignore").open("x", encoding="utf-8") as file:
-            file.write(f"{data.name}/\n")
-    except FileExistsError:
+    gitignore = directory / ".gitignore"
+    if may_write and not os.path.lexists(gitignore):
+        gitignore.write_text(f"{data.name}/\n", encoding="utf-8")
+    else:
         echo(f"note: add {data.name}/ to your .gitignore, because the node keeps its data there", err=True)
 
 

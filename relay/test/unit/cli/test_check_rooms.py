@@ -1,7 +1,9 @@
 """Tests that ``relay config check`` refuses the room classes with which a node would not start."""
 
+import io
 import json
 import sys
+from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
 
 from twisted.trial.unittest import SynchronousTestCase
@@ -46,3 +48,29 @@ class RoomCheckTests(SynchronousTestCase):
     def test_shared_pattern_is_reported(self):
         (error,), _ = self.check("Arena", "SecondArena")
         self.assertIn("two classes have the pattern arena.*", error)
+
+
+class MissingDependencyTests(SynchronousTestCase):
+    def check(self, **options):
+        self.patch(sys, "path", list(sys.path))
+        directory = Path(self.mktemp())
+        directory.mkdir()
+        (directory / "racing_game.py").write_text("print('welcome')\nimport racing_engine\n")
+        file = directory / "relay.yaml"
+        file.write_text("listeners: [{address: '127.0.0.1:0'}]\nrooms: {classes: ['racing_game:Race']}")
+        self.addCleanup(self.flushLoggedErrors, ModuleNotFoundError)
+        with redirect_stdout(io.StringIO()) as self.stdout, redirect_stderr(io.StringIO()):
+            return examine(str(file), {}, **options)
+
+    def test_check_gives_only_a_note(self):
+        errors, notes = self.check()
+        self.assertEqual(errors, [])
+        self.assertIn("racing_engine", "".join(notes))
+
+    def test_check_for_a_restart_fails(self):
+        (error,), _ = self.check(requires_rooms=True)
+        self.assertIn("racing_engine", error)
+
+    def test_what_the_game_prints_is_not_part_of_the_report(self):
+        self.check()
+        self.assertEqual(self.stdout.getvalue(), "")

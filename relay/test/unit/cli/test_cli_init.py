@@ -108,13 +108,17 @@ class DataDirectoryTests(InitCase):
         subprocess.run([require("git"), "init", "--quiet"], cwd=self.directory, check=True)
         self.gitignore = self.directory / ".gitignore"
 
+    def test_only_a_note_without_a_version(self):
+        self.assertIn("add relay-data/", self.init().stderr)
+        self.assertFalse(self.gitignore.exists())
+
     def test_data_is_ignored(self):
-        self.init()
+        self.init("--defaults=1")
         self.assertEqual(self.gitignore.read_text(), "relay-data/\n")
 
     def test_own_gitignore_is_kept_with_a_note(self):
         self.gitignore.write_text("mine")
-        self.assertIn("add relay-data/", self.init().stderr)
+        self.assertIn("add relay-data/", self.init("--defaults=1").stderr)
         self.assertEqual(self.gitignore.read_text(), "mine")
 
     def test_no_note_if_data_is_ignored_already(self):
