@@ -136,7 +136,7 @@ class Context:
         """
         message = self._build_message(kinds.PUSH, name, value, metadata, extras)
         if extras.get("level"):
-            check_stored_value(value, message.codec)
+            check_stored_value(value, message.codec, message.body)
         if not count:
             message.flags |= kinds.NO_COUNT
         node = self._application.node

@@ -125,7 +125,7 @@ class QueueCalls(JobCalls):
             fields["metadata"] = with_tracking(extras.get("metadata"), key, queue)
 
         message = compose(kinds.PUSH, name or queue, value, fields, codec, (), filters)
-        check_stored_value(value, message.codec)
+        check_stored_value(value, message.codec, message.body)
         reply = await self._queue_request(message, timeout_s, resend)
         offset = reply.get(kinds.OFFSET, 0)
         repeated = reply.get(kinds.REPEATED, False)

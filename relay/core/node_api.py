@@ -201,7 +201,7 @@ class NodeApi:
         """Warn if the channel keeps ``publication``, and its ``value`` will not come back equal."""
         rule = self._hub.channel_rule(publication.name)
         if rule.history is not None or rule.retained or publication.flags & kinds.RETAINED:
-            check_stored_value(value, publication.codec)
+            check_stored_value(value, publication.codec, publication.body)
 
     def publish_and_confirm(self, realm: str, message: Message) -> int | Deferred[int]:
         """Like ``publish(realm, message)``, but also wait until the persistent sessions that it reaches are stored."""

@@ -1,4 +1,4 @@
-"""Finds out whether decoding a class would run the application's code, which may be slow or have side effects."""
+"""Finds out whether decoding or encoding a class would run the application's code, which may have side effects."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ _BUILT_IN_MODULES: Final = (
     "pydantic.types",
     "pydantic._internal._generate_schema",
     "pydantic._internal._model_construction",
+    "pydantic._internal._serializers",
     "pydantic._internal._validators",
 )
 """Where pydantic implements its own types. Its other modules may wrap a function of the application."""
@@ -38,6 +39,26 @@ def has_decoding_hooks(cls: type) -> bool:
             nodes = walk_containers(dict(validator.adapter.core_schema))
             if any(_schema_has_hooks(node) for node in nodes if isinstance(node, dict)):
                 return True
+    return False
+
+
+def has_encoding_hooks(cls: type) -> bool:
+    """Return whether ``cls``, or a type in it, has a serializer, a computed field or a condition for excluding one."""
+    for part in parts_of(cls):
+        validator = find_validator(part) if isinstance(part, type) else None
+        if validator is not None:
+            nodes = walk_containers(dict(validator.adapter.core_schema))
+            if any(_schema_has_encoding_hooks(node) for node in nodes if isinstance(node, dict)):
+                return True
+    return False
+
+
+def _schema_has_encoding_hooks(schema: dict[str, Any]) -> bool:
+    match schema:
+        case {"type": "computed-field"}:
+            return True
+        case {"serialization": {"function": function}} | {"serialization_exclude_if": function}:
+            return callable(function) and not _is_built_in(function)
     return False
 
 
@@ -60,6 +81,8 @@ def _schema_has_hooks(schema: dict[str, Any]) -> bool:
             return not _is_built_in(validate)
         case {"type": "model" | "dataclass", "cls": type() as cls}:
             return bool(schema.get("custom_init")) or _class_has_hooks(cls)
+        case {"type": "tagged-union", "discriminator": choose}:
+            return callable(choose) and not _is_built_in(choose)
         case {"type": "default", "default_factory": factory}:
             return _is_custom_factory(factory)
     return False

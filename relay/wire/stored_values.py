@@ -2,7 +2,7 @@
 
 A value is stored in the form in which it is shown, which masks secrets and leaves out excluded fields. A reader cannot
 make up for that: any client may have written what it reads, so it must validate as strictly as for a call. The writer
-therefore reads its own value back, and compares. Where the program could notice that, because decoding would run its
+therefore reads its own value back, and compares. Where the program could notice that, because that would run its
 code or the value is large, the losses are predicted from the class's declarations instead.
 
 The reader's annotation is not known here, so each object is read as its own class. The check never changes or fails a
@@ -25,7 +25,7 @@ from relay.errors import BadBody
 from relay.wire import kinds
 from relay.wire.bodies import decode_body, encode_body
 from relay.wire.declared_losses import PARTS_MAX, REFUSED, SERIALIZED, first_items, predict_losses
-from relay.wire.decoding_hooks import has_decoding_hooks
+from relay.wire.decoding_hooks import has_decoding_hooks, has_encoding_hooks
 from relay.wire.pydantic_bodies import CACHED_TYPES_MAX, belongs_to_pydantic, is_model_class
 from relay.wire.value_differences import MASKED, SECRET_REMEDY, Difference, compare_values, fields_of_class, is_secret
 
@@ -55,6 +55,7 @@ class _ClassRecord:
     Attributes:
         is_checked: Whether its instances are checked as a whole. If not, the objects in their fields are checked.
         is_read_back: Whether that check decodes them. If not, it predicts their losses. None until first use.
+        may_encode: Whether that check may encode them, because that runs none of the application's code.
         was_sampled: Whether ``check_first_of_class`` has seen an instance.
         was_argument: Whether ``check_argument`` has seen an instance.
         reported: The problems that have been logged.
@@ -62,13 +63,17 @@ class _ClassRecord:
 
     is_checked: bool
     is_read_back: bool | None = None
+    may_encode: bool = False
     was_sampled: bool = False
     was_argument: bool = False
     reported: set[str] = attrs.Factory(set)
 
 
-def check_stored_value(value: Any, codec: int = kinds.JSON) -> None:
-    """Log a warning, once for each class and field, about what ``value`` loses when it is stored."""
+def check_stored_value(value: Any, codec: int = kinds.JSON, body: bytes | None = None) -> None:
+    """Log a warning, once for each class and field, about what ``value`` loses when it is stored.
+
+    ``body`` is the encoded value, if the writer has it.
+    """
     if codec not in (kinds.JSON, kinds.MSGPACK) or not log.isEnabledFor(logging.WARNING):
         return
 
@@ -77,17 +82,17 @@ def check_stored_value(value: Any, codec: int = kinds.JSON) -> None:
         neighbour = _find_pydantic_class(objects) if len(objects) > 1 else None
         for item in objects:
             if type(item) is not bytes or neighbour is not None:
-                _check_object(item, codec, neighbour)
+                _check_object(item, codec, neighbour, body if item is value else None)
     except Exception as error:  # noqa: BLE001 - a mere diagnosis must not fail a write, which may have happened already
         _warn_once(value, "cannot be checked", f"inspecting it raises {type(error).__name__}")
 
 
-def check_first_of_class(value: Any, codec: int) -> None:
+def check_first_of_class(value: Any, codec: int, body: bytes) -> None:
     """Check only the first value of each class. This is for a writer that never learns whether a value is stored."""
     record = _record_for(value.__class__)
     if not record.was_sampled:
         record.was_sampled = True
-        check_stored_value(value, codec)
+        check_stored_value(value, codec, body)
 
 
 def check_argument(value: Any) -> None:
@@ -112,13 +117,14 @@ def _record_for(cls: Any) -> _ClassRecord:
     return _ClassRecord(is_checked=bool(fields_of_class(cls)) and not getattr(cls, "__parameters__", None))
 
 
-def _check_object(item: Any, codec: int, neighbour: Any) -> None:
+def _check_object(item: Any, codec: int, neighbour: Any, body: bytes | None) -> None:
     record = _record_for(item.__class__)
     if record.is_read_back is None:
+        record.may_encode = not has_encoding_hooks(item.__class__)
         record.is_read_back = not has_decoding_hooks(item.__class__)
-    if record.is_read_back:
+    if record.is_read_back and (body is not None or record.may_encode):
         try:
-            for problem in _find_problems(item, codec, neighbour):
+            for problem in _find_problems(item, codec, neighbour, body):
                 _warn_once(item, "does not come back equal", problem)
             return
         except _TooLarge:
@@ -164,7 +170,7 @@ def _find_pydantic_class(objects: list[Any]) -> Any:
     return next((cls for cls, item in samples.items() if is_model_class(cls) or is_secret(item)), None)
 
 
-def _find_problems(item: Any, codec: int, neighbour: Any) -> Iterator[str]:
+def _find_problems(item: Any, codec: int, neighbour: Any, body: bytes | None) -> Iterator[str]:
     """Read ``item`` back, and yield each loss with its remedy. Raises ``_TooLarge``."""
     annotation: Any = type(item)
     if neighbour is not None and not is_model_class(annotation):
@@ -173,7 +179,7 @@ def _find_problems(item: Any, codec: int, neighbour: Any) -> Iterator[str]:
         item = (item, None)
 
     try:
-        body = encode_body(item, codec)
+        body = body or encode_body(item, codec)
     except BadBody:
         return  # The writer has an encoder of its own, such as that for Django's lazy strings.
     if len(body) > READ_BACK_BYTES_MAX:

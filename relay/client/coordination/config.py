@@ -77,7 +77,8 @@ class ConfigStore:
             Conflict: If the document is not at ``revision``.
         """
         text = value if format is not None else encode_body(value, kinds.JSON).decode()
-        check_stored_value(value)
+        if format is None:
+            check_stored_value(value, body=text.encode())
         arguments = {"name": name, "text": text, "format": format, "revision": revision}
         reply = await self._calls.call("$config.put", arguments, _WriteReply)
         return reply.revision

@@ -57,7 +57,7 @@ class StoredPair(msgspec.Struct):
 def encode_value(value: Any) -> bytes:
     """Return bytes unchanged, a string as UTF-8, and anything else as JSON. Raises ``BadBody``."""
     data, codec = body_of(value)
-    check_stored_value(value, codec)
+    check_stored_value(value, codec, data)
     return data
 
 

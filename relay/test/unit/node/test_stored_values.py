@@ -150,6 +150,29 @@ class WarningTests(StoredValueCase):
         self.put(Revealed(token=SECRET_TEXT))
         self.assert_warned()
 
+    def test_serializer_runs_once_for_each_write(self):
+        numbers = []
+
+        class Ticket(BaseModel):
+            number: int
+            record = pydantic.field_serializer("number")(lambda number: numbers.append(number) or number)
+
+        self.put(Ticket(number=1))
+        self.put([Ticket(number=2)])
+        self.assertEqual(numbers, [1, 2])
+
+    def test_computed_field_runs_once_for_each_write(self):
+        tickets = []
+
+        class Ticket(BaseModel):
+            @pydantic.computed_field
+            def number(self) -> int:
+                tickets.append(self)
+                return len(tickets)
+
+        self.put([Ticket()])
+        self.assertEqual(len(tickets), 1)
+
     def test_each_field_is_named_once_when_it_first_loses_something(self):
         for value in (Paging(), Paging(size=50), Paging(size=60), Paging(cursor="next")):
             self.put(value)
