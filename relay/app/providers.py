@@ -9,7 +9,7 @@ from zope.interface import implementer
 
 from relay.app.arguments import ArgumentDecoder
 from relay.app.context import Context
-from relay.app.results import choose_sender
+from relay.app.results import choose_policy, choose_sender
 from relay.app.routing import RouteSpec
 from relay.app.type_checks import parameter_warnings, result_warnings
 from relay.config import Handlers
@@ -18,7 +18,6 @@ from relay.interfaces import IDirectProvider, ILocalProvider, IResponder
 from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.results.annotations import result_type_of
-from relay.wire.results.traversal import Mode
 
 if TYPE_CHECKING:
     from relay.app.application import Application
@@ -38,6 +37,7 @@ class Method:
         "arguments",
         "entry",
         "function",
+        "has_stable_schema_names",
         "label",
         "limit",
         "result_mode",
@@ -65,8 +65,10 @@ class Method:
         )
         self.takes_context = bool(self.arguments.context)
         self.result_type = Any if is_own or not found.pull else result_type_of(found.function)
-        self.result_mode = Mode.from_settings(config.validate_results, config.serialize_results)
-        self.send_reply = choose_sender(self.result_type, found.where, self.result_mode)
+        policy = choose_policy(self.result_type, config)
+        self.result_mode = policy.mode
+        self.send_reply = choose_sender(self.result_type, found.where, policy)
+        self.has_stable_schema_names = config.stable_schema_names
 
     def type_warnings(self) -> Iterator[str]:
         """Yield a warning for each annotation that relay cannot honour."""

@@ -8,6 +8,7 @@ from twisted.logger import Logger
 
 from relay.app.arguments import encode
 from relay.app.replies import Reply, ReplySender, send_reply
+from relay.config import Handlers
 from relay.interfaces import IResponder
 from relay.wire import kinds
 from relay.wire.results.converter import ResultConverter, ResultPolicy
@@ -16,9 +17,14 @@ from relay.wire.results.traversal import Mode
 log = Logger(namespace="relay.app")
 
 
-def choose_sender(result_type: Any, where: str, mode: Mode) -> ReplySender:
+def choose_policy(result_type: Any, config: Handlers) -> ResultPolicy:
+    """Return how the settings treat the results of a handler with this return annotation."""
+    mode = Mode.from_settings(config.validate_results, config.serialize_results)
+    return ResultPolicy(mode, lambda text: log.warn("{text}", text=text)).for_annotation(result_type)
+
+
+def choose_sender(result_type: Any, where: str, policy: ResultPolicy) -> ReplySender:
     """Return the function that sends the results of the handler that ``where`` names."""
-    policy = ResultPolicy(mode, lambda text: log.warn("{text}", text=text))
     converter = ResultConverter(result_type, where, policy, refuses_misfits=True)
     if not converter.is_needed or result_type is Reply:
         return send_reply

@@ -1,6 +1,6 @@
 """Collects the schemas of an application's annotations, and names their types.
 
-A type's name depends on that type alone, so that a new procedure does not rename it:
+With ``handlers.stable_schema_names``, a type's name depends on that type alone, so a new procedure does not rename it:
 
     Order           as an argument, and as a result if that is the same
     Order-Output    as a result, if that differs
@@ -8,13 +8,15 @@ A type's name depends on that type alone, so that a new procedure does not renam
     Order-2         another class of the same name
 
 Each name that relay 0.7 would give is reserved first, for the same type. If the type now has another name, the old one
-holds a copy of its schema, because not every generator accepts a component that is only a reference.
+holds a copy of its schema, because not every generator accepts a component that is only a reference. Without the
+setting, references use the old names too, since they decide which classes a generated client takes and returns.
 """
 
 from __future__ import annotations
 
 import itertools
 import re
+from functools import partial
 from typing import Any
 
 from relay.app.legacy_schema_names import LegacyNames
@@ -37,7 +39,9 @@ from relay.wire.results.traversal import Mode
 class SchemaCollection:
     """Describes annotations. The schemas contain ``Definition`` objects, until ``publish`` has named those."""
 
-    def __init__(self) -> None:
+    def __init__(self, has_stable_names: bool) -> None:
+        self._has_stable_names = has_stable_names
+        self._kept_names: dict[Definition, str] = {}
         self._legacy = LegacyNames()
         self._unmatched_legacy_names: dict[str, str] = {}
         self._definitions: dict[str, Definition] = {}
@@ -62,7 +66,9 @@ class SchemaCollection:
         for legacy_name, own_name in self._legacy.add(annotation, is_result=mode is not None).items():
             matches = [definition for definition in definitions if definition.name == own_name]
             if len({definition.meaning for definition in matches}) == 1:
-                self._definitions.setdefault(legacy_name, matches[0])
+                named = self._definitions.setdefault(legacy_name, matches[0])
+                if not self._has_stable_names and named.meaning == matches[0].meaning:
+                    self._kept_names |= dict.fromkeys(matches, legacy_name)
             else:
                 self._unmatched_legacy_names[legacy_name] = own_name
         return schema
@@ -71,18 +77,18 @@ class SchemaCollection:
         """Name the definitions in ``paths``. Return it with ordinary references, and the schemas by name."""
         names = self._reserve_unmatched_legacy_names()
         used = definitions_in(paths)
-        names |= {definition: self._claim_name(definition) for definition in used}
+        names |= {definition: self._kept_names.get(definition) or self._claim_name(definition) for definition in used}
         # A type that is only returned has its plain name too, whatever the other procedures are.
         for definition in used:
             self._definitions.setdefault(definition.name, definition)
 
-        def refer(definition: Definition) -> str:
-            return REFERENCE_PREFIX + names[definition]
+        def refer(definition: Definition, holder: str = "") -> str:
+            return REFERENCE_PREFIX + (self._kept_name_within(holder, definition) or names[definition])
 
         components = {}
         for name, definition in self._definitions.items():
             # A root model may be only a reference, and so it becomes a copy too.
-            components[name] = replace_definitions(resolve(definition.schema), refer)
+            components[name] = replace_definitions(resolve(definition.schema), partial(refer, holder=name))
             if isinstance(definition.schema.get("$ref"), Definition):
                 del components[name]["$ref"]
                 components[name]["title"] = definition.schema.get("title", name)
@@ -111,6 +117,19 @@ class SchemaCollection:
         if mode is None:
             return "-Nested"
         return "-Output" if is_own_form(mode) else "-Nested-Output"
+
+    def _kept_name_within(self, holder: str, definition: Definition) -> str:
+        """Return the name by which 0.7's schema ``holder`` refers to a type, or "" if that name is not to be used.
+
+        A struct and a model inside it can have different names for the same type.
+        """
+        if self._has_stable_names:
+            return ""
+        for part in walk(self._legacy.components.get(holder)):
+            name: str = part.get("$ref", "").removeprefix(REFERENCE_PREFIX)
+            if name in self._definitions and self._definitions[name].meaning == definition.meaning:
+                return name
+        return ""
 
     def _claim_name(self, definition: Definition) -> str:
         preferred = self._preferred_names[definition.meaning]

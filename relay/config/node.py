@@ -133,8 +133,8 @@ class Handlers(Section, frozen=True, kw_only=True):
     validate_results: Annotated[
         bool,
         Meta(
-            description="the results of calls, streams, jobs and rooms have only the fields that their annotations "
-            "declare; as in FastAPI, a call's pydantic model also validates a returned dictionary or dataclass"
+            description="a result whose return annotation names a pydantic model has only the declared fields; "
+            "as in FastAPI, a call's model also validates a returned dictionary or dataclass"
         ),
     ] = False
     export_metrics: Annotated[
@@ -144,9 +144,12 @@ class Handlers(Section, frozen=True, kw_only=True):
     serialize_results: Annotated[
         bool,
         Meta(
-            description="with `validate_results`, every result also gets its annotation's serializers, aliases, "
-            "computed fields and defaults, so that it fits its OpenAPI schema"
+            description="with `validate_results`, every result and room's state has only the declared fields, with "
+            "their serializers, aliases, computed fields and defaults, so that it fits its OpenAPI schema"
         ),
+    ] = False
+    stable_schema_names: Annotated[
+        bool, Meta(description="in OpenAPI, the name by which a procedure refers to a type does not depend on others")
     ] = False
     keep_empty_text: Annotated[
         bool, Meta(description="an empty text reaches a handler's only parameter, instead of selecting its default")

@@ -32,7 +32,7 @@ _NOT_TEXT: Final = ("object", "array", "integer", "number", "boolean", "null")
 
 def build_document(methods: Mapping[str, Method]) -> Schema:
     """Return the OpenAPI document for the handlers in ``methods``, whose keys are the names of the procedures."""
-    schemas = SchemaCollection()
+    schemas = SchemaCollection(has_stable_names=any(method.has_stable_schema_names for method in methods.values()))
     names = sorted(methods)
     # The arguments come first, because the names that version 0.7 gives to the types depend on this order.
     requests = {name: _describe_request(methods[name], schemas) for name in names}

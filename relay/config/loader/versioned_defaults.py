@@ -55,6 +55,7 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
         # Plugins
         "handlers.validate_results": True,
         "handlers.serialize_results": True,
+        "handlers.stable_schema_names": True,
         "handlers.keep_empty_text": True,
         "handlers.running_per_client_max": 1000,
         "handlers.hook_timeout_s": 30,

@@ -104,7 +104,7 @@ class RoomType:
             self.views = ResultConverter.for_handler(room_class.view, results)
         else:
             shown_state = get_type_hints(holder, include_extras=True)["state"]
-            self.views = ResultConverter(shown_state, f"{room_class.__qualname__}.state", results)
+            self.views = ResultConverter(shown_state, f"{room_class.__qualname__}.state", results.without_filter_mode())
 
     def convert_state(self, json_state: Any) -> Any:
         """Convert a state from JSON values to its annotated type. Raises ``msgspec.ValidationError``."""

@@ -23,7 +23,7 @@ from relay.wire import kinds
 from relay.wire.message import Message
 
 FILTERING = {"validate_results": True}
-VERSION_1 = {"validate_results": True, "serialize_results": True, "keep_empty_text": True}
+VERSION_1 = {"validate_results": True, "serialize_results": True, "keep_empty_text": True, "stable_schema_names": True}
 
 
 class TypedApplication:

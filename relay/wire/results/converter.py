@@ -8,10 +8,11 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from relay.wire.pydantic_bodies import Validator
+from relay.wire.pydantic_bodies import Validator, is_model_class
 from relay.wire.results.annotations import function_of, result_type_of
 from relay.wire.results.shapes import shape_of
 from relay.wire.results.traversal import Differences, Mode, Traversal
+from relay.wire.type_hints import parts_of
 
 SAMPLING_PERIOD: Final = 100
 """Where relay only warns, it looks at this many results of a handler, and then at one in this many."""
@@ -32,6 +33,17 @@ class ResultPolicy(NamedTuple):
     warn: Callable[[str], None]
     filter_remedy: str = "set handlers.validate_results"
     serialize_remedy: str = "set handlers.validate_results and handlers.serialize_results, or defaults_version: 1"
+
+    def for_annotation(self, annotation: Any) -> ResultPolicy:
+        """Return the policy for a return annotation. ``validate_results`` alone covers only those that name models."""
+        has_models = any(map(is_model_class, parts_of(annotation)))
+        return self if has_models else self.without_filter_mode()
+
+    def without_filter_mode(self) -> ResultPolicy:
+        """Return the policy for results that are sent whole, unless the mode is ``Mode.SERIALIZE``."""
+        if self.mode is Mode.SERIALIZE:
+            return self
+        return self._replace(mode=Mode.WARN, filter_remedy=self.serialize_remedy)
 
 
 class ResultConverter:
@@ -65,7 +77,8 @@ class ResultConverter:
         """Return the converter for a handler whose annotations need not be valid at run time."""
         where = getattr(function_of(handler), "__qualname__", "a handler")
         try:
-            return cls(result_type_of(handler), where, policy)
+            annotation = result_type_of(handler)
+            return cls(annotation, where, policy.for_annotation(annotation))
         except Exception as error:  # noqa: BLE001 - a postponed annotation is an expression, and can raise anything
             if policy.mode is not Mode.WARN:
                 policy.warn(

@@ -18,6 +18,8 @@ from relay.test.support.installing import scratch_directory
 from relay.test.support.requirements import require
 from relay.test.support.typed_replies import FILTERING, VERSION_1, TypedNodeCase, request_of, result_schema_of
 from relay.wire import kinds
+from relay.wire.pydantic_bodies import is_model_class
+from relay.wire.type_hints import parts_of
 
 RELEASE_0_7 = "bcab778b"
 EXAMPLES = int(os.environ.get("RELAY_TEST_EXAMPLES", "60"))
@@ -140,6 +142,9 @@ class FilteringTests(ComparisonCase):
         old_replies, _ = self.observe_in_0_7(example.source)
         replies, _ = self.observe(example.source)
         self.flushLoggedErrors(TypeError)
+        if not any(map(is_model_class, parts_of(sys.modules["generated"].Annotation))):
+            self.assertEqual(replies, old_replies)
+            return
         self.assertNotIn(HIDDEN_TEXT, json.dumps(replies))
 
         removable = {"password_hash", "passwordHash", *re.findall(r"(\w+): .*exclude=True", example.source)}

@@ -43,8 +43,8 @@ class Money:
     amount: decimal.Decimal
 
 
-def describe(arguments=(), results=(), **settings):
-    application = TypedApplication(**settings)
+def describe(arguments=(), results=(), stable_schema_names=True, **settings):
+    application = TypedApplication(stable_schema_names=stable_schema_names, **settings)
     for index, annotation in enumerate(arguments):
         application.add_argument(f"take{index}", annotation)
     for index, annotation in enumerate(results):
@@ -90,6 +90,21 @@ class NameTests(SynchronousTestCase):
         schemas = schemas_of([Order], [Order, create_model("OrderOutput", lines=int)])
         titles = [schemas[name]["title"] for name in ("Order", "OrderOutput", "Order-Output")]
         self.assertEqual(titles, ["Order", "OrderOutput", "Order-Output-2"])
+
+
+class DefaultNameTests(SynchronousTestCase):
+    def test_type_that_is_only_returned_has_no_suffix(self):
+        document = describe([], [Order], stable_schema_names=False)
+        self.assertEqual(result_schema_of(document, "give0"), {"$ref": "#/components/schemas/Order"})
+
+    def test_argument_keeps_the_number_that_0_7_gives_it(self):
+        document = describe([Status, Order], stable_schema_names=False)
+        self.assertEqual(request_of(document, "take1")["schema"], {"$ref": "#/components/schemas/Order-2"})
+
+    def test_struct_and_its_model_keep_their_own_names_for_a_shared_type(self):
+        schemas = schemas_of([Receipt], stable_schema_names=False)
+        self.assertEqual(schemas["Order"]["properties"]["status"], {"$ref": "#/components/schemas/Status"})
+        self.assertEqual(schemas["Receipt-2"]["properties"]["status"], {"$ref": "#/components/schemas/Status-2"})
 
 
 class ContentTests(SynchronousTestCase):

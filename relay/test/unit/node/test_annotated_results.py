@@ -5,7 +5,7 @@ from pydantic import BaseModel
 
 from relay.rooms import Room
 from relay.test.support.fixtures.links import capture_log_lines
-from relay.test.support.typed_replies import FILTERING, TypedNodeCase
+from relay.test.support.typed_replies import FILTERING, VERSION_1, TypedApplication, TypedNodeCase
 
 ANN = {"name": "ann"}
 ROW = {"name": "ann", "password": "secret"}
@@ -21,6 +21,18 @@ class StoredUser(User):
 
 class Table(msgspec.Struct):
     dealer: User
+
+
+class Animal(msgspec.Struct):
+    name: str
+
+
+class Dog(Animal):
+    breed: str
+
+
+def show_pet(request) -> Animal:
+    return Dog("rex", "pug")
 
 
 async def show(request) -> User:
@@ -119,8 +131,18 @@ class FilteringTests(ResultCase):
         self.assertEqual(self.run_job(show, self.connect_outside()).result, ROW)
         self.assert_warned_once("validate_results=True")
 
-    def test_rooms_state(self):
-        self.assertEqual(self.join("shared.*").state, {"dealer": ANN})
+    def test_rooms_state_is_sent_whole_with_a_warning(self):
+        self.assertEqual(self.join("shared.*").state, {"dealer": ROW})
+        self.assert_warned_once("handlers.serialize_results")
+
+    def test_job_without_models_is_sent_whole(self):
+        self.assertEqual(self.run_job(show_pet).result, {"name": "rex", "breed": "pug"})
+
+    def test_reply_without_models_is_sent_whole(self):
+        application = TypedApplication(**self.handlers)
+        application.add_result("show", Animal, Dog("rex", "pug"))
+        body, _ = application.reply("show")
+        self.assertEqual(body, '{"name":"rex","breed":"pug"}')
 
     def test_rooms_view(self):
         self.assertEqual(self.join("private.*").state, ANN)
@@ -130,3 +152,13 @@ class FilteringTests(ResultCase):
 
     def test_rooms_reply(self):
         self.assertEqual(self.wait(self.join("shared.*").ask("dealer")), ANN)
+
+
+class VersionOneTests(ResultCase):
+    handlers = VERSION_1
+
+    def test_rooms_state(self):
+        self.assertEqual(self.join("shared.*").state, {"dealer": ANN})
+
+    def test_job_without_models(self):
+        self.assertEqual(self.run_job(show_pet).result, {"name": "rex"})
