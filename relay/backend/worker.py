@@ -257,6 +257,11 @@ class Worker:
         """Process jobs like ``serve``, but give each job a new thread, and each coroutine a new event loop in it.
 
         Coroutines may therefore block, but cannot share clients. In the main thread, this always takes the signals.
+        The worker waits for a node that is unreachable, and reconnects by itself.
+
+        Raises:
+            RelayError: If the node rejects the worker's token or one of its queues.
+            DeadlineExceeded: If all threads of a queue ignore their time limit. Exit, and let a supervisor restart.
         """
         with stopping_on_signals(self.stop):
             asyncio.run(self._serve(shares_loop=False))
