@@ -63,6 +63,13 @@ class MessageIterator(Generic[Item]):
     def _abandon(self) -> None:
         """Stop the messages, because the application can no longer read them. Subclasses override this."""
 
+    def _take_error(self) -> RelayError:
+        """Return the error that ``on_end`` has got. Keep only a copy, because raising it makes it refer to ``self``."""
+        error = self._error
+        assert error is not None
+        self._error = copy_error(error)
+        return error
+
     def __aiter__(self) -> AsyncIterator[Item]:
         return self
 
@@ -71,7 +78,7 @@ class MessageIterator(Generic[Item]):
         while not self._items:
             if self._ended:
                 if self._error is not None:
-                    raise copy_error(self._error)
+                    raise self._take_error()
                 raise StopAsyncIteration
             if self._waiting is not None:
                 raise RuntimeError(f"{self!r} is already being iterated over")

@@ -21,6 +21,7 @@ from relay.client.runtime import OneShotEvent
 from relay.client.subscription_tokens import TokenRenewer
 from relay.client.unhandled_events import first_of
 from relay.errors import BadBody, Full, RelayError
+from relay.util.cycles import copy_error
 from relay.wire import handshake, kinds
 from relay.wire.bodies import decode_body, encode_body
 from relay.wire.message import Message
@@ -140,7 +141,7 @@ class Confirmable:
 
     def fail(self, error: RelayError) -> None:
         """Handle a rejection, or a failure to send the request."""
-        self._confirmation.happen(error)
+        self._confirmation.happen(copy_error(error))  # An iterator may raise the original.
 
     def renew(self, message: Message) -> None:
         """Handle the server's confirmation in a new session."""

@@ -473,3 +473,13 @@ class DeliveryOfClosedClientTests(InProcessCase):
 
     def test_renewal_fails(self):
         self.failureResultOf(self.delivery.renew(), errors.ConnectionClosed)
+
+
+class StreamErrorTests(InProcessCase):
+    def test_stream_raises_the_error_that_on_end_has_got(self):
+        self.start()
+        ends = []
+        subscription = self.connect(permissions={}).subscribe("news", on_end=ends.append)
+        self.wait_until(lambda: ends)
+        failure = self.failureResultOf(Deferred.fromCoroutine(anext(subscription)))
+        self.assertIs(failure.value, ends[0])
