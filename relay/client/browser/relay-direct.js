@@ -625,7 +625,9 @@ export class Directs extends Map {
   }
 
   async _acceptInvitation(ring, call) {
-    const isForFileReceiver = ring.info?.file === true && this._fileReceiver !== null;
+    // The application's own `info` may have the key `file` too, among others.
+    const isForFiles = ring.info?.file === true && (!this._application || Object.keys(ring.info).length === 1);
+    const isForFileReceiver = isForFiles && this._fileReceiver !== null;
     const { handler, accept } = (isForFileReceiver ? this._fileReceiver : this._application) ?? {};
     const verdict = accept ? await accept(ring) : false;
     if (verdict === false) throw new RequestError("declined", CODES.refused, false, "not_done");

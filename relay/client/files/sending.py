@@ -252,8 +252,9 @@ class _PeerDestination:
         if not self._wants_direct:
             return await call(f"{PEER}.offer", offer)
 
-        # A person may take minutes to accept the offer. Every live client rejects this call at once.
-        ping = asyncio.create_task(call(f"{PEER}.ping"))
+        # A person may take minutes to accept the offer. Every live client refuses at once to cancel no transfer. A name
+        # that receivers do not handle would reach their applications' patterns instead.
+        ping = asyncio.create_task(call(f"{PEER}.cancel", ""))
         offering = asyncio.create_task(call(f"{PEER}.offer", offer))
         lookup = asyncio.create_task(wait_for_provider(self._client, self._user, {PEER: True}, self._device))
         try:

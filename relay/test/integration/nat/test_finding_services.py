@@ -108,6 +108,15 @@ class BesideAnApplicationTests(ServiceScene):
         self.assertTrue((inbox / "sent").exists())
 
     @asyncio_test
+    async def test_file_makes_no_call_to_the_receivers_application(self):
+        client = await self.client(self.owner)
+        calls = []
+        client.on_call("**", calls.append)
+        await self.receive_files(client)
+        await self.send_file()
+        self.assertEqual(calls, [])
+
+    @asyncio_test
     async def test_declined_file_is_reported_as_declined(self):
         await self.receive_files(await self.client(self.owner), accept=lambda incoming: False)
         await self.application()

@@ -40,6 +40,15 @@ async function fileDoesNotDisturbAnApplication() {
   assert.equal(taken.length, 0);
 }
 
+async function applicationKeepsAnInvitationThatMentionsAFile() {
+  const receiver = await receiverOf("sue");
+  (await receiver._conversations()).takeFiles(() => {});
+  const taken = [];
+  await receiver.onDirect((direct) => taken.push(direct));
+  (await ann.direct("sue", { info: { file: true, name: "notes" } })).close();
+  assert.equal(taken.length, 1);
+}
+
 async function applicationIsSkippedForAReceiverThatDeclaresNothing() {
   let reportTaken;
   const taken = new Promise((resolve) => (reportTaken = resolve));
@@ -61,6 +70,7 @@ async function laterAttemptAsksForTheServersAgain() {
 
 await falsyVerdictAdmitsWithOneWarning();
 await fileDoesNotDisturbAnApplication();
+await applicationKeepsAnInvitationThatMentionsAFile();
 await applicationIsSkippedForAReceiverThatDeclaresNothing();
 await laterAttemptAsksForTheServersAgain();
 for (const client of clients) await client.close();
