@@ -52,6 +52,7 @@ type Client struct {
 	calls         map[uint32]*Request // the server's calls that have not been answered
 	runningCalls  int
 	runningJobs   []*job // in the order in which they began, including those of stopped consumers
+	releasesJobs  bool   // whether closing gives those back without counting them
 	workers       int    // the goroutines that run application handlers
 }
 
@@ -137,6 +138,15 @@ func (c *Client) Close() {
 	<-c.stopped
 }
 
+// CloseAndRelease is like [Client.Close], but the messages whose handlers are running do not count as failed deliveries
+// either. Call it for a planned stop. Do not defer it, because one of those messages may have caused a panic.
+func (c *Client) CloseAndRelease() {
+	c.mu.Lock()
+	c.releasesJobs = true
+	c.mu.Unlock()
+	c.Close()
+}
+
 // Drain closes the client gracefully. It stops all subscriptions, registrations and consumers, waits until their
 // handlers have processed what was already received, and flushes. The client is closed even if Drain fails.
 //
@@ -171,7 +181,7 @@ func (c *Client) shutDown(reason error) {
 	}
 	if c.conn != nil {
 		c.conn.closing = c.closingFramesLocked()
-		if reason == ErrClosed {
+		if c.releasesJobs {
 			c.conn.closing = append(c.conn.closing, c.releaseFramesLocked()...)
 		}
 	}

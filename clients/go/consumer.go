@@ -27,13 +27,14 @@ type Delivery struct {
 // again with a backoff; [RetryAfter] and [Permanent] change that.
 //
 // The client renews the message's lease while the handler runs. ctx is done when the client closes, when the server
-// reports that the lease is lost, or after [HandlerTimeout]. Closing the client does not count as a failure.
+// reports that the lease is lost, or after [HandlerTimeout].
 type DeliveryHandler func(ctx context.Context, delivery *Delivery) error
 
 type nackBody struct {
 	DelayMS  uint64 `json:"delay_ms,omitempty"`
 	Dead     bool   `json:"dead,omitempty"`
 	Released bool   `json:"released,omitempty"`
+	Shutdown bool   `json:"shutdown,omitempty"`
 	Reason   string `json:"reason,omitempty"`
 }
 
@@ -271,7 +272,7 @@ func (c *Client) closingFramesLocked() (frames []*wire.Frame) {
 func (c *Client) releaseFramesLocked() (frames []*wire.Frame) {
 	for _, j := range slices.Backward(c.runningJobs) {
 		if j.generation == c.session.generation && time.Now().Before(j.deadline) {
-			f := jsonFrame(wire.Nack, j.frame.Text(wire.FieldQueue), nackBody{Released: true})
+			f := jsonFrame(wire.Nack, j.frame.Text(wire.FieldQueue), nackBody{Released: true, Shutdown: true})
 			f.SetUint(wire.FieldOffset, j.offset)
 			frames = append(frames, f)
 		}

@@ -43,7 +43,15 @@ func TestRetriesAndDeadLetters(t *testing.T) {
 	equal(t, ok(c.PurgeQueue(ctx, queue))(t), 1)
 }
 
-func TestCloseDoesNotCountARunningJob(t *testing.T) {
+func TestCloseCountsARunningJob(t *testing.T) {
+	equal(t, redeliveryAfter(t, (*relay.Client).Close).Deliveries, 2)
+}
+
+func TestCloseAndReleaseDoesNotCountARunningJob(t *testing.T) {
+	equal(t, redeliveryAfter(t, (*relay.Client).CloseAndRelease).Deliveries, 1)
+}
+
+func redeliveryAfter(t *testing.T, closeClient func(*relay.Client)) *relay.Delivery {
 	ctx, queue := begin(t), unique("jobs.")
 	c, successor := connect(t, shared.stream), connect(t, shared.stream)
 	onDelivery, deliveries := collect[*relay.Delivery]()
@@ -56,9 +64,9 @@ func TestCloseDoesNotCountARunningJob(t *testing.T) {
 	ok(c.Enqueue(ctx, queue, nil))(t)
 	receive(t, deliveries)
 	check(t, consumer.Stop(ctx))
-	c.Close()
+	closeClient(c)
 	ok(successor.Consume(ctx, queue, handler))(t)
-	equal(t, receive(t, deliveries).Deliveries, 1)
+	return receive(t, deliveries)
 }
 
 func TestRefusedDelayFallsBackToTheBackoff(t *testing.T) {

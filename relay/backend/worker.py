@@ -327,6 +327,7 @@ class Worker:
             self.stop()
 
     async def _finish_jobs(self, client: Client, interrupts: bool) -> None:
+        client._driver.running_jobs.releases_at_close = self._error is None
         # The node's confirmation is not awaited, because the node may be unreachable.
         for consumer in self._consumers:
             consumer._abandon()

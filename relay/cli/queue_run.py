@@ -134,7 +134,11 @@ async def _consume(client: Client, options: Options) -> int:
     if not as_json:
         echo(f"relay: consuming from {options['queue']}", err=True)
 
-    error = await finished
+    try:
+        error = await finished
+    except asyncio.CancelledError:
+        client._driver.running_jobs.releases_at_close = True  # A signal is stopping the command.
+        raise
     if error is not None:
         raise error
     await consumption.stop()

@@ -206,7 +206,7 @@ class Delivery(Event):
         if error is None:
             await self.ack()
         elif self._is_blameless(error):
-            await self.release()
+            self._consumption._release(self)
         elif is_verdict(error):
             self._consumption._apply_verdict(self, error)
         else:
@@ -336,7 +336,10 @@ class Consumption(MessageIterator[Delivery], Confirmable):
         self._nack(delivery, {"dead": True, "reason": encodable(reason, REASON_CHARS_MAX)})
 
     def _release(self, delivery: Delivery) -> None:
-        self._nack(delivery, {"released": True})
+        body = {"released": True}
+        if delivery._interruption == SHUTDOWN:
+            body["shutdown"] = True
+        self._nack(delivery, body)
 
     def _nack(self, delivery: Delivery, body: dict[str, Any]) -> None:
         if not delivery.settled:

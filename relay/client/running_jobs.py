@@ -2,6 +2,8 @@
 
 A node or a ``Worker`` may interrupt the handlers first, and each job is then released when its handler has ended. The
 jobs that are still running when the client closes are released just before its goodbye frame.
+
+A plain ``close`` is no such stop. Programs also call it after a crash, and one of the jobs may have been the cause.
 """
 
 from __future__ import annotations
@@ -22,12 +24,12 @@ class RunningJobs:
 
     Attributes:
         tasks: Each job's task, in the order in which the jobs began.
-        has_program_failed: Whether an exception is closing the client, which is no orderly stop.
+        releases_at_close: Whether the client is being closed for an orderly stop.
     """
 
     def __init__(self) -> None:
         self.tasks: dict[Delivery, Task] = {}
-        self.has_program_failed = False
+        self.releases_at_close = False
 
     def __len__(self) -> int:
         return len(self.tasks)
@@ -45,10 +47,10 @@ class RunningJobs:
 
     def closing_frames(self) -> list[Message]:
         """Return the frames that release the unfinished jobs. A job that is past its time limit has failed, though."""
-        if self.has_program_failed:
-            return []  # One of the jobs may be the cause, and would otherwise crash every program that gets it.
+        if not self.releases_at_close:
+            return []
         return [
-            build_nack(delivery.queue, delivery.offset, {"released": True})
+            build_nack(delivery.queue, delivery.offset, {"released": True, "shutdown": True})
             for delivery in self._latest_first()
             if not delivery.settled
             and delivery.generation == delivery._consumption.entry.generation
@@ -57,6 +59,8 @@ class RunningJobs:
 
     def client_closed(self, is_orderly: bool) -> None:
         """Tell the handlers that their jobs are no longer theirs, and interrupt those that are cancellable."""
+        if is_orderly and not self.releases_at_close:
+            return  # The program may go on, and expect its handlers to finish.
         reason = SHUTDOWN if is_orderly else LEASE_LOST
         for delivery in self._latest_first():
             if delivery._interruption or delivery.settled:

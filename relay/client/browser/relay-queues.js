@@ -502,7 +502,9 @@ export class Queues {
     };
     client.addEventListener("closed", ({ detail }) => {
       for (const consumer of this.consumers.values()) consumer.rest();
-      const reason = detail?.name === "normal" ? "shutdown" : "lease lost";
+      const isOrderly = detail?.name === "normal";
+      if (isOrderly && !client._releasesJobs) return; // The program may go on, and expect its handlers to finish.
+      const reason = isOrderly ? "shutdown" : "lease lost";
       for (const delivery of this._running) {
         if (delivery._consumer.options.cancellable && !delivery.settled) delivery._attempt.interrupt(reason);
       }
@@ -562,10 +564,11 @@ export class Queues {
     const stops = [...this._stopping, ...this.consumers.values()].map(({ queue, held }) => (
       { kind: "unconsume", name: queue, body: { keep: [...held.keys()] } }
     ));
+    if (!this.client._releasesJobs) return stops; // A running job may be the reason for closing.
     const releases = [...this._running]
       .filter((each) => !each.settled && each._generation === each._consumer.generation)
       .filter((each) => !each._attempt?.controller.signal.aborted) // A job that is past its time limit has failed.
-      .map(({ queue, offset }) => ({ kind: "nack", name: queue, offset, body: { released: true } }));
+      .map(({ queue, offset }) => ({ kind: "nack", name: queue, offset, body: { released: true, shutdown: true } }));
     return [...stops, ...releases.reverse()]; // Each goes to the front of its queue.
   }
 

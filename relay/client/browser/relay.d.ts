@@ -386,7 +386,12 @@ export class Client extends EventTarget {
   bind(to: { token: string } | { user: string } | Record<string, never>): Promise<{ user: string }>;
   /** Sends the server a new token before the old one expires. */
   refresh(token: string): Promise<{ expires_in_ms: number | null }>;
-  /** Ends the session. Pending requests are rejected. */
+  /**
+   * Ends the session. Pending requests are rejected. For a planned stop, pass `releaseJobs`: running jobs then do not
+   * count as failed, and `cancellable` handlers are aborted.
+   */
+  close(options: { releaseJobs?: boolean }): void;
+  /** Ends the session, without those options. */
   close(): void;
   /** Adds a listener for one of the events in `ClientEvents`. */
   addEventListener<K extends keyof ClientEvents>(type: K, listener: (event: CustomEvent<ClientEvents[K]>) => void,

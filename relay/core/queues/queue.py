@@ -78,6 +78,7 @@ class Queue:
         "rule",
         "settling",
         "shares",
+        "shutdowns",
         "survey_cursor",
         "takeover",
         "waiting",
@@ -119,6 +120,8 @@ class Queue:
         self.putting_bytes = 0
         self.settling = 0
         self.shares: SenderShares | None = None
+        self.shutdowns: dict[int, int] | None = None
+        """How many consumers' stops have cut each job short. The window would forget that with its last consumer."""
         self.consumers: dict[Consumer, None] | None = None
         self.window: QueueWindow | None = None
         self.withheld: set[int] | None = None
@@ -447,6 +450,7 @@ class Queue:
     def on_purged(self) -> None:
         """Reset the window and counts after all waiting messages were purged or have expired."""
         self.shares = None
+        self.shutdowns = None
         self.overdue_scan = None
         window = self.window
         if window is not None:

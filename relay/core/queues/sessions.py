@@ -50,6 +50,7 @@ class Settlement(msgspec.Struct, frozen=True):
         dead: Dead-letter the messages instead of retrying them.
         released: Do not count this delivery as a failed attempt. The message is redelivered immediately unless
             ``delay_ms`` is set.
+        shutdown: With ``released``, the consumer is stopping and has cut the handler short.
         message: With ``dead``, a text for the followers of tracked jobs. It replaces ``reason``, which is private.
         result: In an ack, the result of the tracked job in the frame's ``offset`` field.
         progress: In a renew, the progress of that job.
@@ -61,6 +62,7 @@ class Settlement(msgspec.Struct, frozen=True):
     delay_ms: int | None = None
     dead: bool = False
     released: bool = False
+    shutdown: bool = False
     reason: str = ""
     message: str = ""
     result: Any = None
@@ -404,6 +406,8 @@ class QueueSessions:
                     outcomes.ack(
                         consumer, number, reply.settled, result if number == message.get(kinds.OFFSET) else b""
                     )
+                elif settlement.released and settlement.shutdown and not consumer.is_dismissed:
+                    outcomes.release_for_shutdown(consumer, number, reply.settled)
                 elif settlement.released:
                     outcomes.release(consumer, number, delay_s or 0.0, reply.settled)
                 else:

@@ -27,6 +27,10 @@ if TYPE_CHECKING:
     from relay.core.queues.registry import QueueRegistry
 
 REASON_CHARS_MAX: Final = 500
+FREE_SHUTDOWNS_MAX: Final = 10
+"""How often a consumer's stop may cut one job short before that counts as a failure."""
+SHUTDOWN_JOBS_MAX: Final = 10_000
+"""For how many jobs a queue keeps that count."""
 
 Done = Callable[[errors.RelayError | None], None]
 
@@ -92,6 +96,25 @@ class SettlementHandler:
             self.retry(entry, delay_s, "", done)
         elif done is not None:
             done(None)
+
+    def release_for_shutdown(self, consumer: Consumer, number: int, done: Done | None = None) -> None:
+        """Release a job that its consumer's stop has cut short, or fail it if that has happened too often.
+
+        The job may be the cause of the stops, as when a supervisor restarts each worker that hangs or grows too large.
+        """
+        queue = consumer.queue
+        counts = queue.shutdowns or {}
+        count = counts.get(number, 0)
+        if count >= FREE_SHUTDOWNS_MAX:
+            reason = f"more than {FREE_SHUTDOWNS_MAX} consumers were stopped while they ran it"
+            self.nack(consumer, number, 0.0, False, reason, done)
+            return
+
+        self.release(consumer, number, 0.0, done)
+        counts[number] = count + 1
+        if len(counts) > SHUTDOWN_JOBS_MAX:
+            del counts[next(iter(counts))]
+        queue.shutdowns = counts
 
     def extend(self, consumer: Consumer, number: int) -> bool:
         """Restart a message's lease. Return False if the consumer no longer holds it.
@@ -291,6 +314,8 @@ class SettlementHandler:
                     queue.bytes = max(0, queue.bytes - entry.size)
                     if queue.shares is not None:
                         queue.shares.release(entry.number)
+                if queue.shutdowns:
+                    queue.shutdowns.pop(entry.number, None)
             else:
                 # The message is still in the store, so redeliver it as after a restart.
                 window.settled(entry, False)

@@ -216,7 +216,7 @@ class InProcessService(NodeService):
         began_s = self._node.reactor.seconds()
         # Closing a client for the second time ends its wait.
         timer = self._node.reactor.callLater(CLOSE_S, lambda: Deferred.fromCoroutine(client.close()))
-        await client.close()
+        await client.close(release_jobs=True)
         if timer.active():
             timer.cancel()
         await runtime.cancel_tasks(unless_cancelled_since_s=began_s)

@@ -116,11 +116,12 @@ async def run_asyncio_client(url, queues):
     async with await api.connect(url, options=OPTIONS) as client:
         await consume(client, queues, asyncio.Future)
         await stopping.wait()
+        await client.close(release_jobs=True)
 
 
 async def run_twisted_client(reactor, url, queues):
     client = await tx.connect(reactor, url, options=OPTIONS)
-    reactor.addSystemEventTrigger("before", "shutdown", lambda: Deferred.fromCoroutine(client.close()))
+    reactor.addSystemEventTrigger("before", "shutdown", lambda: Deferred.fromCoroutine(client.close(release_jobs=True)))
     await consume(client, queues, Deferred)
     await client.wait_closed()
 

@@ -39,4 +39,4 @@ for (const name of names) {
   await queues.consume(name, handle, { credits: 1, track: true, cancellable: true, timeLimitMs });
 }
 await once(process, "SIGTERM");
-client.close();
+client.close({ releaseJobs: true });

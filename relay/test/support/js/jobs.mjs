@@ -28,6 +28,16 @@ const reasonIn = async (queue) => (await queues.command(queue, "dead")).messages
 const failed = await runOneJob("quick.unreadable", () => Promise.reject(new FailJob("not a spreadsheet")));
 assert.deepEqual([failed.state, failed.deliveries, failed.message], ["dead", 1, "not a spreadsheet"]);
 
+// A plain close counts the running job, and leaves its handler alone.
+const leaving = await connect(url, { user: "bob" });
+await queues.enqueue("quick.closed", 1);
+const unfinished = await new Promise((resolve) => {
+  new Queues(leaving).consume("quick.closed", (job) => new Promise(() => resolve(job)), { cancellable: true });
+});
+leaving.close();
+const repeated = await new Promise((resolve) => queues.consume("quick.closed", resolve));
+assert.deepEqual([unfinished.signal.aborted, repeated.deliveries], [false, 2]);
+
 // Only an earlier version's own refusal is taken for one.
 const RESERVED = "names that begin with $ are reserved for the server";
 for (const [features, message, code] of [[[], "suspended", 21], [["jobs"], RESERVED, 21], [[], RESERVED, 43]]) {

@@ -5,6 +5,7 @@ from twisted.internet.task import deferLater
 from zope.interface import implementer
 
 from relay.client.options import ClientOptions
+from relay.core.queues import settlement
 from relay.interfaces import IRelayPlugin
 from relay.node.admission import AdmissionService
 from relay.test.support.fixtures.in_process import Gate, InProcessCase
@@ -133,35 +134,65 @@ class OutsideTests(StoppedJobCase):
         self.start_node()
         client = self.connect_outside()
         self.begin_job(client, self.work, ack="explicit")
-        self.wait(client.close())
+        self.wait(client.close(release_jobs=True))
         self.assert_released()
 
     def test_close_releases_the_job_of_a_plain_handler_without_cancelling_it(self):
         self.start_node()
         client = self.connect_outside()
         self.wait(self.begin_job(client, self.work).stop())
-        self.wait(client.close())
+        self.wait(client.close(release_jobs=True))
         self.assert_released()
         self.assertEqual(self.events, [])
 
-    def leave_client_block_with(self, error):
-        async def main():
-            async with client:
-                raise error
-
+    def test_plain_close_is_counted_and_interrupts_no_handler(self):
+        """A program also closes its client when a job has crashed it."""
         self.start_node()
         client = self.connect_outside()
         self.begin_job(client, self.work, cancellable=True)
-        program = Deferred.fromCoroutine(main())
-        self.wait(client.wait_closed())
+        self.wait(client.close())
         self.settle()
-        self.failureResultOf(program, type(error))
-
-    def test_program_that_crashes_is_counted(self):
-        """Otherwise a job that crashes its program would run for ever."""
-        self.leave_client_block_with(ValueError("the job has broken a shared task"))
         self.assertEqual(self.hub.metrics.queue_dead, 1)
+        self.assertEqual(self.events, [])
 
-    def test_program_that_is_cancelled_is_not_counted(self):
-        self.leave_client_block_with(CancelledError())
-        self.assert_released()
+
+class RepeatedStopTests(StoppedJobCase):
+    def setUp(self):
+        super().setUp()
+        self.patch(settlement, "FREE_SHUTDOWNS_MAX", 2)
+        self.start_node()
+        self.wait(self.connect().enqueue("jobs"))
+        [self.queue] = self.service.parts[AdmissionService].admission.router.queues.registry.queues.values()
+
+    def stop_a_worker(self, interrupts=False):
+        """Return the number of dead letters afterwards."""
+        client = self.connect_outside()
+        consumer = self.wait(client.consume("jobs", lambda job: Deferred()))
+        self.pass_time(0.1)
+        if interrupts:
+            self.wait(consumer.stop())
+            client._driver.running_jobs.interrupt_all()
+        self.wait(client.close(release_jobs=True))
+        self.pass_time(0.1)
+        return self.hub.metrics.queue_dead
+
+    def test_job_that_outlasts_too_many_stops_fails(self):
+        self.assertEqual([self.stop_a_worker() for _ in range(3)], [0, 0, 1])
+        self.assertFalse(self.queue.shutdowns)
+
+    def test_job_that_is_interrupted_too_often_fails(self):
+        self.assertEqual([self.stop_a_worker(interrupts=True) for _ in range(3)], [0, 0, 1])
+
+    def test_stop_of_the_node_is_never_counted(self):
+        self.stop_a_worker()
+        self.stop_a_worker()
+        self.wait(self.connect().consume("jobs", self.work))
+        self.pass_time(0.1)
+        self.stop()
+        self.assertEqual(self.hub.metrics.queue_dead, 0)
+
+    def test_number_of_remembered_jobs_is_bounded(self):
+        self.patch(settlement, "SHUTDOWN_JOBS_MAX", 1)
+        self.wait(self.connect().enqueue("jobs"))
+        self.stop_a_worker()
+        self.assertEqual(len(self.queue.shutdowns), 1)
