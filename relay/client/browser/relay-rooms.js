@@ -27,21 +27,32 @@ const LIMIT_EXCEEDED = 41;
 const seconds = () => performance.now() / 1000;
 const isObject = (value) => typeof value === "object" && value !== null && !Array.isArray(value);
 
-/** Merges `changes` into a copy of `old`. It avoids assignment by key, because users can supply `__proto__`. */
+/** Merges `changes` into a copy of `old`. It assigns only to own keys, because users can supply `__proto__`. */
 function laidOver(old, changes) {
-  const entries = new Map(Object.entries(old));
-  for (const [key, value] of Object.entries(changes)) {
-    const before = entries.get(key);
-    entries.set(key, isObject(value) && isObject(before) ? laidOver(before, value) : value);
+  const merged = { ...old };
+  for (const key of Object.keys(changes)) {
+    const value = changes[key];
+    if (!Object.hasOwn(merged, key)) {
+      Object.defineProperty(merged, key, { value, writable: true, enumerable: true, configurable: true });
+    } else merged[key] = isObject(value) && isObject(merged[key]) ? laidOver(merged[key], value) : value;
   }
-  return Object.fromEntries(entries);
+  return merged;
 }
 
-function without(state, [key, ...rest]) {
-  const entries = new Map(Object.entries(state));
-  if (rest.length) entries.set(key, without(entries.get(key), rest));
-  else entries.delete(key);
-  return Object.fromEntries(entries);
+/** Deletes `paths` from a new `state`. Older states may share the objects on the way, so each is copied, once. */
+function without(state, paths) {
+  const copies = new Set();
+  for (const path of paths) {
+    let parent = state;
+    for (const key of path.slice(0, -1)) {
+      if (!Object.hasOwn(parent, key)) throw new TypeError(`the state lacks ${key}; do not modify a room's states`);
+      if (!copies.has(parent[key])) parent[key] = { ...parent[key] };
+      parent = parent[key];
+      copies.add(parent);
+    }
+    delete parent[path.at(-1)];
+  }
+  return state;
 }
 
 /** The client's membership of a room. */
@@ -182,7 +193,7 @@ class Joined {
     this._releaseRequests();
     const old = base ? this._stills.findLast((each) => each.tick === base) : null;
     if ((this._stills.length && tick <= this.tick) || old === undefined) return;
-    this._stills.push({ tick, time, state: old ? gone.reduce(without, laidOver(old.state, state)) : state });
+    this._stills.push({ tick, time, state: old ? without(laidOver(old.state, state), gone) : state });
     if (this._stills.length > KEPT) this._stills.shift();
     this.taken = input;
     const behind = seconds() - time;

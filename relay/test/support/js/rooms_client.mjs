@@ -103,3 +103,37 @@ test("waiting moves are limited in number and time", async () => {
   client.state = "closed";
   assert.deepEqual(results.map(({ reason }) => reason.code), [33, 33, 33, 41]);
 });
+
+/** Returns the states that a page is handed for a whole state, and then for a delta from it. */
+async function statesAround(whole, delta, gone) {
+  const states = [];
+  const { room } = await joinRoom({ onState: (state) => states.push(state) });
+  room._take("state", { tick: 1, time: 1, state: whole });
+  room._take("state", { tick: 2, time: 2, state: delta, base: 1, gone });
+  await room.leave();
+  return states.slice(1);
+}
+
+test("a delta leaves the old state alone, and shares its unchanged parts", async () => {
+  const whole = { moved: { x: 1, y: 1 }, still: { x: 2 }, fewer: { a: 1, b: 2, c: {} } };
+  const gone = [["fewer", "a"], ["fewer", "b"]];
+  const [before, after] = await statesAround(structuredClone(whole), { moved: { x: 5 } }, gone);
+  assert.deepEqual(before, whole);
+  assert.deepEqual(after, { moved: { x: 5, y: 1 }, still: { x: 2 }, fewer: { c: {} } });
+  assert.equal(after.still, before.still);
+  assert.equal(after.fewer.c, before.fewer.c);
+});
+
+test("a new state can be modified, even if the page has frozen the old one", async () => {
+  const [, after] = await statesAround(Object.freeze({ a: 1 }), { a: 2, b: 2, c: 2 });
+  Object.assign(after, { a: 3, b: 3 });
+  delete after.c;
+  assert.deepEqual(after, { a: 3, b: 3 });
+});
+
+test("__proto__ is an ordinary key", async () => {
+  const whole = JSON.parse('{"old": {"__proto__": {"a": 1, "b": 1}}, "new": {}}');
+  const delta = JSON.parse('{"old": {"__proto__": {"a": 2}}, "new": {"__proto__": {"a": 3}}}');
+  const [, after] = await statesAround(whole, delta, [["old", "__proto__", "b"]]);
+  assert.deepEqual(after, JSON.parse('{"old": {"__proto__": {"a": 2}}, "new": {"__proto__": {"a": 3}}}'));
+});
