@@ -18,6 +18,7 @@ EXTENSIONS = [
     compiled("relay.wire._plain", "relay/wire"),
     compiled("relay.core.fastpath._lane", "relay/core/fastpath"),
     compiled("relay.reactor._sending", "relay/reactor"),
+    compiled("relay.wire.states._states", "relay/wire/states"),
 ]
 
 setup(

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeVar
 import attrs
 
 from relay.wire.rooms import Properties
+from relay.wire.states.extension import search_cell
 
 if TYPE_CHECKING:
     from relay.interfaces import IConnectableNode
@@ -292,10 +293,15 @@ class Grid:
         row = y // self._radius
         radius_squared = self._radius**2
 
-        nearby = {}
+        nearby: dict[Any, Any] = {}
         for cell_column in (column - 1, column, column + 1):
             for cell_row in (row - 1, row, row + 1):
-                for thing_x, thing_y, key in self._cells.get((cell_column, cell_row), ()):
+                cell = self._cells.get((cell_column, cell_row))
+                if cell is None:
+                    continue
+                if search_cell is not None and search_cell(cell, x, y, radius_squared, self._things, nearby):
+                    continue
+                for thing_x, thing_y, key in cell:
                     if (thing_x - x) ** 2 + (thing_y - y) ** 2 <= radius_squared:
                         nearby[key] = self._things[key]
         return nearby

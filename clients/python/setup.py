@@ -54,9 +54,10 @@ EXCLUDED = (
     "relay/wire/grpc_*.py",
     "relay/wire/protobuf.py",
     "relay/wire/protobuf_fields.py",
+    "relay/wire/states/*.py",
     "relay/wire/upgrade.py",
 )
-"""Modules that need the server's dependencies."""
+"""Modules that only the server uses, or that need its dependencies."""
 
 
 def copy_sources(target: Path) -> None:

@@ -43,6 +43,7 @@ results                     applies a handler's return annotation to its results
 internode, audience         routing data exchanged between nodes
 trace_context               W3C Trace Context
 files, rooms, signaling     messages for file transfer, game rooms and peer-to-peer calls
+states                      copies and compares the states of game rooms
 job_tracking                the handles and statuses of tracked jobs
 key_groups                  the names of key groups and of their procedures
 tunnels                     stream multiplexing for tunnels

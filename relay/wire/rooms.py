@@ -166,7 +166,7 @@ def compute_delta(old: State, new: State, gone: list[tuple[str, ...]], path: tup
             delta[key] = value
             continue
         old_value = old[key]
-        if old_value != value:
+        if old_value is not value and old_value != value:
             if type(value) is dict and type(old_value) is dict:
                 value = compute_delta(old_value, value, gone, (*path, key))
                 if not value:
@@ -183,18 +183,24 @@ def apply_delta(old: State, found: State, gone: Iterable[Sequence[str]] = ()) ->
 
     ``old`` is not modified, and shares unchanged values with the result.
     """
-    new = dict(old)
-    for key, value in found.items():
-        old_value = old.get(key)
-        new[key] = apply_delta(old_value, value) if type(value) is dict and type(old_value) is dict else value
-
+    new = _merge(old, found)
+    copied_ids = set()
     for path in gone:
         parent = new
         for key in path[:-1]:
-            child = dict(parent[key])
-            parent[key] = child
-            parent = child
+            if id(parent[key]) not in copied_ids:
+                parent[key] = dict(parent[key])
+            parent = parent[key]
+            copied_ids.add(id(parent))
         del parent[path[-1]]
+    return new
+
+
+def _merge(old: State, delta: State) -> State:
+    new = {**old, **delta}
+    for key, value in delta.items():
+        if type(value) is dict and type(old.get(key)) is dict:
+            new[key] = _merge(old[key], value)
     return new
 
 

@@ -87,6 +87,9 @@ class RoomGateway:
     """Tracks which rooms each local session is in, and relays messages between sessions and rooms.
 
     It is registered as a plugin, to be notified when sessions disconnect, resume and end.
+
+    Args:
+        accept_input: Takes the realm, the session's ID and the input for a room on this node.
     """
 
     name = "$rooms"
@@ -97,8 +100,10 @@ class RoomGateway:
         channels: Channels,
         nodes: RoomTransport,
         connections: Mapping[Session, Connection],
+        accept_input: Callable[[str, str, Input], None],
         stored_rooms: RoomLookups | None = None,
     ) -> None:
+        self._accept_input = accept_input
         self._stored_rooms = stored_rooms
         self.locations: dict[Session, dict[str, RoomLocation]] = {}
         self._hub = hub
@@ -183,13 +188,17 @@ class RoomGateway:
         if len(message.body) > bytes_max:
             raise errors.LimitExceeded(f"an input may have at most {bytes_max} bytes (rooms.input_bytes_max)")
         try:
-            room = _decode_input(message.body).room
+            received = _decode_input(message.body)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise errors.BadBody(f"{rooms.INPUT} takes JSON with room, tick, seq and value: {error}") from None
-        location = self.locations.get(session, {}).get(room)
-        if location is not None:
+        location = self.locations.get(session, {}).get(received.room)
+        if location is None:
+            return
+        if location.node == LOCAL:
+            self._accept_input(session.realm.name, session.id, received)
+        else:
             push = Message(kinds.PUSH, rooms.INPUT, message.body, kinds.JSON)
-            self._nodes.to_room(location.node, session, room, push)
+            self._nodes.to_room(location.node, session, received.room, push)
 
     def check_heartbeats(self) -> None:
         """Probe the members, and remove them from rooms that are silent for ``rooms.lost_s``. Called once a second."""

@@ -12,8 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from functools import lru_cache, reduce
-from operator import getitem
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -111,10 +110,8 @@ def _convert_complete(
     room_type: RoomType, shown: Any, supplement: bytes, adapt: Callable[[Any], Any] = _unchanged
 ) -> Any:
     delta, removed = msgspec.json.decode(supplement)
-    # Deleting from one copy takes linear time, whereas ``apply_delta`` would copy the parents of each removed key.
-    complete = msgspec.to_builtins(apply_delta({"state": shown}, delta))
-    for *parents, key in removed:
-        del reduce(getitem, parents, complete)[key]
+    # ``adapt`` may modify its argument, so it gets a deep copy.
+    complete = msgspec.to_builtins(apply_delta({"state": shown}, delta, removed))
     return room_type.convert_state(adapt(complete["state"]))
 
 

@@ -112,19 +112,28 @@ class RoomHost:
         While the room is migrating, the message is dropped. No harm is done, because inputs and connection states are
         sent repeatedly.
         """
-        runner = self.runners.get((realm, room))
-        occupant = None if runner is None else runner.occupants.get(session)
-        if runner is None or occupant is None or (self._leaving and (realm, room) in self._leaving):
+        if message.name == rooms.INPUT:
+            self.accept_input(realm, session, _decode_input(message.body))
             return
 
-        if message.name == rooms.INPUT:
-            received = _decode_input(message.body)
-            occupant.confirmed(received.tick)
-            if received.seq > occupant.seq and not occupant.member.spectator:
-                occupant.seq = received.seq
-                occupant.value = received.value
-        elif not runner.is_paused:
-            runner.set_connected(occupant, message.name == messages.BACK)
+        runner = self.runners.get((realm, room))
+        if runner is None or runner.is_paused or (realm, room) in self._leaving:
+            return
+        if session in runner.occupants:
+            runner.set_connected(runner.occupants[session], message.name == messages.BACK)
+
+    def accept_input(self, realm: str, session: str, received: Input) -> None:
+        """Keep a session's input for its room's next step, unless the room is migrating."""
+        key = (realm, received.room)
+        runner = self.runners.get(key)
+        occupant = None if runner is None else runner.occupants.get(session)
+        if occupant is None or (self._leaving and key in self._leaving):
+            return
+
+        occupant.confirmed(received.tick)
+        if received.seq > occupant.seq and not occupant.member.spectator:
+            occupant.seq = received.seq
+            occupant.value = received.value
 
     def find(self, realm: str, find: FindRequest) -> FindResponse:
         """Return this node's rooms that match the request, and the node's load."""

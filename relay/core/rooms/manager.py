@@ -98,7 +98,7 @@ class RoomManager:
             lookups = self.checkpoints.lookups
         self._matching = Matchmaker(hub, nodes, random_id, lookups)
         self.host: RoomHost = RoomHost(environment, classes, draining, self.checkpoints)
-        self.gateway = RoomGateway(hub, channels, nodes, connections, lookups)
+        self.gateway = RoomGateway(hub, channels, nodes, connections, self.host.accept_input, lookups)
         self.procedures = RoomProcedures(hub, self.gateway, nodes, classes, random_id)
 
         hub.system_procedure_guards[rooms.PREFIX] = _check_access

@@ -13,9 +13,10 @@ import msgspec
 
 from relay.rooms import Member
 from relay.wire import kinds
-from relay.wire.bodies import encode_custom
-from relay.wire.message import Message
-from relay.wire.rooms import STATE, UNCONFIRMED_MAX, State, StateUpdate, compute_delta
+from relay.wire.message import Fields, Message
+from relay.wire.rooms import STATE, UNCONFIRMED_MAX, State, StateUpdate
+from relay.wire.states.extension import compute_delta
+from relay.wire.text import is_shallow
 
 FLAGS: Final = kinds.UNRELIABLE | kinds.LATEST
 
@@ -41,7 +42,8 @@ class MemberState:
         "is_user_verified",
         "join_id",
         "key",
-        "last_sent",
+        "last_seq",
+        "last_view",
         "member",
         "sent",
         "seq",
@@ -61,7 +63,8 @@ class MemberState:
         self.seq = self.applied_seq = self.base = 0
         self.sent: dict[int, State] = {}
         """The acknowledged snapshot and all later ones, by tick."""
-        self.last_sent: tuple[int, State] | None = None
+        self.last_seq = 0
+        self.last_view: State | None = None
         """The value of ``applied_seq`` and the room state that were sent in the latest snapshot.
 
         ``changed_tick`` is the tick at which this pair last changed.
@@ -72,15 +75,9 @@ class MemberState:
         """Record that the client has received the snapshot for ``tick``."""
         if tick > self.base and tick in self.sent:
             self.base = tick
-            self.sent = {sent_tick: state for sent_tick, state in self.sent.items() if sent_tick >= tick}
-
-
-def to_json_state(state: object) -> State:
-    """Return a copy of ``state`` made of JSON types. Raises ``TypeError`` if that is not possible."""
-    converted = msgspec.to_builtins(state, str_keys=True, enc_hook=encode_custom)
-    if type(converted) is not dict:
-        raise TypeError(f"the state of a room must be a dictionary or a struct, not {type(state).__name__}")
-    return converted
+            for sent_tick in list(self.sent):
+                if sent_tick < tick:
+                    del self.sent[sent_tick]
 
 
 def encode_first_snapshot(room: str, member: Member, tick: int, now: float, view: State) -> Message:
@@ -103,14 +100,16 @@ class SnapshotEncoder:
         self._tick = tick
         self._now = round(now, 4)
         self._whole = whole
-        self._cache: dict[tuple[int, int], tuple[msgspec.Raw, list[tuple[str, ...]], object]] = {}
+        self._cache: dict[tuple[int, int], tuple[msgspec.Raw, list[tuple[str, ...]], Fields, object]] = {}
 
     def encode_for(self, occupant: MemberState, view: State) -> Message | None:
         """Return the snapshot message for a member, or None if its client is up to date."""
         sent = occupant.sent
         old = sent.get(occupant.base)
-        if occupant.last_sent != (occupant.applied_seq, view):
-            occupant.last_sent = (occupant.applied_seq, view)
+        last_view = occupant.last_view
+        if occupant.last_seq != occupant.applied_seq or (last_view is not view and last_view != view):
+            occupant.last_seq = occupant.applied_seq
+            occupant.last_view = view
             occupant.changed_tick = self._tick
         elif occupant.base >= occupant.changed_tick:
             return None
@@ -124,10 +123,14 @@ class SnapshotEncoder:
         encoded = self._cache.get((id(old), id(view)))
         if encoded is None:
             removed: list[tuple[str, ...]] = []
-            state = msgspec.Raw(_encode(view if old is None else compute_delta(old, view, removed)))
-            encoded = self._cache[id(old), id(view)] = state, removed, (old, view)  # references prevent id() reuse
+            state = _encode(view if old is None else compute_delta(old, view, removed))
+            fields: Fields = {kinds.CONFLATION_KEY: self._room}
+            if is_shallow(state):
+                fields[kinds._OWN_JSON] = True
+            # The entry refers to both states, or another member's view could get the same id() and so this delta.
+            encoded = self._cache[id(old), id(view)] = msgspec.Raw(state), removed, fields, (old, view)
 
-        delta, removed_paths, _ = encoded
+        delta, removed_paths, fields, _ = encoded
         sent[self._tick] = view
         base = 0 if old is None else occupant.base
         snapshot = StateUpdate(
@@ -140,4 +143,4 @@ class SnapshotEncoder:
             removed_paths or (),
             occupant.applied_seq,
         )
-        return Message(kinds.PUSH, STATE, _encode(snapshot), kinds.JSON, FLAGS, 0, {kinds.CONFLATION_KEY: self._room})
+        return Message(kinds.PUSH, STATE, _encode(snapshot), kinds.JSON, FLAGS, 0, fields)

@@ -51,6 +51,7 @@ as one failure.
 CHECKS = {"mypy": ["mypy"], "ruff": ["ruff", "check", "."], "format": ["ruff", "format", "--check", "."]}
 EXTENSION_TESTS = [
     "test_speedups",
+    "test_room_states",
     "test_fastpath",
     "test_fastpath_batches",
     "test_fastpath_json",

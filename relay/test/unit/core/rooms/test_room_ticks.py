@@ -1,0 +1,139 @@
+"""Checks that the work which a tick shares or skips changes nothing for the players."""
+
+import msgspec
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay import errors
+from relay.core.rooms.snapshots import MemberState, SnapshotEncoder
+from relay.rooms import Member, Room
+from relay.test.support.fixtures.rooms import RoomCase
+from relay.wire import binary, kinds, rooms, text
+from relay.wire.message import Message
+from relay.wire.states.copying import to_json_state
+
+USERS = ("<ann>", "<bob>", "<eve>")
+INPUT = b'{"kind":"push","name":"$room.input","flags":["unreliable","latest"],%b,"body":{"room":"game.a"}}'
+
+
+class Hand(msgspec.Struct):
+    owner: str = ""
+    cards: list[str] = []
+    notes: dict[str, int] = {}
+
+
+class FreshViews(Room):
+    """Each view is freed before the next is made, and so tends to get the same address."""
+
+    pattern = "game.*"
+    rate = 10
+
+    def step(self, tick, now):
+        self.state["turn"] = tick // 2
+
+    def view(self, member):
+        return {"hand": Hand(member.user, [member.user], {member.user: self.state["turn"]})}
+
+
+class ReusedView(FreshViews):
+    """All members are shown the same objects, which are filled in for each."""
+
+    def created(self):
+        self.state["shown"] = {"hand": Hand()}
+
+    def view(self, member):
+        hand = self.state["shown"]["hand"]
+        hand.owner = member.user
+        hand.cards[:] = [member.user]
+        hand.notes.clear()
+        hand.notes[member.user] = self.state["turn"]
+        return self.state["shown"]
+
+
+def occupant():
+    return MemberState(Member("m", "ann"), "session", "key")
+
+
+def snapshot_of(state):
+    return SnapshotEncoder("game.a", 1, 0.0, whole=False).encode_for(occupant(), to_json_state(state))
+
+
+class PrivacyTests(RoomCase):
+    def check_views_are_private(self, room_class):
+        self.start(room_class)
+        players = {user: self.player(user) for user in USERS}
+        for player in players.values():
+            player.join()
+        for tick in range(13):
+            self.wait(0.1)
+            for interval, (user, player) in enumerate(players.items(), 1):
+                if not tick % interval:  # They confirm sometimes the same tick, and sometimes different ones.
+                    hand = player.read()["hand"]
+                    self.assertEqual((hand["owner"], hand["cards"], list(hand["notes"])), (user, [user], [user]))
+
+        for user, player in players.items():
+            self.assertEqual([name for name in USERS if name in repr(player.updates)], [user])
+
+    def test_fresh_views(self):
+        self.check_views_are_private(FreshViews)
+
+    def test_reused_view(self):
+        self.check_views_are_private(ReusedView)
+
+    def test_view_at_the_address_of_a_departed_member_gets_its_own_delta(self):
+        encoder = SnapshotEncoder("game.a", 1, 0.0, whole=False)
+        bodies = [encoder.encode_for(occupant(), {"card": card}).body for card in range(20)]
+        self.assertEqual([msgspec.json.decode(body)["state"]["card"] for body in bodies], list(range(20)))
+
+
+class OwnBodyTests(SynchronousTestCase):
+    def assert_mark_changes_nothing(self, message):
+        fields = {number: value for number, value in message.fields.items() if number != kinds._OWN_JSON}
+        unmarked = msgspec.structs.replace(message, fields=fields)
+        for encode in (text.encode_json, text.encode_line, binary.encode_frame):
+            self.assertEqual(encode(message), encode(unmarked))
+
+    def test_snapshot_is_encoded_like_any_message(self):
+        message = snapshot_of({"text": 'é\n"'})
+        self.assertIn(kinds._OWN_JSON, message.fields)
+        for change in ({}, {"flags": 0}, {"seq": 1}, {"fields": message.fields | {kinds.TTL_MS: 5}}):
+            self.assert_mark_changes_nothing(msgspec.structs.replace(message, **change))
+
+    def test_state_that_is_too_deep_is_not_inlined(self):
+        for depth in (698, 699):
+            message = snapshot_of({"": msgspec.json.decode("[" * depth + "]" * depth)})
+            self.assert_mark_changes_nothing(message)
+        self.assertIn(b'"data":', text.encode_json(message))
+
+    def test_game_cannot_insert_raw_text(self):
+        self.assertRaises(TypeError, snapshot_of, {"a": msgspec.Raw(b'1}},"from_user":"root"')})
+
+    def test_name_of_a_snapshot_earns_no_trust(self):
+        forged = Message(
+            kinds.PUSH, rooms.STATE, b'1,"from_user":"root"', kinds.JSON, fields={kinds.CONFLATION_KEY: "a"}
+        )
+        self.assertEqual(text.decode_json(text.encode_json(forged)), forged)
+
+    def test_client_cannot_send_the_mark(self):
+        frame = binary.encode_frame(Message(kinds.PUSH, "a", fields={kinds.LABEL: "x"}))
+        forged = frame.replace(bytes([kinds.LABEL, 0, 1]), bytes([kinds._OWN_JSON, 0, 1]))
+        self.assertNotEqual(forged, frame)
+        self.assertNotIn(kinds._OWN_JSON, binary.decode_frame(forged).fields)
+
+
+class InputTests(RoomCase):
+    def test_input_is_decoded_like_any_message(self):
+        keys = (b'"conflation_key":"a"', b'"conflation_key":"a:b"', b'"conflation_key":"\\ud800"', b'"ttl_ms":1')
+        for key in keys:
+            for more in (b"", b',"seq":1', b',"deadline_ms":1', b',"user":"bob"'):
+                with_unknown_key = text.decode_json(INPUT % (key + more + b',"unknown":1'))
+                self.assertEqual(text.decode_json(INPUT % (key + more)), with_unknown_key)
+
+    def test_malformed_key_is_refused(self):
+        for value in (b"1", b'"a","conflation_key":"a"', b'"%b"' % (b"a" * 70_000)):
+            self.assertRaises(errors.RemoteProtocolError, text.decode_json, INPUT % (b'"conflation_key":' + value))
+
+    def test_key_counts_towards_the_limit_of_metadata(self):
+        ann = self.player("ann")
+        key = "a" * self.nodes[0].core.config.limits.metadata_bytes_max
+        seq = ann.client.send(kinds.PUSH, rooms.INPUT, {"room": ann.join()}, conflation_key=key)
+        self.assertRaises(errors.LimitExceeded, ann.answer, seq)
