@@ -12,6 +12,7 @@ import hashlib
 import http.server
 import json
 import secrets
+import shutil
 import socket
 import subprocess
 import sys
@@ -31,6 +32,7 @@ from relay.bench.certificates import make_certificate
 from relay.bench.load import LoadFailed
 from relay.bench.server import START_S, Server, running_process, temp_directory
 from relay.test.support.servers import npm
+from relay.test.support.servers.conda import conda_prefix
 from relay.util.ports import free_port
 from relay.util.version import installed_version
 
@@ -57,13 +59,27 @@ SYNCED = "sync_interval: always"
 API_KEY = "relay_" + secrets.token_urlsafe(32)
 API_KEYS = [{"name": "bench", "role": "publish", "hash": "sha256$" + hashlib.sha256(API_KEY.encode()).hexdigest()}]
 PEER_PROGRAMS = ROOT / "bench" / "peers"
-SHOP_OPTIONS: dict[str, object] = {"channel": "room", "procedure": "shop.bill"}
+SHOP_OPTIONS: dict[str, object] = {"channel": "room", "procedure": "shop.bill", "expect": '"total":20.95'}
 WORKER_ARGUMENTS = {
-    "relay": ["-c", "from python_jobs import worker; worker.run()"],
+    "relay": ["-c", "from python_jobs import run_worker; run_worker()"],
     "celery": ["-m", "celery", "--app=python_jobs", "worker", "--concurrency=8", "--loglevel=warning"],
     "dramatiq": ["-m", "dramatiq", "python_jobs", "--processes=1", "--threads=8"],
 }
-JOB_PACKAGES = {"bullmq": "6.9.0", "ioredis": "6.2.0", "ws": "8.23.4"}
+WS_PACKAGE = {"ws": "8.23.4"}
+JOB_PACKAGES = {"bullmq": "6.9.0", "ioredis": "6.2.0", **WS_PACKAGE}
+COLYSEUS_PACKAGES = {
+    "@colyseus/better-call": "1.3.3",
+    "@colyseus/core": "0.18.17",
+    "@colyseus/schema": "5.0.34",
+    "@colyseus/sdk": "0.18.4",
+    "@colyseus/ws-transport": "0.18.4",
+    "express": "5.3.0",
+    "zod": "4.6.7",
+    **WS_PACKAGE,
+}
+COLYSEUS_NODE = "nodejs=26.10.0"
+"""The package from conda-forge that runs Colyseus, which needs a later Node.js than relay's client does."""
+GAME_PLAYERS = str(PEER_PROGRAMS / "game_players.mjs")
 
 
 @attrs.frozen
@@ -76,7 +92,7 @@ class Deployment:
         issue: Returns a user's token, or is None if clients are anonymous.
         stores: The servers that hold its data. Their CPU time counts too.
         options: Further options for the load generator.
-        job_workers: The processes that run its jobs. Their CPU time counts too.
+        companions: Its other processes, such as a job worker. Their CPU time counts too.
         client: A program to run instead of ``bench/load``.
     """
 
@@ -88,7 +104,7 @@ class Deployment:
     issue: credentials.Issue | None = None
     stores: Sequence[Server] = ()
     options: dict[str, object] = attrs.field(factory=dict)
-    job_workers: Sequence[Server] = ()
+    companions: Sequence[Server] = ()
     client: Sequence[str] = ()
 
     def address(self, transport: str) -> str:
@@ -165,6 +181,9 @@ def relay(
                 "ws": {"protocols": ["http", "websocket"]},
                 "http": {"protocols": ["admin"]},
             }
+            if "tunnels" in sections:
+                listeners["tls"] = {"protocols": ["relay"], "tls": {"certificate": certificate, "key": key}}
+                listeners["proxy"] = {"protocols": ["proxy"]}
             ports = {name: free_port() for name in listeners}
             config = {
                 "data": str(directory / "data"),
@@ -479,9 +498,11 @@ def mosquitto() -> Iterator[Deployment]:
 
 
 @contextlib.contextmanager
-def shop_on_relay(plugin: str, dialect: str = "relay-json", source: Path = ROOT) -> Iterator[Deployment]:
-    """Run the plain case with a plugin from ``peers/shop_relay.py``."""
-    with relay(production=False, source=source, handlers={"plugins": [f"shop_relay:{plugin}"]}) as deployment:
+def shop_on_relay(
+    plugin: str, dialect: str = "relay-json", source: Path = ROOT, **settings: bool
+) -> Iterator[Deployment]:
+    """Run the plain case with a plugin from ``peers``, and further ``settings`` in the section ``handlers``."""
+    with relay(production=False, source=source, handlers={"plugins": [plugin], **settings}) as deployment:
         yield attrs.evolve(deployment, dialects={"ws": dialect}, options=SHOP_OPTIONS)
 
 
@@ -531,7 +552,113 @@ def _with_job_worker(broker: Deployment, python: str, url: str, source: Path = R
         command = ["env", *(f"{name}={value}" for name, value in variables.items()), python]
         producer = [*command, str(PEER_PROGRAMS / "python_jobs.py")]
         with Server([*command, *WORKER_ARGUMENTS[library]], {}, directory, pinned=False) as worker:
-            yield attrs.evolve(broker, dialects={"tcp": library}, job_workers=[worker], client=producer)
+            yield attrs.evolve(broker, dialects={"tcp": library}, companions=[worker], client=producer)
+
+
+# --- games ------------------------------------------------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def game_on_relay(source: Path = ROOT) -> Iterator[Deployment]:
+    """Run the plain case with the room of ``peers/game_relay.py``. The players always use this checkout's client."""
+    options = {"modules": npm.packages(WS_PACKAGE)}
+    with relay(production=False, source=source, rooms={"classes": ["game_relay:Field"]}) as deployment:
+        yield attrs.evolve(deployment, options=options, client=[peers.executable("node"), GAME_PLAYERS])
+
+
+@contextlib.contextmanager
+def game_on_colyseus() -> Iterator[Deployment]:
+    """Run ``peers/game_colyseus.mjs`` in one process, with Colyseus's default transport."""
+    node = str(conda_prefix(COLYSEUS_NODE) / "bin" / "node")
+    modules = npm.packages(COLYSEUS_PACKAGES)
+    version = f"{COLYSEUS_PACKAGES['@colyseus/core']} on Node.js {peers.output(node, '--version')}"
+    port = free_port()
+    with temp_directory() as directory:
+        # An ES module finds packages only beside or above its own file.
+        program = shutil.copy(PEER_PROGRAMS / "game_colyseus.mjs", directory)
+        (directory / "node_modules").symlink_to(modules)
+        command = ["env", "NODE_ENV=production", node, program, str(port)]
+        with Server(command, {"ws": f"ws://{LOCAL}:{port}"}, directory) as server:
+            yield Deployment(
+                "Colyseus",
+                version,
+                [server],
+                {"ws": "colyseus"},
+                options={"modules": modules},
+                client=[node, GAME_PLAYERS],
+            )
+
+
+# --- tunnels ----------------------------------------------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def tunnels_on_relay(source: Path = ROOT) -> Iterator[Deployment]:
+    """Run a node, and ``relay expose`` with a TCP tunnel and an HTTP tunnel. The agent comes from ``source`` too."""
+    service_port, tcp_port = free_port(), free_port()
+    tunnels = [
+        {"name": "bench", "kind": "http", "target": service_port},
+        {"name": "raw", "kind": "tcp", "target": service_port, "port": tcp_port},
+    ]
+    with relay(production=False, source=source, tunnels={"quota": {"ports": [tcp_port]}}) as node:
+        command = ["env", f"PYTHONPATH={source}", sys.executable, "-m", "relay", "expose", "-q", "--user=agent"]
+        command += [f"--url={node.address('tls')}", f"--ca={node.ca}"]
+        public_urls = {"tcp": f"tcp://{LOCAL}:{tcp_port}", "http": node.address("proxy")}
+        with _running_with_config(command, {"expose": tunnels}, public_urls) as agent:
+            yield _tunnel_deployment(node.name, node.version, node.servers[0], agent, service_port)
+
+
+def has_frp() -> bool:
+    """Return whether frp's programs are on the path."""
+    return all(map(shutil.which, ("frps", "frpc")))
+
+
+@contextlib.contextmanager
+def tunnels_on_frp() -> Iterator[Deployment]:
+    """Run frp's server and agent with the same two tunnels. As by default, they share one connection with TLS."""
+    frps, frpc = peers.executable("frps"), peers.executable("frpc")
+    agent_port, service_port, tcp_port, http_port = (free_port() for _ in range(4))
+    with ExitStack() as stack:
+        certificate, key = make_certificate(str(stack.enter_context(temp_directory())))
+        server_config = {
+            "bindAddr": LOCAL,
+            "bindPort": agent_port,
+            "vhostHTTPPort": http_port,
+            "transport": {"tls": {"force": True, "certFile": certificate, "keyFile": key}},
+            "log": {"level": "warn"},
+        }
+        agent_config = {
+            "serverAddr": LOCAL,
+            "serverPort": agent_port,
+            "natHoleStunServer": f"{LOCAL}:{agent_port}",  # It is unused, but the default is a public host.
+            "transport": {"poolCount": 5},
+            "proxies": [
+                {"name": "bench", "type": "http", "localPort": service_port, "customDomains": ["bench.localhost"]},
+                {"name": "raw", "type": "tcp", "localPort": service_port, "remotePort": tcp_port},
+            ],
+            "log": {"level": "warn"},
+        }
+        public_urls = {"tcp": f"tcp://{LOCAL}:{tcp_port}", "http": f"http://{LOCAL}:{http_port}"}
+        server = stack.enter_context(
+            _running_with_config([frps], server_config, {"tls": f"tls://{LOCAL}:{agent_port}"})
+        )
+        agent = stack.enter_context(_running_with_config([frpc], agent_config, public_urls))
+        yield _tunnel_deployment("frp", peers.output(frps, "--version"), server, agent, service_port)
+
+
+@contextlib.contextmanager
+def _running_with_config(command: Sequence[str], config: object, urls: dict[str, str]) -> Iterator[Server]:
+    with temp_directory() as directory:
+        (directory / "config.json").write_text(json.dumps(config))
+        with Server([*command, "--config=config.json"], urls, directory) as process:
+            yield process
+
+
+def _tunnel_deployment(name: str, version: str, server: Server, agent: Server, service_port: int) -> Deployment:
+    """Combine the two ends. Visitors connect to the agent's ``addresses``, which it has opened on the server."""
+    dialects = dict.fromkeys(agent.addresses, "bare")  # The generator needs one, but visitors speak only HTTP.
+    options = {"service": f"{LOCAL}:{service_port}"}
+    return Deployment(name, version, [agent], dialects, options=options, companions=[server])
 
 
 Starter = Callable[..., AbstractContextManager[Deployment]]
@@ -576,9 +703,10 @@ STARTERS: dict[str, Starter] = {
     "centrifugo-web": lambda: centrifugo(history_messages=WEB_HISTORY_MESSAGES),
     "mosquitto": mosquitto,
     "redis": redis_server,
-    "relay-shop": functools.partial(shop_on_relay, "OnTwisted"),
-    "relay-shop-sdk": functools.partial(shop_on_relay, "OnTwisted", "relay-json-sdk"),
-    "relay-shop-asyncio": functools.partial(shop_on_relay, "OnAsyncio"),
+    "relay-shop": functools.partial(shop_on_relay, "shop_relay:OnTwisted"),
+    "relay-shop-sdk": functools.partial(shop_on_relay, "shop_relay:OnTwisted", "relay-json-sdk"),
+    "relay-shop-asyncio": functools.partial(shop_on_relay, "shop_relay:OnAsyncio"),
+    "relay-shop-pydantic": functools.partial(shop_on_relay, "shop_relay_pydantic:OnAsyncio", validate_results=True),
     "relay-worker": jobs_on_relay,
     "fastapi": lambda: shop_on_uvicorn("FastAPI", "shop_fastapi", "relay-json", "/ws"),
     "python-socketio": lambda: shop_on_uvicorn(
@@ -586,6 +714,10 @@ STARTERS: dict[str, Starter] = {
     ),
     "celery": lambda: jobs_on_redis("Celery"),
     "dramatiq": lambda: jobs_on_redis("Dramatiq"),
+    "relay-game": game_on_relay,
+    "colyseus": game_on_colyseus,
+    "relay-tunnels": tunnels_on_relay,
+    "frp": tunnels_on_frp,
 }
 STARTERS_ON_REDIS: dict[str, Starter] = {
     "relay-redis": functools.partial(relay_on_redis, nodes=2),
@@ -603,7 +735,8 @@ STARTERS_ON_REDIS: dict[str, Starter] = {
 FOR_REVISIONS = (
     *("relay", "relay-cluster", "relay-hs256", "relay-durable-rooms", "relay-redis", "relay-redis-4"),
     *(name for name in STARTERS | STARTERS_ON_REDIS if name.startswith("relay-web")),
-    *("relay-shop", "relay-shop-sdk", "relay-shop-asyncio", "relay-worker"),
+    *("relay-shop", "relay-shop-sdk", "relay-shop-asyncio", "relay-shop-pydantic", "relay-worker"),
+    *("relay-game", "relay-tunnels"),
 )
 """The deployments that another revision can run too."""
 

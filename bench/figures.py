@@ -44,6 +44,7 @@ class Figure:
             A deployment is a ratio for the table of deployments. The manual leaves out a gain over another revision,
             and the baseline of a figure whose kind is revision.
         load: What was in flight, and on how many channels.
+        columns: Further results for the figure's row in a table of peers, by their headings.
         details: The raw measurements, for the JSON file.
     """
 
@@ -57,6 +58,7 @@ class Figure:
     unit: str = ""
     kind: Literal["ratio", "deployment", "cost", "gain", "revision", "other"] = "other"
     load: str = ""
+    columns: dict[str, str] = attrs.field(factory=dict)
     details: dict[str, Any] = attrs.field(factory=dict)
 
     @property
@@ -83,7 +85,8 @@ class Figure:
         """Return a line for the terminal."""
         target = f"{self.verdict} ({self.target})" if self.target else ""
         absolute = "; ".join(filter(None, (self.measured, self.compared_with)))
-        return f"{self.name:24} {self.summary:22} {target:34} {absolute}"
+        columns = "".join(f"  {heading}: {value}" for heading, value in self.columns.items())
+        return f"{self.name:24} {self.summary:22} {target:34} {absolute}{columns}"
 
     def as_json(self) -> dict[str, Any]:
         """Return the figure as a JSON-compatible dict."""
@@ -92,7 +95,7 @@ class Figure:
     @classmethod
     def from_json(cls, fields: dict[str, Any]) -> Figure:
         """Return the figure that ``as_json`` has described, without its target."""
-        return cls(**{name: fields[name] for name in attrs.fields_dict(cls)} | {"target": None})
+        return cls(**{name: fields[name] for name in attrs.fields_dict(cls) if name in fields} | {"target": None})
 
 
 def for_manual(figures: Sequence[Figure]) -> list[str]:
@@ -116,8 +119,8 @@ def for_manual(figures: Sequence[Figure]) -> list[str]:
     return [report.table(head, lines) for head, lines in tables.items() if lines]
 
 
-def framework_table(figures: Sequence[Figure]) -> str:
-    """Return the manual's table of the peers in Python."""
+def peer_table(figures: Sequence[Figure]) -> str:
+    """Return a table with the costs of both sides. All figures must have the same further columns."""
     rows = [
         (
             each.title,
@@ -126,10 +129,11 @@ def framework_table(figures: Sequence[Figure]) -> str:
             each.measured.removesuffix(" µs"),
             each.baseline_measured.removesuffix(" µs"),
             _ratio(each),
+            *each.columns.values(),
         )
         for each in figures
     ]
-    return report.table(("Workload", "Peer", "Load", "µs", "Peer, µs", "Ratio"), rows)
+    return report.table(("Workload", "Peer", "Load", "µs", "Peer, µs", "Ratio", *figures[0].columns), rows)
 
 
 def deployment_table(figures: Sequence[Figure]) -> str:

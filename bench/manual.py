@@ -19,23 +19,25 @@ from relay.errors import ConfigError
 
 PAGES = {
     "frameworks": "internals/benchmarks.md",
+    "games": "internals/benchmarks.md",
+    "tunnels": "internals/benchmarks.md",
     "production": "internals/benchmarks.md",
     "deployments": "deployment/scaling.md",
 }
 """The page for each group that has its own part of the manual. All other groups are a part of "production"."""
 MARK = "\N{DAGGER}"
 README_ROWS = {
-    "call-fastapi": "Typed call to a handler, 16 in flight | FastAPI",
-    "call-asyncio-fastapi": "The same with `@use_asyncio` | FastAPI",
-    "broadcast-fastapi": "Broadcast from a handler to 500 clients | FastAPI",
-    "broadcast-socketio": "Broadcast from a handler to 500 clients | python-socketio",
+    "call-fastapi": "Call to a handler with msgspec, 16 in flight | FastAPI",
+    "call-pydantic-fastapi": "The same with pydantic, `@use_asyncio` and `validate_results` | FastAPI",
+    "broadcast-fastapi": "Broadcast from a handler with msgspec to 500 clients | FastAPI",
     "jobs-celery": "Jobs, one at a time, counting the producer and the worker | Celery, synced",
     "jobs-dramatiq": "Jobs, one at a time, counting the producer and the worker | Dramatiq, synced",
-    "broadcast": "Fan-out to 1,000 subscribers, in batches | nats-server",
+    "game-50": "Game rooms with msgspec, 8 players and 50 moving entities | Colyseus",
+    "game-500": "The same with 500 moving entities | Colyseus",
+    "tunnel-tcp-bulk": "Downloads of 16 MiB through a TCP tunnel, counting the agent | frp",
     "pairs": "One-to-one messages, 50 in flight | nats-server",
     "web-single": "HTTP publishing to users, with history in memory, 16 in flight | Centrifugo",
     "calls-16k-tcp": "Calls of 16 KiB over TCP, 16 in flight | nats-server",
-    "redis-web": "HTTP publishing to users, with history in Redis, 16 in flight | Centrifugo",
     "durable-3-16": "Durable cluster of three, 16 in flight on 200 channels with subscribers | JetStream, synced",
     "redis-4-logins": "New sessions, four nodes on Redis, 16 at a time | Centrifugo",
 }
@@ -72,7 +74,7 @@ def update(paths: Sequence[Path], docs: Path = report.DOCS, keep: bool = False) 
         if part == "production":
             blocks = [conditions, *figures.for_manual([figure for result in results for figure in result.figures])]
         else:
-            create_table = figures.deployment_table if part == "deployments" else figures.framework_table
+            create_table = figures.deployment_table if part == "deployments" else figures.peer_table
             blocks = [create_table([result.figures[0] for result in results]), conditions]
         text = "\n\n".join(blocks)
         if keep:

@@ -63,6 +63,13 @@ NOTIFY = {"workload": "notify", "connections": 200, "members": 1, "window": 16, 
 HANDLER_CALLS = {"workload": "echo", "connections": 16, "window": 1, "users": 16}
 HANDLER_BROADCASTS = {"workload": "bursts", "connections": 500, "window": 1, "publish-by": "shop.share", "users": 501}
 SINGLE_JOBS = {"workload": "jobs", "users": 1}
+TICK_RATE = 20
+GAME = {"workload": "game", "members": 8, "rate": TICK_RATE, "users": 0}
+GAME_WARMUP_S = 5
+"""Long enough for Node.js to optimize Colyseus's code."""
+DOWNLOAD = {"workload": "tunnel", "connections": 1, "payload": 16 * 2**20, "users": 0}
+SMALL_REQUESTS = DOWNLOAD | {"connections": 4, "payload": 128}
+"""frp keeps five idle connections to an HTTP service. With more visitors it would also pay for opening new ones."""
 PEAK = {"window": 128}
 JOBS = {"window": 100, "users": 2}
 WARMUP_JOBS = 10_000
@@ -231,6 +238,27 @@ class Comparison:
         raise LoadFailed(f"the kernel never placed the clients on {side.workers} of the workers")
 
 
+@attrs.frozen
+class GameComparison(Comparison):
+    """A comparison of game rooms. Its cost is that of one room's tick, and it also reports the bytes and the pace."""
+
+    def figure(self, ours: Sequence[Round], theirs: Sequence[Round], baseline: str) -> Figure:
+        """Compute the ratios, and add the further columns for both sides."""
+        our_columns, their_columns = self._columns(ours), self._columns(theirs)
+        columns = {name: f"{value}; {their_columns[name]}" for name, value in our_columns.items()}
+        return attrs.evolve(super().figure(ours, theirs, baseline), columns=columns)
+
+    def _columns(self, results: Sequence[Round]) -> dict[str, str]:
+        tick_us = statistics.median(map(self._cost_us, results))
+        update_bytes = statistics.median(each.update_bytes for each in results)
+        ticks_per_s = statistics.median(each.count / each.seconds for each in results)
+        return {
+            "Bytes": f"{update_bytes:,.0f}",
+            "Hz": f"{ticks_per_s / int(str(self.options['rooms'])):.0f}",
+            "Rooms per core": f"{1e6 // (tick_us * TICK_RATE):.0f}",
+        }
+
+
 def describe_load(options: Options) -> str:
     """Say how many messages are in flight and over how many channels, which decides how much a server can batch."""
     window, connections, members = (int(str(options.get(name, 1))) for name in ("window", "connections", "members"))
@@ -240,6 +268,10 @@ def describe_load(options: Options) -> str:
             return f"{in_flight} on each of {connections} connections"
         case "jobs":
             return "One synchronous producer, and up to 8 jobs running"
+        case "game":
+            return f"{options['rooms']} rooms"
+        case "tunnel":
+            return _count(connections, "visitor")
         case "bursts" if window == 1:
             return f"{in_flight} on 1 channel with {_count(connections, 'subscriber')}"
         case "bursts" | "events":
@@ -347,6 +379,28 @@ def _single_jobs(peer: str, target: Target) -> Row:
     return Comparison(f"jobs-{peer}", "Durable job", SINGLE_JOBS, target, *sides, "tcp", is_end_to_end=True)
 
 
+def _games(entities: int, rooms: int, target: Target) -> Iterator[Row]:
+    for suffix, moving in (("", entities), ("-few", entities // 20)):
+        yield GameComparison(
+            f"game-{entities}{suffix}",
+            f"{entities} entities, {moving} moving",
+            GAME | {"rooms": rooms, "entities": entities, "moving": moving},
+            target,
+            Side("relay-game"),
+            Side("colyseus"),
+            "ws",
+            longer=2,
+            warmup_count=rooms * TICK_RATE * GAME_WARMUP_S,
+        )
+
+
+def _tunnels(kind: str) -> Iterator[Row]:
+    sides = Side("relay-tunnels"), Side("frp")
+    title = f"{kind.upper()} tunnel"
+    yield Comparison(f"tunnel-{kind}", f"{title}, a small request", SMALL_REQUESTS, None, *sides, kind)
+    yield Comparison(f"tunnel-{kind}-bulk", f"{title}, 1 MiB of a download", DOWNLOAD, Target(0.8, 1.1), *sides, kind)
+
+
 def _redis_history(name: str, title: str, workload: Options, has_target: bool = True) -> Row:
     sides = Side("relay-redis"), Side("centrifugo-redis")
     # Fill the histories first, so that each publication also evicts one.
@@ -416,12 +470,25 @@ GROUPS: dict[str, Sequence[Row]] = {
             Target(0.9, 1.3),
             "relay-shop-asyncio",
         ),
+        _handler(
+            "call-pydantic-fastapi",
+            "Call to a handler with pydantic, `@use_asyncio` and `validate_results`",
+            HANDLER_CALLS,
+            "fastapi",
+            Target(0.75, 1.1),
+            "relay-shop-pydantic",
+        ),
         _handler("call-socketio", "Call to a handler", HANDLER_CALLS, "python-socketio"),
         _handler("broadcast-fastapi", "Broadcast from a handler", HANDLER_BROADCASTS, "fastapi", Target(1.45, 3)),
         _handler("broadcast-socketio", "Broadcast from a handler", HANDLER_BROADCASTS, "python-socketio"),
         _single_jobs("celery", Target(1.7, 2.7)),
         _single_jobs("dramatiq", Target(0.65, 1)),
     ),
+    "games": (
+        *_games(entities=50, rooms=10, target=Target(0.55, 1)),
+        *_games(entities=500, rooms=2, target=Target(0.4, 0.8)),
+    ),
+    "tunnels": (*_tunnels("tcp"), *_tunnels("http")),
     "production": (
         Comparison("stream", "Stream", STREAM, Target(1.2, 2)),
         Comparison("pairs", "Pairs", PAIRS, Target(1.0, 1.3)),

@@ -27,9 +27,10 @@ class Round:
     """The result of one round.
 
     Attributes:
-        count: The number of deliveries, replies or connections.
+        count: The number of deliveries, replies, connections or ticks.
         server_cpu_s: The CPU time of all the server's processes.
         acknowledged: The number of acknowledgements that publishers received.
+        update_bytes: In a game, the bytes that a player received for each tick.
     """
 
     count: int
@@ -38,6 +39,7 @@ class Round:
     generator_cpu_s: float
     acknowledged: int
     p99_us: float | None
+    update_bytes: float | None
 
 
 class Generator:
@@ -60,8 +62,15 @@ class Generator:
         result = self._read()
         if result.get("errors") or not result["count"]:
             raise LoadFailed(result.get("first_error", "nothing arrived during a round"))
-        p99 = result.get("latency_us", {}).get("p99")
-        return Round(result["count"], result["seconds"], used, result["cpu_s"], result.get("acknowledged", 0), p99)
+        return Round(
+            count=result["count"],
+            seconds=result["seconds"],
+            server_cpu_s=used,
+            generator_cpu_s=result["cpu_s"],
+            acknowledged=result.get("acknowledged", 0),
+            p99_us=result.get("latency_us", {}).get("p99"),
+            update_bytes=result.get("update_bytes"),
+        )
 
     def wait_for(self, mark: str) -> None:
         """Skip the generator's output up to a mark."""
@@ -110,7 +119,7 @@ def connected(
             argv, stdin=pipe, stdout=pipe, stderr=pipe, text=True, preexec_fn=lambda: pin_to_cores(core)
         )
         try:
-            measured = (*deployment.servers, *deployment.stores, *deployment.job_workers)
+            measured = (*deployment.servers, *deployment.stores, *deployment.companions)
             generator = Generator(process, [server.pid for server in measured])
             generator.wait_for("open")
             yield generator

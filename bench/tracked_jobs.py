@@ -1,10 +1,12 @@
-"""Measures what a tracked job costs, and checks that the space of its result is freed.
+"""Measures what tracked jobs and their followers cost, and checks that the space of a result is freed.
 
     python bench/tracked_jobs.py cost REVISION [--rounds 15]
+    python bench/tracked_jobs.py idle [REVISION] [--followers 3000] [--seconds 30]
     python bench/tracked_jobs.py space [--jobs 100000]
 
 ``cost`` runs all sides at the same time, with their nodes on one core and their clients on the other, so that the
 machine's changing speed affects them alike. Each client enqueues and consumes, with its own revision's library.
+``idle`` measures a node whose followers only wait. Its sides take turns, because one of them may fill the core.
 ``space`` exits with status 1 if more than a twentieth of the results' space is still in use after they have expired.
 """
 
@@ -13,6 +15,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import math
 import os
 import shutil
 import sqlite3
@@ -28,7 +31,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from relay.bench.server import Server, benchmark_node, cpu_s, divide_cores, pin_to_cores
-from relay.client import Delivery, connect
+from relay.client import Client, Delivery, connect
 from relay.test.support.servers.redis_process import RedisProcess
 
 ROOT: Final = Path(__file__).resolve().parents[1]
@@ -36,6 +39,10 @@ IN_FLIGHT: Final = 16
 ROUND_S: Final = 2.0
 BODY: Final = {"text": "x" * 117}
 RESULT: Final = {"url": "x" * 90}
+FOLLOWERS_PER_SESSION: Final = 20
+ARRIVALS_PER_S: Final = 1000
+FOLLOWERS_TIMEOUT_S: Final = 120
+"""How long the followers may take to arrive and to get their results, in addition to the measured time."""
 CLEANUP_S: Final = 120
 """How long a store may take to delete the results once the last one has expired."""
 
@@ -112,11 +119,16 @@ def measure_with_new_processes(plans: dict[str, tuple[Path, str]]) -> dict[str, 
         return measure_round(sides)
 
 
-def compare_costs(revision: str, rounds: int) -> None:
-    """Print the median cost of each side, and the median of its ratios to the revision's."""
+def extract_revision(revision: str) -> tuple[str, Path]:
+    """Return the short hash of ``revision``, and a directory in which it is built."""
     import beside  # Imported here, because it needs more than an earlier revision's package has.
 
-    name, folder = beside.sources(revision, ROOT / "bench" / ".build")
+    return beside.sources(revision, ROOT / "bench" / ".build")
+
+
+def compare_costs(revision: str, rounds: int) -> None:
+    """Print the median cost of each side, and the median of its ratios to the revision's."""
+    name, folder = extract_revision(revision)
     plans = {name: (folder, "untracked"), f"{name} again": (folder, "untracked")}
     plans |= {mode: (ROOT, mode) for mode in ("untracked", "tracked", "followed")}
     # A process's luck and its place in the order are worth a few percent, so both change with each round.
@@ -133,6 +145,51 @@ def compare_costs(revision: str, rounds: int) -> None:
             ratio = statistics.median(costs[side][index] / costs[name][index] for costs in results)
             columns.append(f"{part} {cost_us:5.0f} µs ({ratio:.3f})")
         print(f"{side:16}", *columns, sep="   ")
+
+
+async def measure_idle_followers(url: str, node_pid: int, count: int, seconds: float) -> float:
+    """Return the share of a core that the node uses while ``count`` followers wait, each for a job of its own."""
+    arrived = asyncio.Semaphore(0)
+
+    async def follow(client: Client, delay_s: float) -> None:
+        await asyncio.sleep(delay_s)
+        job = await client.enqueue("jobs", BODY, track=True)
+        statuses = aiter(client.follow_job(job.handle))
+        await anext(statuses)
+        arrived.release()
+        later = [status async for status in statuses]
+        assert later and later[-1].result == RESULT, later
+
+    async with asyncio.timeout(seconds + FOLLOWERS_TIMEOUT_S), contextlib.AsyncExitStack() as stack:
+        sessions = math.ceil(count / FOLLOWERS_PER_SESSION)
+        clients = [await stack.enter_async_context(await connect(url)) for _ in range(sessions)]
+        async with asyncio.TaskGroup() as followers:
+            for number in range(count):
+                followers.create_task(follow(clients[number % sessions], number / ARRIVALS_PER_S))
+            for _ in range(count):
+                await arrived.acquire()
+
+            began_at = time.monotonic()
+            cpu_before = cpu_s(node_pid)
+            await asyncio.sleep(seconds)
+            share = (cpu_s(node_pid) - cpu_before) / (time.monotonic() - began_at)
+
+            # A follower that has stopped listening would be cheap too, so each must now get its result.
+            await clients[0].consume("jobs", lambda job: RESULT, credits=100, track=True)
+    return share
+
+
+def compare_idle_followers(revision: str | None, count: int, seconds: float) -> None:
+    """Print the cost of idle followers on this checkout and on ``revision``, each with its own client."""
+    sources = {"this checkout": ROOT}
+    if revision is not None:
+        name, folder = extract_revision(revision)
+        sources[name] = folder
+    for name, source in sources.items():
+        with benchmark_node(source=source) as node:
+            command = [sys.executable, __file__, "follow", node.addresses["tcp"], *map(str, (node.pid, count, seconds))]
+            share = float(subprocess.check_output(command, env=os.environ | {"PYTHONPATH": str(source)}))
+        print(f"{name}: {count:,} idle followers take {share:.1%} of a core", flush=True)
 
 
 def sqlite_bytes(node: Server) -> int:
@@ -185,18 +242,32 @@ def main() -> None:
     cost = commands.add_parser("cost")
     cost.add_argument("revision")
     cost.add_argument("--rounds", type=int, default=15)
+    idle = commands.add_parser("idle")
+    idle.add_argument("revision", nargs="?")
+    idle.add_argument("--followers", type=int, default=3000)
+    idle.add_argument("--seconds", type=float, default=30)
     space = commands.add_parser("space")
     space.add_argument("--jobs", type=int, default=100_000)
     space.add_argument("--ttl", type=float, default=90, help="the queue's result_ttl_s")
     load = commands.add_parser("load", help="a client of `cost`")
     load.add_argument("url")
     load.add_argument("mode")
+    follow = commands.add_parser("follow", help="the client of `idle`")
+    follow.add_argument("url")
+    follow.add_argument("pid", type=int)
+    follow.add_argument("followers", type=int)
+    follow.add_argument("seconds", type=float)
 
     arguments = parser.parse_args()
     if arguments.command == "cost":
         compare_costs(arguments.revision, arguments.rounds)
     elif arguments.command == "load":
         generate_load(arguments.url, arguments.mode)
+    elif arguments.command == "idle":
+        compare_idle_followers(arguments.revision, arguments.followers, arguments.seconds)
+    elif arguments.command == "follow":
+        pin_to_cores(divide_cores()[1])
+        print(asyncio.run(measure_idle_followers(arguments.url, arguments.pid, arguments.followers, arguments.seconds)))
     elif not check_stores(arguments.jobs, arguments.ttl):
         raise SystemExit(1)
 

@@ -89,7 +89,7 @@ func main() {
 		dialectName = flag.String("dialect", "relay", "what to speak")
 		workload    = flag.String("workload", "echo",
 			"echo, fanout, bursts, rooms, push, rpc, connect, join, idle, sessions, spread, groups, put, etcd, store, "+
-				"scatter, post, notify, events")
+				"scatter, post, notify, events, tunnel")
 		loginFile = flag.String("logins", "", "file with a user name and a token on each line; each connection takes the next")
 		ca        = flag.String("ca", "", "PEM file with the certificates to trust, instead of the system's")
 		rounds    = flag.Bool("rounds", false, "measure once for each line on standard input, and pause in between")
@@ -100,6 +100,8 @@ func main() {
 		channels  = flag.Int("channels", 1000, "spread, store, scatter: number of channels")
 		apiKey    = flag.String("api-key", "", "post: the key for the server's HTTP API")
 		prefix    = flag.String("store-prefix", "", "notify: what publishers put before a room's name, for a server that republishes")
+		service   = flag.String("service", "127.0.0.1:8001", "tunnel: where to run the web server that the tunnel leads to")
+		expected  = flag.String("expect", "", "echo: text that the body of every reply must contain")
 	)
 	flag.StringVar(&r.address, "address", "tcp://127.0.0.1:8000",
 		"tcp://host:port, tls://host:port, unix:///path, ws://host:port/path or wss://...; several, with commas, are used in turn")
@@ -141,7 +143,7 @@ func main() {
 	}
 	switch *workload {
 	case "echo":
-		err = r.echo()
+		err = r.echo([]byte(*expected))
 	case "fanout":
 		err = r.fanOut()
 	case "bursts":
@@ -156,6 +158,8 @@ func main() {
 		err = r.notify(*members, *prefix)
 	case "events":
 		err = r.events()
+	case "tunnel":
+		err = r.tunnel(*service)
 	case "join":
 		r.join(*members)
 	case "sessions":

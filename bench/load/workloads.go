@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bytes"
 	"crypto/x509"
 	"fmt"
 	"os"
@@ -224,7 +225,7 @@ func sleepExactly(wait time.Duration) {
 }
 
 // echo keeps window calls in flight on each connection, or sends rate calls per second in total.
-func (r *run) echo() error {
+func (r *run) echo(expected []byte) error {
 	conns, err := r.openGated(r.connections, r.user, subscribeToReplies)
 	if err != nil {
 		return err
@@ -234,6 +235,9 @@ func (r *run) echo() error {
 		seq := uint32(1)
 		r.serve(c, func(c *conn, ev *event) {
 			r.arrived(ev.body)
+			if !bytes.Contains(ev.body, expected) {
+				r.fail(fmt.Errorf("the reply %s lacks %s", ev.body, expected))
+			}
 			if r.rate == 0 {
 				seq++
 				scratch = r.stamp(scratch, r.now())
@@ -399,7 +403,7 @@ func (r *run) rpc() error {
 	r.serve(providers[0], func(c *conn, ev *event) { c.out = c.speak.reply(c.out, ev, ev.body) }, nil)
 	all := r.window
 	r.window = max(1, all/r.connections)
-	return r.echo()
+	return r.echo(nil)
 }
 
 // connect has window workers open and close sessions as fast as they can.

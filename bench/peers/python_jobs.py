@@ -9,6 +9,7 @@ The worker imports this module, and the producer runs it. Both are configured by
 """
 
 import argparse
+import asyncio
 import json
 import os
 import sys
@@ -53,6 +54,12 @@ else:
 
     def enqueue(receipt: dict[str, Any]) -> None:
         backend.enqueue("receipts", receipt)
+
+    def run_worker() -> None:
+        if hasattr(worker, "serve"):
+            asyncio.run(worker.serve())
+        else:  # This is an earlier revision.
+            worker.run()
 
 
 def run_jobs(seconds: float) -> int:

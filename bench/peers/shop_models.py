@@ -1,4 +1,4 @@
-"""The pydantic models of the shops on FastAPI and python-socketio. ``Cart`` is the body that ``bench/load`` sends."""
+"""The pydantic models that the shops share. ``Cart`` is the body that ``bench/load`` sends."""
 
 from pydantic import BaseModel
 

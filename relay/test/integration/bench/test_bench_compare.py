@@ -15,6 +15,21 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.bench.load import CHECKOUT
 from relay.test.support.requirements import require
 
+MEASURE_AGAINST_ITSELF = """
+import json, sys, attrs, deployments, production
+
+row = production.ROWS[sys.argv[1]]
+baseline = row.relay
+if row in production.GROUPS["tunnels"]:  # Each generator needs its own port for the service.
+    baseline = production.Side(deployments.add_revision(baseline.deployment, "copy", deployments.ROOT))
+row = attrs.evolve(row, baseline=baseline, options=row.options | json.loads(sys.argv[2]), warmup_count=0)
+settings = production.Settings(rounds=1, seconds=float(sys.argv[3]), baseline="", sessions=0, idle_sessions=0)
+((_, outcome),) = production.run([row], deployments.Pool(), settings)
+if isinstance(outcome, Exception):
+    raise outcome
+print(json.dumps(outcome[0].as_json()))
+"""
+
 
 class CompareTests(SynchronousTestCase):
     def compare(self, *arguments):
@@ -67,7 +82,52 @@ class CompareTests(SynchronousTestCase):
     def test_unknown_row_is_rejected(self):
         result, _ = self.compare("--only", "stream,nonsense")
         self.assertEqual(result.returncode, 2)
-        self.assertRegex(result.stderr, "unknown name nonsense; choose from frameworks, production, .*fan-out")
+        self.assertRegex(
+            result.stderr, "unknown name nonsense; choose from frameworks, games, tunnels, production, .*fan-out"
+        )
+
+
+class WorkloadTests(SynchronousTestCase):
+    """Runs the workloads whose peers take too long to install, with relay on both sides. Each checks its results."""
+
+    def setUp(self):
+        require("checkout", "procfs")
+
+    def run_python(self, *arguments):
+        command = [sys.executable, *arguments]
+        return subprocess.run(command, cwd=CHECKOUT / "bench", capture_output=True, text=True, timeout=300)
+
+    def measure(self, row, **options):
+        for seconds in ("0.1", "5"):  # A busy host may deliver nothing in the short round.
+            result = self.run_python("-c", MEASURE_AGAINST_ITSELF, row, json.dumps(options), seconds)
+            if "LoadFailed: nothing arrived" not in result.stderr:
+                break
+        self.assertEqual(result.returncode, 0, result.stderr)
+        return json.loads(result.stdout)
+
+    def test_handler_with_pydantic(self):
+        require("go")
+        self.assertGreater(self.measure("call-pydantic-fastapi")["median"], 0)
+
+    def test_single_jobs(self):
+        self.assertGreater(self.measure("jobs-dramatiq")["median"], 0)
+
+    def test_download_through_a_tunnel(self):
+        require("go")
+        self.assertGreater(self.measure("tunnel-http-bulk", payload=1_500_000)["median"], 0)
+
+    def test_game_gives_bytes_and_rooms_per_core(self):
+        require("npm")
+        figure = self.measure("game-50", rooms=1)
+        (result,) = figure["details"]["relay"]
+        self.assertGreater(result["update_bytes"], 0)
+        rooms = int(figure["columns"]["Rooms per core"].partition(";")[0])
+        ticks_per_cpu_s = result["count"] / result["server_cpu_s"]
+        self.assertApproximates(rooms, ticks_per_cpu_s / 20, 1)
+
+    def test_idle_followers(self):
+        result = self.run_python("tracked_jobs.py", "idle", "--followers=30", "--seconds=0.1")
+        self.assertRegex(result.stdout, r"30 idle followers take [\d.]+% of a core", result.stderr)
 
 
 class ManualTests(SynchronousTestCase):
@@ -106,6 +166,15 @@ class ManualTests(SynchronousTestCase):
         self.assertEqual(self.write(first, second).stderr, "")
         self.assertEqual(self.ratios_in("internals/benchmarks.md"), [("stream", "5.00"), ("calls", "3.00")])
         self.assertEqual(self.ratios_in("deployment/scaling.md"), [("web-single", "2.00")])
+
+    def test_games_have_a_table_with_their_further_columns(self):
+        path = self.save_run(("game-50", "ratio", 2))
+        run = json.loads(path.read_text())
+        run["rows"][0]["columns"] = {"Bytes": "7; 8"}
+        path.write_text(json.dumps(run))
+        self.write(path)
+        text = (self.docs / "internals/benchmarks.md").read_text("utf-8")
+        self.assertRegex(text, r"<!-- games -->\n.* Ratio \| Bytes \|\n.*\n\| game-50 .* 7; 8 \|\n")
 
     def measure_calls_again(self):
         self.write(self.save_run(("stream", "ratio", 1), ("calls", "ratio", 2)))
