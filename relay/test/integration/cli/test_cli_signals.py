@@ -31,7 +31,7 @@ def restore_default_signals():
 
 class SignalTests(SynchronousTestCase):
     def setUp(self):
-        self.node = NodeProcess({"queues": [{"pattern": "jobs"}]})
+        self.node = NodeProcess({"queues": [{"pattern": "jobs", "deliveries_max": 1}]})
         self.addCleanup(self.node.close)
         self.node.start()
         self.errors = self.node.folder / "errors"
@@ -80,9 +80,10 @@ class SignalTests(SynchronousTestCase):
         os.kill(child, signal.SIGKILL)
         self.assertEqual(holder.wait(60), 128 + signal.SIGKILL)
 
-    def test_consumer_ends_its_command(self):
+    def test_consumer_ends_its_command_and_releases_its_job(self):
         self.assertEqual(self.start("queue", "put", "jobs", "1").wait(60), 0)
         self.assert_signal_ends_both(self.start("queue", "consume", "jobs", "--timeout=2", "--", *CHILD), signal.SIGHUP)
+        self.assertEqual(self.start("queue", "consume", "jobs", "--count=1").wait(60), 0)
 
     def test_provider_ends_its_command(self):
         provider = self.start("serve", "slow", "--timeout=2", "--", *CHILD)

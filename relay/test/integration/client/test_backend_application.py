@@ -268,6 +268,18 @@ class WorkerTests(WorkerCase):
         self.start_worker(self.jobs.put)
         self.assertEqual(self.next_job(), ("slow", 1))
 
+    def test_job_of_a_worker_that_fails_is_counted(self):
+        worker, running = self.start_worker(self.block, shutdown_s=0.1, options=ClientOptions(close_timeout_s=0.1))
+        self.backend.enqueue(self.queue, "slow")
+        self.next_job()
+
+        with self.assertLogs("relay.backend", "WARNING"):
+            worker._on_consumer_ended(errors.Denied("another of its queues is forbidden"))
+            self.assertRaises(errors.Denied, running.result, WAIT_S)
+
+        self.start_worker(self.jobs.put)
+        self.assertEqual(self.next_job(), ("slow", 2))
+
     def test_closed_loop_is_explained(self):
         loops = []
 
