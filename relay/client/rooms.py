@@ -247,7 +247,12 @@ class JoinedRoom:
     @property
     def rollbacks(self) -> int:
         """How often play has gone back to a checkpoint. Each time adds 2**32 to ``tick``."""
-        return self.tick // rooms.ROLLBACK_TICKS
+        rollbacks: int = vars(self).get("rollbacks", self.tick // rooms.ROLLBACK_TICKS)
+        return rollbacks
+
+    @rollbacks.setter
+    def rollbacks(self, value: int) -> None:
+        vars(self)["rollbacks"] = value  # A game that predicts its moves may keep its own count under this name.
 
     @property
     def taken(self) -> int:

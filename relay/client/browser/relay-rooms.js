@@ -84,6 +84,11 @@ class Joined {
     return Math.floor(this.tick / ROLLBACK_TICKS);
   }
 
+  /** A game that predicts its moves may keep its own count under this name. */
+  set rollbacks(value) {
+    Object.defineProperty(this, "rollbacks", { value, writable: true, enumerable: true, configurable: true });
+  }
+
   /** Estimates the room time, in seconds, of a state that would arrive now. */
   now() {
     return seconds() - this._behind;

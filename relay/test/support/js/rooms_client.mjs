@@ -34,6 +34,13 @@ async function reasonAfterFailedRejoin(code) {
   return reason;
 }
 
+test("a game can keep its own count of rollbacks", async () => {
+  const { room } = await joinRoom();
+  await room.leave();
+  room.rollbacks = 3;
+  assert.equal(room.rollbacks, 3);
+});
+
 test("the state of tick 0 completes a join", async () => {
   const { room } = await joinRoom();
   await room.leave();

@@ -45,6 +45,10 @@ class LoneNodeTests(InProcessCase):
         room = self.wait(self.client.rooms.join(self.room.name, key=self.room.key))
         self.assertEqual((room.member, room.state, room.rollbacks), (self.room.member, {"last": "move"}, 0))
 
+    def test_game_can_keep_its_own_count_of_rollbacks(self):
+        self.room.rollbacks = 3
+        self.assertEqual(self.room.rollbacks, 3)
+
     def test_backup_that_a_client_can_request_has_no_checkpoints(self):
         state = self.service.parts.open_keys("games").state
         # The model of access tries to read a key of this form.
