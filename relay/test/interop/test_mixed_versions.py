@@ -7,9 +7,11 @@ shown by ``test_data_formats``.
 import asyncio
 import contextlib
 import functools
+import json
 import shutil
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -28,7 +30,7 @@ from relay.test.support.requirements import require
 from relay.test.support.scenarios.client_queue_scenarios import until_empty
 from relay.test.support.servers.cluster_processes import QUEUES, ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess, inherited, twistd_command
-from relay.test.support.servers.redis_process import RedisProcess
+from relay.test.support.servers.redis_process import RedisProcess, linked
 
 """The commit of each release, oldest first. The Go client came with the third."""
 TIMEOUT_S = 900
@@ -78,12 +80,80 @@ await relay.close();
 """
 EXPECTED_OUTPUT = "event\n3\njob\n"
 
+GAME = """
+from relay.rooms import Room
+
+class Match(Room):
+    pattern = "match.*"
+    hold_s = 600
+
+    def created(self):
+        self.state = {"turn": 0, "moves": {}, "things": {}}
+
+    def input(self, player, value):
+        self.state["moves"][player.user] = value
+
+    def step(self, tick, now):
+        # A turn ends when all four have answered it, so nobody can miss one.
+        if list(self.state["moves"].values()) == [self.state["turn"]] * 4:
+            self.state["turn"] += 1
+        turn = self.state["turn"]
+        self.state["things"] = {str(n): {"n": n, "x": n * turn} for n in range(2 * turn, 2 * turn + 5)}
+"""
+PYTHON_PLAYER = """
+import asyncio, json, os, sys
+from relay.client import aio
+
+assert aio.__file__.startswith(os.getcwd()), aio.__file__
+
+async def main(url, user):
+    seen = []
+    async with await aio.connect(url, user=user) as client:
+        room = await client.rooms.join_or_create("match.one")
+        for turn in range(5):
+            while room.state["turn"] < turn:
+                await asyncio.sleep(0.01)
+            seen.append(room.state["things"])
+            if turn < 4:
+                room.input(turn)
+    print(json.dumps(seen))
+
+asyncio.run(asyncio.wait_for(main(*sys.argv[1:]), 300))
+"""
+JAVASCRIPT_PLAYER = """
+import { setTimeout as sleep } from "node:timers/promises";
+import { connect } from "./relay.js";
+import { Rooms } from "./relay-rooms.js";
+
+const seen = [];
+const signal = AbortSignal.timeout(300_000);
+const relay = await connect(process.argv[2], { user: process.argv[3] });
+const room = await new Rooms(relay).joinOrCreate("match.one");
+for (let turn = 0; turn < 5; turn++) {
+  while (room.state.turn < turn) await sleep(10, null, { signal });
+  seen.push(room.state.things);
+  if (turn < 4) room.input(turn);
+}
+console.log(JSON.stringify(seen));
+await relay.close();
+"""
+
 
 def output_of(*command, cwd=ROOT):
     environment = inherited() | {"GOWORK": "off"}
     result = subprocess.run(command, cwd=cwd, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S)
     assert result.returncode == 0, f"in {cwd}:\n{result.stdout}{result.stderr}"
     return result.stdout
+
+
+def javascript_command(sources, program):
+    """Return the command that runs a program with the JavaScript client in ``sources``."""
+    directory = scratch_directory()
+    [module] = {path.resolve() for path in sources.glob("relay/*/*/relay.js")}  # It has moved, and left a link.
+    shutil.copytree(module.parent, directory, dirs_exist_ok=True)
+    (directory / "package.json").write_text('{"type": "module"}')
+    (directory / "main.js").write_text(program)
+    return [require("node"), "--experimental-websocket", directory / "main.js"]
 
 
 @functools.cache
@@ -107,12 +177,7 @@ class ClientCase(SynchronousTestCase):
             self.assertEqual(output_of(sys.executable, "-c", PYTHON_PROGRAM, url, cwd=sources), EXPECTED_OUTPUT)
 
     def check_javascript_client(self, sources):
-        directory = scratch_directory()
-        [module] = {path.resolve() for path in sources.glob("relay/*/*/relay.js")}  # It has moved, and left a link.
-        shutil.copytree(module.parent, directory, dirs_exist_ok=True)
-        (directory / "package.json").write_text('{"type": "module"}')
-        (directory / "main.js").write_text(JAVASCRIPT_PROGRAM)
-        command = [require("node"), "--experimental-websocket", directory / "main.js", self.node.websocket]
+        command = [*javascript_command(sources, JAVASCRIPT_PROGRAM), self.node.websocket]
         self.assertEqual(output_of(*command, cwd=sources), EXPECTED_OUTPUT)
 
     def check_go_client(self, sources):
@@ -162,6 +227,49 @@ class PreviousNodeTests(ClientCase):
 
     def test_go(self):
         self.check_go_client(ROOT)
+
+
+class RoomTests(SynchronousTestCase):
+    """One match of the Python and JavaScript clients of both 0.7 and today, in which things move, come and go."""
+
+    def setUp(self):
+        require("history")
+
+    def start_node(self, python, **settings):
+        node = NodeProcess({"rooms": {"classes": ["game:Match"], "nodes_timeout_s": 60, "lost_s": 600}, **settings})
+        self.addCleanup(node.close)
+        (node.folder / "game.py").write_text(GAME)
+        node.inside = lambda _: twistd_command(node.file, python)
+        return node.start()
+
+    def check_match(self, node_of_old_clients, node_of_new_clients):
+        sides = (("old", sources_of("bcab778b"), node_of_old_clients), ("new", ROOT, node_of_new_clients))
+        outputs = []
+        with ThreadPoolExecutor(4) as pool:
+            for age, sources, node in sides:
+                python = [sys.executable, "-c", PYTHON_PLAYER, node.tcp, f"{age}-python"]
+                javascript = [*javascript_command(sources, JAVASCRIPT_PLAYER), node.websocket, f"{age}-javascript"]
+                outputs += [pool.submit(output_of, *command, cwd=sources) for command in (python, javascript)]
+
+        expected = [{str(n): {"n": n, "x": n * turn} for n in range(2 * turn, 2 * turn + 5)} for turn in range(5)]
+        self.assertEqual([json.loads(output.result()) for output in outputs], [expected] * 4)
+
+    def test_on_a_new_node(self):
+        node = self.start_node(sys.executable)
+        self.check_match(node, node)
+
+    def test_on_an_old_node(self):
+        node = self.start_node(previous_python("bcab778b"))
+        self.check_match(node, node)
+
+    def test_across_an_old_and_a_new_node(self):
+        redis = RedisProcess()
+        self.addCleanup(redis.close)
+        redis.start()
+        old = self.start_node(previous_python("bcab778b"), redis={"address": redis.address})
+        new = self.start_node(sys.executable, redis={"address": redis.address})
+        new.wait_until(lambda: linked(old) and linked(new))
+        self.check_match(new, old)
 
 
 class TrackedJobTests(SynchronousTestCase):
