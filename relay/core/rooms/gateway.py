@@ -139,14 +139,13 @@ class RoomGateway:
             body = msgspec.json.encode(RoomEvent(room, "", "denied"))
             self._leave_room(session, room, Message(kinds.PUSH, rooms.LEFT, body, kinds.JSON))
 
-    def receive(self, node: NodeMask, realm: str, target: Target, message: Message) -> None:
+    def receive(self, node: NodeMask, realm: str, room: str, session_id: str, message: Message) -> None:
         """Handle a message that a room on ``node`` sent to a local session."""
-        room = target.name
         action = message.name
-        session = self._hub.sessions.get(target.text)
+        session = self._hub.sessions.get(session_id)
         if session is None or session.realm.name != realm or room in self._barred.get(session, ()):
             if action == messages.HEARTBEAT:
-                reply_target = Target(ROOM, room, text=target.text, node=node)
+                reply_target = Target(ROOM, room, text=session_id, node=node)
                 self._nodes.send(node, realm, reply_target, Message(kinds.PUSH, messages.AWAY))
             return
 

@@ -98,7 +98,7 @@ class RoomManager:
             lookups = self.checkpoints.lookups
         self._matching = Matchmaker(hub, nodes, random_id, lookups)
         self.host: RoomHost = RoomHost(environment, classes, draining, self.checkpoints)
-        self.gateway = RoomGateway(hub, channels, nodes, connections, self.host.accept_input, lookups)
+        self.gateway: RoomGateway = RoomGateway(hub, channels, nodes, connections, self.host.accept_input, lookups)
         self.procedures = RoomProcedures(hub, self.gateway, nodes, classes, random_id)
 
         hub.system_procedure_guards[rooms.PREFIX] = _check_access
@@ -171,7 +171,7 @@ class RoomManager:
         if message.name in FOR_ROOMS:
             self.host.receive(realm, target.name, target.text, message)
         else:
-            self.gateway.receive(node, realm, target, message)
+            self.gateway.receive(node, realm, target.name, target.text, message)
 
     def asked(self, realm: str, message: Message, reply: Callable[[Message], object]) -> None:
         """Handle an encoded request from another node."""

@@ -51,6 +51,7 @@ CONSTRAINTS: Final = {
     "changes": _FLAG,
     "twice": _FLAG,
 }
+_POSITIONS: Final = {name: position for position, name in enumerate(RoomSettings._fields)}
 _get_settings: Final = attrgetter(*RoomSettings._fields)
 
 
@@ -67,6 +68,9 @@ def instance_settings(room: Room) -> dict[str, Any]:
 
 def effective_settings(room: Room) -> RoomSettings:
     """Return the settings of the room's class, overridden by those of the instance."""
-    settings = RoomSettings(*_get_settings(type(room)))
-    overrides = instance_settings(room)
-    return settings._replace(**overrides) if overrides else settings
+    values = list(_get_settings(type(room)))
+    attributes = vars(room)
+    for name in _POSITIONS.keys() & attributes.keys():
+        if CONSTRAINTS[name].accepts(attributes[name]):
+            values[_POSITIONS[name]] = attributes[name]
+    return RoomSettings._make(values)

@@ -65,7 +65,7 @@ class MemberState:
         """The acknowledged snapshot and all later ones, by tick."""
         self.last_seq = 0
         self.last_view: State | None = None
-        """The value of ``applied_seq`` and the room state that were sent in the latest snapshot.
+        """The value of ``applied_seq`` and the room state as of the latest snapshot.
 
         ``changed_tick`` is the tick at which this pair last changed.
         """
@@ -101,15 +101,16 @@ class SnapshotEncoder:
         self._now = round(now, 4)
         self._whole = whole
         self._cache: dict[tuple[int, int], tuple[msgspec.Raw, list[tuple[str, ...]], Fields, object]] = {}
+        self._last_comparison: tuple[State | None, State | None, bool] = (None, None, False)
 
     def encode_for(self, occupant: MemberState, view: State) -> Message | None:
         """Return the snapshot message for a member, or None if its client is up to date."""
         sent = occupant.sent
         old = sent.get(occupant.base)
-        last_view = occupant.last_view
-        if occupant.last_seq != occupant.applied_seq or (last_view is not view and last_view != view):
-            occupant.last_seq = occupant.applied_seq
-            occupant.last_view = view
+        has_changed = occupant.last_seq != occupant.applied_seq or self._differ(occupant.last_view, view)
+        occupant.last_seq = occupant.applied_seq
+        occupant.last_view = view
+        if has_changed:
             occupant.changed_tick = self._tick
         elif occupant.base >= occupant.changed_tick:
             return None
@@ -144,3 +145,11 @@ class SnapshotEncoder:
             occupant.applied_seq,
         )
         return Message(kinds.PUSH, STATE, _encode(snapshot), kinds.JSON, FLAGS, 0, fields)
+
+    def _differ(self, old: State | None, new: State) -> bool:
+        """Compare two states. Members who see the same state ask about the same pair, which is compared once."""
+        last_old, last_new, differ = self._last_comparison
+        if old is not last_old or new is not last_new:
+            differ = old is not new and old != new
+            self._last_comparison = (old, new, differ)
+        return differ

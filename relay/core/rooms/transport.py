@@ -27,6 +27,7 @@ from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
+    from relay.core.rooms.gateway import RoomGateway
     from relay.core.sessions.session import Session
 
 log = Logger(namespace="relay.rooms")
@@ -39,6 +40,8 @@ _decode_request: Final = msgspec.msgpack.Decoder(NodeRequest).decode
 
 class RoomComponents(Protocol):
     """The local receiver of room messages."""
+
+    gateway: RoomGateway
 
     def told(self, node: NodeMask, realm: str, target: Target, message: Message) -> None:
         """Handle a one-way message from ``node`` for a local room or session."""
@@ -85,15 +88,17 @@ class RoomTransport:
         Return False if no node has the session.
         """
         hub = self._hub
-        node = LOCAL
-        if session not in hub.sessions:
-            if hub.remote_nodes is not None:
-                node = hub.remote_nodes.find_known(realm, Target(internode.SESSION, session))
-            if node == LOCAL:
-                return False
+        if session in hub.sessions:
+            self._components.gateway.receive(LOCAL, realm, room, session, message)
+            return True
+        if hub.remote_nodes is None:
+            return False
+        node = hub.remote_nodes.find_known(realm, Target(internode.SESSION, session))
+        if node == LOCAL:
+            return False
 
         target = Target(internode.ROOM, room, text=session, node=node)
-        if node != LOCAL and message.name == rooms.EVENT:
+        if message.name == rooms.EVENT:
             target = self._include_other_hosts(realm, target)
         self.send(target.node, realm, target, message)
         return True

@@ -15,6 +15,8 @@
 
 /* --- copying ------------------------------------------------------------------------------------------------------ */
 
+#define COLLECTION_SIZE_MIN 16 /* a dictionary of this size probably holds entities of one type */
+
 struct copier {
     PyObject *convert, *layout_of, *unset; /* see copy_state */
     PyTypeObject *struct_base;
@@ -35,6 +37,20 @@ static bool is_scalar(PyObject *value)
 {
     return PyLong_CheckExact(value) || PyFloat_CheckExact(value) || PyUnicode_CheckExact(value) ||
            PyBool_Check(value) || value == Py_None;
+}
+
+/* Return 1 if `value` must be left to `convert`, 0 if not, or -1 after an error. A struct also sets `last_layout`. */
+static int is_foreign(struct copier *copier, PyObject *value)
+{
+    if (copier->last_type != (PyObject *)Py_TYPE(value)) {
+        if (PyDict_CheckExact(value) || PyList_CheckExact(value) || PyTuple_CheckExact(value) || is_scalar(value))
+            return 0;
+        if (!PyObject_TypeCheck(value, copier->struct_base))
+            return 1;
+        Py_XSETREF(copier->last_type, Py_NewRef(Py_TYPE(value)));
+        Py_XSETREF(copier->last_layout, PyObject_CallOneArg(copier->layout_of, copier->last_type));
+    }
+    return copier->last_layout == NULL ? -1 : !PyTuple_CheckExact(copier->last_layout);
 }
 
 static struct builder start_dict(PyObject *previous)
@@ -93,31 +109,28 @@ static PyObject *copy_dict(struct copier *copier, PyObject *source, PyObject *pr
 {
     struct builder builder = start_dict(previous);
     PyObject *key, *value;
-    for (Py_ssize_t position = 0; builder.copy != NULL && PyDict_Next(source, &position, &key, &value);) {
-        if (!PyUnicode_CheckExact(key)) {
-            Py_DECREF(builder.copy);
-            return PyObject_CallOneArg(copier->convert, source);
-        }
+    int foreign = 0;
+    for (Py_ssize_t position = 0; !foreign && builder.copy != NULL && PyDict_Next(source, &position, &key, &value);) {
         Py_INCREF(key);
         Py_INCREF(value);
-        add_item(copier, &builder, key, value);
+        if (!PyUnicode_CheckExact(key))
+            foreign = 1;
+        else if (builder.count == 0 && PyDict_GET_SIZE(source) >= COLLECTION_SIZE_MIN)
+            foreign = is_foreign(copier, value); /* one call of `convert` costs less than one for each entity */
+        if (!foreign)
+            add_item(copier, &builder, key, value);
         Py_DECREF(key);
         Py_DECREF(value);
     }
-    return finish_dict(&builder);
+    if (!foreign)
+        return finish_dict(&builder);
+    Py_DECREF(builder.copy);
+    return foreign < 0 ? NULL : PyObject_CallOneArg(copier->convert, source);
 }
 
+/* Copy a struct that has just passed `is_foreign`. */
 static PyObject *copy_struct(struct copier *copier, PyObject *source, PyObject *previous)
 {
-    if (copier->last_type != (PyObject *)Py_TYPE(source)) {
-        Py_XSETREF(copier->last_type, Py_NewRef(Py_TYPE(source)));
-        Py_XSETREF(copier->last_layout, PyObject_CallOneArg(copier->layout_of, copier->last_type));
-    }
-    if (copier->last_layout == NULL)
-        return NULL;
-    if (!PyTuple_CheckExact(copier->last_layout))
-        return PyObject_CallOneArg(copier->convert, source);
-
     PyObject *layout = Py_NewRef(copier->last_layout); /* a nested struct replaces the copier's */
     struct builder builder = start_dict(previous);
     for (Py_ssize_t index = 0; builder.copy != NULL && index + 1 < PyTuple_GET_SIZE(layout); index += 2) {
@@ -149,17 +162,18 @@ static PyObject *copy_sequence(struct copier *copier, PyObject *source, PyObject
     return PyTuple_CheckExact(source) ? Py_NewRef(source) : PySequence_List(source);
 }
 
-/* Return a copy of `value`. `previous` is what the previous copy has in the same place, or NULL. */
+/* Copy a value other than a scalar. `previous` is what the previous copy has in the same place, or NULL. */
 static PyObject *copy_value(struct copier *copier, PyObject *value, PyObject *previous)
 {
     if (PyList_CheckExact(value) || PyTuple_CheckExact(value))
         return copy_sequence(copier, value, previous);
-    const bool is_dict = PyDict_CheckExact(value);
-    if (!is_dict && !PyObject_TypeCheck(value, copier->struct_base))
-        return PyObject_CallOneArg(copier->convert, value);
+    const int foreign = is_foreign(copier, value);
+    if (foreign)
+        return foreign < 0 ? NULL : PyObject_CallOneArg(copier->convert, value);
 
     if (Py_EnterRecursiveCall(" while copying a state"))
         return NULL;
+    const bool is_dict = PyDict_CheckExact(value);
     PyObject *copy = is_dict ? copy_dict(copier, value, previous) : copy_struct(copier, value, previous);
     Py_LeaveRecursiveCall();
     return copy;
@@ -177,7 +191,7 @@ static PyObject *copy_state(PyObject *module, PyObject *args)
     if (!PyArg_ParseTuple(args, "OOOOO!O", &state, &previous, &copier.convert, &copier.layout_of, &PyType_Type,
                           &copier.struct_base, &copier.unset))
         return NULL;
-    PyObject *copy = copy_value(&copier, state, previous);
+    PyObject *copy = is_scalar(state) ? Py_NewRef(state) : copy_value(&copier, state, previous);
     Py_XDECREF(copier.last_type);
     Py_XDECREF(copier.last_layout);
     return copy;

@@ -220,6 +220,11 @@ class AgreementTests(ExtensionCase):
             expected = outcome(search)
         self.assertEqual(outcome(search), expected)
 
+    def test_every_value_as_the_state_and_as_its_entities(self):
+        for value in (*SCALARS, *ODDITIES, *(kind(0, [1]) for kind in RECORDS)):
+            for state in (value, dict.fromkeys(map(str, range(20)), value)):
+                self.assertEqual(outcome(to_json_state, state), outcome(copy_in_python, state))
+
     def test_deep_state(self):
         old = to_json_state(nested(200, {"x": 1, "y": 1}))
         new = to_json_state(nested(200, {"x": 2}), old)

@@ -1,5 +1,8 @@
 """Checks that the work which a tick shares or skips changes nothing for the players."""
 
+import weakref
+from collections import OrderedDict
+
 import msgspec
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -9,6 +12,7 @@ from relay.rooms import Member, Room
 from relay.test.support.fixtures.rooms import RoomCase
 from relay.wire import binary, kinds, rooms, text
 from relay.wire.message import Message
+from relay.wire.senders import sender_of
 from relay.wire.states.copying import to_json_state
 
 USERS = ("<ann>", "<bob>", "<eve>")
@@ -79,10 +83,23 @@ class PrivacyTests(RoomCase):
     def test_reused_view(self):
         self.check_views_are_private(ReusedView)
 
-    def test_view_at_the_address_of_a_departed_member_gets_its_own_delta(self):
+    def test_no_view_can_take_the_address_of_one_whose_member_has_gone(self):
         encoder = SnapshotEncoder("game.a", 1, 0.0, whole=False)
-        bodies = [encoder.encode_for(occupant(), {"card": card}).body for card in range(20)]
-        self.assertEqual([msgspec.json.decode(body)["state"]["card"] for body in bodies], list(range(20)))
+        view = OrderedDict(card=1)  # A plain dictionary has no weak references.
+        reference = weakref.ref(view)
+        encoder.encode_for(occupant(), view)
+        del view
+        encoder.encode_for(occupant(), {"card": 2})
+        self.assertIsNotNone(reference())
+
+    def test_change_in_one_view_sends_nothing_to_the_others(self):
+        members = [occupant() for _ in range(3)]
+        for tick, cards in ((1, "aaa"), (2, "aba")):
+            encoder = SnapshotEncoder("game.a", tick, 0.0, whole=False)
+            sent = [encoder.encode_for(member, {"card": card}) for member, card in zip(members, cards, strict=True)]
+            for member in members:
+                member.confirmed(tick)
+        self.assertEqual([message is not None for message in sent], [False, True, False])
 
 
 class OwnBodyTests(SynchronousTestCase):
@@ -95,7 +112,9 @@ class OwnBodyTests(SynchronousTestCase):
     def test_snapshot_is_encoded_like_any_message(self):
         message = snapshot_of({"text": 'é\n"'})
         self.assertIn(kinds._OWN_JSON, message.fields)
-        for change in ({}, {"flags": 0}, {"seq": 1}, {"fields": message.fields | {kinds.TTL_MS: 5}}):
+        fields = message.fields | {kinds.TTL_MS: 5}
+        sender = sender_of("default", "ann", "s1", "")
+        for change in ({}, {"flags": 0}, {"seq": 1}, {"fields": fields}, {"sender": sender}):
             self.assert_mark_changes_nothing(msgspec.structs.replace(message, **change))
 
     def test_state_that_is_too_deep_is_not_inlined(self):
@@ -127,6 +146,16 @@ class InputTests(RoomCase):
             for more in (b"", b',"seq":1', b',"deadline_ms":1', b',"user":"bob"'):
                 with_unknown_key = text.decode_json(INPUT % (key + more + b',"unknown":1'))
                 self.assertEqual(text.decode_json(INPUT % (key + more)), with_unknown_key)
+
+    def test_other_flags_are_kept(self):
+        message = text.decode_json(INPUT.replace(b'"unreliable",', b"") % b'"conflation_key":"a"')
+        self.assertEqual(message.flags, kinds.LATEST)
+
+    def test_other_fields_are_checked(self):
+        ann = self.player("ann")
+        fields = {"conflation_key": "a", "metadata": {"relay.role": "admin"}}
+        seq = ann.client.send(kinds.PUSH, rooms.INPUT, {"room": ann.join()}, **fields)
+        self.assertRaises(errors.BadBody, ann.answer, seq)
 
     def test_malformed_key_is_refused(self):
         for value in (b"1", b'"a","conflation_key":"a"', b'"%b"' % (b"a" * 70_000)):
