@@ -16,7 +16,7 @@ from relay.cluster.slots.interfaces import AppliedEntry
 from relay.cluster.slots.manager import SlotGroup, SlotManager
 from relay.errors import RelayError
 from relay.interfaces.records import QueuePut, QueueSettlement, QueueState
-from relay.interfaces.slot_commands import ImportRecords, Pause, Puts, Settles
+from relay.interfaces.slot_commands import ImportRecords, Pause, PurgeQueue, Puts, Settles
 
 log = Logger(namespace="relay.cluster.slots.leading")
 
@@ -38,6 +38,9 @@ class QueueRunner(Protocol):
 
     def on_late_settlement(self, settle: QueueSettlement) -> None:
         """Handle the settlement of a message (such as an acknowledgement) that the previous leader proposed."""
+
+    def on_late_purge(self, realm: str, queue: str) -> None:
+        """Handle a purge that the previous leader proposed."""
 
     def paused(self, realm: str, queue: str, paused: bool) -> None:
         """Handle a pause or resumption that the previous leader proposed."""
@@ -105,6 +108,8 @@ class LedQueues:
         operation = entry.command.operation
         if type(operation) is Pause:
             self.notify_runner(operation)
+        elif type(operation) is PurgeQueue:
+            self._runner.on_late_purge(operation.realm, operation.queue)
         elif type(operation) in (Puts, Settles):
             for change in entry.batch:
                 self.notify_runner(change)

@@ -8,6 +8,7 @@ cancel          offset, key_digest, running          cancels a job
 run             offset                               makes a job due
 workers         after_worker, limit                  lists the consumers
 status          offset, key_digest, version, wait_s  tells the status of the job with this handle
+changes         version (an epoch), after, wait_s    lists the idle jobs that may have changed
 cancel_tracked  offset, key_digest, running          cancels the job with this handle
 purge_results                                        deletes the records of how tracked jobs have ended
 
@@ -26,6 +27,7 @@ from twisted.logger import Logger
 from relay import errors
 from relay.core.queues._job_changes import cancel_job, run_job_now
 from relay.core.queues._job_listing import find_jobs, list_workers, load_item, show_job
+from relay.core.queues.tracking.followers import LogPosition
 from relay.core.queues.tracking.labels import handle_digest_of
 from relay.core.queues.tracking.status import TrackedJob
 from relay.wire import kinds
@@ -80,7 +82,7 @@ class JobCommands:
 
     def handles(self, op: str) -> bool:
         """Return whether ``op`` is one of these commands."""
-        return op in ("status", "purge_results") or op in self._ops
+        return op in ("status", "changes", "purge_results") or op in self._ops
 
     def execute(self, session: Session, message: Message, name: str) -> None:
         """Start the command in ``message`` on the queue with this stored name, and reply when it has finished."""
@@ -89,20 +91,33 @@ class JobCommands:
 
     async def _run_and_reply(self, session: Session, message: Message, name: str, command: JobCommand) -> None:
         try:
-            result = await self._run(session.realm.name, name, command)
+            reply = await self.run(session.realm.name, name, command)
         except errors.RelayError as error:
             self._hub.send_error(session, message, error)
         except Exception:  # noqa: BLE001 - logged, and the caller would otherwise wait for ever
             log.failure("the command {op} on queue {queue} has failed", op=command.op, queue=name)
             self._hub.send_error(session, message, errors.InternalError("the command has failed; see the node's log"))
         else:
-            session.send(write(kinds.REPLY, result, message.seq))
+            reply.seq = message.seq
+            session.send(reply)
+
+    async def run(self, realm: str, name: str, command: JobCommand) -> Message:
+        """Run a command on the queue with this stored name, and return the reply. Raises ``RelayError``."""
+        if command.op != "status":
+            return write(kinds.REPLY, await self._run(realm, name, command))
+
+        assert command.key_digest
+        job = TrackedJob(self._registry, realm, name, command.offset, command.key_digest)
+        status = await job.next_status(command.version, command.wait_s)
+        reply = write(kinds.REPLY, status.reply)
+        if status.position is not None:
+            # Nodes of every version pass only the body on to the follower.
+            reply.fields = {kinds.EPOCH: status.position.epoch, kinds.OFFSET: status.position.offset}
+        return reply
 
     async def _run(self, realm: str, name: str, command: JobCommand) -> Result:
-        if command.op == "status":
-            assert command.key_digest
-            job = TrackedJob(self._registry, realm, name, command.offset, command.key_digest)
-            return await job.next_status(command.version, command.wait_s)
+        if command.op == "changes":
+            return await self._list_changes(realm, name, command)
         if command.op == "purge_results":
             return {"removed": await self._registry.job_ends.purge(realm, name)}
 
@@ -114,6 +129,15 @@ class JobCommands:
             # A leader that has been replaced lacks the jobs that were enqueued since.
             await self._registry.freshness.confirm(realm, name)
         return {"outcome": "gone"}
+
+    async def _list_changes(self, realm: str, name: str, command: JobCommand) -> Result:
+        followers = self._registry.followers
+        after = LogPosition(command.version, command.after)
+        await followers.wait_for_changes(realm, name, after, command.wait_s)
+        if self._registry.freshness is not None:
+            # The reply vouches for all jobs that it does not name, and a replaced leader hears of no change.
+            await self._registry.freshness.confirm(realm, name)
+        return {"offsets": followers.list_changes(realm, name, after)}
 
     async def _cancel(self, queue: Queue, command: JobCommand) -> Result:
         return await cancel_job(queue, command.offset, command.key_digest, running=command.running)

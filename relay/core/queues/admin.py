@@ -151,6 +151,7 @@ class QueueAdmin:
         registry.flush()  # so that messages enqueued before the purge are purged too
 
         def purged(count: int | errors.RelayError) -> None:
+            registry.followers.notify_queues(lambda *key: key == (session.realm.name, name))
             if isinstance(count, errors.RelayError):
                 self._hub.send_error(session, message, count)
                 return

@@ -408,7 +408,7 @@ class Queue:
         registry.wheel.add(entry, consumer.lease_s)
         registry.metrics.queue_delivered += 1
         self.counts.delivered += 1
-        if registry.followers.waiting:
+        if registry.followers.waiting or registry.followers.logs:
             registry.followers.notify(self, entry.number)
 
         try:

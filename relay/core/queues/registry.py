@@ -35,7 +35,7 @@ from relay.core.queues.shares import Stored, take_share
 from relay.core.queues.tracking.ends import JobEnds
 from relay.core.queues.tracking.followers import Followers
 from relay.core.queues.window import OVERHEAD_BYTES, MemoryUsage
-from relay.interfaces.records import END_LOG_PREFIX, RETRY, QueuePut, QueueSettlement, QueueState
+from relay.interfaces.records import ACKED, END_LOG_PREFIX, RETRY, QueuePut, QueueSettlement, QueueState
 from relay.util.iteration_end import next_iteration_scheduler
 from relay.util.log_throttle import LogThrottle
 from relay.wire import names
@@ -165,6 +165,7 @@ class QueueRegistry:
     def _clock_set(self, by_s: float) -> None:
         for queue in list(self.queues.values()):
             self.loader.clock_set(queue, int(by_s * 1000))
+        self.followers.notify_queues(lambda realm, name: True)
 
     # --- queues ---------------------------------------------------------------------------------------------------
 
@@ -392,6 +393,8 @@ class QueueRegistry:
             error = settlement.error
             if error is None:
                 queue.confirmed_at_s = sent_at_s
+                if entry.may_be_tracked and settlement.action == ACKED:
+                    self.job_ends.recent.note_deleted(queue, entry.number)
             elif not isinstance(error, errors.NotFound):
                 _log_settlement_error(self._throttle, queue, error)
                 if error.temporary and done is None and settlement.action != RETRY:
@@ -401,7 +404,7 @@ class QueueRegistry:
                     continue
 
             self.settlement_handler.settled(settlement, entry)
-            if self.followers.waiting:
+            if self.followers.waiting or self.followers.logs:
                 self.followers.notify(queue, entry.number)
             if done is not None:
                 # NotFound counts as success: the message has expired or was purged.

@@ -114,3 +114,4 @@ def _record_claim(consumer: Consumer, number: int) -> None:
     if consumer.claimed is None:
         consumer.claimed = set()
     consumer.claimed.add(number)
+    consumer.queue.registry.followers.notify(consumer.queue, number)

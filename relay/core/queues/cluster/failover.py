@@ -70,12 +70,20 @@ class QueueFailover:
             for consumer in self._queues.hosted.forget(queue):
                 consumer.session.send(Message(kinds.UNCONSUME, consumer.name))
         self._queues.registry.job_ends.forget(theirs)
+        self._queues.registry.followers.notify_queues(theirs)
         self._host.handed_over()
 
     def on_late_put(self, put: QueuePut) -> None:
         """Add a message that the previous leader enqueued, but that was stored only after this node took over."""
-        if not put.queue.startswith(END_LOG_PREFIX):
+        if put.queue.startswith(END_LOG_PREFIX):
+            self._queues.registry.job_ends.recent.clear()
+        else:
             self._queues.registry.get(put.realm, put.queue).stored(put)
+
+    def on_late_purge(self, realm: str, queue: str) -> None:
+        """Let followers see a purge of jobs or results that the previous leader submitted to the Raft log."""
+        self._queues.registry.job_ends.recent.clear()
+        self._queues.registry.followers.notify_queues(lambda *key: key == (realm, queue))
 
     def paused(self, realm: str, queue: str, paused: bool) -> None:
         """Pause or resume a queue because of a command that the previous leader submitted to the Raft log."""
@@ -89,7 +97,10 @@ class QueueFailover:
         Without this, the new leader would deliver the settled message again.
         """
         queue = self._queues.registry.find(settle.realm, settle.queue)
-        if queue is None or settle.action not in (ACKED, DEAD):
+        if queue is None:
+            return
+        self._queues.registry.followers.notify(queue, settle.number)
+        if settle.action not in (ACKED, DEAD):
             return
         queue.waiting = max(0, queue.waiting - 1)
         if settle.action == DEAD:

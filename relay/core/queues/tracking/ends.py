@@ -29,6 +29,7 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.core.queues.reads import read_item, read_items
+from relay.core.queues.tracking.recent_ends import RecentEnds
 from relay.core.queues.tracking.refusals import RefusedResults
 from relay.interfaces.records import END_LOG_PREFIX, PRIORITY_DEFAULT, QueueItem, QueuePut, is_end
 from relay.util.log_throttle import LogThrottle
@@ -144,6 +145,7 @@ class JobEnds:
         self._sweeps = TimerCall(self._sweep)
         self._throttle = LogThrottle(registry.clock, WARNING_INTERVAL_S, WARNINGS_MAX)
         self.writing = 0
+        self.recent = RecentEnds(registry.wheel)
         self.refusals = RefusedResults(registry.clock)
 
     def record(
@@ -178,7 +180,11 @@ class JobEnds:
             self.writing -= 1
             if put.error is None:
                 self.refusals.note_stored(queue.realm, queue.name, len(put.frame))
+                # A former leader would not hear of a purge, and may lead again by the time that a follower asks.
+                if self._registry.find(queue.realm, queue.name) is queue:
+                    self.recent.add(queue, end, expires_ms)
             else:
+                self.recent.clear()  # The record may be stored all the same, and replace that of an earlier run.
                 self._log_failure(queue, put.error)
                 if isinstance(put.error, errors.Full):
                     self.refusals.note_refused(queue.realm, queue.name, len(put.frame))
@@ -203,6 +209,7 @@ class JobEnds:
         purged: Deferred[int | errors.RelayError] = Deferred()
         self._registry.store.purge(realm, end_log_of(realm, queue), False, purged.callback)
         outcome = await purged
+        self.recent.clear()
         if isinstance(outcome, errors.RelayError):
             raise outcome
 
@@ -253,6 +260,7 @@ class JobEnds:
         """Drop the indexes of the queues for which ``is_lost(realm, name)`` is true. Their store may lose records."""
         for key in [key for key in self._indexes if is_lost(*key)]:
             self._drop_index(key)
+        self.recent.clear()
         self.refusals.hand_over(is_lost)
 
     def _drop_index(self, key: tuple[str, str]) -> None:

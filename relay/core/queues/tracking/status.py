@@ -11,8 +11,9 @@ only the message that its handler has made public.
 
 from __future__ import annotations
 
+import math
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import attrs
 from msgspec import Raw
@@ -21,14 +22,36 @@ from relay import errors
 from relay.core.queues._job_listing import holder_of, load_item, state_of
 from relay.core.queues.tracking.labels import handle_digest_of
 from relay.core.queues.tracking.messages import message_of
-from relay.core.queues.window import CANCELLED_MARK
+from relay.core.queues.window import CANCELLED_MARK, LEASED
 from relay.wire.job_tracking import FINAL_STATES, WAIT_S_MAX
 
 if TYPE_CHECKING:
     from relay.core.queues.queue import Queue
     from relay.core.queues.registry import QueueRegistry
+    from relay.core.queues.tracking.ends import JobEnd
+    from relay.core.queues.tracking.followers import LogPosition
+    from relay.interfaces.records import QueueItem
 
-Status = dict[str, Any]
+EXPIRY_MARGIN_MS: Final = 5000
+"""For this long before a job expires, every request reads it, because the store's clock decides when it is gone."""
+
+
+@attrs.define
+class Status:
+    """What a search has found out about a job.
+
+    Attributes:
+        reply: What a follower is told.
+        changes_at_ms: When the job becomes due or expires.
+        steady_until_ms: Before this time, the status cannot change without a call to ``Followers.notify``. It is 0 for
+            the short-lived states in which it can, such as that of a job whose lease has expired.
+        position: If the job has been marked as idle, the place in the change log after which its next change will be.
+    """
+
+    reply: dict[str, Any]
+    changes_at_ms: float = math.inf
+    steady_until_ms: float = 0
+    position: LogPosition | None = None
 
 
 @attrs.frozen
@@ -43,19 +66,42 @@ class TrackedJob:
 
     async def next_status(self, known_version: str, wait_s: float) -> Status:
         """Return the status as soon as it differs from a known one, or after ``wait_s``. Raises ``RelayError``."""
-        clock = self.registry.clock
-        deadline_s = clock.seconds() + wait_s
+        registry = self.registry
+        deadline_s = registry.clock.seconds() + wait_s
         while True:
-            remaining_s = max(0.0, deadline_s - clock.seconds())
+            remaining_s = max(0.0, deadline_s - registry.clock.seconds())
             # Watching begins before the read, so that a change during the read is not missed.
-            with self.registry.followers.watching(self.realm, self.name, self.number, remaining_s) as changed:
+            with registry.followers.watching(self.realm, self.name, self.number) as watch:
                 status = await self._read_status()
-                if status["version"] != known_version or status["state"] in FINAL_STATES or not remaining_s:
+                if status.reply["version"] != known_version or status.reply["state"] in FINAL_STATES:
                     return status
-                await changed
+                if remaining_s:
+                    timeout_s = min(deadline_s - registry.clock.seconds(), self._seconds_until(status.changes_at_ms))
+                    await watch.wait(timeout_s)
+                    if not watch.has_changed and registry.freshness is not None:
+                        await registry.freshness.confirm(self.realm, self.name)
+
+                steady_s = 0.0 if watch.has_changed else self._seconds_until(status.steady_until_ms)
+                if steady_s > 0:
+                    status.position = registry.followers.mark_idle(self.realm, self.name, self.number, steady_s)
+                if steady_s > 0 or not remaining_s:
+                    return status
+
+    def _seconds_until(self, time_ms: float) -> float:
+        return (time_ms - self.registry.now_ms()) / 1000
+
+    def _find_recent_end(self) -> JobEnd | None:
+        now_ms = self.registry.now_ms()
+        return self.registry.job_ends.recent.find(self.realm, self.name, self.number, self.digest, now_ms)
 
     async def _read_status(self) -> Status:
         freshness = self.registry.freshness
+        end = self._find_recent_end()
+        if end is not None:
+            if freshness is not None:
+                await freshness.confirm(self.realm, self.name)  # A successor may have purged the results.
+            return _describe(end.state, end.deliveries, result=end.result)
+
         queue = self._find_queue()
         if freshness is None or queue is None or freshness.check(queue):
             status = await self._search()
@@ -93,7 +139,10 @@ class TrackedJob:
         entry = queue.find_entry(self.number)
         if entry is None or holder_of(queue, self.number) is None or not self._is_mine(entry.frame):
             return None
-        return _describe("stopping" if entry.is_cancelled else "running", entry.deliveries, progress=entry.progress)
+        status = _describe("stopping" if entry.is_cancelled else "running", entry.deliveries, progress=entry.progress)
+        if entry.state == LEASED and not entry.is_cancelled:
+            status.steady_until_ms = math.inf
+        return status
 
     async def _search_store(self, queue: Queue) -> Status | None:
         item = await load_item(queue, self.number)
@@ -109,7 +158,7 @@ class TrackedJob:
         if not self._is_mine(item.frame):
             return None
         if item.last_error != CANCELLED_MARK:
-            return _describe(state_of(queue, item, self.registry.now_ms()), item.deliveries)
+            return _describe_stored(queue, item, self.registry.now_ms())
 
         # The job stays for a while to block its ordering key, but only a consumer's late claim can still complete it.
         takeover = queue.takeover
@@ -121,8 +170,8 @@ class TrackedJob:
         """Wait while the job may have been deleted by a cancellation that has not been recorded yet."""
         if self.number not in (queue.withheld or ()):
             return
-        with self.registry.followers.watching(self.realm, self.name, self.number, WAIT_S_MAX) as changed:
-            await changed
+        with self.registry.followers.watching(self.realm, self.name, self.number) as watch:
+            await watch.wait(WAIT_S_MAX)
         if self.number in (queue.withheld or ()):
             raise errors.Unavailable(f"another request is changing job {self.number}; try again")
 
@@ -130,14 +179,25 @@ class TrackedJob:
         return handle_digest_of(self.name, frame) == self.digest
 
 
+def _describe_stored(queue: Queue, item: QueueItem, now_ms: int) -> Status:
+    state = state_of(queue, item, now_ms)
+    status = _describe(state, item.deliveries)
+    if state != "running":
+        due_ms = item.due_ms if item.due_ms > now_ms else math.inf
+        expires_ms = item.expires_ms or math.inf
+        status.changes_at_ms = min(due_ms, expires_ms) if expires_ms > now_ms else due_ms
+        status.steady_until_ms = min(due_ms, expires_ms - EXPIRY_MARGIN_MS)
+    return status
+
+
 def _describe(state: str, deliveries: int = 0, progress: bytes = b"", result: bytes = b"", message: str = "") -> Status:
     # The version depends only on the content, so it means the same to every leader.
     version = blake2b(b"%b %d %b" % (state.encode(), deliveries, progress), digest_size=8).hexdigest()
-    status: Status = {"state": state, "deliveries": deliveries, "version": version}
+    reply: dict[str, Any] = {"state": state, "deliveries": deliveries, "version": version}
     if progress:
-        status["progress"] = Raw(progress)
+        reply["progress"] = Raw(progress)
     if result:
-        status["result"] = Raw(result)
+        reply["result"] = Raw(result)
     if message:
-        status["message"] = message
-    return status
+        reply["message"] = message
+    return Status(reply)

@@ -13,7 +13,7 @@ from relay.cluster.slots.manager import slot_number
 from relay.config import Config
 from relay.config.queues import QueueLimits
 from relay.core.authorization import access_requests_of
-from relay.core.queues.tracking import ends, refusals, results
+from relay.core.queues.tracking import ends, recent_ends, refusals, results
 from relay.core.queues.window import CANCELLED_MARK
 from relay.node.deployment import choose_deployment
 from relay.redis.state.keyspace import partition_of
@@ -74,6 +74,9 @@ class TrackedCase(JobCase):
         self.finish_work()
         return self.worker.reply_to(seq)
 
+    def forget_recent_ends(self):
+        self.core.pass_time(recent_ends.KEEP_S + 0.1)
+
     def restart(self):
         self.core = QueueCore(self.rule, store=self.core.queue_store)
         self.core.clock.advance(EPOCH_S)
@@ -120,11 +123,13 @@ class StatusTests(TrackedCase):
         jobs = [self.start_job(), *(self.track() for _ in range(6))]
         for job in jobs[::2] + jobs[1::2]:
             self.report(kinds.ACK, job, result=job.offset)
+        self.forget_recent_ends()
         self.assertEqual([self.request(job)["result"] for job in jobs], [job.offset for job in jobs])
 
     def test_expired_result_frees_its_space_and_its_index(self):
         job = self.start_job()
         self.report(kinds.ACK, job, result=1)
+        self.forget_recent_ends()
         self.request(job)
         self.core.set_clock(DAY_S)
         self.core.pass_time(ends.SWEEP_S + 1)
@@ -158,7 +163,8 @@ class StatusTests(TrackedCase):
     def test_indexed_result_is_gone_when_it_expires(self):
         job = self.start_job()
         self.report(kinds.ACK, job, result=1)
-        self.core.set_clock(DAY_S - 1)
+        self.forget_recent_ends()
+        self.core.set_clock(DAY_S - recent_ends.KEEP_S - 1)
         self.assertEqual(self.state(job), "done")
         self.core.pass_time(2)
         self.assertEqual(self.state(job), "gone")
@@ -166,6 +172,7 @@ class StatusTests(TrackedCase):
     def test_index_that_outlives_one_sweep_is_freed_by_a_later_one(self):
         job = self.start_job()
         self.report(kinds.ACK, job)
+        self.forget_recent_ends()
         self.request(job)
         self.core.pass_time(ends.SWEEP_S + 1)
         self.core.set_clock(DAY_S)
@@ -177,6 +184,7 @@ class StatusTests(TrackedCase):
         jobs = [self.start_job(), self.track(), self.track()]
         for job in jobs:
             self.report(kinds.ACK, job)
+        self.forget_recent_ends()
         self.request(jobs[0])
         (index,) = self.core.queues.registry.job_ends._indexes.values()
         self.assertEqual([len(page.jobs) for page in index.pages], [2, 1])
@@ -201,8 +209,8 @@ class StatusTests(TrackedCase):
 
     def test_answered_request_does_not_keep_its_session_in_memory(self):
         self.request(self.track())
-        requests = self.core.queues._handle_requests
-        self.assertEqual([*requests._pending_by_client, *requests._pending_by_user], [])
+        counts = self.core.queues._handle_requests._forwarder.counts
+        self.assertEqual([*counts.by_client, *counts.by_user], [])
 
 
 class AccessTests(TrackedCase):
@@ -224,6 +232,8 @@ class AccessTests(TrackedCase):
     def test_wrong_handle_finds_no_result(self):
         job = self.start_job()
         self.report(kinds.ACK, job, result=1)
+        self.assert_hidden(job)
+        self.forget_recent_ends()
         self.assert_hidden(job)
 
     def test_wrong_cancel_key_stops_no_running_job(self):
@@ -562,6 +572,8 @@ class SlowStoreTests(TrackedCase):
         self.worker = self.core.worker()
         self.report(kinds.ACK, job, result="second")
         self.assertEqual(self.request(job)["result"], "second")
+        self.forget_recent_ends()
+        self.assertEqual(self.request(job)["result"], "second")
 
     def test_successor_waits_for_the_result(self):
         job = self.start_job(ordering_key="ann")
@@ -659,6 +671,63 @@ class SlowStoreTests(TrackedCase):
             self.core.later.answer()
             self.core.pass_time(WAIT_S_MAX)
         self.assertEqual(self.answers(), ["unavailable"])
+
+
+class RecentEndTests(TrackedCase):
+    rule = replace(RULE, result_ttl_s=2)
+    later = True
+
+    def setUp(self):
+        super().setUp()
+        self.recent = self.core.queues.registry.job_ends.recent
+        self.job = self.start_job()
+
+    def test_end_is_told_without_a_read(self):
+        self.report(kinds.ACK, self.job, result=1)
+        self.ask(self.job)
+        self.assertEqual([status["result"] for status in self.answers()], [1])
+
+    def test_job_runs_until_both_writes_are_stored(self):
+        self.worker.send(kinds.ACK, "jobs", {"result": 1}, offset=self.job.offset)
+        for _ in range(3):
+            self.core.turn()
+            self.ask(self.job)
+            self.core.later.advance()
+        self.assertEqual([status["state"] for status in self.answers()], ["running", "running", "done"])
+
+    def store_only_the_result(self):
+        self.worker.send(kinds.ACK, "jobs", {"result": 1}, offset=self.job.offset)
+        self.core.later.advance()
+        self.core.later.error = errors.Unavailable("the disk is gone")
+        self.finish_work()
+        self.core.later.error = None
+
+    def test_job_whose_deletion_fails_is_not_done(self):
+        self.store_only_the_result()
+        self.assertEqual(self.state(self.job), "waiting")
+
+    def test_later_failure_does_not_make_an_earlier_result_count(self):
+        self.store_only_the_result()
+        self.queue.find_entry(self.job.offset).due_ms = 0
+        self.queue.find_entry(self.job.offset).expire()
+        self.report(kinds.NACK, self.job, dead=True)
+        self.assertEqual(self.state(self.job), "dead")
+
+    def test_end_is_gone_when_its_record_expires(self):
+        self.report(kinds.ACK, self.job, result=1)
+        self.core.pass_time(2.1)
+        self.assertEqual(self.state(self.job), "gone")
+
+    def test_memory_is_bounded(self):
+        self.patch(recent_ends, "BYTES_MAX", 3000)
+        for job in (self.job, self.track(), self.track()):
+            self.report(kinds.ACK, job, result="x" * 1000)
+        self.assertLessEqual(self.recent.bytes, 3000)
+
+    def test_memory_is_freed(self):
+        self.report(kinds.ACK, self.job, result=1)
+        self.forget_recent_ends()
+        self.assertEqual(self.recent.bytes, 0)
 
 
 class CancelRunningTests(TrackedCase):
