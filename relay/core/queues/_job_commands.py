@@ -94,18 +94,23 @@ class JobCommands:
             reply = await self.run(session.realm.name, name, command)
         except errors.RelayError as error:
             self._hub.send_error(session, message, error)
-        except Exception:  # noqa: BLE001 - logged, and the caller would otherwise wait for ever
-            log.failure("the command {op} on queue {queue} has failed", op=command.op, queue=name)
-            self._hub.send_error(session, message, errors.InternalError("the command has failed; see the node's log"))
         else:
             reply.seq = message.seq
             session.send(reply)
 
     async def run(self, realm: str, name: str, command: JobCommand) -> Message:
         """Run a command on the queue with this stored name, and return the reply. Raises ``RelayError``."""
-        if command.op != "status":
+        try:
+            if command.op == "status":
+                return await self._show_status(realm, name, command)
             return write(kinds.REPLY, await self._run(realm, name, command))
+        except errors.RelayError:
+            raise
+        except Exception:  # noqa: BLE001 - logged, and the caller would otherwise wait for ever
+            log.failure("the command {op} on queue {queue} has failed", op=command.op, queue=name)
+            raise errors.InternalError("the command has failed; see the node's log") from None
 
+    async def _show_status(self, realm: str, name: str, command: JobCommand) -> Message:
         assert command.key_digest
         job = TrackedJob(self._registry, realm, name, command.offset, command.key_digest)
         status = await job.next_status(command.version, command.wait_s)

@@ -64,6 +64,7 @@ class QueueAdmin:
         self._hub = hub
         self._registry = registry
         self._jobs = JobCommands(hub, registry)
+        self.run_job_command = self._jobs.run
         self._ops: dict[str, Callable[[Session, Message, str, QueueCommand], None]] = {
             "info": self._info,
             "peek": self._peek,

@@ -63,7 +63,7 @@ class Queues:
         self.sessions: QueueSessions | QueueProxy = hosted
         """The object to notify of session lifecycle events."""
         self.schedules = Scheduler(hub, self.put)
-        self._handle_requests = HandleRequests(hub, self.handle)
+        self._handle_requests = HandleRequests(hub, self)
         self._early: deque[tuple[Session, Message]] | None = None
         self._early_bytes = 0
         self._sequencer = sequencer

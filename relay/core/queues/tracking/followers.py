@@ -1,8 +1,8 @@
 """Wakes the requests that are waiting for a tracked job to change, and logs the changes of idle jobs.
 
-A job is *idle* once a request has waited for it in vain. The reply then carries a position in the queue's change log,
-and the leader promises to log the job's next change after that position. The follower's node can thus ask about all
-idle jobs of a queue with one request; see ``idle_jobs``.
+A job is *idle* if it is in a backlog, or a request has waited for it in vain. Its status then carries a position in the
+queue's change log, and the leader promises to log the job's next change after that position. The follower's node can
+thus ask about all idle jobs of a queue with one request; see ``idle_jobs``.
 
 A log may name a job that has not changed, and may be dropped at any time. Both only make followers ask again.
 """

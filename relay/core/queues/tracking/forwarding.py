@@ -6,7 +6,7 @@ When half of that is in use, they no longer wait for a change, and followers pol
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Hashable
 from typing import TYPE_CHECKING, Final
 
 from relay import errors
@@ -20,6 +20,7 @@ from relay.wire.message import Message
 if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.queues._job_commands import JobCommand
+    from relay.core.queues.queues import Queues
     from relay.core.sessions.session import Session
 
 LIMIT_FACTOR: Final = 0.5
@@ -81,21 +82,25 @@ def _decrement(counts: dict[Hashable, int], key: Hashable) -> None:
 
 
 class Forwarder:
-    """Sends commands in the node's own name. ``dispatch`` passes a queue frame to the queue's leader."""
+    """Sends commands in the node's own name."""
 
-    def __init__(self, hub: Hub, dispatch: Callable[[Session, Message], None]) -> None:
+    def __init__(self, hub: Hub, queues: Queues) -> None:
         self._hub = hub
-        self._dispatch = dispatch
+        self._queues = queues
         self.counts = RequestCounts(hub, LIMIT_FACTOR)
 
     async def ask_leader(
         self, client: Hashable, user: Hashable, realm: str, queue: str, command: JobCommand
     ) -> Message:
         """Return the leader's reply to a command, which counts for a client and a user. Raises ``RelayError``."""
-        helper = InternalSession(self._hub, helper_identity(realm, _ALL_QUEUES))
+        queues = self._queues
         self.counts.add(client, user)
         try:
-            reply = helper.request(self._dispatch, write(kinds.QUEUE_KIND, command, SEQ, queue))
+            # Only a frame can be routed, buffered during start-up, or shown in a trace.
+            if queues.proxy is None and queues.opened and self._hub.on_accepted is None:
+                return await queues.admin.run_job_command(realm, queue, command)
+            helper = InternalSession(self._hub, helper_identity(realm, _ALL_QUEUES))
+            reply = helper.request(queues.handle, write(kinds.QUEUE_KIND, command, SEQ, queue))
             return reply if isinstance(reply, Message) else await reply
         except errors.Unavailable as error:
             error.temporary = True  # A store's error may be final for one leader, but a follower can ask the next.

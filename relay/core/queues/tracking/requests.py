@@ -6,7 +6,6 @@ A handle is the only right that a client needs, within its own realm. The leader
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Annotated, Literal
 
 import msgspec
@@ -27,6 +26,7 @@ from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
+    from relay.core.queues.queues import Queues
     from relay.core.sessions.session import Session
 
 
@@ -45,12 +45,16 @@ class HandleRequest(msgspec.Struct, frozen=True):
     running: bool = True
 
 
-class HandleRequests:
-    """Serves the holders of handles. ``dispatch`` passes a queue frame to the queue's leader."""
+class _StatusVersion(msgspec.Struct):
+    version: str
 
-    def __init__(self, hub: Hub, dispatch: Callable[[Session, Message], None]) -> None:
+
+class HandleRequests:
+    """Serves the holders of handles."""
+
+    def __init__(self, hub: Hub, queues: Queues) -> None:
         self._hub = hub
-        self._forwarder = Forwarder(hub, dispatch)
+        self._forwarder = Forwarder(hub, queues)
         self._parking = Parking(hub, self._forwarder, self._resume)
 
     def handle(self, session: Session, message: Message) -> None:
@@ -95,7 +99,7 @@ class HandleRequests:
 
         epoch = reply.get(kinds.EPOCH)
         if epoch:
-            job = IdleJob(request.handle, request.version, reply.body)
+            job = IdleJob(request.handle, read(reply, _StatusVersion).version, reply.body)
             self._parking.jobs.remember(realm, handle, job, LogPosition(epoch, reply.get(kinds.OFFSET, 0)))
         if message.seq:
             session.send(Message(kinds.REPLY, body=reply.body, codec=reply.codec, seq=message.seq))

@@ -32,8 +32,10 @@ if TYPE_CHECKING:
     from relay.core.queues.tracking.followers import LogPosition
     from relay.interfaces.records import QueueItem
 
-EXPIRY_MARGIN_MS: Final = 5000
+EXPIRY_MARGIN_MS: Final = 1000
 """For this long before a job expires, every request reads it, because the store's clock decides when it is gone."""
+BACKLOG_MIN: Final = 100
+"""In a queue with this many jobs, one that has not started is taken for idle at once, which saves a second read."""
 
 
 @attrs.define
@@ -45,12 +47,14 @@ class Status:
         changes_at_ms: When the job becomes due or expires.
         steady_until_ms: Before this time, the status cannot change without a call to ``Followers.notify``. It is 0 for
             the short-lived states in which it can, such as that of a job whose lease has expired.
+        is_in_backlog: Whether the job has not started, and its queue is long.
         position: If the job has been marked as idle, the place in the change log after which its next change will be.
     """
 
     reply: dict[str, Any]
     changes_at_ms: float = math.inf
     steady_until_ms: float = 0
+    is_in_backlog: bool = False
     position: LogPosition | None = None
 
 
@@ -73,9 +77,11 @@ class TrackedJob:
             # Watching begins before the read, so that a change during the read is not missed.
             with registry.followers.watching(self.realm, self.name, self.number) as watch:
                 status = await self._read_status()
-                if status.reply["version"] != known_version or status.reply["state"] in FINAL_STATES:
+                is_news = status.reply["version"] != known_version or status.reply["state"] in FINAL_STATES
+                if is_news and not status.is_in_backlog:
                     return status
-                if remaining_s:
+                should_wait = remaining_s > 0 and not is_news
+                if should_wait:
                     timeout_s = min(deadline_s - registry.clock.seconds(), self._seconds_until(status.changes_at_ms))
                     await watch.wait(timeout_s)
                     if not watch.has_changed and registry.freshness is not None:
@@ -84,7 +90,7 @@ class TrackedJob:
                 steady_s = 0.0 if watch.has_changed else self._seconds_until(status.steady_until_ms)
                 if steady_s > 0:
                     status.position = registry.followers.mark_idle(self.realm, self.name, self.number, steady_s)
-                if steady_s > 0 or not remaining_s:
+                if steady_s > 0 or not should_wait:
                     return status
 
     def _seconds_until(self, time_ms: float) -> float:
@@ -187,6 +193,7 @@ def _describe_stored(queue: Queue, item: QueueItem, now_ms: int) -> Status:
         expires_ms = item.expires_ms or math.inf
         status.changes_at_ms = min(due_ms, expires_ms) if expires_ms > now_ms else due_ms
         status.steady_until_ms = min(due_ms, expires_ms - EXPIRY_MARGIN_MS)
+        status.is_in_backlog = queue.waiting >= BACKLOG_MIN
     return status
 
 

@@ -1,4 +1,7 @@
-"""Tracked jobs that succeed, die and are cancelled during a fault, each with a follower on another node."""
+"""Tracked jobs that succeed, die and are cancelled during a fault, each with a follower on another node.
+
+Some jobs wait in a backlog, so that their followers' requests are parked when the fault begins.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +13,7 @@ from typing import Final
 import attrs
 
 from relay.client import Client, Delivery, JobStatus
+from relay.core.queues.tracking.status import BACKLOG_MIN
 from relay.errors import RelayError
 from relay.test.campaigns.faults.clients import WAIT_S, patiently
 from relay.test.campaigns.faults.settings import DAY_S, JWT_SECRET
@@ -18,6 +22,7 @@ from relay.test.support.polling import until
 
 QUEUES_PER_SITE: Final = 2
 FATES: Final = ("succeeds", "dies", "is stopped", "is withdrawn")
+BACKLOG_FATES: Final = ("is withdrawn", "is purged")
 
 
 @attrs.define
@@ -29,6 +34,7 @@ class TrackedJob:
         results: The values that its handlers have returned, which are all different.
         has_failed: Whether a handler has asked for a dead letter.
         answers: The outcomes of its cancellations, including ``unknown``.
+        may_be_purged: Whether a purge of its queue has been requested.
         statuses: What its follower has seen.
     """
 
@@ -39,6 +45,7 @@ class TrackedJob:
     results: list[str] = attrs.Factory(list)
     has_failed: bool = False
     answers: list[str] = attrs.Factory(list)
+    may_be_purged: bool = False
     statuses: list[JobStatus] = attrs.Factory(list)
 
     def __str__(self) -> str:
@@ -57,7 +64,7 @@ def find_problems(job: TrackedJob, status: JobStatus) -> Iterator[str]:
         "dead": job.has_failed,
         "cancelled": may_be_cancelled,
         # A fault can come between the deletion of a cancelled job and the record of that.
-        "gone": may_be_cancelled,
+        "gone": may_be_cancelled or job.may_be_purged,
     }
     if not is_true.get(status.state):
         yield f"{job} is {status}, after the results {job.results} and the cancellations {job.answers}"
@@ -77,6 +84,8 @@ class TrackedJobs(Workload):
             return  # Another installation may not track jobs.
         self._clients = [await self.connect(site) for site in SITES]
         await asyncio.gather(*(self._fill_site(f"tasks.tracked-{tag}-{site}", site) for site in SITES))
+        self._backlog = f"tasks.tracked-{tag}-backlog"
+        await self._fill_backlog()
 
     async def act(self, site: int) -> None:
         """Let this site's worker finish, and cancel jobs of the next site."""
@@ -90,6 +99,9 @@ class TrackedJobs(Workload):
         if problems:
             return problems
         await asyncio.gather(*self._cancelling)
+        problems = await self._purge_backlog()
+        if problems:
+            return problems
         for job in self._jobs:
             self.counts[job.statuses[-1].state] += 1
             problems += find_problems(job, job.statuses[-1])
@@ -101,7 +113,26 @@ class TrackedJobs(Workload):
         return problems[:SHOWN_MAX]
 
     async def _find_waiting_followers(self) -> list[str]:
-        return [f"{job} is still {job.statuses[-1:]}" for job in self._jobs if not job.has_ended]
+        ending = [job for job in self._jobs if job.fate != "is purged" or job.may_be_purged]
+        return [f"{job} is still {job.statuses[-1:]}" for job in ending if not job.has_ended]
+
+    async def _fill_backlog(self) -> None:
+        enqueue = partial(self._clients[0].enqueue, self._backlog, None, delay_s=DAY_S)
+        await asyncio.gather(*(patiently(enqueue) for _ in range(BACKLOG_MIN)))
+        jobs = [TrackedJob(fate, site) for site in SITES for fate in BACKLOG_FATES]
+        await asyncio.gather(*(self._start_job(self._backlog, job) for job in jobs))
+        await until(lambda: all(job.statuses for job in jobs), "the backlog's followers", timeout_s=WAIT_S)
+
+    async def _purge_backlog(self) -> list[str]:
+        """Check that the followers who have waited throughout the fault are still woken."""
+        jobs = [job for job in self._jobs if job.fate == "is purged"]
+        problems = [f"{job} is {job.statuses[-1]} before the purge" for job in jobs if job.has_ended]
+        if problems or not jobs:
+            return problems
+        for job in jobs:
+            job.may_be_purged = True
+        await patiently(partial(self._clients[0].queue, self._backlog, "purge"))
+        return await self.converge(self._find_waiting_followers)
 
     async def _fill_site(self, prefix: str, site: int) -> None:
         worker = await self.connect(site)
@@ -113,7 +144,7 @@ class TrackedJobs(Workload):
     async def _start_job(self, queue: str, job: TrackedJob) -> None:
         number = len(self._jobs)
         self._jobs.append(job)
-        delay_s = DAY_S if job.fate == "is withdrawn" else None
+        delay_s = DAY_S if job.fate in BACKLOG_FATES else None
         enqueue = partial(self._clients[job.site].enqueue, queue, number, delay_s=delay_s, track=True)
         job.handle = (await patiently(partial(enqueue, idempotency_key=str(number), handle_secret=JWT_SECRET))).handle
         self.spawn(self._follow(self._clients[(job.site + 1) % len(SITES)], job))

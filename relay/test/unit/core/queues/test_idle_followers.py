@@ -10,7 +10,7 @@ from relay.admin.dispatcher import Caller
 from relay.admin.handlers.queues import run_queue_command
 from relay.admin.handlers.router_requests import RouterRequester
 from relay.config.queues import QueueLimits
-from relay.core.queues.tracking import followers, idle_jobs, parking
+from relay.core.queues.tracking import followers, idle_jobs, parking, status
 from relay.core.queues.tracking.ends import JobEnd, end_log_of
 from relay.interfaces.records import ACKED, DEAD, RETRY, QueuePut, QueueSettlement
 from relay.test.support.clusters.elected_queues import LEASE_S, RULE, Cluster
@@ -51,11 +51,11 @@ class Follower:
             self.is_waiting = False
             self.reply_count += 1
             error = reply.get(kinds.ERROR_NAME)
-            status = {"state": error, "version": error} if error else read(reply, dict)
-            if status["version"] != self.version:
-                self.version = status["version"]
-                self.seen.append(status["state"])
-                self.next_request_s = float("inf") if status["state"] in FINAL_STATES else 0
+            shown = {"state": error, "version": error} if error else read(reply, dict)
+            if shown["version"] != self.version:
+                self.version = shown["version"]
+                self.seen.append(shown["state"])
+                self.next_request_s = float("inf") if shown["state"] in FINAL_STATES else 0
         if not self.is_waiting and self.clock.seconds() >= self.next_request_s:
             self.is_waiting = True
             self.next_request_s = self.clock.seconds() + POLL_S
@@ -238,6 +238,10 @@ class TransitionTests(SynchronousTestCase):
     def test_event_while_the_request_is_parked(self):
         self.check_events(UNTIL_PARKED_S)
 
+    def test_event_in_a_backlog(self):
+        self.patch(status, "BACKLOG_MIN", 1)
+        self.check_events(after_s=0.2)
+
     def test_event_between_two_requests(self):
         self.check_events(1, is_asking=False)
 
@@ -300,6 +304,12 @@ class CostTests(SiteCase):
         self.site.run(3 * WAIT_S_MAX)
         self.assertEqual((len(reads), len(requests)), (0, 3))
         self.assertEqual({follower.reply_count for follower in self.site.followers}, {5})
+
+    def test_job_in_a_backlog_is_read_once(self):
+        self.patch(status, "BACKLOG_MIN", 1)
+        reads = self.record_calls(self.site.store, "load")
+        self.site.follow_idle_jobs(3)
+        self.assertEqual(len(reads), 3)
 
     def test_change_of_one_job_leaves_the_others_parked(self):
         self.site.follow_idle_jobs(5)
