@@ -18,8 +18,10 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.backend import Backend
 from relay.client import ClientOptions, FailJob, connect
 from relay.client.tunnels.tunnels import Tunnels
+from relay.core.queues.tracking.status import BACKLOG_MIN
 from relay.errors import Conflict, LimitExceeded, Unsupported
 from relay.test.campaigns import redis_upgrade, upgrade
+from relay.test.campaigns.faults.clients import patiently
 from relay.test.support.doc_samples import with_ports
 from relay.test.support.fixtures.protected_site import POOL_HOST, RecordingSite, request, serve_tunnels, status_of
 from relay.test.support.installing import scratch_directory
@@ -312,6 +314,39 @@ class TrackedJobTests(SynchronousTestCase):
         statuses = [self.status_through(self.new, handle) for handle in handles]
         shown = {(status.state, status.result) for status in statuses}
         self.assertEqual(shown - {("unknown", None), ("gone", None)}, {("done", "the result")})
+
+
+class IdleFollowerTests(SynchronousTestCase):
+    """Followers on each node of a cluster whose first node runs 0.7, which keeps no log of changes."""
+
+    async def follow_backlogs(self, cluster):
+        async def wait_for_end(statuses):
+            return [status.state async for status in statuses][-1]
+
+        await cluster.leader()
+        async with contextlib.AsyncExitStack() as stack:
+            clients = [await stack.enter_async_context(await connect(node.tcp)) for node in cluster.nodes.values()]
+            ends = []
+            for queue in QUEUES:
+                enqueue = functools.partial(clients[1].enqueue, queue, track=True)
+                jobs = await asyncio.gather(*(patiently(enqueue) for _ in range(BACKLOG_MIN)))
+                for client in clients:
+                    statuses = client.follow_job(jobs[0].handle)
+                    await anext(statuses)
+                    ends.append(asyncio.create_task(wait_for_end(statuses)))
+            for queue in QUEUES:
+                await patiently(functools.partial(clients[1].queue, queue, "purge"))
+            return await asyncio.wait_for(asyncio.gather(*ends), 120)
+
+    def test_every_follower_learns_of_a_purge(self):
+        require("history")
+        cluster = ClusterProcesses()
+        self.addCleanup(cluster.close)
+        old, *_ = cluster.nodes.values()
+        old.inside = lambda _: twistd_command(old.file, previous_python("bcab778b"))
+        for node in cluster.nodes.values():
+            node.start()
+        self.assertEqual(set(asyncio.run(self.follow_backlogs(cluster))), {"gone"})
 
 
 class FailedJobTests(SynchronousTestCase):

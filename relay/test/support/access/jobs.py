@@ -174,6 +174,19 @@ class JobMachine(RuleBasedStateMachine):
         is_allowed = handle == "right" and realm == self.realm
         self.compare(f"{operation} by session", (handle, realm, permissions), is_allowed, reply)
 
+    @rule(handle=HANDLES, realm=REALM, node=numbers)
+    def wait_for_idle_job(self, handle, realm, node):
+        """A node that remembers the status for a rightful follower must not give it to anybody else."""
+        if handle == "right" and realm == self.realm:
+            return
+        follower = self.connect(node, self.realm, {})
+        request = {"op": "status", "handle": self.handles["right"]}
+        request["version"] = follower.request("queue", "$job", request)["version"]
+        follower.request("queue", "$job", {**request, "wait_s": 0})
+        stranger = self.connect(node, realm, ALL_PERMISSIONS)
+        reply = stranger.request("queue", "$job", {**request, "handle": self.handles[handle]})
+        self.compare("status by session", (handle, realm), False, reply)
+
     @rule(operation=OPERATIONS, handle=HANDLES, key=choice(*API_KEYS), node=numbers)
     def use_api_key(self, operation, handle, key, node):
         fields = {"handle": self.handles[handle]}

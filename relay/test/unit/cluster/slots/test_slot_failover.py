@@ -9,6 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cluster.links.frames import BULK
 from relay.cluster.slots.idempotency_expiry import CHECKPOINT_INTERVAL_S, IdempotencyExpiry
+from relay.cluster.slots.queue_leadership import LedQueues
 from relay.config.store import Store
 from relay.errors import Full
 from relay.interfaces.records import ACKED, HistoryAppend, QueuePut, QueueSettlement
@@ -33,6 +34,16 @@ class FailoverTests(SynchronousTestCase):
             sent += self.cluster.begin(self.a, "c", b"x")
             self.cluster.groups.run(STEP_S)
         return sent
+
+    def test_leader_hears_of_a_purge_that_another_node_has_proposed(self):
+        cluster = self.cluster
+        slots = cluster.nodes[self.leader].slots
+        purged = []
+        runner = SimpleNamespace(on_late_purge=lambda *queue: purged.append(queue))
+        LedQueues(slots, runner, cluster.groups.clock).running_groups.add(slots.group_for("shop", "c").number)
+        cluster.nodes[self.a].queues.purge("shop", "c", False, lambda count: None)
+        cluster.until(lambda: purged)
+        self.assertEqual(purged, [("shop", "c")])
 
     def test_steady_publisher_recovers_after_gap(self):
         """After the failover, each publication again takes only one log entry."""

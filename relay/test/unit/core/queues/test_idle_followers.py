@@ -428,6 +428,13 @@ class LeaderTests(SiteCase):
         self.cluster.elect(2, unaware=[1, 3])
         self.assert_silence()
 
+    def test_reply_that_changes_have_overtaken_is_not_remembered(self):
+        jobs = self.site.parking.jobs
+        for offset, position in ((1, 5), (2, 4)):
+            handle = JobHandle("key", offset, "jobs")
+            jobs.remember("shop", handle, idle_jobs.IdleJob(str(handle), "", b""), followers.LogPosition("a", position))
+        self.assertIsNone(jobs.find("shop", str(handle)))
+
     def test_lost_leader_is_reported_at_once(self):
         self.site.follow_idle_jobs(2)
         self.site.gate.queues.proxy.lost(1)

@@ -713,6 +713,21 @@ class RecentEndTests(TrackedCase):
         self.report(kinds.NACK, self.job, dead=True)
         self.assertEqual(self.state(self.job), "dead")
 
+    def test_record_with_an_unknown_outcome_may_replace_an_earlier_result(self):
+        self.store_only_the_result()
+        self.queue.find_entry(self.job.offset).due_ms = 0
+        self.queue.find_entry(self.job.offset).expire()
+
+        def store_but_fail(batch, done):
+            self.core.queue_store.put(batch, lambda batch: None)
+            batch[0].error = errors.Unavailable("the reply is lost", outcome="unknown")
+            done(batch)
+
+        self.patch(self.core.later, "put", store_but_fail)
+        self.report(kinds.ACK, self.job)
+        status = self.request(self.job)
+        self.assertEqual((status["state"], status.get("result")), ("done", None))
+
     def test_end_is_gone_when_its_record_expires(self):
         self.report(kinds.ACK, self.job, result=1)
         self.core.pass_time(2.1)
