@@ -54,6 +54,7 @@ class Parking:
     def try_park(self, session: Session, message: Message, handle: str, version: str, wait_s: float) -> bool:
         """Take over a request for a status, or return False if it has to be forwarded."""
         found = self.jobs.find(session.realm.name, handle)
+        # A very short wait could be ended by a reply that had left the leader before the request arrived.
         if found is None or wait_s < POLL_S or len(message.body) > BODY_BYTES_MAX:
             return False
         queue, job = found

@@ -225,6 +225,7 @@ class TransitionTests(SynchronousTestCase):
             follower = STARTS[before](site).follow()
             site.run(after_s)
             if not is_asking:
+                site.followers = [follower]
                 follower.next_request_s = float("inf")
                 site.run(WAIT_S_MAX)
                 follower.next_request_s = 0
@@ -393,6 +394,12 @@ class OtherRequestTests(SiteCase):
 
     def test_shorter_wait_is_kept(self):
         self.assertEqual(self.ask(wait_s=1, within_s=1 + AT_ONCE_S)["state"], "waiting")
+
+    def test_request_without_a_wait_is_not_parked(self):
+        self.site.followers.clear()
+        self.site.run(WAIT_S_MAX)
+        self.site.gate.connect("").send(kinds.QUEUE_KIND, "$job", self.request | {"wait_s": 0})
+        self.assertEqual(self.site.parking.counts.total, 0)
 
     def test_cancellation_is_not_parked(self):
         self.assertEqual(self.ask(op="cancel")["outcome"], "cancelled")
