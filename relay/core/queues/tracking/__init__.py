@@ -2,19 +2,19 @@
 
     worker ── renew with progress, ack with result ─▶ the queue's leader ◀─ requests ◀── follower with a handle
 
-    labels      recognizes tracked jobs
-    reports     takes their progress and results from workers
-    results     stores a result before its job is deleted, and holds those that have no room
-    ends        stores how they ended, and finds those records again
-    recent_ends remembers the latest of those records
-    refusals    reports a problem while those records have no room
-    messages    keeps the message that a handler has left for the followers of a dead letter
-    status      works out the status of one job
-    followers   wakes the requests that wait for a change, and logs the changes of idle jobs
-    requests    checks the requests that present a handle
-    forwarding  passes them to the leader, and limits their number
-    idle_jobs   remembers on the follower's node which jobs have not changed
-    parking     lets the requests about those jobs wait there
+    labels       recognizes tracked jobs
+    reports      takes their progress and results from workers
+    results      stores a result before its job is deleted, and holds those that have no room
+    ends         stores how they ended, and finds those records again
+    recent_ends  remembers the latest of those records
+    refusals     reports a problem while those records have no room
+    messages     keeps the message that a handler has left for the followers of a dead letter
+    status       works out the status of one job
+    followers    wakes the requests that wait for a change, and logs the changes of idle jobs
+    requests     checks the requests that present a handle
+    forwarding   passes them to the leader, and limits their number
+    idle_jobs    remembers on the follower's node which jobs have not changed
+    parking      lets the requests about those jobs wait there
 
 Invariants:
     - The queue is the only source of a job's state. Its end record counts only once the job has left the queue, so a
