@@ -170,22 +170,19 @@ class JobMachine(RuleBasedStateMachine):
     @rule(operation=OPERATIONS, handle=HANDLES, realm=REALM, permissions=choice({}, ALL_PERMISSIONS), node=numbers)
     def use_session(self, operation, handle, realm, permissions, node):
         request = {"op": operation, "handle": self.handles[handle]}
-        reply = self.connect(node, realm, permissions).request("queue", "$job", request)
         is_allowed = handle == "right" and realm == self.realm
+        if not is_allowed:
+            request["version"] = self.make_job_idle(node)
+        reply = self.connect(node, realm, permissions).request("queue", "$job", request)
         self.compare(f"{operation} by session", (handle, realm, permissions), is_allowed, reply)
 
-    @rule(handle=HANDLES, realm=REALM, node=numbers)
-    def wait_for_idle_job(self, handle, realm, node):
-        """A node that remembers the status for a rightful follower must not give it to anybody else."""
-        if handle == "right" and realm == self.realm:
-            return
+    def make_job_idle(self, node):
+        """Have a node remember the job's status for a rightful follower, and return its version."""
         follower = self.connect(node, self.realm, {})
-        request = {"op": "status", "handle": self.handles["right"]}
-        request["version"] = follower.request("queue", "$job", request)["version"]
-        follower.request("queue", "$job", {**request, "wait_s": 0})
-        stranger = self.connect(node, realm, ALL_PERMISSIONS)
-        reply = stranger.request("queue", "$job", {**request, "handle": self.handles[handle]})
-        self.compare("status by session", (handle, realm), False, reply)
+        request = {"op": "status", "handle": self.handles["right"], "wait_s": 0}
+        version = follower.request("queue", "$job", request)["version"]
+        follower.request("queue", "$job", {**request, "version": version})
+        return version
 
     @rule(operation=OPERATIONS, handle=HANDLES, key=choice(*API_KEYS), node=numbers)
     def use_api_key(self, operation, handle, key, node):
