@@ -11,7 +11,7 @@ Running:
     logs, stdlib_logging             log output, and the bridge from Python's ``logging``
     standard_streams                 ``sys.stdout`` and ``sys.stderr``, which lead to the log
     fd_limit                         the limit on open files
-    garbage_collection, malloc_trim  free memory, and return it to the system
+    garbage_collection               frees memory
 
 Ending:
     ending, watchdog                 end the process, even if its main thread is blocked

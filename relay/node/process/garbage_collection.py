@@ -24,8 +24,8 @@ import gc
 import time
 from typing import TYPE_CHECKING, Final
 
-from relay.node.process.malloc_trim import load_trim_function
 from relay.util.collection_pauses import CollectionKind, collection_pauses
+from relay.util.malloc_trim import load_trim_function
 from relay.util.process_limits import resident_bytes
 from relay.util.young_objects import count_objects, young_objects
 

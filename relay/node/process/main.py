@@ -45,7 +45,6 @@ from relay.node.process.ending import ProcessEnding
 from relay.node.process.fd_limit import raise_fd_limit
 from relay.node.process.kept_sockets import KeptListener, close_kept
 from relay.node.process.logs import LogWriter, create_log_observer
-from relay.node.process.malloc_trim import tune_malloc
 from relay.node.process.privileges import DaemonStartupTerminal, chown_files, unreadable_certificates
 from relay.node.process.reload_supervisor import announce_stop_deadline
 from relay.node.process.restart import Launch, RestartState
@@ -56,6 +55,7 @@ from relay.node.reloading import reject_emptied_file
 from relay.node.restart_wait import RestartWaitService
 from relay.node.service import POLL_S, NodeServices
 from relay.util.gil import shorten_switch_interval
+from relay.util.malloc_trim import tune_malloc
 from relay.util.monotonic_clock import make_steady
 from relay.util.own_files import PrivatePath
 

@@ -33,7 +33,6 @@ from relay.node.plugins import add_config_directory_to_path
 from relay.node.process.ending import ProcessEnding
 from relay.node.process.fd_limit import raise_fd_limit
 from relay.node.process.logs import LogLevelFilter, LogWriter, create_log_observer
-from relay.node.process.malloc_trim import tune_malloc
 from relay.node.process.reactor import choose_reactor, track_application_threads
 from relay.node.process.standard_streams import complete_standard_streams
 from relay.node.process.stdlib_logging import LoggingBridge
@@ -43,6 +42,7 @@ from relay.node.workers.identity import WorkerIdentity
 from relay.node.workers.shared_state import SharedStateService
 from relay.node.workers.sockets import SharedSockets
 from relay.util.gil import shorten_switch_interval
+from relay.util.malloc_trim import tune_malloc
 from relay.util.monotonic_clock import make_steady
 
 log = Logger(namespace="relay.workers")

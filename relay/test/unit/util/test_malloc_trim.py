@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.node.process.malloc_trim import GROWTH_BYTES, INTERVAL_S_MAX, PAUSE_S, HeapTrimmer, load_trim_function
+from relay.util.malloc_trim import GROWTH_BYTES, INTERVAL_S_MAX, PAUSE_S, HeapTrimmer, load_trim_function
 from relay.util.process_limits import resident_bytes
 
 BLOCK_BYTES = 64 << 10
