@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
+from relay.util.malloc_trim import tune_malloc
+
 
 def fast_loop() -> asyncio.AbstractEventLoop:
-    """Create a uvloop event loop if uvloop is installed, or else a standard one."""
+    """Prepare the process for bulk transfers, and create an event loop: uvloop's, if that is installed."""
+    tune_malloc()  # By default, large buffers go back to the kernel after each use.
     try:
         import uvloop
     except ImportError:

@@ -36,7 +36,7 @@ class MuxTarget(typing.Protocol):
         ``received`` is the number of bytes that the client has received from the session so far.
         """
 
-    def receive(self, data: bytes) -> None:
+    def receive(self, *chunks: bytes) -> None:
         """Handle bytes from the connection."""
 
     def writable(self, is_writable: bool) -> None:
@@ -121,13 +121,13 @@ class MuxProtocol(protocol.Protocol):
         gathered = self._gathered
         self._gathered = []
         if gathered:
-            self._forward(b"".join(gathered))
+            self._forward(*gathered)
 
-    def _forward(self, data: bytes) -> None:
+    def _forward(self, *chunks: bytes) -> None:
         session = self._mux_session
         if session is not None:
             try:
-                session.receive(data)
+                session.receive(*chunks)
             except Exception:  # noqa: BLE001 - the session has lost its position in the stream
                 log.failure("unexpected error in a tunnel's connection")
                 session.close("internal error on the node")

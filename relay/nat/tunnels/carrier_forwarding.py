@@ -43,9 +43,9 @@ class ForwardedCarrier:
         self._stream = self._streams.open(issuer_of(self._ticket), ATTACH, (self._ticket, received), sink)
         self._stream.is_carrier = True
 
-    def receive(self, data: bytes) -> None:
+    def receive(self, *chunks: bytes) -> None:
         """Forward bytes from the client."""
-        self._stream.write(data)
+        self._stream.write(b"".join(chunks))
 
     def writable(self, is_writable: bool) -> None:
         """Resume or pause the data for the client."""

@@ -89,10 +89,10 @@ class ServerMuxSession:
             self.close(str(error))
         self._notify_ingresses()
 
-    def receive(self, data: bytes) -> None:
+    def receive(self, *chunks: bytes) -> None:
         """Process bytes from the connection."""
         try:
-            self.mux.receive(data)
+            self.mux.receive(*chunks)
         except RemoteProtocolError as error:
             self.close(str(error))
 

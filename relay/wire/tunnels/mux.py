@@ -31,6 +31,11 @@ If more accumulate, the peer is not reading, and it is disconnected.
 """
 ROUND_TRIPS: Final = 2
 """A stream's flow-control window grows if half of the window is used within this many round trips."""
+ROUND_TRIP_S_MIN: Final = 0.004
+"""A shorter round trip counts as this long when a window grows.
+
+On a local network, credit is delayed by the work at both ends, which the round trip of an idle connection leaves out.
+"""
 ROUND_TRIP_KEPT_S: Final = 10.0
 """The period over which the minimum round-trip time is taken.
 
@@ -94,6 +99,8 @@ class Mux:
         self._partial_frame = b""
         self._data_stream_id = self._data_bytes_left = 0
         """The stream ID of a partly received DATA frame. Such a frame's payload is delivered as it arrives."""
+        self._pieces: list[memoryview] = []
+        """The data for that stream that the current call of ``receive`` has not yet delivered."""
 
     def attach(self, write: Callable[[bytes], object], received: int) -> None:
         """Attach a new connection. ``received`` is the number of bytes that the peer has received so far.
@@ -155,46 +162,13 @@ class Mux:
             stream.abandon(why)
         del self._acceptor  # It usually owns this object. No further frame is handled.
 
-    def receive(self, data: bytes) -> None:
+    def receive(self, *chunks: bytes) -> None:
         """Process received bytes. Raises ``RemoteProtocolError``, after which the carrier is unusable."""
-        self.received += len(data)
         self.heard_at = self._now()
-        if self._partial_frame:
-            data = self._partial_frame + data
-            self._partial_frame = b""
-
-        offset = 0
-        size = len(data)
-        while offset < size and not self.over:
-            if self._data_bytes_left:
-                piece = data[offset : offset + self._data_bytes_left]
-                offset += len(piece)
-                self._data_bytes_left -= len(piece)
-                stream = self.streams.get(self._data_stream_id)
-                if stream is not None:
-                    stream.take(piece)
-                continue
-
-            if size - offset < HEAD_BYTES:
-                break
-            kind, stream_id, value = HEAD.unpack_from(data, offset)
-            header_end = offset + HEAD_BYTES
-            has_payload = kind <= frames.BYE
-            if has_payload and value > PAYLOAD_BYTES_MAX:
-                raise RemoteProtocolError(f"a frame of {value} bytes; at most {PAYLOAD_BYTES_MAX} are allowed")
-            if kind == DATA:
-                offset = header_end
-                self._data_stream_id = stream_id
-                self._data_bytes_left = value
-            elif not has_payload:
-                offset = header_end
-                self._handle_control_frame(kind, stream_id, value)
-            elif header_end + value <= size:
-                offset = header_end + value
-                self._handle_payload_frame(kind, stream_id, data[header_end:offset])
-            else:
-                break
-        self._partial_frame = data[offset:]
+        for chunk in chunks:
+            self._read_frames(chunk)
+        if self._pieces:
+            self._deliver_pieces()
 
         if self.received - self._last_ack_sent >= CONFIRM_BYTES:
             self._send_ack()
@@ -230,7 +204,7 @@ class Mux:
         if increase <= 0:
             return 0, now
         self._measure_round_trip()
-        if now - since >= ROUND_TRIPS * self.round_trip_s:
+        if now - since >= ROUND_TRIPS * max(self.round_trip_s, ROUND_TRIP_S_MIN):
             return 0, now
         self._growth_budget -= increase
         return increase, now
@@ -239,6 +213,65 @@ class Mux:
         """Remove a finished stream. If its window had grown, the extra bytes become available to other streams."""
         del self.streams[stream.id]
         self._growth_budget += stream.window - WINDOW_BYTES
+
+    def _read_frames(self, data: bytes) -> None:
+        self.received += len(data)
+        if self._partial_frame:
+            data = self._partial_frame + data
+            self._partial_frame = b""
+
+        offset = 0
+        size = len(data)
+        while offset < size and not self.over:
+            if self._data_bytes_left:
+                piece = memoryview(data)[offset : offset + self._data_bytes_left]
+                offset += len(piece)
+                self._data_bytes_left -= len(piece)
+                self._pieces.append(piece)
+                continue
+
+            if size - offset < HEAD_BYTES:
+                break
+            kind, stream_id, value = HEAD.unpack_from(data, offset)
+            if self._pieces and not (kind == DATA and self._may_join(stream_id)):
+                self._deliver_pieces()
+                if self.over:
+                    break
+            header_end = offset + HEAD_BYTES
+            has_payload = kind <= frames.BYE
+            if has_payload and value > PAYLOAD_BYTES_MAX:
+                raise RemoteProtocolError(f"a frame of {value} bytes; at most {PAYLOAD_BYTES_MAX} are allowed")
+            if kind == DATA:
+                offset = header_end
+                self._data_stream_id = stream_id
+                self._data_bytes_left = value
+            elif not has_payload:
+                offset = header_end
+                self._handle_control_frame(kind, stream_id, value)
+            elif header_end + value <= size:
+                offset = header_end + value
+                self._handle_payload_frame(kind, stream_id, data[header_end:offset])
+            else:
+                break
+        self._partial_frame = data[offset:]
+
+    def _may_join(self, stream_id: int) -> bool:
+        """Return whether a DATA frame may be delivered together with the data before it, which saves the sink a write.
+
+        A sink can pause only between deliveries, so it gets one frame at a time until it has proved to be fast. From
+        then on, the deliveries grow with its window, and never exceed a quarter of that.
+        """
+        stream = self.streams.get(stream_id)
+        if stream is None or stream_id != self._data_stream_id:
+            return False
+        return len(self._pieces) < stream.window // WINDOW_BYTES
+
+    def _deliver_pieces(self) -> None:
+        data = b"".join(self._pieces)
+        self._pieces.clear()
+        stream = self.streams.get(self._data_stream_id)
+        if stream is not None:
+            stream.take(data)
 
     def _handle_control_frame(self, kind: int, stream_id: int, value: int) -> None:
         if kind in (frames.END, frames.CLOSE, frames.CREDIT):

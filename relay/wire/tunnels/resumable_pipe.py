@@ -16,6 +16,13 @@ FLUSH_BYTES: Final = 131_072
 
 Smaller amounts wait for the end of the reactor iteration.
 """
+FLUSH_BYTES_MAX: Final = 250_000
+"""While the connection keeps up, batches have this size instead, so that a full read from a socket takes one write.
+
+On a connection that fills up, the larger writes would delay the frames of other streams.
+"""
+SMOOTH_WRITES_MIN: Final = 8
+"""A connection keeps up if it has taken this many complete batches without becoming full."""
 
 Soon = Callable[[Callable[[], object]], object]
 """Schedules a function to run after the current callback."""
@@ -37,6 +44,7 @@ class ResumablePipe:
         "_call_soon",
         "_flush_scheduled",
         "_is_connection_full",
+        "_smooth_writes",
         "_unacked",
         "_unacked_bytes_max",
         "_write",
@@ -53,6 +61,8 @@ class ResumablePipe:
         self._write: Callable[[bytes], object] | None = None
         self._is_connection_full = False
         self._flush_scheduled = False
+        self._smooth_writes = 0
+        """The number of complete batches since the connection was last full."""
         self._batch: list[bytes | memoryview] = []
         self._batch_bytes = 0
         self._unacked: deque[bytes] = deque()
@@ -68,7 +78,8 @@ class ResumablePipe:
         """Queue a header and payload, to be written with the rest of this reactor iteration's output."""
         self._batch += (head, payload)
         self._batch_bytes += len(head) + len(payload)
-        if self._batch_bytes >= FLUSH_BYTES:
+        if self._batch_bytes >= FLUSH_BYTES and self._is_batch_complete():
+            self._smooth_writes += 1
             self.flush()
         elif not self._flush_scheduled:
             self._flush_scheduled = True
@@ -131,7 +142,13 @@ class ResumablePipe:
         self._is_connection_full = not yes
         if yes:
             self.surplus_bytes = 0
+        else:
+            self._smooth_writes = 0
         self._update_ready()
+
+    def _is_batch_complete(self) -> bool:
+        """Return whether a batch that has reached ``FLUSH_BYTES`` must be written now."""
+        return self._smooth_writes < SMOOTH_WRITES_MIN or self._batch_bytes >= FLUSH_BYTES_MAX
 
     def _update_ready(self) -> None:
         self.ready = (

@@ -136,6 +136,76 @@ class StreamTests(SynchronousTestCase):
                 local.stream.close()
 
 
+class BulkTests(SynchronousTestCase):
+    """Streams on a network without delay, whose windows can grow to 1 MiB."""
+
+    def setUp(self) -> None:
+        self.pair = Pair(FlowWindows(stream_bytes_max=MIB))
+
+    def fast_stream(self) -> tuple[RecordingSink, RecordingSink]:
+        local, remote = self.pair.stream()
+        local.stream.write(bytes(2 * MIB))
+        self.pair.settle()
+        remote.got.clear()
+        return local, remote
+
+    def delivered_sizes(self, local: RecordingSink, remote: RecordingSink, size: int) -> list[int]:
+        sizes = []
+        remote.data = lambda data: sizes.append(len(data))
+        local.stream.write(bytes(size))
+        self.pair.settle()
+        return sizes
+
+    def test_window_grows(self) -> None:
+        _, remote = self.fast_stream()
+        self.assertEqual(remote.stream.window, MIB)
+
+    def test_new_stream_gets_one_frame_at_a_time(self) -> None:
+        self.assertEqual(self.delivered_sizes(*self.pair.stream(), WINDOW_BYTES), [PAYLOAD_BYTES_MAX] * 4)
+
+    def test_fast_stream_gets_a_quarter_of_its_window_at_a_time(self) -> None:
+        self.assertEqual(self.delivered_sizes(*self.fast_stream(), MIB // 2), [MIB // 4] * 2)
+
+    def frames_in_each_write(self, local: RecordingSink) -> list[int]:
+        writes = []
+        self.pair.node.mux.pipe.attach(writes.append, self.pair.client.mux.received)
+        local.stream.write(bytes(4 * PAYLOAD_BYTES_MAX))
+        return [len(data) // PAYLOAD_BYTES_MAX for data in writes]
+
+    def test_connection_that_keeps_up_gets_larger_writes(self) -> None:
+        local, _ = self.fast_stream()
+        self.assertEqual(self.frames_in_each_write(local), [4])
+
+    def test_connection_that_was_full_gets_small_writes(self) -> None:
+        local, _ = self.fast_stream()
+        self.pair.node.mux.writable(False)
+        self.pair.node.mux.writable(True)
+        self.assertEqual(self.frames_in_each_write(local), [2, 2])
+
+    def test_frames_of_different_streams_are_not_joined(self) -> None:
+        first, first_remote = self.fast_stream()
+        second, second_remote = self.fast_stream()
+        first.stream.write(b"a")
+        second.stream.write(b"b")
+        self.pair.settle()
+        self.assertEqual((first_remote.got, second_remote.got), (b"a", b"b"))
+
+    def test_data_in_several_chunks_arrives_before_the_end(self) -> None:
+        local, remote = self.fast_stream()
+        local.stream.write(b"ab")
+        local.stream.end()
+        self.pair.client.mux.receive(*[bytes([byte]) for byte in self.pair.node.take()])
+        self.assertEqual((remote.got, remote.events), (b"ab", ["ended"]))
+
+    def test_no_frame_is_handled_after_a_sink_has_closed_the_carrier(self) -> None:
+        local, remote = self.fast_stream()
+        remote.data = lambda data: self.pair.client.mux.close("enough")
+        local.stream.write(b"a")
+        self.pair.node.open()
+        self.pair.settle()
+        self.assertEqual(self.pair.client.sinks, [remote])
+
+
 class MultiplexingTests(SynchronousTestCase):
     def test_a_slow_reader_stops_its_stream_alone(self) -> None:
         pair = Pair()
