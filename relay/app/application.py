@@ -393,11 +393,11 @@ class Application:
                 if result is None:
                     return
                 result.generator = generator
-            elif not hasattr(result, "__await__"):
+            elif type(result) is method.plain_class or not hasattr(result, "__await__"):
                 method.send_reply(answer, result, codec)
                 return
             else:
-                result = method.entry.begin_fully(result, context)
+                result = method.entry.begin_fully(result, context, method.plain_class)
                 if type(result) is not Invocation:
                     method.send_reply(answer, result, codec)
                     return
@@ -407,15 +407,17 @@ class Application:
         finally:
             timer.record_duration(method.label, timer.fast_clock() - started_at)
 
-        method.limit.add(result, method.label, self._caller_of(method, session))
+        caller = self._caller_of(method, session)
+        method.limit.acquire(result, method.label, caller)
         answer.on_cancel = result.cancel
-        result.addBoth(self._reply_with_outcome, method, result, codec, answer)
+        result.addBoth(self._reply_with_outcome, method, result, caller, codec, answer)
         if answer.done:
             result.cancel()
 
     def _reply_with_outcome(
-        self, outcome: Any, method: Method, invocation: Invocation, codec: int, answer: IResponder
+        self, outcome: Any, method: Method, invocation: Invocation, caller: Hashable, codec: int, answer: IResponder
     ) -> None:
+        method.limit.release(invocation, caller)
         if isinstance(outcome, Failure):
             if outcome.check(CancelledError) and invocation.was_cancelled:
                 # Only the caller and a stop cancel a handler. In the first case, the error is never delivered.

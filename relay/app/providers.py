@@ -17,6 +17,7 @@ from relay.errors import NoProvider
 from relay.interfaces import IDirectProvider, ILocalProvider, IResponder
 from relay.wire import kinds
 from relay.wire.message import Message
+from relay.wire.pydantic_bodies import is_model_class
 from relay.wire.results.annotations import result_type_of
 
 if TYPE_CHECKING:
@@ -40,6 +41,7 @@ class Method:
         "has_stable_schema_names",
         "label",
         "limit",
+        "plain_class",
         "result_mode",
         "result_type",
         "send_reply",
@@ -69,6 +71,9 @@ class Method:
         self.result_mode = policy.mode
         self.send_reply = choose_sender(self.result_type, found.where, policy)
         self.has_stable_schema_names = config.stable_schema_names
+        is_plain = is_model_class(self.result_type) and not hasattr(self.result_type, "__await__")
+        self.plain_class = self.result_type if is_plain else None
+        """The result's pydantic model, unless it is awaitable. Asking each instance for ``__await__`` takes 2 us."""
 
     def type_warnings(self) -> Iterator[str]:
         """Yield a warning for each annotation that relay cannot honour."""

@@ -202,10 +202,14 @@ class Entry:
         invocation.continue_on_twisted(coroutine, awaited, context)
         return invocation
 
-    def begin_fully(self, awaitable: Awaitable[Any], context: Context) -> Any:
-        """Like ``begin``, but if a coroutine returns an awaitable without having waited, wait for that one too."""
+    def begin_fully(self, awaitable: Awaitable[Any], context: Context, plain_class: type | None = None) -> Any:
+        """Like ``begin``, but if a coroutine returns an awaitable without having waited, wait for that one too.
+
+        Args:
+            plain_class: A class of results that are known not to be awaitable.
+        """
         result = self.begin(awaitable, context)
-        if type(result) is not Invocation and hasattr(result, "__await__"):
+        if type(result) is not Invocation and type(result) is not plain_class and hasattr(result, "__await__"):
             return self.begin(result, context)
         return result
 

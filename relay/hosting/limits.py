@@ -88,11 +88,24 @@ class RunningLimit:
 
     def add(self, work: Deferred[Any], label: str, caller: Hashable = None) -> None:
         """Count ``work`` until it fires."""
+        self.acquire(work, label, caller)
+        work.addBoth(self._release_and_pass_on, work, caller)
+
+    def acquire(self, work: Deferred[Any], label: str, caller: Hashable) -> None:
+        """Count ``work`` until ``release`` is called. Unlike ``add``, this costs no callback of its own."""
         self.running[work] = label
         if self._reserved or self._caller_limit:
             self._count_for_caller(caller, 1)
-        self._update_is_full()
-        work.addBoth(self._remove, work, caller)
+        if len(self.running) >= self._limit or self._full_callers:
+            self.is_full = True
+
+    def release(self, work: Deferred[Any], caller: Hashable) -> None:
+        """Stop counting ``work``."""
+        del self.running[work]
+        if self._reserved or self._caller_limit:
+            self._count_for_caller(caller, -1)
+        if self.is_full:
+            self._update_is_full()
 
     def cancel_all(self, *, spare_s: float = 0) -> None:
         """Cancel the running work, unless it was cancelled less than ``spare_s`` ago and may be cleaning up."""
@@ -114,11 +127,8 @@ class RunningLimit:
         culprit = "" if label in self.subject else f"; {count} of them are {label}"
         return f"{self.description}, so more are refused{culprit}"
 
-    def _remove(self, outcome: object, work: Deferred[Any], caller: Hashable) -> object:
-        del self.running[work]
-        if self._reserved or self._caller_limit:
-            self._count_for_caller(caller, -1)
-        self._update_is_full()
+    def _release_and_pass_on(self, outcome: object, work: Deferred[Any], caller: Hashable) -> object:
+        self.release(work, caller)
         return outcome
 
     def _count_for_caller(self, caller: Hashable, added: int) -> None:

@@ -150,7 +150,10 @@ class Validator:
         try:
             if large_validator is not None:
                 return large_validator.validate(data, name)
-            validate = self.adapter.validate_json if is_json else self.adapter.validate_python
+            validator = self.adapter.validator  # It cannot be kept, because a deferred build replaces it.
+            if is_json and not self._options:
+                return validator.validate_json(data)
+            validate = validator.validate_json if is_json else validator.validate_python
             return validate(data, **self._options)
         except self._validation_error as error:
             raise describe_refusal(error, self.adapter.core_schema, data, is_json, name) from None

@@ -14,6 +14,7 @@ import pydantic
 from hypothesis import given
 from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, PositiveInt, SecretStr
+from twisted.internet.defer import succeed
 
 from relay.app import Application, route
 from relay.config import Handlers
@@ -209,6 +210,43 @@ class ShopCase(AppTestCase):
         self.assertEqual([type(error) for error in errors], [BadBody, BadBody])
         self.assertEqual(str(errors[0]), str(errors[1]))
         return str(errors[0]).removeprefix("the body does not fit the handler: ")
+
+
+class LazyOrder(Order):
+    def __await__(self):
+        return succeed(LazyOrder(count=5)).__await__()
+
+
+class LateOrder(Order, defer_build=True):
+    pass
+
+
+@route("")
+class UnusualShop:
+    def late(self, order: LateOrder) -> LateOrder:
+        return order
+
+    def lazy(self) -> LazyOrder:
+        return LazyOrder()
+
+    async def lazy_subclass(self) -> Order:
+        return LazyOrder()
+
+
+class UnusualModelTests(ShopCase):
+    def setUp(self):
+        super().setUp()
+        self.app.add(UnusualShop())
+
+    def test_deferred_model(self):
+        self.assert_returns("late", {"count": 2}, {"itemName": "tea", "count": 2})
+        self.assertIn("count", self.refusal("late", {"count": 0}))
+
+    def test_awaitable_model_is_awaited(self):
+        self.assert_returns("lazy", {}, {"itemName": "tea", "count": 5})
+
+    def test_awaitable_subclass_of_the_annotation_is_awaited(self):
+        self.assert_returns("lazy_subclass", {}, {"itemName": "tea", "count": 5})
 
 
 class ParameterTests(ShopCase):
