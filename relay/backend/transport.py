@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import selectors
 import ssl
 import sys
 import time
@@ -17,6 +16,8 @@ from urllib.parse import quote, urlsplit
 import msgspec
 
 from relay import errors
+from relay.backend._response import Response
+from relay.util.platforms import is_readable
 from relay.util.stdlib_tls import create_tls_context
 from relay.wire.bodies import encode_custom
 
@@ -42,9 +43,6 @@ _ERRORS_BY_STATUS: Final[dict[int, type[errors.RelayError]]] = {
 Such responses come from the HTTP layer or from a proxy.
 """
 
-_Selector: Final = getattr(selectors, "PollSelector", selectors.SelectSelector)
-"""Checks a socket with one system call, where the default selector needs four."""
-
 _decode_reply: Final = msgspec.json.Decoder(dict[str, Any]).decode
 
 
@@ -61,6 +59,7 @@ class _Problem(msgspec.Struct):
 class _Connection(HTTPConnection):
     """Sends a request with one write. ``http.client`` writes the head and then the body, and each wakes the node."""
 
+    response_class = Response
     _unsent_body = b""
 
     def endheaders(self, message_body: Any = None, *, encode_chunked: bool = False) -> None:
@@ -223,9 +222,7 @@ class HttpTransport:
 
 def _is_closed_by_peer(connection: HTTPConnection) -> bool:
     """Return whether an idle connection is readable, which means that the server has closed it."""
-    with _Selector() as selector:
-        selector.register(connection.sock, selectors.EVENT_READ)
-        return bool(selector.select(0))
+    return is_readable(connection.sock)
 
 
 def _encode_request(fields: dict[str, Any]) -> bytes:

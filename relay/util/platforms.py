@@ -241,6 +241,16 @@ def allow_rebinding(sock: socket.socket) -> None:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
 
 
+def is_readable(sock: socket.socket) -> bool:
+    """Return whether ``sock`` has data to read or has been closed by its peer, without waiting."""
+    if not hasattr(select, "poll"):
+        readable, _, _ = select.select([sock], [], [], 0)
+        return bool(readable)
+    poll = select.poll()  # Unlike ``select``, it takes descriptors above 1,023.
+    poll.register(sock, select.POLLIN)
+    return bool(poll.poll(0))
+
+
 def limit_unsent_bytes(sock: socket.socket, size: int) -> None:
     """Limit the unsent data that the kernel buffers. Raises ``OSError`` on Windows, and if ``sock`` is not TCP."""
     option = _LINUX_TCP_NOTSENT_LOWAT if HAS_LINUX_SOCKET_OPTIONS else getattr(socket, "TCP_NOTSENT_LOWAT", None)
