@@ -35,7 +35,8 @@ def _lookup_statement(table: str) -> BulkStatement:
 
 
 def _delete_statement(table: str) -> BulkStatement:
-    return BulkStatement(f"DELETE FROM {table} WHERE id IN (VALUES {{rows}})", 1)
+    # With VALUES before the list, SQLite would build a temporary table even for a single row.
+    return BulkStatement(f"DELETE FROM {table} WHERE id IN ({{rows}})", 1)
 
 
 _FIND: Final = {MESSAGES: _lookup_statement(MESSAGES), DEAD_MESSAGES: _lookup_statement(DEAD_MESSAGES)}
