@@ -60,16 +60,19 @@ class _Connection(HTTPConnection):
     """Sends a request with one write. ``http.client`` writes the head and then the body, and each wakes the node."""
 
     response_class = Response
-    _unsent_body = b""
+    _unsent = b""
 
-    def endheaders(self, message_body: Any = None, *, encode_chunked: bool = False) -> None:
-        self._unsent_body = message_body
-        super().endheaders()
+    def post(self, path: str, header_lines: bytes, body: bytes) -> None:
+        """Send a request. ``header_lines`` are encoded already, which saves checking them again for each request."""
+        self.putrequest("POST", path, skip_accept_encoding=True)  # Tracing tools add their headers here.
+        self._unsent = b"%bContent-Length: %d\r\n\r\n%b" % (header_lines, len(body), body)
+        self.endheaders()
 
     def send(self, data: Any) -> None:
-        body = self._unsent_body
-        self._unsent_body = b""
-        super().send(data + body)
+        """Send the head that ``endheaders`` has built, with the rest of the request in place of its empty line."""
+        rest = self._unsent
+        self._unsent = b""
+        super().send(data.removesuffix(b"\r\n") + rest)
 
 
 class _TlsConnection(_Connection, HTTPSConnection):
@@ -79,7 +82,7 @@ class _TlsConnection(_Connection, HTTPSConnection):
 class _IdleConnection(NamedTuple):
     """A pooled connection. ``pid`` identifies the process that opened it."""
 
-    connection: HTTPConnection
+    connection: _Connection
     pid: int
     expires_at: float
 
@@ -117,9 +120,9 @@ class HttpTransport:
         self._websocket_url = f"{parts.scheme.replace('http', 'ws')}://{parts.netloc}{base_path}/ws"
         self._tls = (tls or create_tls_context()) if parts.scheme == "https" else None
         self._timeout_s = timeout_s
-        self._headers = {"Content-Type": "application/json"}
+        self._header_lines = b"Accept-Encoding: identity\r\nContent-Type: application/json\r\n"
         if api_key:
-            self._headers["Authorization"] = f"Bearer {api_key}"
+            self._header_lines += f"Authorization: Bearer {api_key}\r\n".encode()
         self._idle: deque[_IdleConnection] = deque()
 
     def post(self, operation: str, fields: dict[str, Any]) -> dict[str, Any]:
@@ -152,7 +155,7 @@ class HttpTransport:
         try:
             # A server rejects an oversized request without reading it all. Its response says why.
             with suppress(BrokenPipeError, ConnectionResetError):
-                connection.request("POST", path, request, self._headers)
+                connection.post(path, self._header_lines, request)
             with connection.getresponse() as response:
                 body = response.read(RESPONSE_BYTES_MAX + 1)
                 if len(body) > RESPONSE_BYTES_MAX:
@@ -172,7 +175,7 @@ class HttpTransport:
             else:
                 connection.close()
 
-    def _connect(self) -> HTTPConnection:
+    def _connect(self) -> _Connection:
         if self._tls is None:
             connection = _Connection(self._host, self._port, self._timeout_s)
         else:
@@ -186,10 +189,11 @@ class HttpTransport:
             raise errors.Unavailable(f"cannot connect to relay at {self._url}: {error}", temporary=temporary) from None
         return connection
 
-    def _reusable_connection(self) -> HTTPConnection | None:
+    def _reusable_connection(self) -> _Connection | None:
         while (idle := self._pop_idle()) is not None:
             connection, pid, expires_at = idle
-            if pid == os.getpid() and time.monotonic() < expires_at and not _is_closed_by_peer(connection):
+            # An idle connection is readable only if the server has closed it.
+            if pid == os.getpid() and time.monotonic() < expires_at and not is_readable(connection.sock):
                 return connection
             # This only closes the descriptor and sends nothing, so a parent process can go on using the connection.
             connection.close()
@@ -218,11 +222,6 @@ class HttpTransport:
         if status >= 500:
             return errors.Unavailable(message, outcome="unknown")
         return _ERRORS_BY_STATUS.get(status, errors.RemoteProtocolError)(message)
-
-
-def _is_closed_by_peer(connection: HTTPConnection) -> bool:
-    """Return whether an idle connection is readable, which means that the server has closed it."""
-    return is_readable(connection.sock)
 
 
 def _encode_request(fields: dict[str, Any]) -> bytes:

@@ -3,6 +3,7 @@
 import asyncio
 import atexit
 import functools
+import json
 import os
 import queue
 import select
@@ -227,6 +228,17 @@ class TransportTests(SynchronousTestCase):
         self.patch(HTTPConnection, "send", record_and_send)
         backend.request("publish", channel="news")
         self.assertEqual([data.partition(b"\r\n\r\n")[2] for data in writes], [b'{"channel":"news"}'])
+
+    def test_tracing_tool_can_add_a_header(self):
+        put_request = HTTPConnection.putrequest
+
+        def put_traced_request(connection, *args, **options):
+            put_request(connection, *args, **options)
+            connection.putheader("Trace", "7")
+
+        self.patch(HTTPConnection, "putrequest", put_traced_request)
+        backend = self.backend(lambda handler, body: handler.reply(200, json.dumps(dict(handler.headers)).encode()))
+        self.assertEqual(backend.request("a")["Trace"], "7")
 
     def test_fork(self):
         """A child opens a connection of its own, and the parent keeps using the old one."""
