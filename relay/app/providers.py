@@ -71,9 +71,8 @@ class Method:
         self.result_mode = policy.mode
         self.send_reply = choose_sender(self.result_type, found.where, policy)
         self.has_stable_schema_names = config.stable_schema_names
-        is_plain = is_model_class(self.result_type) and not hasattr(self.result_type, "__await__")
-        self.plain_class = self.result_type if is_plain else None
-        """The result's pydantic model, unless it is awaitable. Asking each instance for ``__await__`` takes 2 us."""
+        self.plain_class = self.result_type if is_model_class(self.result_type) else None
+        """The result's model. ``result_type`` is never awaitable, and asking an instance whether it is takes 2 us."""
 
     def type_warnings(self) -> Iterator[str]:
         """Yield a warning for each annotation that relay cannot honour."""
