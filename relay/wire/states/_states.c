@@ -3,6 +3,9 @@
  * A copy shares its unchanged parts with the previous copy, so that the comparison can skip them by identity. Copies
  * are therefore never modified once they have been returned.
  *
+ * A struct with only scalars is copied to a *row* (see copying.py), which takes a quarter of a dictionary's memory. A
+ * node's rooms do not fit in the processor's cache, so that decides their speed.
+ *
  * Converting, hashing or comparing a value can run the game's code, which may change any container. Each loop thus
  * owns the items that it is working on, and looks at its container afresh in every round. */
 
@@ -10,16 +13,40 @@
 #include <Python.h>
 #include <math.h>
 #include <stdbool.h>
+#include <structmember.h>
 
-#define VERSION 1 /* must match extension.py */
+#define VERSION 2 /* must match extension.py */
+#define ROW_FIELDS_MAX 32
+
+static PyObject *convert, *layout_of, *unset, *struct_base, *row_base; /* set by `prepare` */
+
+PyDoc_STRVAR(prepare_doc,
+             "prepare(convert, layout_of, Struct, Row, UNSET)\n\n"
+             "Call this before copying or comparing. convert(value) returns a copy made of JSON types, and\n"
+             "layout_of(type) returns a struct's (keys, slot descriptors, row type), or None to leave it to convert.");
+
+static PyObject *prepare(PyObject *module, PyObject *args)
+{
+    if (!PyArg_UnpackTuple(args, "prepare", 5, 5, &convert, &layout_of, &struct_base, &row_base, &unset))
+        return NULL;
+    Py_INCREF(args); /* this keeps all five alive */
+    Py_RETURN_NONE;
+}
+
+/* Return a borrowed reference to a slot's value, or NULL if it has been deleted. */
+static PyObject *read_slot(PyObject *object, const PyMemberDef *slot)
+{
+    return *(PyObject **)((char *)object + slot->offset);
+}
 
 /* --- copying ------------------------------------------------------------------------------------------------------ */
 
 #define COLLECTION_SIZE_MIN 16 /* a dictionary of this size probably holds entities of one type */
 
+enum layout { KEYS, SLOTS, ROW_TYPE };
+
 struct copier {
-    PyObject *convert, *layout_of, *unset; /* see copy_state */
-    PyTypeObject *struct_base;
+    PyObject *state;                   /* the outermost value, whose copy is never a row */
     PyObject *last_type, *last_layout; /* entities of one type usually follow each other */
 };
 
@@ -45,10 +72,10 @@ static int is_foreign(struct copier *copier, PyObject *value)
     if (copier->last_type != (PyObject *)Py_TYPE(value)) {
         if (PyDict_CheckExact(value) || PyList_CheckExact(value) || PyTuple_CheckExact(value) || is_scalar(value))
             return 0;
-        if (!PyObject_TypeCheck(value, copier->struct_base))
+        if (!PyObject_TypeCheck(value, (PyTypeObject *)struct_base))
             return 1;
         Py_XSETREF(copier->last_type, Py_NewRef(Py_TYPE(value)));
-        Py_XSETREF(copier->last_layout, PyObject_CallOneArg(copier->layout_of, copier->last_type));
+        Py_XSETREF(copier->last_layout, PyObject_CallOneArg(layout_of, copier->last_type));
     }
     return copier->last_layout == NULL ? -1 : !PyTuple_CheckExact(copier->last_layout);
 }
@@ -125,21 +152,45 @@ static PyObject *copy_dict(struct copier *copier, PyObject *source, PyObject *pr
     if (!foreign)
         return finish_dict(&builder);
     Py_DECREF(builder.copy);
-    return foreign < 0 ? NULL : PyObject_CallOneArg(copier->convert, source);
+    return foreign < 0 ? NULL : PyObject_CallOneArg(convert, source);
+}
+
+/* Return the row for a struct. If it cannot be one, return NULL without an exception. None of the game's code runs. */
+static PyObject *copy_to_row(PyObject *source, PyObject *layout, PyObject *previous)
+{
+    PyObject *slots = PyTuple_GET_ITEM(layout, SLOTS), *row_type = PyTuple_GET_ITEM(layout, ROW_TYPE);
+    PyObject *values[ROW_FIELDS_MAX];
+    const Py_ssize_t count = PyTuple_GET_SIZE(slots);
+    if (count > ROW_FIELDS_MAX)
+        return NULL;
+
+    bool is_same = previous != NULL && Py_IS_TYPE(previous, (PyTypeObject *)row_type);
+    for (Py_ssize_t index = 0; index < count; index++) {
+        values[index] = read_slot(source, ((PyMemberDescrObject *)PyTuple_GET_ITEM(slots, index))->d_member);
+        is_same = is_same && values[index] == read_slot(previous, &Py_TYPE(previous)->tp_members[index]);
+        if (!is_same && (values[index] == NULL || !is_scalar(values[index])))
+            return NULL;
+    }
+    return is_same ? Py_NewRef(previous) : PyObject_Vectorcall(row_type, values, (size_t)count, NULL);
 }
 
 /* Copy a struct that has just passed `is_foreign`. */
 static PyObject *copy_struct(struct copier *copier, PyObject *source, PyObject *previous)
 {
+    PyObject *row = source == copier->state ? NULL : copy_to_row(source, copier->last_layout, previous);
+    if (row != NULL || PyErr_Occurred())
+        return row;
+
     PyObject *layout = Py_NewRef(copier->last_layout); /* a nested struct replaces the copier's */
+    PyObject *keys = PyTuple_GET_ITEM(layout, KEYS), *slots = PyTuple_GET_ITEM(layout, SLOTS);
     struct builder builder = start_dict(previous);
-    for (Py_ssize_t index = 0; builder.copy != NULL && index + 1 < PyTuple_GET_SIZE(layout); index += 2) {
-        PyObject *slot = PyTuple_GET_ITEM(layout, index + 1);
+    for (Py_ssize_t index = 0; builder.copy != NULL && index < PyTuple_GET_SIZE(slots); index++) {
+        PyObject *slot = PyTuple_GET_ITEM(slots, index);
         PyObject *value = Py_TYPE(slot)->tp_descr_get(slot, source, NULL);
         if (value == NULL)
             Py_CLEAR(builder.copy);
-        else if (value != copier->unset)
-            add_item(copier, &builder, PyTuple_GET_ITEM(layout, index), value);
+        else if (value != unset)
+            add_item(copier, &builder, PyTuple_GET_ITEM(keys, index), value);
         Py_XDECREF(value);
     }
     Py_DECREF(layout);
@@ -147,14 +198,14 @@ static PyObject *copy_struct(struct copier *copier, PyObject *source, PyObject *
 }
 
 /* Copy a list or a tuple. Only flat ones, such as positions and rows of a board, are worth handling here. */
-static PyObject *copy_sequence(struct copier *copier, PyObject *source, PyObject *previous)
+static PyObject *copy_sequence(PyObject *source, PyObject *previous)
 {
     const Py_ssize_t size = PySequence_Fast_GET_SIZE(source);
     bool is_same = previous != NULL && Py_IS_TYPE(previous, Py_TYPE(source)) && Py_SIZE(previous) == size;
     for (Py_ssize_t index = 0; index < size; index++) {
         PyObject *item = PySequence_Fast_GET_ITEM(source, index);
         if (!is_scalar(item))
-            return PyObject_CallOneArg(copier->convert, source);
+            return PyObject_CallOneArg(convert, source);
         is_same = is_same && item == PySequence_Fast_GET_ITEM(previous, index);
     }
     if (is_same)
@@ -166,10 +217,10 @@ static PyObject *copy_sequence(struct copier *copier, PyObject *source, PyObject
 static PyObject *copy_value(struct copier *copier, PyObject *value, PyObject *previous)
 {
     if (PyList_CheckExact(value) || PyTuple_CheckExact(value))
-        return copy_sequence(copier, value, previous);
+        return copy_sequence(value, previous);
     const int foreign = is_foreign(copier, value);
     if (foreign)
-        return foreign < 0 ? NULL : PyObject_CallOneArg(copier->convert, value);
+        return foreign < 0 ? NULL : PyObject_CallOneArg(convert, value);
 
     if (Py_EnterRecursiveCall(" while copying a state"))
         return NULL;
@@ -180,17 +231,15 @@ static PyObject *copy_value(struct copier *copier, PyObject *value, PyObject *pr
 }
 
 PyDoc_STRVAR(copy_state_doc,
-             "copy_state(state, previous, convert, layout_of, Struct, UNSET)\n\n"
-             "Return what convert(state) would, but reuse the unchanged parts of the earlier copy previous.\n"
-             "layout_of(type) returns a struct's keys and slot descriptors in turn, or None to leave it to convert.");
+             "copy_state(state, previous)\n\n"
+             "Return a copy with the same JSON as convert(state), which reuses the unchanged parts of previous.");
 
 static PyObject *copy_state(PyObject *module, PyObject *args)
 {
-    struct copier copier = {0};
     PyObject *state, *previous;
-    if (!PyArg_ParseTuple(args, "OOOOO!O", &state, &previous, &copier.convert, &copier.layout_of, &PyType_Type,
-                          &copier.struct_base, &copier.unset))
+    if (!PyArg_ParseTuple(args, "OO", &state, &previous))
         return NULL;
+    struct copier copier = {.state = state};
     PyObject *copy = is_scalar(state) ? Py_NewRef(state) : copy_value(&copier, state, previous);
     Py_XDECREF(copier.last_type);
     Py_XDECREF(copier.last_layout);
@@ -234,9 +283,53 @@ static int list_removed(PyObject *old, PyObject *new, PyObject *gone, struct pat
     return status;
 }
 
+static bool is_row(PyObject *value)
+{
+    return (PyObject *)Py_TYPE(value)->tp_base == row_base;
+}
+
+/* If two rows of one type differ, add a row whose unchanged fields are UNSET. Return -1 after an error. */
+static int add_row_change(PyObject *delta, PyObject *key, PyObject *old, PyObject *new)
+{
+    PyObject *values[ROW_FIELDS_MAX];
+    const PyMemberDef *slots = Py_TYPE(new)->tp_members;
+    size_t count = 0;
+    bool has_changed = false;
+    for (; count < ROW_FIELDS_MAX && slots[count].name != NULL; count++) {
+        PyObject *before = read_slot(old, &slots[count]), *value = read_slot(new, &slots[count]);
+        const int differs = before == value ? 0 : PyObject_RichCompareBool(before, value, Py_NE);
+        if (differs < 0)
+            return -1;
+        values[count] = differs ? value : unset;
+        has_changed |= differs;
+    }
+    if (!has_changed)
+        return 0;
+
+    PyObject *row = PyObject_Vectorcall((PyObject *)Py_TYPE(new), values, count, NULL);
+    const int status = row == NULL ? -1 : PyDict_SetItem(delta, key, row);
+    Py_XDECREF(row);
+    return status;
+}
+
+static PyObject *expand_if_row(PyObject *value)
+{
+    return is_row(value) ? PyObject_CallOneArg(convert, value) : Py_NewRef(value);
+}
+
 /* Add to `delta` how `value` differs from `before`, if it does. Return -1 after an error. */
 static int add_change(PyObject *delta, PyObject *before, PyObject *value, PyObject *gone, const struct path *path)
 {
+    if (is_row(value) && Py_IS_TYPE(before, Py_TYPE(value)))
+        return add_row_change(delta, path->key, before, value);
+    if (is_row(before) || is_row(value)) {
+        before = expand_if_row(before);
+        value = before == NULL ? NULL : expand_if_row(value);
+        const int status = value == NULL ? -1 : add_change(delta, before, value, gone, path);
+        Py_XDECREF(before);
+        Py_XDECREF(value);
+        return status;
+    }
     if (!PyDict_CheckExact(before) || !PyDict_CheckExact(value)) {
         const int differs = PyObject_RichCompareBool(before, value, Py_NE);
         return differs > 0 ? PyDict_SetItem(delta, path->key, value) : differs;
@@ -284,7 +377,7 @@ static PyObject *delta_of(PyObject *old, PyObject *new, PyObject *gone, const st
     return delta;
 }
 
-PyDoc_STRVAR(compute_delta_doc, "compute_delta(old, new, gone)\n\nThe equivalent of relay.wire.rooms.compute_delta.");
+PyDoc_STRVAR(compute_delta_doc, "compute_delta(old, new, gone)\n\nLike relay.wire.rooms.compute_delta, for copies.");
 
 static PyObject *compute_delta(PyObject *module, PyObject *args)
 {
@@ -347,6 +440,7 @@ static PyObject *search_cell(PyObject *module, PyObject *args)
 }
 
 static PyMethodDef methods[] = {
+    {"prepare", prepare, METH_VARARGS, prepare_doc},
     {"copy_state", copy_state, METH_VARARGS, copy_state_doc},
     {"compute_delta", compute_delta, METH_VARARGS, compute_delta_doc},
     {"search_cell", search_cell, METH_VARARGS, search_cell_doc},
@@ -357,6 +451,7 @@ static struct PyModuleDef definition = {
     PyModuleDef_HEAD_INIT,
     .m_name = "relay.wire.states._states",
     .m_doc = "The loops over a room's entities. See relay.wire.states.",
+    .m_size = -1, /* what `prepare` sets is global to the process */
     .m_methods = methods,
 };
 

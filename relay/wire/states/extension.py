@@ -12,13 +12,14 @@ from relay.wire import rooms
 from relay.wire.rooms import State
 from relay.wire.speedups import import_extension
 
-VERSION: Final = 1
+VERSION: Final = 2
 
-CopyState = Callable[[object, State | None, Callable[[Any], Any], Callable[[Any], Any], type, object], Any]
+CopyState = Callable[[object, State | None], Any]
 ComputeDelta = Callable[[State, State, list[tuple[str, ...]]], State]
 SearchCell = Callable[[list[tuple[float, float, Any]], float, float, float, Mapping[Any, Any], dict[Any, Any]], bool]
 
 _module: Final = import_extension("relay.wire.states._states", VERSION)
+prepare: Callable[..., None] | None = _module and _module.prepare
 copy_state: CopyState | None = _module and _module.copy_state
 search_cell: SearchCell | None = _module and _module.search_cell
 compute_delta: ComputeDelta = rooms.compute_delta if _module is None else _module.compute_delta

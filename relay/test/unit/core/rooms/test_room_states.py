@@ -41,7 +41,7 @@ class Sparse(Plain, omit_defaults=True):
     pass
 
 
-class Row(Plain, array_like=True):
+class Array(Plain, array_like=True):
     pass
 
 
@@ -51,6 +51,17 @@ class Shadowed(Plain):
 
 class Aliased(Plain):
     a = Plain.b
+
+
+class Borrowed(Plain):
+    a = msgspec.defstruct("Unrelated", ["A", "B", "C", "a"]).a
+
+
+def wide_struct(size):
+    return msgspec.defstruct("Wide", [(f"f{size - number}", int, number) for number in range(size)])
+
+
+Wide, TooWide = wide_struct(32), wide_struct(33)
 
 
 @dataclasses.dataclass
@@ -107,9 +118,28 @@ class Trap:
         return 1
 
 
-RECORDS = (Plain, Renamed, Tagged, Sparse, Row, Shadowed, Aliased, Record, namedtuple("Pair", "a b"))
+RECORDS = (
+    Plain,
+    Renamed,
+    Tagged,
+    Sparse,
+    Array,
+    Shadowed,
+    Aliased,
+    Borrowed,
+    Wide,
+    TooWide,
+    Record,
+    namedtuple("Pair", "a b"),
+)
 SCALARS = (0, 1, True, False, 1.0, 0.0, -0.0, None, "", "a", "\ud800", math.nan, math.inf, 2**64, -(10**400))
 ODDITIES = (Color.RED, Text("a"), Number(1), Decimal(1), b"a", {1}, msgspec.UNSET, msgspec.Raw(b"}"), object())
+ENTITIES = (
+    *(kind(0, second) for kind in RECORDS for second in (1, 2, [1])),
+    *(Plain(0, scalar) for scalar in SCALARS),
+    Renamed(0, 1, 2),
+    wide_struct(0)(),
+)
 NAMES = st.sampled_from(["a", "b", "c", "\udc00"])
 KEYS = NAMES | st.sampled_from([1, "1", None, 1.5, Color.RED, Text("a"), (1,)])
 
@@ -155,10 +185,17 @@ def copy_in_python(state):
         return to_json_state(state)
 
 
+def expanded(value):
+    """Replace the rows in a copy or a delta by dictionaries."""
+    if type(value) is dict:
+        return {key: expanded(item) for key, item in value.items()}
+    return msgspec.to_builtins(value) if isinstance(value, copying.Row) else value
+
+
 def outcome(function, *args):
     """Return the class of the error, or else the result as text, which shows order and tells 1 from True and 1.0."""
     try:
-        return repr(function(*args))
+        return repr(expanded(function(*args)))
     except (TypeError, ValueError, AttributeError, OverflowError, RecursionError) as error:
         return type(error)
 
@@ -181,6 +218,12 @@ class ExtensionCase(SynchronousTestCase):
 
 
 class AgreementTests(ExtensionCase):
+    def assert_same_changes(self, old, new):
+        delta, gone = changes(extension, old, new)
+        expected = changes(rooms, expanded(old), expanded(new))
+        self.assertEqual(repr((expanded(delta), gone)), repr(expected))
+        self.assertEqual(outcome(msgspec.json.encode, (delta, gone)), outcome(msgspec.json.encode, expected))
+
     @given(st.dictionaries(NAMES, VALUES), st.lists(EDITS, min_size=3, max_size=8))
     def test_copies_and_deltas_of_a_changing_state(self, state, edits):
         copies, texts = [{}], ["{}"]
@@ -192,18 +235,18 @@ class AgreementTests(ExtensionCase):
                 copies.append(to_json_state(state, copies[-1]))
                 texts.append(expected)
             for base in copies:
-                self.assertEqual(repr(changes(extension, base, copies[-1])), repr(changes(rooms, base, copies[-1])))
-        self.assertEqual(list(map(repr, copies)), texts)
+                self.assert_same_changes(base, copies[-1])
+        self.assertEqual([repr(expanded(copy)) for copy in copies], texts)
 
     def test_every_value_after_every_other(self):
-        values = [*SCALARS, *(kind(0, [1]) for kind in RECORDS), [1], (1,), [True], [[1]], {}, {"a": 0}, {1: 1}]
+        values = [*SCALARS, *ENTITIES, [1], (1,), [True], [[1]], {}, {"a": 0}, {1: 1}]
         for before in values:
             old = to_json_state({"a": before})
             for value in (*values, *ODDITIES):
                 self.assertEqual(outcome(to_json_state, {"a": value}, old), outcome(copy_in_python, {"a": value}))
             for value in values:
                 new = to_json_state({"a": value}, old)
-                self.assertEqual(repr(changes(extension, old, new)), repr(changes(rooms, old, new)))
+                self.assert_same_changes(old, new)
 
     @given(
         st.lists(st.tuples(COORDINATES | ODD_COORDINATES, COORDINATES), min_size=1, max_size=8),
@@ -221,7 +264,7 @@ class AgreementTests(ExtensionCase):
         self.assertEqual(outcome(search), expected)
 
     def test_every_value_as_the_state_and_as_its_entities(self):
-        for value in (*SCALARS, *ODDITIES, *(kind(0, [1]) for kind in RECORDS)):
+        for value in (*SCALARS, *ODDITIES, *ENTITIES):
             for state in (value, dict.fromkeys(map(str, range(20)), value)):
                 self.assertEqual(outcome(to_json_state, state), outcome(copy_in_python, state))
 
@@ -243,7 +286,7 @@ class AgreementTests(ExtensionCase):
         state = Plain()
         del state.b
         for copy in (to_json_state, copy_in_python):
-            self.assertRaises(AttributeError, copy, state)
+            self.assertRaises(AttributeError, copy, {"a": state})
 
     def test_keys_that_vanish_during_the_copy_are_not_taken_from_the_previous_one(self):
         previous = {"a": {"field": 1}, "b": "secret"}
@@ -262,7 +305,7 @@ class MemoryTests(ExtensionCase):
     """Several of these free what the C code is working on, and so prove most under ``bin/sanitized``."""
 
     def test_unchanged_parts_are_shared(self):
-        state = {"still": Plain(1, [2]), "moved": Plain()}
+        state = {"still": Plain(Plain(), [2]), "moved": Plain()}
         old = to_json_state(state)
         state["moved"].a = 1
         self.assertIs(to_json_state(state, old)["still"], old["still"])
@@ -305,7 +348,17 @@ class MemoryTests(ExtensionCase):
 
         def play():
             old = {}
-            for part in (value, [value], {key: value}, {"a": 1, key: 2}, {}, {key: value, 1: 1}, {key: object()}):
+            for part in (
+                value,
+                [value],
+                {key: value},
+                {"a": 1, key: 2},
+                {},
+                {key: value, 1: 1},
+                {key: object()},
+                key,
+                value,
+            ):
                 with contextlib.suppress(TypeError):
                     new = to_json_state({key: Plain(value, part)}, old)
                     changes(extension, old, new)
