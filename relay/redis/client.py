@@ -22,6 +22,8 @@ from relay.redis.sentinel import SentinelEndpoint
 ID_LETTERS: Final = 8
 """The number of characters that are used of a server's replication ID or run ID."""
 DRAIN_S: Final = 1.0
+FULL_S: Final = 10.0
+"""How long Redis counts as full after it has had no memory for a write."""
 
 
 class RedisClient:
@@ -57,6 +59,7 @@ class RedisClient:
         self._clock = clock
         self._on_connected = connected
         self._has_connected = False
+        self._full_until_s = 0.0
         self._scripts = ScriptSender(self._send)
         self._dedicated: list[_DedicatedConnection] = []
         self._waiting: list[Deferred[None]] = []
@@ -112,6 +115,15 @@ class RedisClient:
         """The connections that carry commands."""
         return [self.entry] if self.cluster is None else self.cluster.primaries
 
+    @property
+    def is_full(self) -> bool:
+        """Whether any server has had no memory for a write in the last ``FULL_S`` seconds."""
+        return self._clock.seconds() < self._full_until_s
+
+    def mark_full(self) -> None:
+        """Record that a server has reached its ``maxmemory``. Call this if a script has caught that error itself."""
+        self._full_until_s = self._clock.seconds() + FULL_S
+
     def replication_id(self, key: str) -> str:
         """Return the start of the replication ID of the primary that serves ``key``, or "" if it is not known.
 
@@ -152,7 +164,12 @@ class RedisClient:
 
         Pass a script with EVAL and its text. ``ScriptSender`` decides whether its digest is enough.
         """
-        return self._scripts.execute(key, words, durable)
+        return self._scripts.execute(key, words, durable).addErrback(self._notice_full_server)
+
+    def _notice_full_server(self, failure: Failure) -> Failure:
+        if "OOM command not allowed" in failure.getErrorMessage():
+            self.mark_full()
+        return failure
 
     def _send(self, key: str, words: tuple[Word, ...], durable: bool) -> Deferred[Any]:
         if self.cluster is not None:

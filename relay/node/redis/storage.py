@@ -27,6 +27,7 @@ from relay.redis.history import RedisHistory, declared_keys
 from relay.redis.history_catalog import RedisHistoryCatalog
 from relay.redis.presence import RedisPresence
 from relay.redis.sentinel import SentinelEndpoint
+from relay.redis.state.keyspace import OUT_OF_MEMORY
 from relay.redis.sweeper import Sweeper
 from relay.util.dialer import dialer_for
 from relay.util.reactor_interface import IReactor
@@ -48,9 +49,11 @@ class RedisClientService(NodeService):
         self._clients = [self.client]
 
     def problems(self) -> Iterator[Problem]:
-        """Report that Redis is unreachable."""
+        """Report that Redis is unreachable or full."""
         if self.client.error:
             yield self._outage_problem(unready=False)
+        elif any(client.is_full for client in self._clients):
+            yield Problem("redis", OUT_OF_MEMORY)
 
     def _outage_problem(self, unready: bool) -> Problem:
         error = self.client.error
@@ -126,6 +129,8 @@ class RedisStorageService(RedisClientService):
         elif self.history.rejection:
             error = self.history.rejection
             yield Problem("redis", f"Redis rejects publications: {error}; check the server's memory, state and ACL")
+        else:
+            yield from super().problems()
 
 
 class RedisOnlyStorageService(RedisStorageService):

@@ -32,7 +32,7 @@ from relay.errors import Full, RelayError, Unavailable, Unsupported
 from relay.interfaces import IRaftGroup
 from relay.redis.client import RedisClient
 from relay.redis.lua_files import read_lua
-from relay.redis.state.keyspace import OUT_OF_MEMORY, PRELUDE, Keyspace
+from relay.redis.state.keyspace import PRELUDE, Keyspace
 from relay.redis.state.poller import Poller
 from relay.redis.state.roster import Roster
 
@@ -191,7 +191,7 @@ class RedisCommandLog:
         try:
             index = await self._keyspace.run(_APPEND_TIME, seen_index, data, _TIME_PREFIX, durable=True)
             if index is None:
-                raise Full(OUT_OF_MEMORY)
+                raise self._keyspace.report_full()
         except RelayError as error:
             self._set_leader(0)
             done(None, error)
@@ -212,7 +212,7 @@ class RedisCommandLog:
         try:
             indexes = await self._keyspace.run(_APPEND, self.applied, *commands, durable=True)
             if indexes is None:
-                raise Full(OUT_OF_MEMORY)
+                raise self._keyspace.report_full()
         except RelayError as error:
             self._set_leader(0)
             for done in callbacks:

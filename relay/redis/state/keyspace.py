@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from relay.errors import RelayError
+from relay.errors import Full, RelayError
 from relay.redis.client import RedisClient
 from relay.redis.connection import Word
 from relay.redis.history import to_relay_error
@@ -53,6 +53,11 @@ class Keyspace:
         reply = self._client.execute(key, *words, durable=durable)
         reply.addErrback(lambda failure: Failure(to_relay_error(failure)))
         return self._replies.add(reply)
+
+    def report_full(self) -> Full:
+        """Record that a script has found Redis full, and return the error for the write that it has refused."""
+        self._client.mark_full()
+        return Full(OUT_OF_MEMORY)
 
 
 class OrderedResults:

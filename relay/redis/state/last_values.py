@@ -24,7 +24,7 @@ from relay.redis.client import RedisClient
 from relay.redis.connection import Word
 from relay.redis.lua_files import read_lua
 from relay.redis.state.damage import decode_or_skip
-from relay.redis.state.keyspace import OUT_OF_MEMORY, PRELUDE, Keyspace, OrderedResults, partition_of, report_to
+from relay.redis.state.keyspace import PRELUDE, Keyspace, OrderedResults, partition_of, report_to
 from relay.wire.audience import Audience
 from relay.wire.names import is_pattern
 
@@ -98,9 +98,9 @@ class RedisLastValues:
         writes = [partition.run(_WRITE, *shares, *words, durable=True) for partition, words in rows.items()]
         if writes:
             self._sweep_due_ms = 0
-        for exceeded in await _gather(writes):
+        for partition, exceeded in zip(rows, await _gather(writes), strict=True):
             if exceeded == b"maxmemory":
-                raise Full(OUT_OF_MEMORY)
+                raise partition.report_full()
             if exceeded:
                 raise Full(f"Redis has no room for this last value (last_values.{exceeded.decode()}); raise the limit")
 

@@ -17,13 +17,13 @@ from twisted.internet.interfaces import IReactorTime
 from zope.interface import implementer
 
 from relay.core.outbox_store import ISharedOutboxStore
-from relay.errors import Full, RelayError
+from relay.errors import RelayError
 from relay.interfaces.records import RETRY, QueueItem, QueuePut, QueueSettlement
 from relay.redis.client import RedisClient
 from relay.redis.connection import Word
 from relay.redis.lua_files import read_lua
 from relay.redis.state.idle_schedule import IdleSchedule
-from relay.redis.state.keyspace import OUT_OF_MEMORY, PRELUDE, Keyspace
+from relay.redis.state.keyspace import PRELUDE, Keyspace
 from relay.redis.state.poller import Poller
 from relay.redis.state.roster import Roster
 
@@ -167,7 +167,7 @@ class RedisOutboxes:
                 arguments += number, msgpack.encode(structs.astuple(event))
                 expires_ms = max(expires_ms, event.expires_ms)
         if await self._keyspace.run(_WRITE, name, expires_ms, *arguments, durable=True):
-            raise Full(OUT_OF_MEMORY)
+            raise self._keyspace.report_full()
 
     async def _poll(self) -> None:
         if self._outboxes or self._roster.is_assigned_here(TAG):

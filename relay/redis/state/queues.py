@@ -57,6 +57,7 @@ class RedisQueues:
         self.partitions = [QueuePartition(client, names, number) for number in range(partitions)]
         self.full_realms: frozenset[str] = frozenset()
         self.repaired_count = 0
+        self._client = client
         self._queues_max = math.ceil(options.queues_max / partitions)
         self._trim_rows = min(options.trim_rows, TRIM_ROWS_MAX)
         self._idle_ms = int(options.channel_idle_s * 1000)
@@ -197,6 +198,9 @@ class RedisQueues:
             put.number = number
             if status == scripts.DUPLICATE:
                 put.repeated = True
+            elif status == scripts.REDIS_FULL:
+                self._client.mark_full()
+                put.error = Full(OUT_OF_MEMORY)
             elif status != scripts.STORED:
                 put.error = _put_error(put, status)
 
@@ -277,7 +281,7 @@ def _put_error(put: QueuePut, status: int) -> RelayError:
         return Full(f"the queue is full: its limit is {put.queue_bytes_max} bytes")
     if status == scripts.REALM_FULL:
         return Full(REALM_LIMIT_REACHED)
-    return Full(OUT_OF_MEMORY if status == scripts.REDIS_FULL else TOO_MANY_QUEUES)
+    return Full(TOO_MANY_QUEUES)
 
 
 def _decode_item(number: int, body: bytes, status: bytes, is_dead: bool) -> QueueItem:

@@ -111,10 +111,13 @@ class Roster:
 
         generation = self.generation
         sent_at = self._clock.seconds()
-        stored_format, created_ms, entries, stored_generation = await self._send_heartbeat()
+        stored_format, created_ms, entries, stored_generation, is_full = await self._send_heartbeat()
         if stored_format != FORMAT:
             raise Unsupported(f"the data in Redis has format {stored_format}, but this node reads {FORMAT}; upgrade it")
 
+        if is_full:
+            # This keeps the node's problem up between rare writes, so that it lasts long enough for an alert.
+            self._keyspace.report_full()
         if self._created_ms not in (0, created_ms):
             self.was_erased = True
         self._created_ms = created_ms

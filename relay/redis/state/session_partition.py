@@ -13,13 +13,13 @@ from msgspec import msgpack
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
-from relay.errors import Full, RelayError
+from relay.errors import RelayError
 from relay.interfaces.records import OwnedSession, SessionChange, StoredSession
 from relay.redis.client import RedisClient
 from relay.redis.connection import Word
 from relay.redis.state import session_scripts as scripts
 from relay.redis.state.damage import decode_or_skip
-from relay.redis.state.keyspace import OUT_OF_MEMORY, Keyspace, report_to
+from relay.redis.state.keyspace import Keyspace, report_to
 
 ADOPTIONS_MAX: Final = 50
 """The number of sessions that one script adopts."""
@@ -83,7 +83,7 @@ class SessionPartition:
         self.held.difference_update(change.number for change in changes if change.ended)
         self._report_lost(lost)
         if rejected:
-            raise Full(OUT_OF_MEMORY)
+            raise self._keyspace.report_full()
 
     async def find(self, device: Device) -> OwnedSession | None:
         """Look up the session of a device."""

@@ -4,8 +4,8 @@ local processes, deadlines, generations = prefix .. 'processes', prefix .. 'dead
 local stored = redis.call('HMGET', state, 'format', 'clock', 'time', 'created')
 local stored_format = tonumber(stored[1] or 0)
 local stored_clock, stored_time = tonumber(stored[2] or 0), tonumber(stored[3] or 0)
-if stored_format > format then return {stored_format, 0, {}, 0} end
-begin_writing()
+if stored_format > format then return {stored_format, 0, {}, 0, 0} end
+local is_full = begin_writing()
 
 local now = math.floor(microseconds() / 1000)
 -- The step is limited, or the first heartbeat after an outage would expire all other entries.
@@ -39,4 +39,4 @@ if has_changed then
   end
   announce_change()
 end
-return {format, created, redis.call('HGETALL', processes), generation}
+return {format, created, redis.call('HGETALL', processes), generation, is_full and 1 or 0}

@@ -1,4 +1,4 @@
-"""Tests for node processes on a Redis whose clock differs from theirs, or that loses data."""
+"""Tests for node processes on a Redis whose clock differs from theirs, that is full, or that loses data."""
 
 import asyncio
 import json
@@ -8,6 +8,7 @@ import urllib.request
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.client.aio import connect
+from relay.redis.state.keyspace import OUT_OF_MEMORY
 from relay.test.support.faults.settable_clock import SteppedClock
 from relay.test.support.fixtures import mqtt
 from relay.test.support.fixtures.mqtt_socket import MqttSocket
@@ -91,3 +92,15 @@ class NodeTests(SynchronousTestCase):
         self.node.wait_until(lambda: "damage" in self.problem_kinds())
         job = self.request(lambda client: anext(aiter(client.consume("jobs", ack="explicit"))))
         self.assertEqual(job.value, "new")
+
+    def test_full_redis_is_a_problem_of_a_ready_node(self):
+        self.start_node(ACL_0_4, "redis")
+        self.request(lambda client: client.enqueue("jobs", "first"))
+        self.redis.call("CONFIG", "SET", "maxmemory", 1)
+
+        def is_reported():
+            with urllib.request.urlopen(f"{self.node.page}readyz?exclude=redis", timeout=60) as response:
+                problems = json.load(response).get("problems", ())
+            return {"kind": "redis", "message": OUT_OF_MEMORY, "unready": False} in problems
+
+        self.node.wait_until(is_reported)

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.task import Clock, deferLater
+from txredisapi import ResponseError
 
 from relay.cluster.coordination import majority_check
 from relay.cluster.coordination.kv_client import KeyValueClient
@@ -13,11 +14,13 @@ from relay.cluster.kv.commands import AdvanceTime, Campaign, Compare, Grant, Lim
 from relay.cluster.kv.elections import leader_of
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.config import LastValues
+from relay.config.store import Store
 from relay.core.channels.last_value_pages import RestrictedLastValue
 from relay.errors import Full, Gone, Unavailable, Unsupported
 from relay.interfaces.records import ACKED, LastValue, QueuePut, QueueSettlement, SessionChange, StoredSession
 from relay.redis.state import command_log, last_values
 from relay.redis.state.outboxes import RedisOutboxes
+from relay.redis.state.queues import RedisQueues
 from relay.redis.state.roster import Roster
 from relay.redis.state.session_partition import SessionPartition
 from relay.redis.state.sessions import RedisSessions
@@ -122,6 +125,14 @@ class CommandLogTests(StateTestCase):
         finished = Deferred()
         keys.propose_unnumbered(AdvanceTime(now_ms, command_log.TERM), lambda result, error: finished.callback(error))
         return finished
+
+    async def test_refused_command_marks_redis_as_full(self):
+        keys = await self.replica(1)
+        self.redis.call("CONFIG", "SET", "maxmemory", 1)
+        finished = Deferred()
+        keys.propose_unnumbered(Grant(60_000), lambda result, error: finished.callback(type(error)))
+        self.assertIs(await finished, Full)
+        self.assertTrue(self.client.is_full)
 
     async def test_time_of_a_replaced_leader_expires_no_lease(self):
         paused = await self.replica(1)
@@ -344,6 +355,7 @@ class LastValueTests(StateTestCase):
         with self.assertRaises(Full):
             await self.write(a=b"", b=b"2")
         self.assertEqual(await self.stored(), {})
+        self.assertTrue(self.client.is_full)
 
 
 class Holder:
@@ -480,6 +492,50 @@ class ClaimTests(StateTestCase):
         await self.crash(self.redis, self.client)
         await self.holder.leave()
         self.assertTrue(await self.is_adopted())
+
+
+class FullRedisTests(StateTestCase):
+    """Each kind of write marks Redis as full by itself, because heartbeats reach only one shard of a cluster."""
+
+    async def setUp(self):
+        await super().setUp()
+        self.roster = await self.join(1)
+        self.redis.call("CONFIG", "SET", "maxmemory", 1)
+        self.assertFalse(self.client.is_full)
+
+    async def test_heartbeat(self):
+        await self.roster.refresh()
+        self.assertTrue(self.client.is_full)
+
+    async def test_job(self):
+        queues = RedisQueues(self.client, NAMES, Store(), now_ms, partitions=1)
+        await queues.partitions[0].acquire()
+        finished = Deferred()
+        queues.put([QueuePut("r", "q", b"x", now_ms())], finished.callback)
+        await finished
+        self.assertTrue(self.client.is_full)
+
+    async def test_session(self):
+        with self.assertRaises(Full):
+            await Holder(self.client, "first").write(1, OWNER)
+        self.assertTrue(self.client.is_full)
+
+    async def test_outbox(self):
+        outboxes = RedisOutboxes(self.client, NAMES, self.roster, reactor, now_ms)
+        outboxes.put([QueuePut("r", "w", b"x", 1, expires_ms=now_ms() + 600_000)], list)
+        with self.assertRaises(Full):
+            await outboxes.flush()
+        self.assertTrue(self.client.is_full)
+
+    async def test_plain_command(self):
+        with self.assertRaises(ResponseError):
+            await self.client.execute("key", "ZADD", "key", 1, "ann")
+        self.assertTrue(self.client.is_full)
+
+    async def test_other_error_does_not_count(self):
+        with self.assertRaises(ResponseError):
+            await self.client.execute("key", "ZADD", "key")
+        self.assertFalse(self.client.is_full)
 
 
 class OutboxTests(StateTestCase):
