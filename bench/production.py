@@ -485,8 +485,8 @@ GROUPS: dict[str, Sequence[Row]] = {
         _single_jobs("dramatiq", Target(0.65, 1)),
     ),
     "games": (
-        *_games(entities=50, rooms=10, target=Target(0.55, 1)),
-        *_games(entities=500, rooms=2, target=Target(0.4, 0.8)),
+        *_games(entities=50, rooms=16, target=Target(0.55, 1)),
+        *_games(entities=500, rooms=4, target=Target(0.4, 0.8)),
     ),
     "tunnels": (*_tunnels("tcp"), *_tunnels("http")),
     "production": (

@@ -46,7 +46,7 @@ function receivedBytes() {
 
 /** Returns a player in the room `roomId`, or in a new room if that is undefined. */
 async function joinRelay(roomId) {
-  const client = await connect({ url: options.address, user: `u${sockets.length}` });
+  const client = await connect({ url: options.address, user: crypto.randomUUID() });
   const lobby = new Rooms(client);
   const room = roomId
     ? await lobby.join(roomId, { onState: countUpdate })
@@ -81,10 +81,10 @@ async function joinColyseus(roomId) {
 /** Creates a full room, pauses it, and returns its players. */
 async function fillRoom() {
   const join = options.dialect === "colyseus" ? joinColyseus : joinRelay;
-  const players = [];
-  while (players.length < seats) players.push(await join(players[0]?.roomId));
-  await players[0].setRate(PAUSED_RATE);
-  return players;
+  const creator = await join();
+  const others = await Promise.all(Array.from({ length: seats - 1 }, () => join(creator.roomId)));
+  await creator.setRate(PAUSED_RATE);
+  return [creator, ...others];
 }
 
 async function waitUntil(condition, what) {
@@ -174,8 +174,7 @@ process.on("uncaughtException", (error) => {
   process.exit(1);
 });
 
-const rooms = [];
-while (rooms.length < Number(options.rooms)) rooms.push(await fillRoom());
+const rooms = await Promise.all(Array.from({ length: Number(options.rooms) }, fillRoom));
 emit({ mark: "open" });
 // Each line on standard input requests one round.
 const requests = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
