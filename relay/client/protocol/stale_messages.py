@@ -1,9 +1,9 @@
 """Finds queued or unacknowledged messages that are no longer worth sending.
 
 Only messages that expect no response can be stale. Such a message is stale once its ``ttl_ms`` has passed. A message
-with the ``latest`` flag is also stale once it is *superseded*: a newer message has that flag too, and has the same name
-and key (see ``latest_key``). A message without the ``latest`` flag is never superseded, because the channel may store
-every message in its history.
+with the ``latest`` flag is also stale once it is *superseded*: a newer message has that flag too, and the same name,
+target and key (see ``outgoing_latest_key``). A message without the ``latest`` flag is never superseded, because the
+channel may store every message in its history.
 """
 
 from __future__ import annotations
@@ -17,6 +17,22 @@ from relay.wire.message import Message, latest_key
 
 INF: Final = float("inf")
 _ONEWAY_KINDS: Final = (kinds.PUBLISH, kinds.PUSH)
+_TARGET_FIELDS: Final = frozenset(
+    (kinds.USER, kinds.DEVICE, kinds.SESSION, kinds.PROCEDURE, kinds.PROVIDER, kinds.ALL, kinds.QUEUE)
+)
+
+
+def outgoing_latest_key(message: Message) -> str | None:
+    """Return the message's ``latest_key``, extended by its target.
+
+    A client's connection carries pushes for many receivers, and a push to one must not supersede a push to another.
+    """
+    key = latest_key(message)
+    fields = message.fields
+    if key is None or fields is None or _TARGET_FIELDS.isdisjoint(fields):
+        return key
+    target = [fields.get(field) for field in _TARGET_FIELDS]
+    return f"{target} {key}"
 
 
 def worth_until(message: Message, now: float) -> float:
@@ -34,7 +50,7 @@ def find_stale_frames(frames: Reversible[UnackedFrame], now: float) -> set[Unack
         message = outgoing.message
         if message.seq or message.kind not in _ONEWAY_KINDS or outgoing.dropped:
             continue
-        key = latest_key(message)
+        key = outgoing_latest_key(message)
         if outgoing.until <= now or key in newer_keys:
             stale_frames.add(outgoing)
         if key is not None:

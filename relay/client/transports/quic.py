@@ -25,10 +25,11 @@ from cryptography.x509 import load_pem_x509_certificates
 from relay._aliases import renamed_parameters
 from relay.client.options import TlsFiles
 from relay.client.protocol.reconnect import Address
+from relay.client.protocol.stale_messages import outgoing_latest_key
 from relay.client.runtime import Runtime, Task
 from relay.errors import ConfigError
 from relay.wire.binary import LENGTH_BYTES, decode_frame
-from relay.wire.message import Message, is_loose, latest_key
+from relay.wire.message import Message, is_loose
 from relay.wire.quic_connection import ALPN, CONNECTION_ID_BYTES, WINDOW_BYTES, BoundedConnection
 from relay.wire.quic_link import FLAGS_AT, QuicLink
 
@@ -289,7 +290,7 @@ class QuicConnection:
                 message = decode_frame(data[header_start:frame_end])
                 if is_loose(message, out_of_band):
                     link.write(data[unwritten_start:frame_start])
-                    link.send_apart(data[frame_start:frame_end], latest_key(message))
+                    link.send_apart(data[frame_start:frame_end], outgoing_latest_key(message))
                     unwritten_start = frame_end
 
         if unwritten_start < end:

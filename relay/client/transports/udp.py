@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Final
 from relay._aliases import renamed_parameters
 from relay.client.options import SecureChannel
 from relay.client.protocol.reconnect import FIRST_USE, Address
+from relay.client.protocol.stale_messages import outgoing_latest_key
 from relay.client.runtime import Runtime, Task
 from relay.errors import FrameTooLarge, RelayError, RemoteProtocolError
 from relay.util.backoff import Backoff
 from relay.wire import kinds
 from relay.wire import udp_packets as packets
 from relay.wire.binary import LENGTH_BYTES, decode_frame, is_loose_frame
-from relay.wire.message import latest_key
 from relay.wire.secure import ClientHandshake, fingerprint
 from relay.wire.secure_records import OVERHEAD_BYTES, REKEY_S, DatagramOpener, DatagramSealer
 from relay.wire.udp_link import UdpLink, is_lost
@@ -234,7 +234,7 @@ class UdpConnection:
             if not message.flags & kinds.LATEST:
                 link.send_once(frame)
             else:
-                key_hash = zlib.crc32((latest_key(message) or "").encode()) & 0xFFFF
+                key_hash = zlib.crc32((outgoing_latest_key(message) or "").encode()) & 0xFFFF
                 link.send_latest(frame, key_hash)
         except FrameTooLarge as error:
             # The core checks the size of session frames, so this can only be an oversized hello.

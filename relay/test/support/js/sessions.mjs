@@ -43,6 +43,39 @@ const checks = {
     assert.deepEqual(values, ["later"]);
   },
 
+  async "an unanswered job with a key is sent again, and stored once"(ann) {
+    const queues = new Queues(ann);
+    const stored = new Promise((resolve) => (ann.socket.onmessage = resolve)); // The client misses the reply.
+    const outcomes = Promise.allSettled([queues.enqueue("again", 1, { idempotencyKey: "a" }), queues.enqueue("again", 2)]);
+    await stored;
+    await reset(ann);
+    const [keyed, plain] = await outcomes;
+    assert.deepEqual([keyed.value?.offset, keyed.value?.repeated], [1, true]);
+    assert.equal(plain.reason.outcome, "unknown");
+  },
+
+  async "a publication that is sent again stays ahead of later ones"(ann) {
+    ann.socket.send = () => {};
+    const first = ann.publish("kept.order", 1, { idempotencyKey: "a" });
+    const second = once(ann, "away").then(() => ann.publish("kept.order", 2));
+    await reset(ann);
+    assert.deepEqual([(await first).offset, (await second).offset], [1, 2]);
+  },
+
+  async "a latest push replaces only those to the same target"(ann, bob) {
+    const values = [];
+    bob.onPush("move", ({ value }) => { values.push(value); });
+    ann.addEventListener("away", () => {
+      for (const [user, value] of [["bob", 1], ["bob", 2], ["ann", 3]]) {
+        ann.push({ user }, "move", value, { ack: false, flags: ["latest"] });
+      }
+    }, { once: true });
+    await reset(ann);
+    await ann.push({ user: "bob" }, "move", "last");
+    await until("the last push arrives", () => values.includes("last"));
+    assert.deepEqual(values, [2, "last"]);
+  },
+
   async "an explicit consumer keeps a message when its handler throws"(ann) {
     const [queues, frames] = [new Queues(ann), sentBy(ann)];
     let delivery;
