@@ -309,6 +309,15 @@ class RecoveryTests(SynchronousTestCase):
         self.assertEqual((reply.recovered, offsets(events)), (True, [1, 3]))
         self.assertEqual(events[1].get(kinds.TTL_MS), 3000)
 
+    def test_first_missed_publication_may_expire_while_an_older_one_is_stored(self):
+        core = core_with_history()
+        publish(core, "mem.1", 1)
+        publish(core, "mem.1", 1, ttl_ms=1000)
+        publish(core, "mem.1", 1)
+        core.clock.advance(2)
+        reply, events = subscribe(core, core.connect(), "mem.1", since={"offset": 1, "epoch": "e1"})
+        self.assertEqual((reply.recovered, offsets(events)), (True, [3]))
+
     def test_no_echo_applies_to_recovery(self):
         for name, flags in (("mem.1", kinds.NO_ECHO), ("quiet.1", 0)):
             core = core_with_history()
