@@ -3,6 +3,7 @@
 import asyncio
 import logging
 
+import msgspec
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.campaigns.ageing.activities import VISITS, Tally
@@ -53,6 +54,10 @@ class Hoard:
     __slots__ = ("__dict__", "in_slot")
 
 
+class UntrackedRecord(msgspec.Struct, gc=False):
+    value: bytes
+
+
 class CensusTests(SynchronousTestCase):
     def test_growth_is_charged_to_the_attribute_that_holds_it(self):
         hoard = Hoard()
@@ -60,3 +65,8 @@ class CensusTests(SynchronousTestCase):
         hoard.by_name = {"x" * MB: None}
         largest = [(owner, size // MB) for owner, size in sizes_by_owner([hoard, Hoard]).most_common(2)]
         self.assertEqual(largest, [(f"{__name__}.Hoard.in_slot", 2), (f"{__name__}.Hoard.by_name", 1)])
+
+    def test_fields_that_the_collector_does_not_see_are_counted(self):
+        hoard = Hoard()
+        hoard.in_slot = [UntrackedRecord(bytes(MB))]
+        self.assertGreater(sizes_by_owner([hoard, Hoard])[f"{__name__}.Hoard.in_slot"], MB)

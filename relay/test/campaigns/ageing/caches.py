@@ -7,11 +7,14 @@ import functools
 import importlib
 
 ENTRIES_MAX = 200
+KEY_LIMITS = {"history_events_max": 100}
+"""A setting in a cluster and on Redis, but fixed on a single node."""
 KEY_LOG_BYTES_MAX = 64 << 10
 """SQLite caches the pages of a single node's key log, which grows until it is replaced by a snapshot."""
 BOUNDS = (
     "relay.bridges.lifecycle.tracker.CLOSED_IDS_MAX",
     "relay.client.queue_leases.DONE_MAX",
+    "relay.cluster.kv.watch_history._TRIM",
     "relay.cluster.routing.codec.CACHED_ORIGINS_MAX",
     "relay.cluster.routing.interest.CHANGES_MIN",
     "relay.cluster.routing.lookups.occupancy.RECENT_CHANGES_MAX",
@@ -32,9 +35,10 @@ CACHED_FUNCTIONS = (
 
 def shrink_caches():
     """Make each of this process's large caches small."""
-    from relay.node.local_keys import command_log  # The clients' processes import this module too.
+    from relay.node.local_keys import command_log, store  # The clients' processes import this module too.
 
     command_log.SNAPSHOT_LOG_BYTES = min(command_log.SNAPSHOT_LOG_BYTES, KEY_LOG_BYTES_MAX)
+    store.ClusterKeys = functools.partial(store.ClusterKeys, **KEY_LIMITS)
     for path in BOUNDS:
         module, name = _locate(path)
         setattr(module, name, min(getattr(module, name), ENTRIES_MAX))

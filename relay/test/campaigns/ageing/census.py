@@ -17,6 +17,8 @@ import threading
 import traceback
 import types
 
+import msgspec
+
 SOCKET_NAME = "census.sock"
 TIMEOUT_S = 600
 CONTAINERS = (dict, list, tuple, set, frozenset, collections.deque)
@@ -79,6 +81,8 @@ def sizes_by_owner(objects):
                 pending += gc.get_referents(held)
                 if issubclass(type(held), dict):
                     pending += dict.keys(held)  # The collector skips keys that are strings.
+                elif issubclass(type(held), msgspec.Struct):
+                    pending += _attributes_of(held).values()  # With gc=False, it reports no referents.
 
     # The most telling names come first, because whatever has several owners counts for the first.
     for instance in instances:

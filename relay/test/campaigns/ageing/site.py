@@ -12,6 +12,7 @@ from relay.bench.certificates import make_certificate
 from relay.client.aio import connect
 from relay.test.campaigns.ageing import programs
 from relay.test.campaigns.ageing.activities import CATALOG_BYTES, TIMEOUT_S, VISITS, Tally
+from relay.test.campaigns.ageing.caches import KEY_LIMITS
 from relay.test.interop.topologies.endpoints import HOST, Endpoint, token_for
 from relay.test.interop.topologies.fleet import TOPOLOGIES, Fleet
 from relay.test.support.polling import holds_within
@@ -36,7 +37,6 @@ SETTINGS = {
     "tunnels": {"quotas": []},
 }
 """Retention is short and caches are small, so that all that is bounded reaches its bound early in the run."""
-KEY_LIMITS = {"history_events_max": 100}
 SETTINGS_BY_TOPOLOGY = {
     "one": {},
     "cluster": {"cluster": {"snapshot_log_bytes": 64 << 10, "keys": KEY_LIMITS}},
