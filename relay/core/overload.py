@@ -39,8 +39,6 @@ class OverloadMonitor:
         self._last_seen_s: dict[OverloadAction, float] = {}
         self.counts = dict.fromkeys(OverloadAction, 0)
         self.is_delaying_input = False
-        self.is_busy = False
-        """Whether the node is behind with its input, or saturated."""
         self.busy_s = 0.0
         """The total time for which the node was behind or saturated. It does not count against resume windows."""
 
@@ -60,8 +58,7 @@ class OverloadMonitor:
         self.is_delaying_input = delay_s > INPUT_DELAY_S_MAX
         if self.is_delaying_input:
             self.record(OverloadAction.DELAYED)
-        self.is_busy = self.is_delaying_input or runnable_s > SATURATED_SHARE * period_s
-        if self.is_busy:
+        if self.is_delaying_input or runnable_s > SATURATED_SHARE * period_s:
             self.busy_s += period_s
 
     def problems(self) -> Iterator[Problem]:

@@ -72,7 +72,7 @@ A period is half a heartbeat interval. A silent client is pinged after one inter
 intervals.
 """
 PERIODS_TO_CLOSE_WHEN_BUSY: Final = 4 * PERIODS_TO_CLOSE
-"""The limit while the node is saturated or behind with reading, because a client may then only seem to be silent."""
+"""The limit while the node is behind with reading, because a client may then only seem to be silent."""
 PROBES_TO_PING: Final = 2
 PROBES_TO_UNRESPONSIVE: Final = 4
 """The number of calls to ``Connection.probe``, a second apart, for which a client may owe a response."""
@@ -269,7 +269,7 @@ class Connection(TimerEntry):
 
         self._reset_silence_if_heard()
         self._silent_periods += 1
-        is_busy = self._admission.hub.overload.is_busy
+        is_busy = self._admission.hub.overload.is_delaying_input
         if self._silent_periods >= (PERIODS_TO_CLOSE_WHEN_BUSY if is_busy else PERIODS_TO_CLOSE):
             self.close(kinds.IDLE, "the client sent nothing for too long, not even an answer to a ping")
             return

@@ -50,12 +50,6 @@ class BusyNodeTests(SynchronousTestCase):
         self.pass_time(6, input_delay_s=0)
         self.assertEqual(self.client.peer.closed, kinds.IDLE)
 
-    def test_silent_client_is_closed_only_after_saturation_has_ended(self):
-        self.pass_time(45, input_delay_s=0, runnable_s=0.95)
-        self.assertIsNone(self.client.peer.closed)
-        self.pass_time(6, input_delay_s=0)
-        self.assertEqual(self.client.peer.closed, kinds.IDLE)
-
     def test_delay_is_reported_as_overload(self):
         self.pass_time(1, input_delay_s=2)
         self.assertEqual([problem.kind for problem in self.core.hub.overload.problems()], ["overload"])
