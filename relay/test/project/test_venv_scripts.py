@@ -39,7 +39,8 @@ class ScriptTests:
         self.clone = Path(tempfile.mkdtemp(prefix="relay-venv-"))
         self.addCleanup(shutil.rmtree, self.clone)
         shutil.copytree(ROOT / "bin", self.clone / "bin")
-        for name in ("pyproject.toml", "setup.py", "relay/wire/a.c", "relay/core/fastpath/a.c", "relay/reactor/a.c"):
+        c_sources = [f"relay/{package}/a.c" for package in ("wire", "wire/states", "core/fastpath", "reactor")]
+        for name in ("pyproject.toml", "setup.py", *c_sources):
             self.write(name, "")
         self.write("constraints.txt", "")
         self.write("python", PYTHON).chmod(0o755)
