@@ -9,6 +9,7 @@ from relay.test.tools.discovery import find_test_files, module_name
 QUICK_DIRECTORIES = ("unit", "integration", "project")
 EXTENDED_MODULES = frozenset(
     (
+        "test_access_model",
         "test_admin_listener",
         "test_allow_origin",
         "test_application_endpoints",
