@@ -93,5 +93,5 @@ class Tunnels(Section, frozen=True, kw_only=True):
     ] = 600.0
     flows_max: Annotated[Positive, Meta(description="source addresses tracked for one UDP port")] = 1024
     flow_idle_s: Annotated[
-        PositiveSeconds, Meta(description="a UDP source address expires after this long without traffic")
+        PositiveSeconds, Meta(description="a UDP source address expires after it has sent nothing for this long")
     ] = 60.0
