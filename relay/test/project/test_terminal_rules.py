@@ -18,6 +18,7 @@ WRITING_NAMES = frozenset(
 
 EXCEPTIONS = {
     "relay.cli._demo.tour": ({"logging.basicConfig"}, "it logs to a file"),
+    "relay.cli.config_check": ({"sys.stderr"}, "it only redirects what the modules of rooms print"),
     "relay.cli.openapi": ({"sys.stderr"}, "it only redirects what the plugins print"),
     "relay.cli.output": ({"os.write", "sys.stdout"}, "`Output` must not block, and calls `escape` itself"),
 }
