@@ -330,7 +330,7 @@ class EntryPointCase(InProcessCase):
         self.plugins = create_plugins(self.script)
         self.start(
             *self.plugins,
-            rooms={"classes": [f"{__name__}:Game"]},
+            rooms={"classes": [f"{__name__}:Game"], "await_closed": True},
             components=[{"classname": f"{__name__}.Backend", "realm": "default", "role": "trusted"}],
             queues=[{"pattern": "jobs", "deliveries_max": 1}],
             **self.settings,
