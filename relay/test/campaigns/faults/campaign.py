@@ -112,6 +112,8 @@ class Campaign:
         while possible and len(chosen) < rounds:
             chosen += self.dice.sample(possible, len(possible))
         del chosen[rounds:]
+        # Its low limit applies to every realm, and after a few rounds the other workloads' own would be full too.
+        chosen.sort(key=lambda fault: fault.name != "full-store")
         if kill.target not in parts:
             return chosen
         for _ in range(self.options.leader_kills - chosen.count(kill)):

@@ -28,7 +28,7 @@ WAITING_JOBS: Final = 3
 
 
 async def fill_store(scene: Scene) -> None:
-    """Run the nodes with a low limit for each realm. The other workloads' realm may reach it too."""
+    """Run the nodes with a low limit for each realm. The other workloads' realm must still be below it."""
     changes = {node: node.change for node in scene.deployment.nodes.values()}
     for node, change in changes.items():
         node.change = change | SETTINGS
