@@ -8,7 +8,8 @@ The log's name is chosen so that it has the same Raft group and Redis partition 
 leader, and their writes are stored in the order in which it made them.
 
 A record is a frame whose name is the job's final state, whose body is its result in JSON, and whose fields are the
-job's offset, deliveries and tracking label. If a job has run twice, its last record counts.
+job's offset, deliveries and tracking label. If a job has run twice, its last record counts, unless an earlier one
+``is_irrevocable``.
 
 A store finds messages only by their own numbers, so the leader indexes a log when a follower first needs it. The index
 takes 16 bytes for each record.
@@ -63,6 +64,16 @@ class JobEnd(NamedTuple):
     state: str
     deliveries: int
     result: bytes = b""
+
+    @property
+    def is_irrevocable(self) -> bool:
+        """Whether the job was cancelled before any delivery had been counted.
+
+        That is recorded after the job's deletion, so a later record comes from a replaced leader, which has accepted
+        an acknowledgement after a pause. A cancellation with deliveries may instead be that of a running job, which is
+        recorded before the deletion, and which a result can rightly replace.
+        """
+        return self.state == "cancelled" and self.deliveries == 0
 
     def encode(self) -> bytes:
         """Return the stored form."""
@@ -218,7 +229,7 @@ class JobEnds:
         return outcome
 
     async def find(self, realm: str, queue: str, number: int, digest: str) -> JobEnd | None:
-        """Return the last record of the job with this number and handle, or None. Raises ``RelayError``."""
+        """Return the end of the job with this number and handle, or None. Raises ``RelayError``."""
         name = end_log_of(realm, queue)
         if not self._indexes:
             self._registry.wheel.add(self._sweeps, SWEEP_S)
@@ -230,12 +241,15 @@ class JobEnds:
             if not index.pages:
                 self._drop_index((realm, queue))
 
-        for record in reversed(index.records_of(number)):
+        last_end = None
+        for record in index.records_of(number):
             item = await read_item(self._registry.store, realm, name, record)
             end = None if item is None else JobEnd.decode(item.frame)
             if end is not None and (end.number, end.digest) == (number, digest):
-                return end
-        return None
+                if end.is_irrevocable:
+                    return end
+                last_end = end
+        return last_end
 
     async def _catch_up(self, index: _LogIndex, realm: str, name: str) -> None:
         """Index all records that were stored before this call. Concurrent callers share a read."""

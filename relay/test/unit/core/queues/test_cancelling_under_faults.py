@@ -16,7 +16,7 @@ from relay.core.queues.cluster.holders import MIGRATION_S
 from relay.core.queues.cluster.leader import PROXY_GRACE_S
 from relay.core.queues.cluster.requests import ACCEPT_TIMEOUT_S
 from relay.core.queues.migration import export_consumers
-from relay.core.queues.tracking.ends import end_log_of
+from relay.core.queues.tracking.ends import JobEnd, end_log_of
 from relay.core.queues.tracking.status import TrackedJob
 from relay.interfaces.records import QueuePut
 from relay.test.support.clusters.elected_queues import LEASE_S, RULE, Cluster
@@ -441,6 +441,38 @@ class TrackedJobTests(FaultCase):
         self.cluster.elect(2)
         store.advance()
         self.assertEqual((self.ask(handle)["result"], store.waiting), (7, []))
+
+    def test_late_result_from_a_replaced_leader_does_not_undo_a_cancellation(self):
+        worker = self.start_worker(1)
+        handle = self.enqueue_tracked()
+        core = self.cluster.cores[1]
+        store = DelayedQueueStore(core.queue_store)
+        self.patch(core.queues.registry, "_store", store)
+        self.cluster.partition(1)
+        self.cluster.elect(2, unaware=[1])
+        self.cluster.settle(FRESH_S + LEASE_S)
+        self.assertEqual(self.ask(handle, "cancel")["outcome"], "cancelled")
+
+        # Raft passes the writes of a former leader on to its successor.
+        worker.send(kinds.ACK, "jobs", {"result": 7}, offset=handle.offset)
+        self.cluster.settle()
+        self.cluster.inform(1)
+        while store.waiting:
+            store.advance()
+        self.assertEqual(self.ask(handle)["state"], "cancelled")
+
+    def test_stopping_job_is_done_although_a_replaced_leader_has_recorded_its_cancellation(self):
+        worker = self.start_worker(3)
+        handle = self.enqueue_tracked()
+        self.ask(handle, "cancel")
+        registry = self.cluster.cores[1].queues.registry
+        end = JobEnd(handle.offset, handle_digest(handle.key, "jobs"), "cancelled", deliveries=1)
+        registry.job_ends.record(registry.find("default", "jobs"), end, job_bytes=0)
+        self.cluster.elect(2)
+        worker.send(kinds.ACK, "jobs", {"result": 7}, offset=handle.offset)
+        self.cluster.settle(0.2)
+        self.cluster.elect(3)
+        self.assertEqual(self.ask(handle)["result"], 7)
 
     def test_job_whose_result_waits_for_room_is_running(self):
         worker = self.start_worker(3)
