@@ -10,6 +10,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.cli.main import cli
 from relay.client.aio import connect
 from relay.errors import Conflict
+from relay.test.support.polling import until
 from relay.test.support.servers.node_process import WAIT_S, running
 
 
@@ -36,5 +37,7 @@ class WorkerProfileTests(SynchronousTestCase):
             await asyncio.sleep(0)  # The first call is sent first.
             with self.assertRaisesRegex(Conflict, "being profiled already"):
                 await client.call("$admin.node.profile", {"seconds": 1})
+            # The refusal comes from one worker. The other must have begun too, because a stop ends no later profile.
+            await until(lambda: node.log.count("being profiled already") == 2, "both refusals", timeout_s=WAIT_S)
             node.signal()
             self.assertEqual(len((await first).value["profiles"]), 2)
