@@ -1,6 +1,5 @@
 import type { ReactElement, ReactNode } from "react";
 import type { Client, Incoming, Member, Options, StoredEvent, SubscribeOptions, TypedClient, Value } from "./relay.js";
-import type { JobStatus } from "./relay-jobs.js";
 
 /** The provider's props, which are the options of `connect`. */
 export interface ProviderProps extends Options {
@@ -44,14 +43,6 @@ export interface HistoryState<T = Value> extends ChannelState {
   loadMore(): Promise<void>;
 }
 
-/** The result of `useJob`. */
-export interface JobState<Progress = Value, Result = Value> extends JobStatus<Progress, Result> {
-  /** Why following or cancelling failed. A job's own failure is the state `dead`. */
-  readonly error?: Error;
-  /** Cancels the job, even if it is running. It never rejects; a failure is reported in `error`. */
-  cancel(): Promise<void>;
-}
-
 /**
  * Connects while it is mounted, and provides the client to the hooks. It reconnects when a prop changes, except for a
  * function or a renewed token. On a server, it renders its children with the status `connecting` and does not connect.
@@ -82,8 +73,3 @@ export function useHistory<T = Value>(channel: string | null | undefined,
  */
 export function usePresence<Info = Value>(channel: string | null | undefined,
   options?: ChannelOptions & { role?: string; info?: Info }): ChannelState & { members: Member<Info>[] };
-/**
- * Follows a tracked job to its end, across reconnections and failovers. The state is `unknown` until the first status
- * arrives, and for a null `handle`. Unmounting does not cancel the job.
- */
-export function useJob<Progress = Value, Result = Value>(handle: string | null | undefined): JobState<Progress, Result>;

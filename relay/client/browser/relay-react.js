@@ -7,7 +7,6 @@
 
 import { createContext, createElement, useCallback, useContext, useEffect, useMemo, useRef, useState } from "react";
 import { Client, RelayError } from "./relay.js";
-import { cancelJob, followJob } from "./relay-jobs.js";
 
 const RETRY_MS = 2000;
 const PAGE_SIZE = 50;
@@ -388,42 +387,4 @@ class Replay {
     }
     this.update({ events: this.events });
   }
-}
-
-// --- jobs ------------------------------------------------------------------------------------------------------------
-
-const UNKNOWN_JOB = { state: "unknown", progress: null, result: null, deliveries: 0, ended: false };
-
-export function useJob(handle) {
-  const { client, status: connection } = useConnection();
-  // The states are tagged with this object, so that no render shows one job's status under another's handle.
-  const owner = useMemo(() => ({}), [client, handle]);
-  const [followed, setFollowed] = useState(null);
-  const [cancellation, setCancellation] = useState(null);
-  // `followJob` would notice the first connection only at its next poll, up to a second later.
-  const isConnecting = connection === "connecting";
-
-  useEffect(() => {
-    if (!handle || isConnecting) return undefined;
-    const following = new AbortController();
-    const { signal } = following;
-    queueMicrotask(async () => {
-      let status = UNKNOWN_JOB;
-      try {
-        for await (status of followJob(client, handle, { signal })) setFollowed({ owner, status });
-      } catch (error) {
-        if (!signal.aborted) setFollowed({ owner, status: { ...status, state: "unknown" }, error });
-      }
-    });
-    return () => following.abort();
-  }, [owner, isConnecting]);
-
-  const cancel = useCallback(async () => {
-    setCancellation(null);
-    await cancelJob(client, handle).catch((error) => setCancellation({ owner, error }));
-  }, [owner]);
-
-  const { status, error } = followed?.owner === owner ? followed : { status: UNKNOWN_JOB };
-  const cancelError = cancellation?.owner === owner && !status.ended ? cancellation.error : undefined;
-  return { ...status, error: error ?? cancelError, cancel };
 }

@@ -116,7 +116,7 @@ class WordTests(SampleCase):
         compiler = npm.packages(npm.TYPESCRIPT) / "typescript" / "bin" / "tsc"
         with tempfile.TemporaryDirectory() as folder:
             for types in BROWSER.glob("*.d.ts"):
-                if types.name != "relay-react.d.ts":  # needs React's types; test_npm_package compiles it
+                if not types.name.startswith("relay-react"):  # needs React's types; test_npm_package compiles it
                     (Path(folder) / types.name).write_text(types.read_text("utf-8"))
             for sample in self.samples_in("js"):
                 code = re.sub(r'from "(https?://[^/"]+)?/relay', 'from "./relay', sample.code)

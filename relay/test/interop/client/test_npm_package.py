@@ -47,6 +47,13 @@ class PackageTests(SynchronousTestCase):
         options = ["--strict", "--noEmit", "--skipDefaultLibCheck", "--target", "es2022", "--module", "nodenext"]
         self.node("node_modules/typescript/bin/tsc", *options, "--jsx", "react-jsx", "package_types.ts", "guide.tsx")
 
+    def test_a_copy_of_the_channel_hooks_does_not_need_the_module_for_jobs(self):
+        self.project()
+        for name in ("relay-react.js", "relay.js", "relay-form.js", "relay-positions.js"):
+            shutil.copy(npm.CLIENT / name, self.folder)
+        program = 'import { useHistory } from "./relay-react.js"; console.log(typeof useHistory);'
+        self.assertEqual(self.node("--input-type=module", "--eval", program), "function\n")
+
     def test_hooks_work_under_strict_mode_in_node(self):
         """Private channels, shared subscriptions, paging, presence, ``bind`` and lost sessions, over ``ws``."""
         self.project()

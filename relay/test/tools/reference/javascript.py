@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import json
 import re
 from collections.abc import Iterator
 from importlib.resources import files
@@ -10,6 +11,7 @@ from typing import Final
 
 from relay.test.tools.reference.markdown import describe_members, fenced, join
 
+BROWSER: Final = files("relay.client") / "browser"
 INTRODUCTION: Final = """\
 # JavaScript client
 
@@ -21,6 +23,7 @@ EXPORT: Final = re.compile(
     rf"^{COMMENT}(?://[^\n]*\n)?export (?P<code>(?P<kind>\w+) (?P<name>\w+)[^\n]*(?:\n[ }})][^\n]*|\n(?=\n ))*)",
     re.MULTILINE | re.DOTALL,
 )
+REEXPORT: Final = re.compile(r'^export \* from "(?P<module>.+)\.js";$', re.MULTILINE)
 MEMBER: Final = re.compile(
     rf"^  {COMMENT} *(?P<code>[\w\[][^\n]*(?:\n(?:   |  [}})])[^\n]*)*)", re.MULTILINE | re.DOTALL
 )
@@ -28,21 +31,25 @@ MEMBER: Final = re.compile(
 
 def page() -> str:
     blocks = [INTRODUCTION]
-    declarations = {
-        each.name.removesuffix(".d.ts"): each.read_text("utf-8")
-        for each in (files("relay.client") / "browser").iterdir()
-        if each.name.endswith(".d.ts")
-    }
-    for module, source in sorted(declarations.items()):
+    entry_points = json.loads((BROWSER / "package.json").read_text("utf-8"))["exports"]
+    del entry_points["./package.json"]
+    for path, entry_point in sorted(entry_points.items()):
+        source = _declarations(entry_point["types"])
         exports = list(EXPORT.finditer(source))
         if len(exports) != len(re.findall(r"^export ", source, re.MULTILINE)):
-            raise ValueError(f"{module}.d.ts has an export that {__name__} cannot parse")
-        blocks.append(f"## `relay-messaging{module.removeprefix('relay').replace('-', '/')}`")
+            raise ValueError(f"{entry_point['types']} has an export that {__name__} cannot parse")
+        blocks.append(f"## `relay-messaging{path.removeprefix('.')}`")
         exports.sort(key=lambda each: (each["name"] != "connect", each["name"] != "Client", each["kind"] != "class"))
         for name, overloads in itertools.groupby(exports, lambda each: each["name"]):
             blocks.append(f"### `{name}`")
             blocks.extend(block for export in overloads for block in _export(export))
     return join(*blocks)
+
+
+def _declarations(name: str) -> str:
+    """Return the text of a declaration file, including the files that it re-exports."""
+    source = (BROWSER / name).read_text("utf-8")
+    return REEXPORT.sub(lambda match: _declarations(f"{match['module']}.d.ts"), source)
 
 
 def _export(export: re.Match[str]) -> Iterator[str]:
