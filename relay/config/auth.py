@@ -120,7 +120,10 @@ class ListenerAnonymous(Section, frozen=True, kw_only=True):
 
     access: Annotated[
         Literal["off", "local", "public"],
-        Meta(description="who may connect without credentials: nobody, this machine (not through a proxy), or anybody"),
+        Meta(
+            description="who may connect without credentials: nobody, this machine, or anybody. A proxy on this "
+            "machine must forward its clients' addresses, or they count as this machine"
+        ),
     ]
     names: Annotated[
         bool | None, Meta(description="accept the user name that a client gives; null: as in `auth.anonymous.names`")

@@ -123,8 +123,9 @@ class Http(Section, frozen=True, kw_only=True):
     metrics: Annotated[
         Literal["off", "local", "public"],
         Meta(
-            description="who may read /metrics (Prometheus). `local` allows this machine (not through a proxy), "
-            "`metrics_networks`, and API keys with the read permission for all realms"
+            description="who may read /metrics (Prometheus). `local` allows this machine, `metrics_networks`, "
+            "and API keys with the read permission for all realms. A proxy on this machine must forward its "
+            "clients' addresses, or they count as this machine"
         ),
     ] = "local"
     metrics_networks: Annotated[
