@@ -258,17 +258,17 @@ class DeploymentTests(SiteCase):
 
 
 class ExampleTests(SiteCase):
-    test_arena = example("arena/relay.yaml")
+    test_arena = example("arena/relay.yaml", version=1)
     test_chat = example("chat/relay.yaml", version=1)
     test_cluster = example("cluster/n1.yaml", "cluster/n2.yaml", "cluster/n3.yaml")
     test_django = example("django/relay.yaml", version=1)
     test_export = example("export/relay.yaml", version=1)
     test_fleet = example("fleet/relay.yaml", version=1, password="fleet-demo")
-    test_greenhouse = example("greenhouse/relay.yaml")
-    test_nat = example("nat.yaml")
+    test_greenhouse = example("greenhouse/relay.yaml", version=1)
+    test_nat = example("nat.yaml", version=1)
     test_public_node = example("relay.yaml", password="correct horse")
     test_redis = example("redis/n1.yaml", "redis/n2.yaml", recipe=recipes.redis_example)
-    test_wamp = example("wamp/relay.yaml")
+    test_wamp = example("wamp/relay.yaml", version=1)
 
     @covers("relay.yaml")
     def test_file_of_the_clone(self):
