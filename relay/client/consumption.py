@@ -111,7 +111,8 @@ class Delivery(Event):
     def check(self) -> None:
         """Raise ``JobInterrupted`` after the consumer's ``time_limit_s``, or a cancellation if it is ``cancellable``.
 
-        A coroutine is cancelled anyway, so this is for blocking code. Any thread may call it.
+        Blocking code calls this between its steps, from any thread. A coroutine is cancelled without it, and can read
+        the reason from ``interruption``.
         """
         if self._attempt is not None:
             self._attempt.check()
