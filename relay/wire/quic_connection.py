@@ -119,6 +119,9 @@ class BoundedConnection(QuicConnection):
 
         self.paused = False
         """While True, receive windows do not advance, so the peer soon stops sending."""
+        self.withholds_streams = False
+        """While True, the peer is granted no new streams, so it can finish at most ``streams_max`` more."""
+        self.streams_max = streams_max
 
         self._streams_update_threshold = max(1, streams_max // 2)
         bidi = self._local_max_streams_bidi
@@ -250,7 +253,7 @@ class BoundedConnection(QuicConnection):
             self._write_limit(builder, data_limit)
 
         streams_limit = self._local_max_streams_uni
-        if streams_limit.value - streams_limit.sent >= self._streams_update_threshold:
+        if streams_limit.value - streams_limit.sent >= self._streams_update_threshold and not self.withholds_streams:
             self._write_limit(builder, streams_limit)
 
         # Newer versions of aioquic skip idle streams, whose window would then stay closed after a pause.

@@ -25,6 +25,7 @@ from twisted.python.failure import Failure
 from relay.protocols.datagram.transport import DONE, DatagramTransport
 from relay.protocols.quic.client_certificates import CRYPTO_FRAME, CertificateRejected, client_certificate
 from relay.protocols.stream import StreamProtocol
+from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.quic_connection import BoundedConnection
 from relay.wire.quic_link import APART, QuicLink, first_frame_bytes
@@ -37,7 +38,10 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.protocols.quic_transport")
 
 BUFFERED_MESSAGES_MAX: Final = 256
-"""How many out-of-band messages are buffered while reading is paused. Further ones are dropped."""
+"""How many out-of-band messages are buffered while reading is paused.
+
+Beyond that, unreliable messages are dropped, and the client is granted no new streams for independent ones.
+"""
 
 
 class QuicTransport(DatagramTransport):
@@ -47,7 +51,16 @@ class QuicTransport(DatagramTransport):
         ids: The connection IDs under which the port has registered this transport.
     """
 
-    __slots__ = ("_buffered", "_certificate", "_early_data", "_paused", "ids", "is_in_handshake", "link")
+    __slots__ = (
+        "_buffered",
+        "_certificate",
+        "_early_data",
+        "_overflow_count",
+        "_paused",
+        "ids",
+        "is_in_handshake",
+        "link",
+    )
     _port: QuicPort
     joins_writes = False  # One write per reactor iteration is cheaper, so let the outbox join them.
     unsent = property(lambda self: self.link.connection.queued_bytes(), doc="The number of unacknowledged bytes.")
@@ -60,6 +73,8 @@ class QuicTransport(DatagramTransport):
         """Whether the QUIC handshake is still in progress."""
         self._paused = False
         self._buffered: list[bytes | Message] = []
+        self._overflow_count = 0
+        """The number of independent messages that have arrived since the buffer became full."""
         self._early_data: bytes | None = b""
         """Undelivered 0-RTT data, or None once the hello has been delivered."""
         self._certificate: Any = None  # An OpenSSL X509 object.
@@ -108,8 +123,10 @@ class QuicTransport(DatagramTransport):
         if self._paused or self._buffered:
             if len(self._buffered) < BUFFERED_MESSAGES_MAX:
                 self._buffered.append(message)
-            else:
+            elif message.flags & kinds.UNRELIABLE:
                 self._port.dropped += 1
+            else:
+                self._buffer_overflow(message)
         elif type(self.protocol) is StreamProtocol:
             self.protocol.apart(message)
 
@@ -196,6 +213,20 @@ class QuicTransport(DatagramTransport):
 
     # --- inside -----------------------------------------------------------------------------------------------------
 
+    def _buffer_overflow(self, message: Message) -> None:
+        """Keep an independent message although the buffer is full, and stop granting streams for more.
+
+        The client must then wait, or use the session's stream, whose window does not advance during a pause.
+        """
+        connection = self.link.connection
+        connection.withholds_streams = True
+        self._overflow_count += 1
+        if self._overflow_count > connection.streams_max:
+            # aioquic accepts a new stream for each one that has closed, even if it was never granted.
+            self.link.fail("more independent frames arrived than streams were granted (quic.streams_max)")
+        else:
+            self._buffered.append(message)
+
     def _resume(self) -> None:
         self._paused = False
         if self.is_in_handshake:
@@ -207,6 +238,11 @@ class QuicTransport(DatagramTransport):
                 self.protocol.dataReceived(received)
             elif type(self.protocol) is StreamProtocol:
                 self.protocol.apart(received)
+
+        if self._overflow_count and len(self._buffered) < BUFFERED_MESSAGES_MAX and self.protocol is not None:
+            self._overflow_count = 0
+            self.link.connection.withholds_streams = False
+            self._port.schedule_flush(self)
 
         if not self._paused and self.protocol is not None:
             self.link.connection.paused = False

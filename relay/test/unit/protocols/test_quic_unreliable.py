@@ -6,6 +6,7 @@ from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.protocols.quic import transport as quic_transport
 from relay.protocols.quic.transport import BUFFERED_MESSAGES_MAX
 from relay.test.support.fixtures.listener import publication
 from relay.test.support.fixtures.quic import AWAY, NODE, Client, QuicHarness
@@ -160,6 +161,60 @@ class OutOfBandTests(SynchronousTestCase):
         ahead = stream.max_stream_data_local - stream.receiver.starting_offset()
         self.assertEqual(len(world.heard), 9)
         self.assertLessEqual(ahead, WINDOW_BYTES)
+
+
+class FullBufferTests(SynchronousTestCase):
+    """Reading is paused, and the client has filled the buffer, which holds eight messages. It may open four streams."""
+
+    def setUp(self):
+        self.patch(quic_transport, "BUFFERED_MESSAGES_MAX", 8)
+        self.world = QuicHarness(streams_max=4)
+        self.client = Client(self.world).connect()
+        self.client.send(publication("first"))
+        self.transport = self.world.gate.last.peer._io
+        self.fill_buffer()
+
+    def fill_buffer(self):
+        self.transport.pauseProducing()
+        self.send([unreliable()] * 8)
+
+    def send(self, messages):
+        for message in messages:
+            self.client.link.send_apart(encode_stream(message), None)
+            self.world.settle()
+
+    def resume(self):
+        """Resume reading, and return the bodies of the independent messages that this delivers."""
+        start = len(self.world.heard)
+        self.transport.resumeProducing()
+        self.world.settle()
+        return [message.body for message in self.world.heard[start:] if message.flags & kinds.INDEPENDENT]
+
+    def test_independent_messages_arrive_once_after_each_pause(self):
+        bodies = [b"%d" % number for number in range(20)]
+        for _ in range(3):
+            self.send(map(independent, bodies))
+            self.assertCountEqual(self.resume(), bodies)
+            self.fill_buffer()
+
+    def test_client_gets_new_streams_only_after_the_pause(self):
+        self.send([independent()] * 4)
+        self.assertFalse(self.client.connection.may_open())
+        self.resume()
+        self.assertTrue(self.client.connection.may_open())
+
+    def test_client_gets_no_streams_if_reading_pauses_again_with_a_full_buffer(self):
+        self.send([independent()] * 4)
+        self.patch(self.transport.protocol, "receive", lambda message: self.transport.pauseProducing())
+        self.resume()
+        self.assertFalse(self.client.connection.may_open())
+
+    def test_client_that_ignores_the_stream_limit_is_disconnected(self):
+        self.send([independent()] * 4)
+        self.client.connection._remote_max_streams_uni += 1
+        self.send([independent()])
+        self.assertIn("quic.streams_max", self.client.over[0])
+        self.assertEqual(self.world.port.transports, set())
 
 
 class ResumptionTests(SynchronousTestCase):
