@@ -278,12 +278,19 @@ class Dealer:
                 text = "the result uses a payload passthru mode that the client does not support"
                 self.wamp.refuse(Call, request, wamp_errors.URIS[errors.Unsupported.code], text)
             elif not self.wamp.write_with_payload((codes.RESULT, request, dict(encoded.passthru_options)), encoded):
-                text = "the result exceeds the client's maximum message size"
-                self.wamp.refuse(Call, request, wamp_errors.PAYLOAD_SIZE_EXCEEDED, text)
+                self.wamp.refuse_oversized(Call, request)
         elif receive_progress:
-            self.wamp.write_with_payload(
-                (codes.RESULT, request, {"progress": True, **encoded.passthru_options}), encoded
-            )
+            details = {"progress": True, **encoded.passthru_options}
+            if not self.wamp.write_with_payload((codes.RESULT, request, details), encoded):
+                self.wamp.refuse_oversized(Call, request)
+                self._abandon_call(request, encoded.message.seq)
+
+    def _abandon_call(self, request: int, seq: int) -> None:
+        """Cancel a call whose caller has been sent an error, and ignore its remaining results."""
+        self.calls.pop(request, None)
+        self.wamp.requests.pop(seq)
+        if self.wamp.scheduler is not None:
+            self.wamp.scheduler.tell(Message(kinds.CANCEL, seq=seq))
 
     def provides(self, name: str) -> bool:
         """Return whether the client has a registration for ``name``. WAMP has no other way to address one client."""

@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Final
 
 import msgspec
 
-from relay.dialects.base import DialectProtocol, ListenerSettings, SessionState, SharedEncoding
+from relay.dialects.base import DialectProtocol, DialectScheduler, ListenerSettings, SessionState, SharedEncoding
 from relay.dialects.challenge_auth import AuthChallenge
 from relay.dialects.wamp import codes, errors, originals, serializers
 from relay.dialects.wamp import messages as m
@@ -70,6 +70,9 @@ class WampProtocol(DialectProtocol):
     serializer: ClassVar[serializers.Serializer]
     own_pings: ClassVar[bool] = False
     """Whether pings are WAMP messages instead of the transport's."""
+
+    scheduler: DialectScheduler | None = None
+    """The scheduler of an open RawSocket connection."""
 
     def __init_subclass__(cls) -> None:
         """Give a subclass the same ``encoding`` number as its parent, unless the subclass overrides ``encode``.
@@ -337,7 +340,8 @@ class WampProtocol(DialectProtocol):
             tail = self.serializer.tail((msgspec.json.encode([str(error)]), b""))
 
         elements = (codes.ERROR, CODES[request_type], request, dict(encoded.passthru_options), uri)
-        self.write(self.serializer.write(elements, tail))
+        if not self.write(self.serializer.write(elements, tail)):
+            self.refuse_oversized(request_type, request)
 
     def suppress_goodbye(self) -> None:
         """Suppress the GOODBYE or ABORT when the connection closes."""
@@ -391,6 +395,11 @@ class WampProtocol(DialectProtocol):
     def refuse(self, request_type: type, request: int, uri: str, text: str) -> None:
         """Reject a request with an ERROR message, without passing it to the core."""
         self.write_message(codes.ERROR, CODES[request_type], request, {}, uri, [text])
+
+    def refuse_oversized(self, request_type: type, request: int) -> None:
+        """Send an ERROR in place of a response that is too large for the client."""
+        text = "the result exceeds the client's maximum message size"
+        self.refuse(request_type, request, errors.PAYLOAD_SIZE_EXCEEDED, text)
 
     def supports_passthru(self, seal: Mapping[str, str]) -> bool:
         """Return whether the client announced support for this kind of opaque payload."""

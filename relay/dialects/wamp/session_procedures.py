@@ -282,7 +282,8 @@ class SessionProcedures:
         text = msgspec.json.encode([result])
         try:
             tail = self.wamp.serializer.tail((text, b""))
-            self.wamp.write(self.wamp.serializer.write((codes.RESULT, events.request, {}), tail))
+            if not self.wamp.write(self.wamp.serializer.write((codes.RESULT, events.request, {}), tail)):
+                self.wamp.refuse_oversized(Call, events.request)
         except BadBody as error:
             self.wamp.refuse(Call, events.request, errors.URIS[error.code], str(error))
 

@@ -9,14 +9,27 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.config import Limits, WebSocket
+from relay.config import ChannelHistory, ChannelRule, Config, Limits, WebSocket
 from relay.config.listener import Wamp
 from relay.dialects.wamp.transports import BATCH_MAX
 from relay.protocols.websocket import frames_of
 from relay.test.support.fakes import WireTransport
+from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.listener import MASK, request_head
 from relay.test.support.fixtures.wamp import ROLES, WampClient, WampNode
-from relay.test.support.samples.wamp_codes import ABORT, CALL, ERROR, HELLO, PUBLISH, SUBSCRIBED, WELCOME, YIELD
+from relay.test.support.samples.wamp_codes import (
+    ABORT,
+    CALL,
+    ERROR,
+    HELLO,
+    INTERRUPT,
+    INVOCATION,
+    PUBLISH,
+    SUBSCRIBE,
+    SUBSCRIBED,
+    WELCOME,
+    YIELD,
+)
 from relay.test.support.strategies import runs
 from relay.wire.websocket import BINARY, TEXT, client_frame
 
@@ -26,6 +39,54 @@ HANDSHAKE = bytes.fromhex("7ff10000")
 
 def frame(payload: bytes, type_: int = 0) -> bytes:
     return bytes((type_,)) + len(payload).to_bytes(3) + payload
+
+
+class OversizedResponseTests(SynchronousTestCase):
+    """A RawSocket client that accepts 1,024 bytes has made the call 2, and asked for progressive results."""
+
+    LARGE = "x" * 2000
+
+    def setUp(self):
+        self.node = WampNode(Core(Config(channels=(ChannelRule(pattern="kept", history=ChannelHistory()),))))
+        self.callee = self.node.client()
+        self.callee.register("p")
+        self.transport = self.node.door.connect()
+        self.transport.feed(bytes.fromhex("7f110000") + frame(HELLO_MESSAGE))
+        self.send(CALL, 2, {"receive_progress": True}, "p")
+        ((_, self.invocation, *_),) = self.callee.receive()
+        self.transport.take()
+
+    def send(self, *message):
+        self.transport.feed(frame(json.dumps(message).encode()))
+
+    def receive_one(self):
+        self.node.core.pass_time(0.1)
+        self.node.door.turn()
+        return json.loads(self.transport.take()[4:])
+
+    def assert_fails(self, request):
+        self.assertEqual(self.receive_one()[:5], [ERROR, CALL, request, {}, "wamp.error.payload_size_exceeded"])
+
+    def test_progressive_result_fails_the_call(self):
+        self.callee.send(YIELD, self.invocation, {"progress": True}, [self.LARGE])
+        self.callee.send(YIELD, self.invocation, {}, ["done"])
+        self.assert_fails(2)
+
+    def test_progressive_result_interrupts_the_callee(self):
+        self.callee.send(YIELD, self.invocation, {"progress": True}, [self.LARGE])
+        self.assert_fails(2)
+        self.assertEqual(self.callee.receive(), [[INTERRUPT, self.invocation, {"mode": "killnowait"}]])
+
+    def test_error_fails_the_call(self):
+        self.callee.send(ERROR, INVOCATION, self.invocation, {}, "com.failed", [self.LARGE])
+        self.assert_fails(2)
+
+    def test_event_history_fails_the_call(self):
+        self.callee.ask(PUBLISH, {"acknowledge": True}, "kept", [self.LARGE])
+        self.send(SUBSCRIBE, 3, {}, "kept")
+        _, _, subscription = self.receive_one()
+        self.send(CALL, 4, {}, "wamp.subscription.get_events", [subscription])
+        self.assert_fails(4)
 
 
 class RawSocketTests(SynchronousTestCase):
