@@ -45,6 +45,7 @@ ANSWERS: Final[dict[str, Any]] = {
     internode.MEMBERS: msgspec.json.Decoder(Members),
     internode.PRESENCE: msgspec.json.Decoder(UserPresence),
     internode._MATCHES: msgspec.json.Decoder(dict[str, Members] | None),
+    internode._USERS: msgspec.json.Decoder(list[str]),
 }
 _TARGET: Final = msgspec.msgpack.Decoder(Target)
 _QUERY: Final = msgspec.msgpack.Decoder(PresenceQuery)

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
+from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from relay import errors
@@ -40,6 +41,7 @@ from relay.wire.message import Fields, Message
 if TYPE_CHECKING:
     from relay.admin.schema.channels import MessageShown
     from relay.bridges.brokers.interfaces import RowCommand
+    from relay.core.channels.presence_counts import UserCounter
 
 PATH: Final = "/api"
 PATTERN_CHARACTERS_MAX: Final = 512
@@ -146,10 +148,15 @@ class CentrifugoMethods:
     """Translates each Centrifugo API method into admin operations."""
 
     def __init__(
-        self, dispatcher: AdminDispatcher, wall: Callable[[], float], namespaces: GetNamespaces = tuple
+        self,
+        dispatcher: AdminDispatcher,
+        user_counter: UserCounter,
+        wall: Callable[[], float],
+        namespaces: GetNamespaces = tuple,
     ) -> None:
         self._namespaces = namespaces
         self._dispatcher = dispatcher
+        self._user_counter = user_counter
         self._wall = wall
 
     async def execute(self, method: str, data: bytes, caller: Caller) -> Json:
@@ -245,7 +252,12 @@ class CentrifugoMethods:
 
     async def _presence_stats(self, params: ApiParams, caller: Caller) -> Json:
         presence = await self._fetch_members(params, caller)
-        return {"num_clients": presence.count, "num_users": len({member.user for member in presence.members})}
+        # Fetching the members has checked that the caller may see this channel's presence.
+        name = _require_channel(params.channel)
+        listed_users = [member.user for member in presence.members]
+        user_count: Deferred[int] = Deferred()
+        self._user_counter.count(caller.realm or "default", name, presence.count, listed_users, user_count.callback)
+        return {"num_clients": presence.count, "num_users": await user_count}
 
     async def _fetch_members(self, params: ApiParams, caller: Caller) -> channels.MembersShown:
         request = channels.AskPresence(channel=_require_channel(params.channel))
@@ -412,12 +424,13 @@ class CentrifugoApi:
     def __init__(
         self,
         dispatcher: AdminDispatcher,
+        user_counter: UserCounter,
         keys: ApiKeyAuthenticator,
         request_bytes_max: int,
         wall: Callable[[], float],
         namespaces: GetNamespaces = tuple,
     ) -> None:
-        self._methods = CentrifugoMethods(dispatcher, wall, namespaces)
+        self._methods = CentrifugoMethods(dispatcher, user_counter, wall, namespaces)
         self._dispatcher = dispatcher
         self._keys = keys
         self._limits = RouteLimits(request_bytes_max, 60.0, None)

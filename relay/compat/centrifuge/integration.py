@@ -109,7 +109,12 @@ class CentrifugeIntegration(BuiltinIntegration):
         if listener.http.api:
             keys = node[AdminService].api.keys
             yield from CentrifugoApi(
-                core.dispatcher, keys, node.config.api.request_bytes_max, core.hub.token_time, current_namespaces
+                core.dispatcher,
+                core.router.presence.user_counter,
+                keys,
+                node.config.api.request_bytes_max,
+                core.hub.token_time,
+                current_namespaces,
             ).routes()
 
     def outbox_parser(self, node: NodeServices, row_format: str, caller: Caller) -> RowParser | None:
@@ -119,7 +124,8 @@ class CentrifugeIntegration(BuiltinIntegration):
         from relay.node.core import CoreService
 
         core = node[CoreService]
-        return partial(CentrifugoMethods(core.dispatcher, core.hub.token_time).parse_outbox_row, caller)
+        methods = CentrifugoMethods(core.dispatcher, core.router.presence.user_counter, core.hub.token_time)
+        return partial(methods.parse_outbox_row, caller)
 
     def import_config(self, path: str) -> tuple[dict[str, Any], list[str]]:
         from relay.compat.centrifuge.importer import convert

@@ -21,6 +21,7 @@ last_value_pages                        last values that are read from the store
 replicated_last_values                  last values in a cluster
 presence, presence_grace                channel members, and join and leave events
 presence_handover                       one grace period across workers and nodes
+presence_counts                         counting the distinct users in a channel
 presence_matches                        listing the occupied channels that match a pattern
 presence_batches                        sending the joins and leaves of large channels in batches
 user_presence                           users' online status and last-seen times

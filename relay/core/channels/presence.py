@@ -30,6 +30,7 @@ from relay.config import ChannelRule
 from relay.core.authorization import USER_CHANNEL_PREFIX
 from relay.core.channel_access import authorize_read, is_excluded
 from relay.core.channels.presence_batches import PresenceBatcher
+from relay.core.channels.presence_counts import UserCounter
 from relay.core.channels.presence_grace import AbsentMember, PresenceGrace
 from relay.core.channels.presence_handover import AbsenceHandover
 from relay.core.channels.user_presence import UserPresenceTracker
@@ -65,6 +66,7 @@ class Presence:
         self.absences = PresenceGrace(hub, self._grace_expired)
         self.handover = AbsenceHandover(hub, self)
         self.batcher = PresenceBatcher(hub)
+        self.user_counter = UserCounter(hub, self.absences)
         self.users = UserPresenceTracker(hub, seen)
         self.event_observers: list[Callable[[str, Message], object]] = []
         """Functions to call with the realm and each event for local watchers."""
@@ -89,11 +91,24 @@ class Presence:
             def send() -> None:
                 self.batcher.catch_up(session, name)
                 members = self.members(session.realm, name, not options.count_only, others())
-                session.send(with_unanswered(unanswered, write(kinds.REPLY, members, message.seq)), ahead=True)
+                if message.get(kinds.BEYOND):
+                    self._send_counts(session, message, members)
+                else:
+                    session.send(with_unanswered(unanswered, write(kinds.REPLY, members, message.seq)), ahead=True)
 
             when_ready(session, send)
 
         self.query_other_nodes(session.realm, name, not options.count_only, answer)
+
+    def _send_counts(self, session: Session, request: Message, members: Members) -> None:
+        """Reply with the number of a channel's members, and of the distinct users among them."""
+        member_count = members.count
+
+        def send(user_count: int) -> None:
+            session.send(write(kinds.REPLY, (member_count, user_count), request.seq), ahead=True)
+
+        listed_users = [member.user for member in members.members]
+        self.user_counter.count(session.realm.name, request.name, member_count, listed_users, send)
 
     def query_other_nodes(
         self, realm: Realm, name: str, listed: bool, done: Callable[[RemoteMembers, int], object], watch: bool = False

@@ -398,6 +398,8 @@ class LocalNode:
             done(presence.members(local_realm, question.name, question.limit > 0))
         elif question.what == internode._MATCHES:
             done(list_matches(presence, local_realm, question.name))
+        elif question.what == internode._USERS:
+            done(presence.user_counter.list_for_peer(question.realm, question.name))
         elif question.what == internode.PRESENCE:
             presence.users.find(question.realm, question.name, done)
         else:

@@ -100,12 +100,9 @@ def presence(message: Message) -> Json:
 
 
 def presence_stats(message: Message) -> Json:
-    """Build the result of presence_stats.
-
-    The user count covers only the members in the core's response, whose list may be truncated.
-    """
-    members = read(message, Members)
-    return {"num_clients": members.count, "num_users": len({member.user for member in members.members})}
+    """Build the result of presence_stats."""
+    member_count, user_count = msgspec.json.decode(message.body, type=tuple[int, int])
+    return {"num_clients": member_count, "num_users": user_count}
 
 
 def history(message: Message, pending: PendingCommand) -> Json:

@@ -257,7 +257,9 @@ class CommandHandler:
         return {kinds.METADATA: {PUBLISHER_INFO: encoded.decode()}}
 
     def _presence(self, id_: int, request: commands.Presence | commands.PresenceStats) -> Iterable[Message]:
-        return (Message(kinds.PRESENCE, self._name_of(request.channel), seq=self._add_pending(id_, request)),)
+        name = self._name_of(request.channel)
+        fields: Fields | None = {kinds.BEYOND: True} if isinstance(request, commands.PresenceStats) else None
+        return (Message(kinds.PRESENCE, name, seq=self._add_pending(id_, request), fields=fields),)
 
     def _history(self, id_: int, request: commands.History) -> Iterable[Message]:
         limit = self._setting.listener.centrifuge.history_max

@@ -259,7 +259,9 @@ class GarbageTests(ApiCase):
     def setUp(self) -> None:
         super().setUp()
         keys = ApiKeyAuthenticator(Api(this_machine="admin"), self.core.hub.wheel)
-        self.paths = CentrifugoApi(self.dispatcher, keys, 100_000, self.core.hub.unix_time)
+        self.paths = CentrifugoApi(
+            self.dispatcher, self.core.router.presence.user_counter, keys, 100_000, self.core.hub.unix_time
+        )
         for operation in OPERATIONS.values():
             with contextlib.suppress(AssertionError):
                 self.dispatcher.register(operation, _refuse)
@@ -276,7 +278,7 @@ class BulkOperationTests(ApiCase):
         names = [core.connect("joe").connection.session.id for _ in range(7)]
         other = core.connect("ann").connection.session.id
         keys = ApiKeyAuthenticator(Api(this_machine="admin"), core.hub.wheel)
-        paths = CentrifugoApi(self.dispatcher, keys, 100_000, core.hub.unix_time)
+        paths = CentrifugoApi(self.dispatcher, core.router.presence.user_counter, keys, 100_000, core.hub.unix_time)
         talk = HttpConversation(*paths.routes(), client=LOCAL_CLIENT, wheel=core.hub.wheel)
         body = json.dumps({"user": "joe", "whitelist": [names[1], names[4]]}).encode()
         talk.transport.feed(

@@ -5,17 +5,23 @@ from __future__ import annotations
 import json
 
 from relay.compat.centrifuge import api
-from relay.config import Api
+from relay.config import Api, Config, Limits
 from relay.config._centrifuge_namespace import CentrifugeNamespace
 from relay.test.support.fixtures.api import ApiCase, key
 from relay.test.support.fixtures.http import HttpConversation
+from relay.wire import kinds
 
 
 class RequestTests(ApiCase):
     def post(self, path, body, namespaces=()):
         self.use(Api(keys=(key("k", role="operate"),)))
         routes = api.CentrifugoApi(
-            self.dispatcher, self.api.keys, 2**21, self.core.hub.unix_time, lambda: namespaces
+            self.dispatcher,
+            self.core.router.presence.user_counter,
+            self.api.keys,
+            2**21,
+            self.core.hub.unix_time,
+            lambda: namespaces,
         ).routes()
         head = f"POST {path} HTTP/1.1\r\nHost: x\r\nX-API-Key: k\r\nContent-Length: {len(body)}\r\n\r\n"
         (answer,) = HttpConversation(*routes, wheel=self.core.hub.wheel).ask((head + body).encode())
@@ -30,6 +36,13 @@ class RequestTests(ApiCase):
         reply = self.post("/api/broadcast", '{"channels": ["b:1", "a:1"], "data": 1}', [CentrifugeNamespace(name="a")])
         unknown, known = reply["result"]["responses"]
         self.assertEqual((unknown["error"]["code"], known), (102, {"result": {}}))
+
+    def test_presence_stats_counts_users_beyond_the_member_list(self):
+        self.core.hub.reconfigure(Config(limits=Limits(presence_list_max=2)))
+        for user in "aabc":
+            self.core.connect(user).send(kinds.SUBSCRIBE, "chat.1")
+        reply = self.post("/api/presence_stats", '{"channel": "chat:1"}')
+        self.assertEqual(reply, {"result": {"num_clients": 4, "num_users": 3}})
 
     def test_skip_history(self):
         self.post("/api/publish", '{"channel": "kept:1", "data": 1, "skip_history": true}')

@@ -122,7 +122,9 @@ class KeyBeforeBodyTests(ApiCase):
         cable = cable_api.CableContext(self.dispatcher, keys, Config(), dict)
         conversation = HttpConversation(
             *self.api.routes(),
-            *CentrifugoApi(self.dispatcher, keys, 2**21, self.core.hub.unix_time).routes(),
+            *CentrifugoApi(
+                self.dispatcher, self.core.router.presence.user_counter, keys, 2**21, self.core.hub.unix_time
+            ).routes(),
             *cable_api.routes(cable, lambda: True),
             wheel=self.core.hub.wheel,
         )

@@ -34,7 +34,13 @@ class ShortcutTestCase(ApiCase):
 
     def use(self, config):
         super().use(config)
-        centrifugo = CentrifugoApi(self.dispatcher, self.api.keys, config.request_bytes_max, self.core.hub.unix_time)
+        centrifugo = CentrifugoApi(
+            self.dispatcher,
+            self.core.router.presence.user_counter,
+            self.api.keys,
+            config.request_bytes_max,
+            self.core.hub.unix_time,
+        )
         self.talk = HttpConversation(
             *self.api.routes(), *centrifugo.routes(), client=self.talk.connection.client, wheel=self.core.hub.wheel
         )

@@ -6,10 +6,13 @@ from typing import Any
 
 import msgspec
 
-from relay.cluster.routing import exchange
+from relay.cluster.routing import codec, exchange
+from relay.config import Config, Limits
 from relay.core.lifecycle_events import LifecycleEvent
+from relay.errors import Unsupported
 from relay.test.support.clusters.message_cases import MessageTestCase
 from relay.test.support.clusters.message_cluster import MessageCluster
+from relay.test.support.fixtures.centrifuge import CentrifugeNode
 from relay.test.support.fixtures.core import FakeClient
 from relay.wire import internode, kinds
 from relay.wire.handshake import Member, Members, UserPresence, read
@@ -79,6 +82,58 @@ class UpdateTests(MessageTestCase):
         self.patch(exchange, "FEATURES", features)
         self.cluster()
         self.assertEqual(self.change_info([self.watch(1), self.watch(2)]), [[(kinds.UPDATED, "away")], []])
+
+
+class UserCountTests(MessageTestCase):
+    """A Centrifuge client on node 1 asks for ``presence_stats``. A member list has at most two entries."""
+
+    def setUp(self):
+        self.cluster(config=Config(limits=Limits(presence_list_max=2, frame_bytes_max=4096)))
+        node = CentrifugeNode()
+        node.core = self.all.cores[1]
+        node.door.listener_context.gate = node.core.gate
+        self.client = node.client()
+
+    def join(self, node, users):
+        for user in users:
+            self.ask(self.all.connect(node, user), kinds.SUBSCRIBE, "room")
+
+    def stats(self, requests=1):
+        self.client.send(*({"id": 10 + number, "presence_stats": {"channel": "room"}} for number in range(requests)))
+        self.all.settle()
+        results = [reply["presence_stats"] for reply in self.client.receive()]
+        return [(result["num_clients"], result["num_users"]) for result in results]
+
+    def test_user_on_several_nodes_counts_once(self):
+        self.join(1, "aabc")
+        self.join(2, "abde")
+        self.join(3, "def")
+        self.assertEqual(self.stats(), [(11, 6)])
+
+    def test_complete_list_needs_no_second_query(self):
+        self.join(2, "aa")
+        self.all.transports[1].ops.clear()
+        self.assertEqual(self.stats(), [(2, 1)])
+        self.assertEqual(self.all.transports[1].ops[2, codec.ASK], 1)
+
+    def test_waiting_requests_share_a_query(self):
+        self.join(2, "abc")
+        self.all.transports[1].ops.clear()
+        self.assertEqual(self.stats(requests=5), [(3, 3)] * 5)
+        self.assertEqual(self.all.transports[1].ops[2, codec.ASK], 5 + 2)
+
+    def test_node_of_an_earlier_release_contributes_its_listed_users(self):
+        def refuse(realm, name):
+            raise Unsupported("unsupported query")
+
+        self.patch(self.all.cores[2].router.presence.user_counter, "list_for_peer", refuse)
+        self.join(2, "abc")
+        self.assertEqual(self.stats(), [(3, 2)])
+
+    def test_names_from_another_node_fit_in_a_frame(self):
+        """Each name takes 100 bytes with its quotes and comma."""
+        self.join(2, [f"{number:097}" for number in range(42)])
+        self.assertEqual(self.stats(), [(42, 40)])
 
 
 class MemberTests(PresenceTestCase):
