@@ -289,8 +289,7 @@ class Dealer:
         """Cancel a call whose caller has been sent an error, and ignore its remaining results."""
         self.calls.pop(request, None)
         self.wamp.requests.pop(seq)
-        if self.wamp.scheduler is not None:
-            self.wamp.scheduler.tell(Message(kinds.CANCEL, seq=seq))
+        self.wamp.tell_core(Message(kinds.CANCEL, seq=seq))
 
     def provides(self, name: str) -> bool:
         """Return whether the client has a registration for ``name``. WAMP has no other way to address one client."""

@@ -71,9 +71,6 @@ class WampProtocol(DialectProtocol):
     own_pings: ClassVar[bool] = False
     """Whether pings are WAMP messages instead of the transport's."""
 
-    scheduler: DialectScheduler | None = None
-    """The scheduler of an open RawSocket connection."""
-
     def __init_subclass__(cls) -> None:
         """Give a subclass the same ``encoding`` number as its parent, unless the subclass overrides ``encode``.
 
@@ -103,9 +100,21 @@ class WampProtocol(DialectProtocol):
         self._abort_uri = ""
         self.requests = PendingRequests()
         self._resumable = False
+        self._scheduler: DialectScheduler | None = None
+
+    def opened(self, turns: DialectScheduler) -> Iterable[Message]:
+        """Keep the scheduler for ``tell_core``."""
+        self._scheduler = turns
+        return NOTHING
+
+    def tell_core(self, message: Message) -> None:
+        """Pass a request to the core in the next reactor iteration, unless the connection has closed."""
+        if self._scheduler is not None:
+            self._scheduler.tell(message)
 
     def closed(self) -> None:
-        """Break the reference cycles with the parts."""
+        """Break the reference cycles with the connection and the parts."""
+        self._scheduler = None
         self.broker.wamp = self.dealer.wamp = self.session_procedures.wamp = weak_proxy(self)
 
     # --- from the client ------------------------------------------------------------------------------------------

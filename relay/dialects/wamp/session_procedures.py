@@ -104,6 +104,8 @@ class EventHistoryResult(msgspec.Struct):
     start_ids: tuple[int, ...]
     is_paged: bool
     is_newest_first: bool
+    channel: str
+    options: HistoryOptions
     collected: list[Any] = msgspec.field(default_factory=list)
     last_offset: int = 0
     is_over_limit: bool = False
@@ -228,10 +230,13 @@ class SessionProcedures:
         start_ids = (arguments.after_publication, arguments.from_publication) if arguments.same_epoch else ()
         topic = self.wamp.spelling.uri_of(name)
         events = EventHistoryResult(
-            message.request, entry, topic, limit, until, start_ids, arguments.paged, is_newest_first
+            message.request, entry, topic, limit, until, start_ids, arguments.paged, is_newest_first, name, options
         )
-        seq = self.wamp.requests.add(EventHistoryResult, message.request, events)
-        return (write(kinds.HISTORY, options, seq, name),)
+        return (self._request_history(events),)
+
+    def _request_history(self, events: EventHistoryResult) -> Message:
+        seq = self.wamp.requests.add(EventHistoryResult, events.request, events)
+        return write(kinds.HISTORY, events.options, seq, events.channel)
 
     def event(self, events: EventHistoryResult, encoded: EncodedMessage) -> None:
         """Collect one publication from a history response, or send the result when the response ends."""
@@ -277,6 +282,12 @@ class SessionProcedures:
                 )
                 self.wamp.refuse(Call, events.request, errors.HISTORY_UNAVAILABLE, reason)
                 return
+
+        if end.next and not events.collected and not events.is_paged and events.options.limit < SCAN_MAX:
+            # Every publication was skipped. A client would take an empty list for the end, so scan a whole page.
+            events.options = msgspec.structs.replace(events.options, limit=SCAN_MAX)
+            self.wamp.tell_core(self._request_history(events))
+            return
 
         result = {"events": events.collected, "next": _next_id(events, end)} if events.is_paged else events.collected
         text = msgspec.json.encode([result])

@@ -11,10 +11,10 @@ message to 2^(9 + L) bytes, and ``S`` is the number of the serializer.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
-from relay.dialects.base import DialectScheduler, ListenerSettings
+from relay.dialects.base import ListenerSettings
 from relay.dialects.wamp import serializers
 from relay.dialects.wamp.encoded_message import FRAME, EncodedMessage
 from relay.dialects.wamp.protocol import WampProtocol
@@ -171,16 +171,6 @@ class RawSocket(WampProtocol):
         self._data = bytearray()
         self._handshake_done = False
         self._client_bytes_max = 0
-
-    def opened(self, turns: DialectScheduler) -> Iterable[Message]:
-        """Keep the scheduler, which is needed to cancel a call whose results are too large for the client."""
-        self.scheduler = turns
-        return ()
-
-    def closed(self) -> None:
-        """Break the reference cycle with the connection, too."""
-        super().closed()
-        self.scheduler = None
 
     def receive(self, data: bytes) -> Iterator[Message]:
         """Handle the RawSocket handshake, and then every message that ``data`` completes."""

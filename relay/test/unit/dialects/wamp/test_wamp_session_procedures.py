@@ -9,6 +9,7 @@ from relay.config.history import HistoryLimits
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.wamp import WampNode
 from relay.test.support.samples.wamp_codes import CALL, ERROR, EVENT, GOODBYE, PUBLISH, RESULT, SUBSCRIBE, SUBSCRIBED
+from relay.wire import kinds
 
 
 class RetainedEventTests(SynchronousTestCase):
@@ -182,6 +183,26 @@ class TestamentTests(SynchronousTestCase):
         self.assertEqual([add(scope) for scope in ("detached", "destroyed", "destroyed")], [RESULT, RESULT, ERROR])
         client.ask(CALL, {}, "wamp.session.flush_testaments", [], {"scope": "detached"})
         self.assertEqual([add("detached"), add("detached")], [RESULT, ERROR])
+
+
+class MalformedHistoryTests(SynchronousTestCase):
+    """The history begins with publications that are not valid JSON, and the node reads at most five at a time."""
+
+    def get_first_event(self, malformed_count):
+        kept = ChannelRule(pattern="kept", history=ChannelHistory())
+        node = WampNode(Core(Config(channels=(kept,), history=HistoryLimits(page_messages_max=5))))
+        publisher = node.core.connect("ann")
+        for body in [b"{"] * malformed_count + [b"1", b"2"]:
+            publisher.send(kinds.PUBLISH, "kept", body, codec=kinds.JSON)
+        client = node.client()
+        (events,) = client.ask(CALL, {}, "wamp.subscription.get_events", [client.subscribe("kept"), 1])[3]
+        return [event["args"] for event in events]
+
+    def test_skipped_publications_do_not_end_the_history(self):
+        self.assertEqual(self.get_first_event(malformed_count=2), [[1]])
+
+    def test_scan_stops_after_one_page(self):
+        self.assertEqual(self.get_first_event(malformed_count=5), [])
 
 
 class PagedHistoryTests(SynchronousTestCase):
