@@ -91,24 +91,27 @@ class Presence:
             def send() -> None:
                 self.batcher.catch_up(session, name)
                 members = self.members(session.realm, name, not options.count_only, others())
-                if message.get(kinds.BEYOND):
-                    self._send_counts(session, message, members)
+
+                def reply(body: object) -> None:
+                    session.send(with_unanswered(unanswered, write(kinds.REPLY, body, message.seq)), ahead=True)
+
+                if message.get(kinds.BEYOND) and len(members.members) < members.count:
+                    self._add_user_count(session.realm, name, members, reply)
                 else:
-                    session.send(with_unanswered(unanswered, write(kinds.REPLY, members, message.seq)), ahead=True)
+                    reply(members)
 
             when_ready(session, send)
 
         self.query_other_nodes(session.realm, name, not options.count_only, answer)
 
-    def _send_counts(self, session: Session, request: Message, members: Members) -> None:
-        """Reply with the number of a channel's members, and of the distinct users among them."""
-        member_count = members.count
+    def _add_user_count(self, realm: Realm, name: str, members: Members, done: Callable[[object], None]) -> None:
+        """Call ``done`` with the fields of ``members`` and the number of distinct users in the whole channel."""
 
-        def send(user_count: int) -> None:
-            session.send(write(kinds.REPLY, (member_count, user_count), request.seq), ahead=True)
+        def counted(user_count: int) -> None:
+            done({**msgspec.structs.asdict(members), "user_count": user_count})
 
         listed_users = [member.user for member in members.members]
-        self.user_counter.count(session.realm.name, request.name, member_count, listed_users, send)
+        self.user_counter.count(realm.name, name, members.count, listed_users, counted)
 
     def query_other_nodes(
         self, realm: Realm, name: str, listed: bool, done: Callable[[RemoteMembers, int], object], watch: bool = False

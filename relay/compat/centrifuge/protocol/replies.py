@@ -26,6 +26,12 @@ margin is never more than half of the remaining lifetime.
 """
 
 
+class CountedMembers(Members, frozen=True):
+    """A channel's members. The core adds ``user_count`` if their list is truncated."""
+
+    user_count: int | None = None
+
+
 class PendingCommand(msgspec.Struct):
     """A command that the core has not answered yet.
 
@@ -101,8 +107,11 @@ def presence(message: Message) -> Json:
 
 def presence_stats(message: Message) -> Json:
     """Build the result of presence_stats."""
-    member_count, user_count = msgspec.json.decode(message.body, type=tuple[int, int])
-    return {"num_clients": member_count, "num_users": user_count}
+    members = read(message, CountedMembers)
+    user_count = members.user_count
+    if user_count is None:
+        user_count = len({member.user for member in members.members})
+    return {"num_clients": members.count, "num_users": user_count}
 
 
 def history(message: Message, pending: PendingCommand) -> Json:

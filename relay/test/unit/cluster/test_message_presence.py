@@ -116,6 +116,11 @@ class UserCountTests(MessageTestCase):
         self.assertEqual(self.stats(), [(2, 1)])
         self.assertEqual(self.all.transports[1].ops[2, codec.ASK], 1)
 
+    def test_hook_may_rebuild_the_request_without_its_fields(self):
+        self.join(2, "aa")
+        self.all.cores[1].hooks.before_message = lambda session, old: Message(old.kind, old.name, seq=old.seq)
+        self.assertEqual(self.stats(), [(2, 1)])
+
     def test_waiting_requests_share_a_query(self):
         self.join(2, "abc")
         self.all.transports[1].ops.clear()
