@@ -15,7 +15,7 @@ To avoid allocating an object per message, a store writes its results into the s
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -227,6 +227,22 @@ class SessionChange(msgspec.Struct, gc=False):
     ends_ms: int = 0
     """When the session expires unless the client reconnects, or 0 while the client is connected."""
     ended: bool = False
+
+
+_REDO_RECORD: Final = "$redo"
+"""The protocol name that marks a stored record of ``relay.core.sessions.redo_log``, which is not a session."""
+
+
+class _RedoWrite(msgspec.Struct, frozen=True):
+    """Changes to the stored sessions that belong in the same transaction as a batch of ``HistoryAppend``.
+
+    Attributes:
+        build: Returns the changes. It is called in the writer thread, once the appends have their results.
+        on_reported: Called in the reactor thread, after the callback of the appends.
+    """
+
+    build: Callable[[], Sequence[SessionChange]]
+    on_reported: Callable[[], object]
 
 
 class StoredSession(msgspec.Struct, frozen=True, gc=False):

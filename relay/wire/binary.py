@@ -437,6 +437,12 @@ def decode_frame(data: bytes, start: int = 0, end: int | None = None) -> Message
     return Message(kind, name, data[body_start:end], codec, flags, seq, fields)
 
 
+def frame_flags(frame: bytes) -> int:
+    """Return the flags of a frame from ``encode_frame``, without decoding the rest."""
+    _, flags, _ = _KIND_FLAGS_SEQ.unpack_from(frame)
+    return int(flags)
+
+
 def is_loose_frame(frame: bytes) -> bool:
     """Return whether an encoded frame may be sent unreliably, outside the session's ordered stream.
 

@@ -24,6 +24,7 @@ stored_wills                the wills that another process publishes if this one
 persistence, replication    sessions that survive a restart or a node failure
 change_batch                collecting their changes for one atomic write
 positions, gap_fill         their position in each durable channel, and delivering what they missed
+redo_log                    delivering what they missed if a node with its own store crashes
 identity_record             the stored form of an identity
 grant_records               the stored form of the grants of subscriptions
 record_repair               repairing the records that version 0.4 wrote wrongly

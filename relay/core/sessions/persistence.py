@@ -7,7 +7,8 @@
 
 Anything that a client has received is therefore already on disk. After a crash, a message that the client has already
 received may be retransmitted, but it is never presented as a new message. Nothing is lost either, because a publisher
-whose message was not stored has received no reply, and retries.
+whose message was not stored has received no reply, and retries. If a durable history already has the message, the
+sessions get it from ``redo_log``.
 
 If the write fails, the output is released anyway and the session continues in memory, but publishers get an error (see
 ``local_writes``). In a cluster, another node could restore the session from the outdated stored copy. The client is
@@ -40,6 +41,7 @@ from relay.core.sessions.local_writes import LocalSessionWrites
 from relay.core.sessions.outbox import LIMIT_EXEMPT
 from relay.core.sessions.positions import ChannelPositions
 from relay.core.sessions.record_repair import extract_infos
+from relay.core.sessions.redo_log import RedoLog, RedoStore
 from relay.core.sessions.restored_messages import RestoredMessages
 from relay.core.sessions.session import trim_resume_buffer
 from relay.core.sessions.spill import SpillFile
@@ -47,7 +49,7 @@ from relay.core.sessions.undelivered import FILLER
 from relay.dialects.base import DialectProtocol, PersistentSessionState
 from relay.dialects.registry import SPECS_BY_NAME
 from relay.errors import RelayError
-from relay.interfaces.records import _GENERATION_PART, SessionChange, StoredSession
+from relay.interfaces.records import _GENERATION_PART, _REDO_RECORD, SessionChange, StoredSession
 from relay.util.log_throttle import LogThrottle
 from relay.util.scheduler import Job
 from relay.wire import kinds
@@ -437,6 +439,7 @@ class SessionPersistence:
         self.will_observers: list[Callable[[Session], object]] = []
         """Functions that copy the wills of a non-persistent session to another process."""
         self._local_writes = LocalSessionWrites(hub, sessions)
+        self._redo_log = RedoLog(hub, self.allocate_number, self._open_batch)
         self._batch_number = 1
         self._number = 0
         self._count = 0
@@ -606,6 +609,13 @@ class SessionPersistence:
     def add_to_batch(self, stored: PersistentSession) -> None:
         """Add a session to the next batch and hold back its output."""
         if self._batch is None:
+            self._open_batch()
+        self._changed[stored] = None
+        if stored.session.peer is not None:
+            self._hold_output(stored.session)
+
+    def _open_batch(self) -> None:
+        if self._batch is None:
             self._batch = ChangeBatch(self.encode_for_storage)
             self._hub.flusher.at_turn_end(self._submit_in_slices)
             if self._store is not None:
@@ -613,9 +623,6 @@ class SessionPersistence:
                 self._hub.on_sent += (self._hold_reply,)
                 if self._hub.migrations is not None:
                     self._hub.migrations.source.when_stored = self._after_write.append
-        self._changed[stored] = None
-        if stored.session.peer is not None:
-            self._hold_output(stored.session)
 
     def write_then(self, stored: PersistentSession, then: Callable[[], object]) -> None:
         """Write a session even if it has not changed, and call ``then`` once that has succeeded or failed."""
@@ -642,7 +649,7 @@ class SessionPersistence:
         if self._batch is not None and len(self._changed) > COLLECTED_AT_ONCE_MAX and self.replicated is None:
             self._hub.scheduler.run(self._collect_and_submit(self._batch))
         else:
-            self.submit()
+            self._submit_between_deliveries()
 
     def _collect_and_submit(self, batch: ChangeBatch) -> Job:
         """Collect most changes ahead of ``submit``. The batch stays open, so it is still a snapshot of one moment."""
@@ -655,7 +662,14 @@ class SessionPersistence:
                 yield
         except Exception:  # noqa: BLE001 - logged; a batch that stayed open would block all later writes
             log.failure("collecting the changes of a stored session failed")
-        self.submit()
+        self._submit_between_deliveries()
+
+    def _submit_between_deliveries(self) -> None:
+        """Submit when no redo record is partly delivered, because a crash would then repeat that part."""
+        if self._redo_log.queued_count:
+            self._hub.fan_out.run(self.submit)
+        else:
+            self.submit()
 
     def submit(self) -> None:
         """Write the changes made in this reactor iteration. This is also called at shutdown."""
@@ -679,9 +693,12 @@ class SessionPersistence:
         for stored in uncollected:
             batch.collect(stored)
         changed = dict.fromkeys(batch.changes)
+        redo_numbers = sorted(self._redo_log.delivered)
 
         def done(error: RelayError | None) -> None:
-            if error is not None:
+            if error is None:
+                self._redo_log.delivered.difference_update(redo_numbers)
+            else:
                 for stored in changed:
                     stored.is_in_store = False  # rewrite the whole session on its next change
                 if self._log_throttle.check("store") is not None:
@@ -698,7 +715,8 @@ class SessionPersistence:
             for callback in callbacks:
                 callback()
 
-        self._store.change(list(batch.changes.values()), done)
+        deletions = [SessionChange(number, ended=True) for number in redo_numbers]
+        self._store.change([*deletions, *batch.changes.values()], done)
 
     def encode_for_storage(self, message: Message) -> bytes:
         """Encode ``message`` for storage.
@@ -723,13 +741,20 @@ class SessionPersistence:
         self._number = first
         records = store.take_one_by_one() if isinstance(store, StreamingSessionStore) else store.take()
         will_records = []
+        redo_records = []
         for stored in records:
             self._number = max(self._number, stored.number)
             if stored.dialect == WILLS_ONLY and self.replicated is None:
                 will_records.append(stored)
+            elif stored.dialect == _REDO_RECORD and self.replicated is None:
+                redo_records.append(stored)
             else:
                 self.restore(stored)
         self._forget_restored_messages()
+        for record in redo_records:
+            self._redo_log.replay(record)
+        if isinstance(store, RedoStore):
+            store.plan_redo = self._redo_log.plan
         if self.replicated is None:
             self._sessions.local_wills.load(store, will_records, has_other_nodes=has_other_nodes)
 

@@ -18,11 +18,11 @@ from zope.interface import implementer
 
 from relay.errors import Full, RelayError
 from relay.interfaces import ISessionStore
-from relay.interfaces.records import SessionChange, StoredSession
+from relay.interfaces.records import HistoryAppend, SessionChange, StoredSession, _RedoWrite
 from relay.store.quota import OVERHEAD_BYTES
 from relay.store.sqlite.bulk_statements import BulkStatement
 from relay.store.sqlite.checksums import ChecksumMismatch, checksum, is_intact, is_row_intact
-from relay.store.sqlite.ops import CallOp
+from relay.store.sqlite.ops import AppendOp, CallOp
 
 if TYPE_CHECKING:
     from relay.store.sqlite.store import SqliteStore
@@ -53,6 +53,8 @@ class SqliteSessions:
         self._store = store
         self._loaded: Sequence[StoredSession] = ()
         self._last_frame_id = 0
+        self.plan_redo: Callable[[Sequence[HistoryAppend]], _RedoWrite | None] = lambda batch: None
+        """Returns what to write together with a batch of publications (see ``relay.core.sessions.redo_log``)."""
 
     def open(self, connection: sqlite3.Connection) -> None:
         """Load the stored sessions, and verify their messages without keeping them. Raises ``sqlite3.Error``.
@@ -120,6 +122,31 @@ class SqliteSessions:
         op.size = sum(len(frame) + OVERHEAD_BYTES for _, frame in frames.values()) + OVERHEAD_BYTES * len(batch)
         op.message_count = max(1, len(batch))
         self._store.submit(op)
+
+
+class AppendWithRedoOp(AppendOp):
+    """Appends publications, and writes their redo record in the same transaction."""
+
+    __slots__ = ("_redo",)
+
+    def __init__(
+        self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None], redo: _RedoWrite
+    ) -> None:
+        super().__init__(batch, done)
+        self._redo = redo
+
+    def write(self, writer: SqliteWriter) -> None:
+        super().write(writer)
+        changes = self._redo.build()
+        # A store that is too full for the record keeps the publications all the same.
+        if changes and write(writer, changes, frames={}) is None:
+            writer.logged_bytes += self.size
+
+    def complete(self) -> None:
+        try:
+            super().complete()
+        finally:
+            self._redo.on_reported()
 
 
 def require_intact(stored: int, data: bytes, number: int, part: str = "") -> bytes:

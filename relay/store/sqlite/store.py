@@ -46,7 +46,7 @@ from relay.store.sqlite.ops import AppendOp, CallOp, Op, PutOp, SettleOp
 from relay.store.sqlite.reader import ReadOp, SqliteReader
 from relay.store.sqlite.replica.verification import BackgroundReader, is_damage, verify
 from relay.store.sqlite.rollback_markers import NUMBERS_SKIPPED
-from relay.store.sqlite.sessions import SqliteSessions
+from relay.store.sqlite.sessions import AppendWithRedoOp, SqliteSessions
 from relay.store.sqlite.threads import SqliteThreads
 from relay.store.sqlite.tools.check import LOG_BYTES_MAX
 from relay.store.sqlite.writer import SqliteWriter
@@ -454,7 +454,8 @@ class SqliteHistory:
         self._store = store
 
     def append(self, batch: Sequence[HistoryAppend], done: Callable[[Sequence[HistoryAppend]], None]) -> None:
-        self._store.submit(AppendOp(batch, done))
+        redo = self._store.sessions.plan_redo(batch)
+        self._store.submit(AppendOp(batch, done) if redo is None else AppendWithRedoOp(batch, done, redo))
 
     def takes_run(self, realm: str, channel: str, count: int, size: int) -> bool:
         return True

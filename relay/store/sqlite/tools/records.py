@@ -19,6 +19,7 @@ from relay.interfaces.backup_records import (
     SessionRecord,
     SlotRecord,
 )
+from relay.interfaces.records import _REDO_RECORD
 from relay.store.sqlite import last_errors
 from relay.store.sqlite.checksums import TABLES, ChecksumMismatch, is_intact
 from relay.store.sqlite.connection import connect
@@ -145,6 +146,8 @@ class StoreRecords:
     def _read_sessions(self) -> Iterator[SlotRecord]:
         execute = self._connection.execute
         for number, ends_ms, dialect, realm, user, device in execute(_SESSIONS):
+            if dialect == _REDO_RECORD:
+                continue  # Only a node that runs on this file can replay it.
             owner = dialect, realm, user, device
             state = dict(self._read_verified("session_parts", "part, value", "WHERE session = ? ORDER BY part", number))
             yield SessionRecord(number, owner, ends_ms, state, [])

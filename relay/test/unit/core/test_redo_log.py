@@ -1,0 +1,173 @@
+"""Tests that a crash between the writes of a durable history and of the stored sessions loses and repeats nothing."""
+
+import os
+import sqlite3
+from contextlib import closing
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.cluster.routing.remote_history import HistoryServer
+from relay.config._permit_sections import DeniedChannels
+from relay.config.auth import Permit
+from relay.config.store import Store
+from relay.core import fan_out
+from relay.errors import Full
+from relay.interfaces.records import _REDO_RECORD, Publication
+from relay.store.sqlite.store import SqliteStore
+from relay.test.support.fixtures.core import Core
+from relay.test.support.fixtures.mqtt import CONFIG, MqttNode, publish, subscribe
+from relay.wire import kinds
+
+PUBREC = 0x50
+
+
+class SingleProcessTests(SynchronousTestCase):
+    """``ann`` subscribes to ``disk/+`` and is offline. ``bob`` publishes. Both have persistent sessions."""
+
+    def setUp(self):
+        self.path = self.mktemp()
+        self.start()
+        self.addCleanup(lambda: self.store.stop())
+        self.subscribe_and_leave("ann")
+        self.bob = self.connect("bob")
+        self.bob.receive()
+
+    def start(self, at=0):
+        self.core = Core(CONFIG)
+        self.store = SqliteStore(self.path, Store(), lambda: int(self.core.hub.unix_time() * 1000), os.urandom)
+        self.store.open()
+        self.core.durable = self.durable_history()
+        self.node = MqttNode(self.store.sessions, at, self.core)
+
+    def durable_history(self):
+        return self.store.history
+
+    def crash(self, at=0):
+        """Restart the node without its pending writes."""
+        self.store.stop()
+        self.start(at)
+
+    def commit(self):
+        """Run one transaction."""
+        self.node.turn()
+        ops = self.store.next_batch()
+        self.store.run_writes(ops)
+        self.store.complete_writes(ops)
+        self.node.turn()
+
+    def settle(self):
+        for _ in range(3):
+            self.node.turn()
+            self.store.run_once()
+
+    def connect(self, name):
+        client = self.node.client(name, clean=False)
+        self.settle()
+        return client
+
+    def subscribe_and_leave(self, name):
+        client = self.connect(name)
+        client.send_raw(subscribe(1, "disk/+", options=2))
+        self.settle()
+        client.lose()
+        self.settle()
+
+    def store_in_history_only(self):
+        self.bob.send_raw(publish("disk/t", b"1", 2, 1), publish("disk/t", b"2", 2, 2))
+        self.commit()
+
+    def received_by(self, name):
+        _, *packets = self.connect(name).receive()
+        return [packet.payload for packet in packets]
+
+    def record_count(self):
+        with closing(sqlite3.connect(self.path)) as connection:
+            return connection.execute("SELECT count(*) FROM sessions WHERE dialect = ?", (_REDO_RECORD,)).fetchone()[0]
+
+    def test_resent_messages_arrive_once_and_in_the_order_of_the_history(self):
+        self.store_in_history_only()
+        self.crash()
+        bob = self.connect("bob")
+        bob.send_raw(publish("disk/t", b"2", 2, 2, again=True), publish("disk/t", b"1", 2, 1, again=True))
+        self.settle()
+        self.assertEqual(bob.receive()[1:], [(PUBREC, 2, 0), (PUBREC, 1, 0)])
+        self.assertEqual(self.received_by("ann"), [b"1", b"2"])
+
+    def test_crash_after_both_writes_repeats_nothing(self):
+        self.store_in_history_only()
+        self.commit()
+        self.crash()
+        self.assertEqual(self.received_by("ann"), [b"1", b"2"])
+
+    def test_further_crashes_before_and_after_the_replay_is_stored(self):
+        self.store_in_history_only()
+        self.crash()
+        self.crash()
+        self.commit()
+        self.crash()
+        self.assertEqual(self.received_by("ann"), [b"1", b"2"])
+
+    def test_duplicate_is_not_recorded(self):
+        self.store_in_history_only()
+        self.crash()
+        self.connect("bob").send_raw(publish("disk/t", b"2", 2, 2, again=True), publish("disk/t", b"3", 2, 3))
+        self.commit()
+        self.crash()
+        self.assertEqual(self.received_by("ann"), [b"1", b"2", b"3"])
+
+    def test_delivery_in_several_slices_is_stored_at_once(self):
+        self.patch(fan_out, "DELIVERIES_PER_SLICE", 1)
+        self.store_in_history_only()
+        first_write = self.store.pending_writes.popleft()
+        self.store.run_writes([first_write])
+        self.crash()
+        self.assertEqual(self.received_by("ann"), [b"1", b"2"])
+
+    def test_rewrite_after_a_failed_write_deletes_the_record(self):
+        self.store_in_history_only()
+        failed = self.store.next_batch()
+        for op in failed:
+            op.fail(Full("the store is slow"))
+        self.store.complete_writes(failed)
+        self.core.pass_time(2)
+        self.settle()
+        self.assertEqual(self.record_count(), 0)
+
+    def test_replay_respects_denied_channels(self):
+        self.core.permit = Permit(subscribe=("**",), deny=DeniedChannels(subscribe=("disk.t",)))
+        self.subscribe_and_leave("eve")
+        self.bob.send_raw(publish("disk/open", b"0", 2, 9))
+        self.store_in_history_only()
+        self.crash()
+        self.assertEqual(self.received_by("eve"), [b"0"])
+
+    def test_expired_message_is_not_replayed(self):
+        publisher = self.core.connect("carl")
+        publisher.send(kinds.PUBLISH, "disk.t", b"short", ttl_ms=1000)
+        publisher.send(kinds.PUBLISH, "disk.t", b"long", ttl_ms=60_000)
+        self.commit()
+        self.crash(at=5)
+        self.assertEqual(self.received_by("ann"), [b"long"])
+
+    def test_qos_0_needs_no_record(self):
+        self.bob.send_raw(publish("disk/t", b"1"))
+        self.commit()
+        self.assertEqual(self.record_count(), 0)
+
+    def test_channel_without_stored_subscribers_needs_no_record(self):
+        self.bob.send_raw(publish("disk/other/t", b"1", 2, 1))
+        self.commit()
+        self.assertEqual(self.record_count(), 0)
+
+
+class FirstWorkerTests(SingleProcessTests):
+    """The history is shared with other workers, so each publication takes its own turn in the fan-out queue."""
+
+    def durable_history(self):
+        def send_batch(batch, done):
+            for append in batch:
+                publication = Publication(append.offset, append.at_ms, append.expires_ms, append.frame)
+                self.core.histories.queue_shared(append.realm, append.channel, append.epoch, publication)
+            done()
+
+        return HistoryServer(self.store.history, send_batch, lambda process, version, callback: callback())
