@@ -101,6 +101,7 @@ class StreamOutput:
 
         frame_variant = self._ready.get(shared.name)
         if self.gate is not None and shared.message.kind == GOODBYE:
+            self.end_all_holds()
             self.gate = None  # the client will request the delayed output again
 
         self._paced = flags & LIMIT_EXEMPT
@@ -119,9 +120,34 @@ class StreamOutput:
             self.disconnect(INTERNAL, "the server could not write a message")
         self._paced = 0
 
+    def hold(self, gate: WriteBarrier) -> None:
+        """Hold back all further output in ``gate``, until the matching call of ``end_hold``."""
+        self.gate = gate
+        gate.add_hold()
+        self._ready = {}  # Shared frames would bypass the gate.
+
+    def end_hold(self) -> None:
+        """End the oldest hold, unless the connection has been closed, which ends them all."""
+        gate = self.gate
+        if gate is None or not gate.hold_count:
+            return
+        gate.remove_hold()
+        gate.release(self)
+        if not gate.hold_count:
+            self._ready = self.adapter.ready
+        if gate.is_idle:
+            self.gate = None  # The fast path serves only connections without a gate.
+
+    def end_all_holds(self) -> None:
+        """Write the output that ``hold`` has delayed, because the connection is closing."""
+        while self.gate is not None and self.gate.hold_count:
+            self.end_hold()
+
     def transport_lost(self) -> None:
         """Release the transport after it has been lost, and notify the protocol adapter."""
         self._write_direct = None
+        if self.gate is not None and self.gate.hold_count:
+            self.gate = None  # A later ``end_hold`` would find no adapter.
         self.adapter.closed()
         # A traceback ties the dialect and the rejected input into a reference cycle, and the collector runs rarely.
         for error in (self.adapter.failed, self.adapter.refused):

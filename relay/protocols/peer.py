@@ -281,6 +281,8 @@ class Peer(BufferedPeer):
         if io is None or self.ended:
             return
 
+        if self._output is not None:
+            self._output.end_all_holds()
         self.ended = reason
         self._orderly = orderly
         if last:

@@ -20,6 +20,7 @@ it would be kept for at least ``stored_sessions.away_s_min`` seconds after its c
 
 from __future__ import annotations
 
+import math
 import sqlite3
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
@@ -161,22 +162,42 @@ class StreamingSessionStore(Protocol):
         """Yield the sessions that ``take`` would return."""
 
 
+_HOLD: Final = (math.inf, ())
+"""Marks a hold among the frames of a ``WriteBarrier``. It waits for a batch that never comes."""
+
+
 class WriteBarrier:
     """Holds back a connection's output until the state that it depends on has been stored."""
 
-    __slots__ = ("_frames", "_is_releasing", "_persistence", "awaited_batch", "bytes")
+    __slots__ = ("_frames", "_is_releasing", "_persistence", "awaited_batch", "bytes", "hold_count")
 
     def __init__(self, stored: SessionPersistence) -> None:
         self._persistence = stored
-        self._frames: deque[tuple[int, tuple[Any, ...]]] = deque()
+        self._frames: deque[tuple[float, tuple[Any, ...]]] = deque()
         self._is_releasing = False
         self.awaited_batch = 0
         self.bytes = 0
         """The size of the buffered frames."""
+        self.hold_count = 0
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the barrier has no frames, and would let a new one pass."""
+        return not self._frames and self.awaited_batch <= self._persistence.last_stored_batch
+
+    def add_hold(self) -> None:
+        """Hold back all later frames, whichever batch they wait for, until the matching ``remove_hold``."""
+        self._frames.append(_HOLD)
+        self.hold_count += 1
+
+    def remove_hold(self) -> None:
+        """Remove the oldest hold. Call ``release`` afterwards."""
+        self._frames.remove(_HOLD)
+        self.hold_count -= 1
 
     def buffer_if_blocked(self, *frame: Any) -> bool:
         """If ``frame`` has to wait for the store, buffer it and return True. Otherwise return False."""
-        if self._is_releasing or self.awaited_batch <= self._persistence.last_stored_batch:
+        if self._is_releasing or (self.awaited_batch <= self._persistence.last_stored_batch and not self.hold_count):
             return False
         self._frames.append((self.awaited_batch, frame))
         self.bytes += len(frame[0]) + len(frame[1])
@@ -566,8 +587,23 @@ class SessionPersistence:
             return
         if machine.wills_change:
             output: Any = machine.line
-            output.on_state_changed = partial(self.will_changed, session)
+            output.on_state_changed = partial(self._confirm_wills, session)
+        if any(True for _ in machine.will_messages()):
+            self._confirm_wills(session)
+        else:
+            self.will_changed(session)
+
+    def _confirm_wills(self, session: Session) -> None:
+        """Report a change of wills, and hold back the output that acknowledges it until it is replicated."""
         self.will_changed(session)
+        machine = None if session.peer is None else session.peer.machine
+        if machine is None or session.persistent is not None or not self.wills.confirmations.is_enabled:
+            return
+        if machine.wills_change and session.protocol_state is not None:
+            return  # A resumable WAMP session takes a pong as a receipt, and its pings would overtake the held output.
+        output: Any = machine.line
+        output.hold(output.gate or WriteBarrier(self))
+        self.wills.confirmations.add(session, output.end_hold)
 
     def list_subscriptions(self, session: Session) -> None:
         """Make publishers wait for the store if ``session`` subscribes to their channel."""

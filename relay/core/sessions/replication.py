@@ -88,6 +88,7 @@ class ReplicatedSessions:
         """Whether the most recent batch failed because the cluster was unavailable."""
         sessions.persistence.replicated = self
         sessions.persistence.will_observers.append(self.will_changed)
+        sessions.wills.confirmations.is_enabled = True
 
     def start(self) -> None:
         """Restore the sessions that this node had stored locally, and write them to the cluster."""
@@ -172,6 +173,8 @@ class ReplicatedSessions:
                 self._sessions_by_number.pop(number, None)
                 batch.append(SessionChange(number, ended=True))
 
+        confirm = self._sessions.wills.confirmations.begin_write()
+
         def done(error: RelayError | None) -> None:
             if error is not None:
                 for session, number in submitted:
@@ -180,8 +183,11 @@ class ReplicatedSessions:
                     if current_number == number:
                         self._wills[session] = number, b""
                 self._retry([session for session, _ in submitted])
+            if confirm is not None:
+                confirm()
 
-        if batch:
+        # An unchanged will may still be in an earlier write. An empty batch finishes after that one.
+        if batch or confirm is not None:
             self._store.change(batch, done)
 
     def _retry(self, sessions: Iterable[PersistentSession | Session]) -> None:

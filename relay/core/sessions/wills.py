@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from twisted.internet.defer import Deferred
@@ -25,6 +26,7 @@ from twisted.logger import Logger
 from relay import errors
 from relay.core.authorization import authorize, require
 from relay.core.sessions.session import buffered_bytes
+from relay.core.sessions.will_confirmations import WillConfirmations
 from relay.hosting.contexts import MessageContext
 from relay.util.timer_wheel import TimerEntry
 from relay.wire import kinds
@@ -84,6 +86,7 @@ class Wills:
         self._registered: dict[Session, TimedWill] = {}
         self._placeholders: set[Session] = set()
         self.changed = changed
+        self.confirmations = WillConfirmations(hub)
         router.handlers[kinds.WILL] = self.set_will
 
     def __len__(self) -> int:
@@ -94,7 +97,7 @@ class Wills:
         self.changed(session)
         if not message.name:
             self._registered.pop(session, None)
-            self._hub.send_reply(session, message.seq)
+            self._reply_when_replicated(session, message.seq)
             return
 
         rule = self._hub.channel_rule(message.name)
@@ -108,10 +111,17 @@ class Wills:
         delay_ms = fields.pop(kinds.DELAY_MS, None)
         will = Message(kinds.PUBLISH, message.name, message.body, message.codec, message.flags, fields=fields or None)
         self._registered[session] = (math.inf if delay_ms is None else delay_ms / 1000, will)
-        self._hub.send_reply(session, message.seq)
+        self._reply_when_replicated(session, message.seq)
+
+    def _reply_when_replicated(self, session: Session, seq: int) -> None:
+        if seq and self.confirmations.is_enabled:
+            self.confirmations.add(session, partial(self._hub.send_reply, session, seq))
+        else:
+            self._hub.send_reply(session, seq)
 
     def discard(self, session: Session) -> None:
         """Discard the will of a relay-protocol client that said goodbye."""
+        self.confirmations.release(session)
         if self._registered.pop(session, None) is not None:
             self.cancel_waiting(session)
 

@@ -229,6 +229,7 @@ class OutgoingMigration:
             session in router.suspended
             or session in router.channels.pending_replies
             or session in router.procedures.pending_registrations
+            or session in self._migrations.sessions.wills.confirmations
             or (backlog is not None and bool(backlog.waiting))
             or any(recovery is not None and not recovery.filling for recovery in recoveries)
             or (clients is not None and session in clients.sessions and clients.requests.has_pending(session))

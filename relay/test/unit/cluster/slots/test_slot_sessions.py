@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from relay.cluster.slots.sessions import SlotSessions
 from relay.core.sessions.migration.incoming import IncomingMigration
+from relay.dialects.wamp.codes import CALL, RESULT
 from relay.errors import Unavailable
 from relay.store.sqlite.replica.sessions import ReplicaSessions
 from relay.test.support.clusters.slot_cluster import COMMAND_BYTES_MAX
 from relay.test.support.clusters.stored_session_case import StoredSessionCase
 from relay.test.support.fixtures.core import FakeClient
-from relay.test.support.fixtures.mqtt import MqttNode, Published, ack, publish, subscribe
+from relay.test.support.fixtures.mqtt import CONNACK, SUBACK, MqttNode, Published, ack, publish, subscribe
 from relay.test.support.fixtures.session_store import FakeSessionStore
+from relay.test.support.fixtures.wamp import WampNode
 from relay.wire import kinds
 
 PUBREC = 0x50
@@ -232,6 +235,84 @@ class WillTests(StoredSessionCase):
         self.all.restart(1)
         self.all.kill(3)
         self.assertEqual(self.published_within(), [])
+
+    def start_connecting(self):
+        return MqttNode(core=self.all.cores[1]).client("ann", will=WILL)
+
+    def native_client(self):
+        client = FakeClient(self.all.cores[1])
+        client.send(kinds.HELLO, "", {"user": "eve"}, seq=0)
+        self.all.run(0.3)
+        return client
+
+    def stall_writes(self):
+        self.patch(SlotSessions, "change", lambda *arguments: None)
+
+    def test_will_survives_a_crash_right_after_connack(self):
+        self.all.until(self.start_connecting().receive, 0.5)
+        self.all.kill(1)
+        self.assertEqual(self.published_within(), [b"gone"])
+
+    def test_will_survives_a_crash_right_after_its_reply(self):
+        eve = self.native_client()
+        eve.send(kinds.WILL, "status", b"gone", delay_ms=0)
+        self.all.until(eve.receive, 0.5)
+        self.all.kill(1)
+        self.assertEqual(self.published_within(), [b"gone"])
+
+    def add_testament(self, **details):
+        client = WampNode(self.all.cores[1]).client(**details)
+        client.send(CALL, 1, {}, "wamp.session.add_testament", ["status", [], {}])
+        return client
+
+    def test_testament_is_confirmed_after_its_write(self):
+        client = self.add_testament()
+        self.assertEqual(client.receive(), [])
+        self.assertEqual(self.all.until(client.receive, 0.5)[0][0], RESULT)
+
+    def test_output_of_a_resumable_wamp_session_is_not_held(self):
+        self.assertEqual(self.add_testament(resumable=True).receive()[0][0], RESULT)
+
+    def test_client_with_a_will_is_accepted_without_a_majority(self):
+        self.all.kill(2)
+        self.all.kill(3)
+        self.assertEqual(self.connected(1, "ann", will=WILL).welcome, (CONNACK, 0, 0))
+
+    def test_stalled_write_delays_all_output_for_a_second(self):
+        self.stall_writes()
+        ann = self.start_connecting()
+        self.assertEqual(self.exchange(ann, subscribe(1, "t")), [])
+        self.assertEqual(self.exchange(ann, publish("t", b"1"), publish("t", b"2")), [])
+        connack, suback, *events = self.all.until(ann.receive, 1.2)
+        self.assertEqual([connack, suback], [(CONNACK, 0, 0), (SUBACK, 1, 0)])
+        self.assertEqual([event.payload for event in events], [b"1", b"2"])
+
+    def test_client_that_is_replaced_while_it_waits_gets_its_connack(self):
+        self.stall_writes()
+        ann = self.start_connecting()
+        self.all.run(0.2)
+        self.connected(1, "ann")
+        self.assertEqual(ann.receive(), [(CONNACK, 0, 0)])
+
+    def test_client_that_disconnects_while_it_waits_gets_its_connack(self):
+        self.stall_writes()
+        ann = self.start_connecting()
+        self.assertEqual(self.exchange(ann), [])
+        self.assertEqual(self.exchange(ann, b"\xe0\x00"), [(CONNACK, 0, 0)])
+
+    def test_connection_is_lost_while_it_waits(self):
+        self.stall_writes()
+        ann = self.start_connecting()
+        self.all.run(0.2)
+        ann.lose()
+        del ann
+        self.assertEqual(self.published_within(1.5), [b"gone"])
+
+    def test_goodbye_does_not_overtake_the_reply_to_a_will(self):
+        eve = self.native_client()
+        seq = eve.send(kinds.WILL, "status", b"gone")
+        eve.send(kinds.GOODBYE, "", {"reason": kinds.NORMAL, "reconnect": False}, seq=0)
+        self.assertEqual([reply.seq for reply in eve.receive(kinds.REPLY)], [seq])
 
     def test_will_does_not_follow_next_session(self):
         self.connected(1, "ann", will=WILL)
