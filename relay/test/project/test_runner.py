@@ -131,6 +131,14 @@ class ReportTests(SynchronousTestCase):
         self.assertEqual(results.failed, [Sample("test_fails").id(), Sample("test_breaks").id()])
         self.assertEqual(results.skipped, {Sample("test_skips").id(): "there is no moon"})
 
+    def test_time_limit_starts_again_after_each_test(self):
+        reporter = report.recording(Reporter, [__name__], None)(io.StringIO())
+        with mock.patch("faulthandler.dump_traceback_later") as start_watchdog:
+            for _ in range(2):
+                reporter.startTest(self)
+                reporter.stopTest(self)
+        self.assertEqual(start_watchdog.call_count, 2)
+
     def test_reactor_is_chosen_by_environment(self):
         self.assertEqual(report.arguments(["a"], {"RELAY_TEST_REACTOR": "epoll"}), ["--reactor=epoll", "a"])
         self.assertEqual(report.arguments(["a"], {})[-1], "a")

@@ -40,7 +40,7 @@ environment variables:
   CI=true                      count skipped tests as failures
   RELAY_TEST_JOBS=N            the default for --jobs
   RELAY_TEST_REACTOR=epoll|uv  the reactor (default: uv, if it is available)
-  RELAY_TEST_HANG_S=N          end a process that runs longer (default: 1200)
+  RELAY_TEST_HANG_S=N          end a test that runs longer (default: 1200)
   RELAY_PURE=1                 do not use the C extensions
   RELAY_SANITIZE=1             run the C extensions under AddressSanitizer;
                                without names, run only their tests

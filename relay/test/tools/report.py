@@ -4,7 +4,8 @@ Usage: ``python -m relay.test.tools.report [--results=FILE] [trial's options] na
 
 Environment variables:
     RELAY_TEST_REACTOR: The reactor to run the tests on, by twistd's name for it. The default is ``uv`` if available.
-    RELAY_TEST_HANG_S: After this many seconds the process prints its stacks and exits. The default is 1200.
+    RELAY_TEST_HANG_S: If no test ends for this many seconds, the process prints its stacks and exits. The default
+        is 1200.
 """
 
 import dataclasses
@@ -24,9 +25,9 @@ from twisted.scripts import trial
 from relay.test.tools.discovery import UnknownTestError, qualified, split_name
 
 HANG_S_DEFAULT = "1200"
+"""Catches tests that block. Trial itself fails a test that waits for a Deferred for more than two minutes."""
 YOUNG_OBJECTS_MAX = 20_000
 """With the collector's default of 700, tests that build large structures spend most of their time in collections."""
-"""Catches tests that block. Trial itself fails a test that waits for a Deferred for more than two minutes."""
 
 
 @dataclasses.dataclass
@@ -70,6 +71,12 @@ def _clocks():
     return time.monotonic(), sum(os.times()[:4])
 
 
+def _restart_watchdog():
+    """Give the next test the whole time limit, so that a long module also passes on a slow machine."""
+    limit_s = float(os.environ.get("RELAY_TEST_HANG_S") or HANG_S_DEFAULT)
+    faulthandler.dump_traceback_later(limit_s, exit=True, file=sys.__stderr__)
+
+
 def recording(reporter_class, names, path):
     """Return a subclass of a trial reporter that times the modules in ``names`` and saves ``Results`` to ``path``."""
     stems = [split_name(name)[0] for name in names]
@@ -83,6 +90,7 @@ def recording(reporter_class, names, path):
 
         def stopTest(self, test):  # noqa: N802
             super().stopTest(test)
+            _restart_watchdog()
             # A generated test, such as a Hypothesis state machine, is charged to the module of the test before it.
             stem = split_name(test.id())[0]
             if stem in stems:
@@ -146,7 +154,7 @@ def arguments(given, environ):
 
 def main():
     """Run trial and exit with its status."""
-    faulthandler.dump_traceback_later(float(os.environ.get("RELAY_TEST_HANG_S") or HANG_S_DEFAULT), exit=True)
+    _restart_watchdog()
     gc.set_threshold(YOUNG_OBJECTS_MAX)
     sys.argv[1:] = arguments(sys.argv[1:], os.environ)
     trial.Options = Options  # trial.run() offers no other way to add options.

@@ -34,7 +34,8 @@ PYTHON_VERSION = "3.11"
 WINDOWS_MARKERS = {"sys_platform": "win32", "platform_system": "Windows", "python_version": PYTHON_VERSION}
 EXTRAS = ("quic", "grpc")
 DIRECTORY = BENCH / ".build" / "wine"
-TIMEOUT_S = 180
+TIMEOUT_S = 480
+"""The first start of a node compiles its dependencies, which takes minutes under Wine on a busy machine."""
 RANDOM_LIBRARY = "LIBRARY bcryptprimitives\nEXPORTS\nProcessPrng=advapi32.SystemFunction036\n"
 """Defines a DLL that Wine 8 lacks, and from which extensions written in Rust get random numbers."""
 
