@@ -52,6 +52,13 @@ YAML_FIELDS: Final = frozenset(("settings", "table"))
 """The request fields that hold a part of the configuration. Their options also accept the name of a file."""
 ARGUMENT_LABELS: Final = {"token.revoke": "JTI"}
 GROUP_NAMES: Final = {"retained": "last-values"}
+GROUP_HELP: Final = {
+    "job": "Show or cancel a tracked job by its handle.",
+    "kv": "Inspect keys, leases and elections, and save documents.",
+    "queue": "Inspect, pause and purge queues, and manage their jobs.",
+    "token": "Issue, check and revoke tokens.",
+}
+"""The help of the groups that exist only in ``relay admin``."""
 COMMAND_NAMES: Final = {
     "node.refusals": "rejections",
     "queue.forget": "purge-results",
@@ -191,7 +198,7 @@ def admin_group(*nouns: click.Group) -> click.Group:
     groups_by_name = {existing.name: existing for existing in nouns}
     for noun in dict.fromkeys(name.partition(".")[0] for name in OPERATIONS if "." in name):
         name = GROUP_NAMES.get(noun, noun)
-        commands = groups_by_name.get(name) or group(noun, f"Run the {noun}.* operations.")
+        commands = groups_by_name.get(name) or group(noun, GROUP_HELP.get(noun, f"Run the {noun}.* operations."))
         admin_commands.add_command(commands)
         if name != noun:
             admin_commands.add_command(alias(commands, noun))
