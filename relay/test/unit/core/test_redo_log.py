@@ -12,13 +12,19 @@ from relay.config.auth import Permit
 from relay.config.store import Store
 from relay.core import fan_out
 from relay.errors import Full
+from relay.interfaces.backup_records import SessionRecord
 from relay.interfaces.records import _REDO_RECORD, Publication
 from relay.store.sqlite.store import SqliteStore
+from relay.store.sqlite.tools.records import StoreRecords
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.mqtt import CONFIG, MqttNode, publish, subscribe
 from relay.wire import kinds
 
 PUBREC = 0x50
+V5 = 5
+SESSION_EXPIRY = 0x11
+NO_LOCAL = 0x04
+RETAIN_AS_PUBLISHED = 0x08
 
 
 class SingleProcessTests(SynchronousTestCase):
@@ -62,6 +68,11 @@ class SingleProcessTests(SynchronousTestCase):
 
     def connect(self, name):
         client = self.node.client(name, clean=False)
+        self.settle()
+        return client
+
+    def connect_with_mqtt_5(self, name):
+        client = self.node.client(name, V5, clean=False, properties={SESSION_EXPIRY: 3600})
         self.settle()
         return client
 
@@ -148,6 +159,34 @@ class SingleProcessTests(SynchronousTestCase):
         self.commit()
         self.crash(at=5)
         self.assertEqual(self.received_by("ann"), [b"long"])
+
+    def test_replay_keeps_the_retain_flag_for_a_subscription_that_asks_for_it(self):
+        eve = self.connect_with_mqtt_5("eve")
+        eve.send_raw(subscribe(1, "disk/+", options=2 | RETAIN_AS_PUBLISHED, level=V5))
+        self.settle()
+        self.bob.send_raw(publish("disk/t", b"1", 2, 1, retain=True), publish("disk/t", b"2", 2, 2))
+        self.commit()
+        self.crash()
+        eve = self.connect_with_mqtt_5("eve")
+        _, *packets = eve.receive()
+        self.assertEqual([(packet.payload, packet.retain) for packet in packets], [(b"1", True), (b"2", False)])
+
+    def test_replay_does_not_return_a_message_to_a_publisher_with_no_local(self):
+        eve = self.connect_with_mqtt_5("eve")
+        eve.send_raw(subscribe(1, "disk/+", options=2 | NO_LOCAL, level=V5))
+        self.settle()
+        eve.send_raw(publish("disk/t", b"own", 2, 1, level=V5))
+        self.store_in_history_only()
+        self.crash()
+        eve = self.connect_with_mqtt_5("eve")
+        _, *packets = eve.receive()
+        self.assertEqual([packet.payload for packet in packets], [b"1", b"2"])
+
+    def test_record_is_not_exported_as_a_session(self):
+        self.store_in_history_only()
+        with closing(StoreRecords(self.path)) as records:
+            sessions = [record for record in records.last_values_and_sessions() if isinstance(record, SessionRecord)]
+        self.assertEqual((self.record_count(), len(sessions)), (1, 2))
 
     def test_qos_0_needs_no_record(self):
         self.bob.send_raw(publish("disk/t", b"1"))
