@@ -1,7 +1,8 @@
 """One key group in one process: its client, its clock for leases, and its ``$keys.GROUP.…`` procedures.
 
 A key group is a key-value store of its own. Its log is a Raft group, a stream in Redis, or a file on a single node.
-It holds none of relay's tables, so its state machine enforces the quota exactly.
+It holds none of relay's tables, so its state machine enforces the quota exactly, unless the keys already exceed it
+(see ``key_quota.limits_to_replicate``).
 """
 
 from __future__ import annotations

@@ -40,6 +40,16 @@ def with_shared_space(limits: Limits) -> Limits:
     return structs.replace(limits, keys_max=limits.keys_max + SHARED_SPACE, bytes_max=limits.bytes_max + SHARED_SPACE)
 
 
+def limits_to_replicate(state: KeyValueState, limits: Limits) -> Limits:
+    """Return ``limits``, or raised ones while the stored keys exceed them, as they can after a quota was lowered.
+
+    A state machine above its limits refuses every transaction, even a deletion, and old logs must replay that way. With
+    raised limits, each node's ``KeyQuota`` applies the same quota instead, and refuses only the writes that need space.
+    """
+    is_exceeded = len(state.keys) > limits.keys_max or state.keys.bytes > limits.bytes_max
+    return with_shared_space(limits) if is_exceeded else limits
+
+
 def application_limits(state: KeyValueState) -> tuple[int, int]:
     """Return the limits on the number and on the size of the keys outside the shared tables."""
     limits = state.limits

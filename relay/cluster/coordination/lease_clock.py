@@ -22,6 +22,7 @@ from typing import Final
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 
+from relay.cluster.coordination.key_quota import limits_to_replicate
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.kv.commands import AdvanceTime, Limits, Operation, Result, SetLimits
 from relay.cluster.kv.machine import KeyValueMachine
@@ -124,8 +125,9 @@ class LeaseClock:
 
         state = self._machine.state
         now_ms = self.now_ms()
-        if self._limits is not None and state.limits != self._limits:
-            self._propose(SetLimits(self._limits))
+        limits = state.limits if self._limits is None else limits_to_replicate(state, self._limits)
+        if state.limits != limits:
+            self._propose(SetLimits(limits))
         elif state.leases.needs_time_command(now_ms) or now_ms - state.leases.time_ms >= self._record_interval_ms():
             self._propose(AdvanceTime(now_ms, self._term))
 

@@ -8,7 +8,18 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cluster.coordination.key_quota import with_shared_space
 from relay.cluster.coordination.shared_tables import row_key
-from relay.cluster.kv.commands import Campaign, Compare, Delete, Grant, KeepAlive, Limits, OpenSession, Put, Txn
+from relay.cluster.kv.commands import (
+    Campaign,
+    Compare,
+    Delete,
+    Grant,
+    KeepAlive,
+    Limits,
+    OpenSession,
+    Put,
+    SetLimits,
+    Txn,
+)
 from relay.errors import Full
 from relay.node.capacity import key_problems
 from relay.node.cluster.app_config import entry_key
@@ -90,6 +101,39 @@ class KeyQuotaTests(QuotaCase):
         again = self.successResultOf(self.finish(self.keys.execute_in_session(put("a"), session, 1, 0)))
         self.assertEqual(again, first)
         self.failureResultOf(self.finish(self.keys.execute_in_session(put("a"), session, 2, 0)), Full)
+
+
+class LoweredQuotaTests(QuotaCase):
+    """A key group has a quota of 2 keys and 100 bytes, and was filled under a larger one."""
+
+    limits = Limits(keys_max=2, bytes_max=100)
+
+    def fill(self, operation):
+        for each in (SetLimits(Limits()), operation, SetLimits(self.limits)):
+            self.keys.propose_unnumbered(each, lambda result, error: None)
+        self.cluster.run(1)
+
+    def test_key_is_deleted_above_the_limit_on_keys(self):
+        self.fill(put("a", "b", "c", "d"))
+        self.assertEqual(self.accept(Txn((Delete("a"),))).outputs, (1,))
+
+    def test_key_is_deleted_above_the_limit_on_bytes(self):
+        self.fill(put("a", "b", value=b"x" * 200))
+        self.assertEqual(self.accept(Txn((Delete("a"),))).outputs, (1,))
+
+    def test_deleted_key_makes_no_room_above_the_quota(self):
+        self.fill(put("a", "b", "c", "d"))
+        self.accept(Txn((Delete("a"),)))
+        self.assertEqual(self.refuse(put("a")), "2 keys are the limit")
+
+    def test_configured_quota_is_reported(self):
+        self.fill(put("a", "b", "c"))
+        self.assertEqual(self.keys.usage(), (3, 2, 3, 100))
+
+    def test_state_machine_enforces_the_quota_again_once_the_keys_fit(self):
+        self.fill(put("a", "b", "c"))
+        self.accept(Txn((Delete("a"),)))
+        self.assertEqual(self.keys.state.limits, self.limits)
 
 
 def document(realm, name, size=1):
