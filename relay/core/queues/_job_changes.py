@@ -103,7 +103,7 @@ async def _delete(queue: Queue, item: QueueItem) -> dict[str, Any]:
     if digest:
         # A record before the deletion could outlive a crash, and would then describe a job that runs after all.
         recorded: Deferred[None] = Deferred()
-        end = JobEnd(item.number, digest, "cancelled", deliveries)
+        end = JobEnd(item.number, digest, "cancelled", deliveries, follows_deletion=True)
         job_bytes = len(item.frame) + OVERHEAD_BYTES
         queue.registry.job_ends.record(queue, end, job_bytes, lambda error: recorded.callback(None))
         await recorded

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from relay import errors
 from relay.core.queues.cluster.claims import reassign
-from relay.core.queues.tracking.reports import finish_job
+from relay.core.queues.tracking.reports import confirm_cancellation, finish_job
 from relay.core.queues.window import CANCELLED_MARK, DELAYED, LEASED, READY, RETRYING, SETTLING, WindowEntry
 from relay.interfaces.records import ACKED, DEAD, RETRY, QueueSettlement
 from relay.util.backoff import backoff_s
@@ -316,6 +316,8 @@ class SettlementHandler:
                         queue.shares.release(entry.number)
                 if queue.shutdowns:
                     queue.shutdowns.pop(entry.number, None)
+                if settlement.reason == CANCELLED_MARK and settlement.action == ACKED and error is None:
+                    confirm_cancellation(entry)
             else:
                 # The message is still in the store, so redeliver it as after a restart.
                 window.settled(entry, False)

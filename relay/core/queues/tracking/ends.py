@@ -48,6 +48,8 @@ log = Logger(namespace="relay.core.queues")
 
 PLACEMENT_MASK: Final = 0xFF
 """The bits of a name's CRC-32 that select its slot in a cluster and its partition in Redis."""
+DELETED_LABEL: Final = "deleted"
+"""The metadata key that stores ``JobEnd.follows_deletion``. Earlier versions ignore it."""
 PAGE_RECORDS: Final = 250
 SWEEP_S: Final = 60.0
 WARNING_INTERVAL_S: Final = 60.0
@@ -57,39 +59,50 @@ WARNINGS_MAX: Final = 20
 
 
 class JobEnd(NamedTuple):
-    """How a job has ended. ``result`` is JSON, or empty if there is none."""
+    """How a job has ended.
+
+    Attributes:
+        result: JSON, or empty if there is none.
+        follows_deletion: Whether the queue's leader had already deleted the job when it wrote this record.
+    """
 
     number: int
     digest: str
     state: str
     deliveries: int
     result: bytes = b""
+    follows_deletion: bool = False
 
     @property
     def is_irrevocable(self) -> bool:
-        """Whether the job was cancelled before any delivery had been counted.
+        """Whether this is a cancellation that was recorded after the job's deletion.
 
-        That is recorded after the job's deletion, so a later record comes from a replaced leader, which has accepted
-        an acknowledgement after a pause. A cancellation with deliveries may instead be that of a running job, which is
-        recorded before the deletion, and which a result can rightly replace.
+        A later record then comes from a replaced leader, which has accepted an acknowledgement after a pause. Earlier
+        versions do not store ``follows_deletion``, but it is true of every cancellation without deliveries.
         """
-        return self.state == "cancelled" and self.deliveries == 0
+        return self.state == "cancelled" and (self.follows_deletion or self.deliveries == 0)
 
     def encode(self) -> bytes:
         """Return the stored form."""
-        fields = {
-            kinds.OFFSET: self.number,
-            kinds.DELIVERIES: self.deliveries,
-            kinds.METADATA: {TRACKING_LABEL: self.digest},
-        }
+        labels = {TRACKING_LABEL: self.digest}
+        if self.follows_deletion:
+            labels[DELETED_LABEL] = "1"
+        fields = {kinds.OFFSET: self.number, kinds.DELIVERIES: self.deliveries, kinds.METADATA: labels}
         return encode_frame(Message(kinds.PUSH, self.state, self.result, kinds.JSON, fields=fields))
 
     @classmethod
     def decode(cls, frame: bytes) -> JobEnd:
         """Read the stored form."""
         record = decode_frame(frame)
-        digest = record.get(kinds.METADATA)[TRACKING_LABEL]
-        return cls(record.get(kinds.OFFSET), digest, record.name, record.get(kinds.DELIVERIES, 0), record.body)
+        labels = record.get(kinds.METADATA)
+        return cls(
+            number=record.get(kinds.OFFSET),
+            digest=labels[TRACKING_LABEL],
+            state=record.name,
+            deliveries=record.get(kinds.DELIVERIES, 0),
+            result=record.body,
+            follows_deletion=DELETED_LABEL in labels,
+        )
 
 
 @lru_cache(maxsize=1024)

@@ -8,6 +8,7 @@ from relay import errors
 from relay.core.queues.tracking.ends import JobEnd
 from relay.core.queues.tracking.labels import handle_digest_of
 from relay.core.queues.tracking.results import store_result
+from relay.core.queues.window import CANCELLED_MARK
 from relay.interfaces.records import ACKED
 from relay.wire.job_tracking import PROGRESS_BYTES_MAX, RESULT_BYTES_MAX, check_progress_depth
 
@@ -43,9 +44,23 @@ def finish_job(entry: WindowEntry, state: str, done: Done | None, result: bytes 
     elif not result:
         # The deletion does not depend on the record, or a sender could make any handler's job fail by tracking it.
         registry.job_ends.record(queue, end, entry.size)
-        registry.settlement_handler.settle(entry, ACKED, done)
+        # Only a shared queue can have a former leader. Stores ignore the reason of an acknowledgement.
+        needs_confirmation = state == "cancelled" and registry.freshness is not None
+        registry.settlement_handler.settle(entry, ACKED, done, CANCELLED_MARK if needs_confirmation else "")
     elif len(result) > RESULT_BYTES_MAX:
         reason = f"its result has {len(result)} bytes; at most {RESULT_BYTES_MAX} are allowed"
         registry.settlement_handler.dead_letter(entry, reason, done)
     else:
         store_result(entry, end, done)
+
+
+def confirm_cancellation(entry: WindowEntry) -> None:
+    """Record the cancellation of a running job again, now that this node has deleted the job and still leads its queue.
+
+    The first record precedes the deletion, so that a crash cannot leave the job without an end. It cannot be
+    irrevocable, because a consumer may still complete a job whose deletion is lost.
+    """
+    queue = entry.queue
+    digest = handle_digest_of(queue.name, entry.frame)
+    end = JobEnd(entry.number, digest, "cancelled", entry.deliveries, follows_deletion=True)
+    queue.registry.job_ends.record(queue, end, entry.size)

@@ -22,8 +22,8 @@ from relay.test.campaigns.faults.workload import POLL_S, SHOWN_MAX, SITES, Workl
 from relay.test.support.polling import until
 from relay.wire.job_tracking import JobHandle
 
-QUEUES_PER_SITE: Final = 2
-FATES: Final = ("succeeds", "dies", "is stopped", "is withdrawn")
+STOPPED_FATES: Final = ("is stopped", "is stopped after a retry")
+"""Each site has one queue for each of these. After a retry, the store has counted a delivery."""
 BACKLOG_FATES: Final = ("is withdrawn", "is purged")
 NO_ROOM_REASON: Final = re.compile("its result cannot be stored .*(the disk of .* is full|Redis is out of memory)")
 """Without ``queue_limits.pause_for_results``, a job whose result has no room becomes a dead letter."""
@@ -56,6 +56,11 @@ class TrackedJob:
 
     def __str__(self) -> str:
         return f"the tracked job {self.handle.partition(':')[2]}, which {self.fate},"
+
+    @property
+    def has_started(self) -> bool:
+        """Whether the attempt that meets the fault has begun."""
+        return self.attempts >= (2 if self.fate == "is stopped after a retry" else 1)
 
     @property
     def has_ended(self) -> bool:
@@ -97,7 +102,7 @@ class TrackedJobs(Workload):
         """Let this site's worker finish, and cancel jobs of the next site."""
         self._may_finish[site].set()
         for job in self._jobs:
-            if job.site == (site + 1) % len(SITES) and job.fate in ("is stopped", "is withdrawn"):
+            if job.site == (site + 1) % len(SITES) and job.fate in (*STOPPED_FATES, "is withdrawn"):
                 self._cancelling.append(self.spawn(self._cancel(self._clients[site], job)))
 
     async def end(self) -> list[str]:
@@ -151,10 +156,11 @@ class TrackedJobs(Workload):
 
     async def _fill_site(self, prefix: str, site: int) -> None:
         worker = await self.connect(site)
-        for number in range(QUEUES_PER_SITE):
+        for number, stopped_fate in enumerate(STOPPED_FATES):
             queue = f"{prefix}-{number}"
             await patiently(partial(worker.consume, queue, self._work, track=True, cancellable=True))
-            await asyncio.gather(*(self._start_job(queue, TrackedJob(fate, site)) for fate in FATES))
+            fates = ("succeeds", "dies", stopped_fate, "is withdrawn")
+            await asyncio.gather(*(self._start_job(queue, TrackedJob(fate, site)) for fate in fates))
 
     async def _start_job(self, queue: str, job: TrackedJob) -> None:
         number = len(self._jobs)
@@ -163,15 +169,19 @@ class TrackedJobs(Workload):
         enqueue = partial(self._clients[job.site].enqueue, queue, number, delay_s=delay_s, track=True)
         job.handle = (await patiently(partial(enqueue, idempotency_key=str(number), handle_secret=JWT_SECRET))).handle
         self.spawn(self._follow(self._clients[(job.site + 1) % len(SITES)], job))
-        await until(lambda: delay_s or job.attempts, f"{job} to start", timeout_s=WAIT_S)
+        await until(lambda: delay_s or job.has_started, f"{job} to start", timeout_s=WAIT_S)
 
     async def _work(self, delivery: Delivery) -> str | None:
         job = self._jobs[delivery.value]
         job.attempts += 1
+        if not job.has_started:
+            await delivery.nack(delay_s=0, wait=False)
+            return None
+
         result = f"job {delivery.value}, attempt {job.attempts}"
         delivery.progress(result)
         await self._may_finish[job.site].wait()
-        if job.fate == "is stopped":
+        if job.fate in STOPPED_FATES:
             await until(lambda: job.has_ended, f"{job} to end", timeout_s=DAY_S)
         elif job.fate == "dies":
             job.has_failed = True

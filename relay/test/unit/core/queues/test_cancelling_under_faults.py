@@ -17,8 +17,9 @@ from relay.core.queues.cluster.leader import PROXY_GRACE_S
 from relay.core.queues.cluster.requests import ACCEPT_TIMEOUT_S
 from relay.core.queues.migration import export_consumers
 from relay.core.queues.tracking.ends import JobEnd, end_log_of
+from relay.core.queues.tracking.recent_ends import KEEP_S
 from relay.core.queues.tracking.status import TrackedJob
-from relay.interfaces.records import QueuePut
+from relay.interfaces.records import ACKED, QueuePut, QueueSettlement
 from relay.test.support.clusters.elected_queues import LEASE_S, RULE, Cluster
 from relay.test.support.fixtures.queue import DelayedQueueStore
 from relay.wire import internode, kinds
@@ -442,24 +443,86 @@ class TrackedJobTests(FaultCase):
         store.advance()
         self.assertEqual((self.ask(handle)["result"], store.waiting), (7, []))
 
-    def test_late_result_from_a_replaced_leader_does_not_undo_a_cancellation(self):
-        worker = self.start_worker(1)
-        handle = self.enqueue_tracked()
+    def replace_leader_unnoticed(self):
+        """Let node 2 take over from node 1, and return the store in which the writes of node 1 wait."""
         core = self.cluster.cores[1]
         store = DelayedQueueStore(core.queue_store)
         self.patch(core.queues.registry, "_store", store)
         self.cluster.partition(1)
         self.cluster.elect(2, unaware=[1])
         self.cluster.settle(FRESH_S + LEASE_S)
-        self.assertEqual(self.ask(handle, "cancel")["outcome"], "cancelled")
+        return store
 
-        # Raft passes the writes of a former leader on to its successor.
-        worker.send(kinds.ACK, "jobs", {"result": 7}, offset=handle.offset)
+    def pass_on_writes(self, store):
+        """Apply the writes of node 1, as Raft passes those of a former leader on to its successor."""
         self.cluster.settle()
         self.cluster.inform(1)
         while store.waiting:
             store.advance()
+        self.cluster.settle(KEEP_S + 1)
+
+    def test_late_result_from_a_replaced_leader_does_not_undo_a_cancellation(self):
+        worker = self.start_worker(1)
+        handle = self.enqueue_tracked()
+        store = self.replace_leader_unnoticed()
+        self.assertEqual(self.ask(handle, "cancel")["outcome"], "cancelled")
+
+        worker.send(kinds.ACK, "jobs", {"result": 7}, offset=handle.offset)
+        self.pass_on_writes(store)
         self.assertEqual(self.ask(handle)["state"], "cancelled")
+
+    def test_late_result_does_not_undo_the_cancellation_of_a_second_attempt(self):
+        worker = self.start_worker(1, credits=2)
+        handle = self.enqueue_tracked()
+        worker.send(kinds.NACK, "jobs", {"delay_ms": 0}, offset=handle.offset)
+        self.assertEqual(self.received(worker), [handle.offset] * 2)
+        store = self.replace_leader_unnoticed()
+        self.assertEqual(self.ask(handle, "cancel"), {"outcome": "cancelled", "deliveries": 1})
+
+        worker.send(kinds.ACK, "jobs", {"result": 7}, offset=handle.offset)
+        self.pass_on_writes(store)
+        status = self.ask(handle)
+        self.assertEqual((status["state"], status["deliveries"]), ("cancelled", 1))
+
+    def test_late_result_does_not_undo_the_cancellation_of_a_job_that_another_worker_has_stopped(self):
+        worker = self.start_worker(1)
+        handle = self.enqueue_tracked()
+        store = self.replace_leader_unnoticed()
+        other_worker = self.start_worker(3)
+        self.assertEqual(self.ask(handle, "cancel")["outcome"], "stopping")
+        other_worker.send(kinds.NACK, "jobs", offset=handle.offset)
+        self.cluster.settle(0.2)
+        self.assertEqual(self.ask(handle)["state"], "cancelled")
+
+        worker.send(kinds.ACK, "jobs", {"result": 7}, offset=handle.offset)
+        self.pass_on_writes(store)
+        self.assertEqual(self.ask(handle)["state"], "cancelled")
+
+    def test_late_result_does_not_undo_the_cancellation_of_a_job_that_nobody_has_claimed(self):
+        worker = self.start_worker(1)
+        handle = self.enqueue_tracked(ordering_key="ann")
+        self.assertEqual(self.ask(handle, "cancel")["outcome"], "stopping")
+        self.start_worker(3)
+        store = self.replace_leader_unnoticed()
+        self.cluster.settle(LEASE_S)
+        self.assertEqual(self.ask(handle)["state"], "cancelled")
+
+        worker.send(kinds.ACK, "jobs", {"result": 7}, offset=handle.offset)
+        self.pass_on_writes(store)
+        self.assertEqual(self.ask(handle)["state"], "cancelled")
+
+    def test_cancellation_is_not_confirmed_if_another_node_has_completed_the_job(self):
+        worker = self.start_worker(3)
+        handle = self.enqueue_tracked()
+        self.ask(handle, "cancel")
+        core = self.cluster.cores[1]
+        core.queue_store.settle([QueueSettlement("default", "jobs", handle.offset, ACKED)], None)
+        worker.send(kinds.NACK, "jobs", offset=handle.offset)
+        self.cluster.settle(0.2)
+        finding = core.queues.registry.job_ends.find(
+            "default", "jobs", handle.offset, handle_digest(handle.key, "jobs")
+        )
+        self.assertFalse(self.successResultOf(finding).is_irrevocable)
 
     def test_stopping_job_is_done_although_a_replaced_leader_has_recorded_its_cancellation(self):
         worker = self.start_worker(3)
