@@ -11,7 +11,7 @@ still stored is therefore never out of date.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 from zlib import crc32
 
@@ -200,6 +200,21 @@ def rebase_positions(
                     bucket[channel] = Position(epoch, min(position.offset, last_offset), position.at_ms)
             result[part] = msgspec.msgpack.encode(bucket)
     return result
+
+
+def last_events(messages: Iterable[Message]) -> dict[str, Message]:
+    """Return, by channel, the event among a session's buffered ``messages`` that marks its position."""
+    return {message.name: message for message in messages if _is_in_order(message)}
+
+
+def encode_positions(positions: Mapping[str, Position], since_ms: dict[str, int]) -> dict[str, bytes]:
+    """Return the parts that give a stored session these positions, and these start times for its subscriptions."""
+    buckets: dict[str, dict[str, Position]] = {}
+    for channel, position in positions.items():
+        buckets.setdefault(_part_of(channel), {})[channel] = position
+    parts = {part: msgspec.msgpack.encode(bucket) for part, bucket in buckets.items()}
+    parts[PART] = msgspec.msgpack.encode((since_ms, 0))
+    return parts
 
 
 def is_durable(session: Session, channel: str) -> bool:

@@ -30,6 +30,7 @@ from relay.store.sqlite.file import StoreFile
 from relay.store.sqlite.tools.records import CACHE_BYTES, StoreRecords
 from relay.wire import kinds
 from relay.wire.binary import decode_frame
+from relay.wire.message import Message
 
 MOVED_SUFFIX: Final = ".moved"
 
@@ -45,6 +46,7 @@ class LocalData:
     Attributes:
         histories: For each channel, every node's copy of its history, by offset.
         queues: The parts of all queues and outboxes, each with the ID of its node.
+        sessions: The persistent sessions, each with the ID of its node.
     """
 
     def __init__(self) -> None:
@@ -52,10 +54,11 @@ class LocalData:
         self.queues: list[tuple[str, records.QueueRecord]] = []
         self.queue_keys: list[records.IdempotencyRecord] = []
         self.last_values: dict[Name, LastValue] = {}
-        self.sessions: list[SessionChange] = []
+        self.sessions: list[tuple[str, SessionChange]] = []
         self.revocations: list[Revocation] = []
         self.keys: list[records.KeyRecord] = []
         self.key_groups: defaultdict[str, list[records.KeyRecord]] = defaultdict(list)
+        self._epochs: dict[tuple[str, Name], str] = {}
         self._paths: list[Path] = []
         self._open_files = ExitStack()
 
@@ -103,6 +106,17 @@ class LocalData:
                 latest_ms = merged.setdefault(identity, append).at_ms
         return dict(sorted(merged.items(), key=lambda item: item[1].at_ms))
 
+    def is_from_history(self, node: str, name: Name, event: Message) -> bool:
+        """Return whether the offset of ``event`` refers to a node's copy of a history, and not to a purged one."""
+        epoch = self._epochs.get((node, name))
+        if epoch is None:
+            return False
+        if event.get(kinds.EPOCH, "").partition(".")[0] == epoch:
+            return True
+        # A store that was restored from a backup has the same publications in a new epoch.
+        append = self.histories[name][node].get(event.get(kinds.OFFSET))
+        return append is not None and decode_frame(append.frame).body == event.body
+
     def _add(self, node: str, record: records.SlotRecord) -> None:
         if isinstance(record, records.HistoryRecord):
             self._add_history(node, record)
@@ -116,14 +130,18 @@ class LocalData:
                 value = LastValue(record.realm, record.name, record.frame, record.at_ms, record.expires_ms)
                 self.last_values[record.realm, record.name] = value
         elif record.parts is None:
-            self.sessions[-1].messages += record.messages
+            _, session = self.sessions[-1]
+            session.messages += record.messages
         else:
             # The histories get new offsets, so the positions in them become meaningless.
             parts = {name: value for name, value in record.parts.items() if not name.startswith(POSITIONS_PART)}
-            self.sessions.append(SessionChange(0, record.owner, parts, record.messages, ends_ms=record.ends_ms))
+            session = SessionChange(0, record.owner, parts, record.messages, ends_ms=record.ends_ms)
+            self.sessions.append((node, session))
 
     def _add_history(self, node: str, record: records.HistoryRecord) -> None:
-        copy = self.histories[record.realm, record.name].setdefault(node, {})
+        name = record.realm, record.name
+        self._epochs[node, name] = record.epoch
+        copy = self.histories[name].setdefault(node, {})
         retention = Retention(*record.retention)
         for row in (*record.rows, record.retained):
             if row is not None:

@@ -16,9 +16,12 @@ from relay.client.aio import connect
 from relay.config import Config
 from relay.core.auth.revocation_entries import Revocation
 from relay.errors import RelayError
+from relay.interfaces.backup_records import HistoryRecord, PublicationRow
 from relay.interfaces.records import HistoryAppend, Retention
 from relay.node.redis.local_data import LocalData
 from relay.node.redis.move import DataMove
+from relay.test.support.fixtures import mqtt
+from relay.test.support.fixtures.mqtt_socket import MqttSocket
 from relay.test.support.fixtures.redis import RedisTestCase, now_ms
 from relay.test.support.polling import until
 from relay.test.support.servers.node_process import NodeProcess, inherited
@@ -30,8 +33,27 @@ from relay.wire.message import Message
 SETTINGS = {
     "store": {"kind": "sqlite"},
     "api": {"this_machine": "admin"},
-    "channels": [{"pattern": "kept.*", "history": {"kind": "durable", "messages_max": 2}}],
+    "channels": [
+        {"pattern": "kept.*", "history": {"kind": "durable", "messages_max": 2}},
+        {"pattern": "sensor.*", "history": {"kind": "durable", "messages_max": 4}},
+    ],
 }
+APPEND = """
+import sys, time
+from relay.config.loader.load import load
+from relay.interfaces.records import HistoryAppend, Retention
+from relay.node.redis.local_data import LocalData
+from relay.node.redis.move import run_move
+from relay.wire import kinds
+from relay.wire.binary import encode_frame
+from relay.wire.message import Message
+
+frame = encode_frame(Message(kinds.EVENT, "sensor.a", b"3"))
+append = HistoryAppend("default", "sensor.a", frame, int(time.time() * 1000), Retention())
+data = LocalData()
+data.histories["default", "sensor.a"]["other"] = {1: append}
+run_move(load(sys.argv[1], {}), data)
+"""
 
 
 def api(node, operation, **body):
@@ -55,6 +77,29 @@ async def create_state(node):
         await until(lambda: api(node, "queue.peek", queue="failing", dead=True)["messages"])
 
 
+async def create_sessions(node):
+    """Leave three MQTT sessions, two of them with waiting messages, in a history whose offsets the move changes."""
+
+    def subscribe(name, topic):
+        with MqttSocket(node.stream, name, clean=False) as device:
+            device.request(mqtt.subscribe(1, topic, options=2))
+            device.request(mqtt.subscribe(2, f"end/{name}", options=2))
+
+    async with await connect(node.tcp) as client:
+        for _ in range(4):
+            await client.publish("sensor.a", "before the subscription", level=2)
+        subscribe("exact", "sensor/a")
+        subscribe("wildcard", "sensor/+")
+        for value in ("1", "2"):
+            await client.publish("sensor.a", value, level=2)
+        subscribe("idle", "sensor/a")
+
+
+def publish_without_a_node(node):
+    """Append to the history in Redis, as another node can before the moved sessions have been adopted."""
+    subprocess.run([sys.executable, "-c", APPEND, node.file], check=True, timeout=120, env=inherited())
+
+
 @functools.cache
 def moved_node():
     """Return a node on Redis, to which the data of its earlier run on SQLite has been moved."""
@@ -63,12 +108,14 @@ def moved_node():
     node = NodeProcess(SETTINGS)
     atexit.register(node.close)
     asyncio.run(create_state(node.start()))
+    asyncio.run(create_sessions(node))
     node.stop()
 
     node.config |= {"store": {"kind": "redis"}, "redis": {"address": redis.start().address}}
     node.write_config()
     command = [sys.executable, "-m", "relay", "store", "move-to-redis", "--config", node.file, node.config["data"]]
     subprocess.run(command, check=True, capture_output=True, timeout=120, env=inherited())
+    publish_without_a_node(node)
     return node.start()
 
 
@@ -85,6 +132,22 @@ class MovedDataTests(SynchronousTestCase):
 
     def peek(self, queue, **options):
         return api(self.node, "queue.peek", queue=queue, **options)["messages"]
+
+    def waiting_payloads(self, name):
+        self.node.wait_until(lambda: repr(name) in str(api(self.node, "session.list")))
+        with MqttSocket(self.node.stream, name, clean=False) as device:
+            self.assertTrue(device.session_present)
+            self.with_client(lambda client: client.publish(f"end.{name}", "end", level=2))
+            return list(iter(lambda: device.receive().payload, b"end"))
+
+    def test_session_gets_each_publication_once(self):
+        self.assertEqual(self.waiting_payloads("exact"), [b"1", b"2", b"3"])
+
+    def test_wildcard_session_gets_each_publication_once(self):
+        self.assertEqual(self.waiting_payloads("wildcard"), [b"1", b"2", b"3"])
+
+    def test_session_without_waiting_messages_gets_what_was_published_after_the_move(self):
+        self.assertEqual(self.waiting_payloads("idle"), [b"3"])
 
     def test_key_keeps_its_value(self):
         reply = self.with_client(lambda client: client.call("$raft.get", {"key": "colour"}))
@@ -141,3 +204,18 @@ class DataMoveTests(RedisTestCase):
             self.redis.call("SET", key, "of the wrong type")
         with self.assertRaises(RelayError):
             await DataMove(self.config, data, reactor).run()
+
+
+class WaitingMessageTests(SynchronousTestCase):
+    def is_from_history(self, epoch, body):
+        data = LocalData()
+        row = PublicationRow(1, 0, 0, encode_frame(Message(kinds.EVENT, "news", b"hello")))
+        data._add("node", HistoryRecord("default", "news", "current", (0, 0, 0), 0, [row]))
+        event = Message(kinds.EVENT, "news", body, fields={kinds.EPOCH: epoch, kinds.OFFSET: 1})
+        return data.is_from_history("node", ("default", "news"), event)
+
+    def test_message_from_before_a_restore_marks_a_position(self):
+        self.assertTrue(self.is_from_history("earlier", b"hello"))
+
+    def test_message_from_before_a_purge_marks_no_position(self):
+        self.assertFalse(self.is_from_history("earlier", b"purged"))
