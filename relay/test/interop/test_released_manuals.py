@@ -14,7 +14,7 @@ from pathlib import Path
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.doc_samples import with_ports
-from relay.test.support.fixtures.redis_acls import ACL_0_2, ACL_0_3, ACL_0_4, ACL_0_5, ACL_0_6, ACL_0_7, LOGIN
+from relay.test.support.fixtures.redis_acls import ACL_0_2, ACL_0_3, ACL_0_4, ACL_0_5, ACL_0_6, ACL_0_7, ACL_0_8, LOGIN
 from relay.test.support.paths import DATA, ROOT
 from relay.test.support.requirements import require
 from relay.test.support.servers import browsers
@@ -295,3 +295,17 @@ class Release7Tests(Release6Tests):
     def test_javascript_tracked_job(self):
         self.start_without_configuration()
         self.assert_browser_logs("long-jobs.js", ["done /exports/17.csv"], ignore=("waiting", "running"))
+
+
+class Release8Tests(Release7Tests):
+    release = 8
+    acl = ACL_0_8
+
+    def test_generated_project_passes_its_tests(self):
+        self.save_sample("chat.py")
+        self.save_sample("test_chat.py")
+        self.save_sample("project.yaml").rename(self.node.folder / "relay.yaml")
+        (self.node.folder / "public").mkdir()
+        (self.node.folder / "relay-secrets").mkdir()
+        (self.node.folder / "relay-secrets" / "jwt-eae96851").write_text("the secret of the generated project's tokens")
+        self.output_of(sys.executable, "-m", "unittest", "test_chat")

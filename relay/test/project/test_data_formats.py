@@ -373,6 +373,15 @@ class FixtureCase(SynchronousTestCase):
                 self.assertEqual(status.state, state)
                 self.assertEqual(status.result, {"pages": 3} if state == "done" else None)
 
+    async def check_checkpointed_room(self):
+        """The match that was running at the crash continues, with its state and its player's seat."""
+        async with await aio.connect(self.nodes[0].tcp, user="bob", password=PASSWORD) as bob:
+            while not (rooms := await bob.rooms.list("tally.*")):  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+            self.assertEqual([(room.room, room.players) for room in rooms], [(self.written["room"], 1)])
+            room = await bob.rooms.join(self.written["room"])
+            self.assertEqual(await anext(aiter(room)), {"points": 17})
+
     async def check_membership(self):
         """The server still subscribes the user."""
         async with await aio.connect(self.nodes[0].tcp, token=token("valid", "member")) as member:
@@ -715,3 +724,41 @@ class Format7RedisStoreTests(Format6RedisStoreTests):
     async def check_state(self):
         await super().check_state()
         await self.check_tracked_jobs()
+
+
+class Format8NodeTests(Format7NodeTests):
+    """A node without a cluster, written by version 0.8."""
+
+    archive = DATA / "format8" / "node.tar.xz"
+    record = DATA / "format8" / "written.json"
+
+    async def check_other_files(self):
+        await super().check_other_files()
+        await self.check_checkpointed_room()
+
+
+class Format8ClusterTests(Format7ClusterTests):
+    """A cluster of three nodes, written by version 0.8."""
+
+    archive = DATA / "format8" / "cluster.tar.xz"
+    record = DATA / "format8" / "cluster.json"
+
+    async def check_other_files(self):
+        await super().check_other_files()
+        await self.check_checkpointed_room()
+
+
+class Format8RedisTests(Format3RedisTests):
+    """Histories in Redis, written by version 0.8."""
+
+    record = DATA / "format8" / "redis.json"
+
+
+class Format8RedisStoreTests(Format7RedisStoreTests):
+    """All state in Redis, written by version 0.8."""
+
+    record = DATA / "format8" / "redis_store.json"
+
+    async def check_state(self):
+        await super().check_state()
+        await self.check_checkpointed_room()

@@ -199,6 +199,12 @@ class Record7Tests(Record2Tests):
     record = "public7.json"
 
 
+class Record8Tests(Record2Tests):
+    """The names of version 0.8."""
+
+    record = "public8.json"
+
+
 class RecorderTests(SynchronousTestCase):
     """What the next release's record will contain."""
 

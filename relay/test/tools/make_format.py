@@ -56,6 +56,18 @@ _real = time.time
 _ahead = {} - _real()
 time.time = lambda: _real() + _ahead
 """
+GAME = """
+from relay.rooms import Room, checkpointed
+
+@checkpointed(every_s=1)
+class Tally(Room):
+    pattern = "tally.*"
+    hold_s = 3600
+    state: dict[str, int]
+
+    def created(self):
+        self.state = {"points": 17}
+"""
 DAY_S = 86_400
 LATER_S = 20 * DAY_S
 """The time after ``BEGINNING`` at which the scheduled message is due."""
@@ -93,6 +105,7 @@ def configuration(webhook: int, password: str) -> Written:
         },
         "files": {"free_bytes_min": 0},
         "key_groups": [{"name": "orders"}],
+        "rooms": {"classes": ["stored_game:Tally"], "key_group": "orders"},
         "channels": [
             {"pattern": "short", "history": {**history, "messages_max": 3}},
             {"pattern": "rooms.**", "history": history},
@@ -275,6 +288,7 @@ def start(nodes: Sequence[NodeProcess], unix_s: float) -> None:
     """Start the nodes together, with their clocks set to ``unix_s``."""
     for node in nodes:
         (node.folder / "sitecustomize.py").write_text(CLOCK.format(unix_s))
+        (node.folder / "stored_game.py").write_text(GAME)
     with ThreadPoolExecutor() as pool:
         list(pool.map(NodeProcess.start, nodes))
 
@@ -319,12 +333,14 @@ async def crash(nodes: Sequence[NodeProcess]) -> Written:
         ann = await aio.connect(first.tcp, user="ann", password=PASSWORD)
         online = await ann.online("dan")
         held = await anext(aiter(ann.consume("jobs", credits=1, ack="explicit")))
+        room = await ann.rooms.create("tally.*")
+        await asyncio.sleep(3)  # Several checkpoints are due in this time.
         last = await place(ann, "rooms.blue", "before the crash")
         for node in nodes:
             node.signal(signal.SIGKILL)
         for node in nodes:
             node.stop()
-    return {"held": held.offset, "last": last, "last_seen": online.last_seen, "packet_id": packet_id}
+    return {"held": held.offset, "last": last, "last_seen": online.last_seen, "packet_id": packet_id, "room": room.name}
 
 
 class Refusing(BaseHTTPRequestHandler):
