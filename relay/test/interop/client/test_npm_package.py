@@ -36,7 +36,8 @@ class PackageTests(SynchronousTestCase):
     def test_version_is_that_of_the_server(self):
         require("checkout")
         project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
-        self.assertEqual(json.loads((npm.CLIENT / "package.json").read_text())["version"], project["version"])
+        npm_version = project["version"].replace(".dev", "-dev")
+        self.assertEqual(json.loads((npm.CLIENT / "package.json").read_text())["version"], npm_version)
 
     def test_types_and_the_react_guide_compile_strictly(self):
         require("checkout")
