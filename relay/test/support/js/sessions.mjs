@@ -120,6 +120,23 @@ const checks = {
     assert.deepEqual([failure.code, ann.subscriptions.size], [21, 0]);
   },
 
+  async "a handler of a lost session does not answer a call of the next"(ann, bob) {
+    const running = [];
+    await ann.register("report", (name, call) => new Promise((resolve) => running.push(() => {
+      call.progress(name);
+      resolve(name);
+    })), { policy: "last" });
+    bob.call("report", "first").catch(() => {});
+    await until("the first call runs", () => running.length === 1);
+    await reset(ann);
+    await ann.presence("report"); // Its reply follows that of the registration.
+    const progress = [];
+    const second = bob.call("report", "second", { onProgress: (name) => progress.push(name) });
+    await until("the second call runs", () => running.length === 2);
+    for (const finish of running) finish();
+    assert.deepEqual([await second, progress], ["second", ["second"]]);
+  },
+
   async "the most specific procedure handles a call"(ann, bob) {
     for (const pattern of ["math.**", "math.*.*", "math.int.*"]) await ann.register(pattern, () => pattern);
     assert.deepEqual([await bob.call("math.int.add"), await bob.call("math.real.add")], ["math.int.*", "math.*.*"]);
