@@ -180,6 +180,13 @@ class RepeatedStopTests(StoppedJobCase):
         self.assertEqual([self.stop_a_worker() for _ in range(3)], [0, 0, 1])
         self.assertFalse(self.queue.shutdowns)
 
+    def test_handler_sees_the_deliveries_that_stops_cut_short(self):
+        self.stop_a_worker()
+        self.stop_a_worker(interrupts=True)
+        self.wait(self.connect().consume("jobs", lambda job: self.events.append(job.deliveries)))
+        self.pass_time(0.1)
+        self.assertEqual(self.events, [3])
+
     def test_job_that_is_interrupted_too_often_fails(self):
         self.assertEqual([self.stop_a_worker(interrupts=True) for _ in range(3)], [0, 0, 1])
 
