@@ -1,6 +1,6 @@
 """Settings for MQTT: a listener's ``mqtt`` section."""
 
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
@@ -47,6 +47,13 @@ class Mqtt(Section, frozen=True, kw_only=True):
         ),
     ] = 10_000
     waiting_bytes_max: Annotated[Positive, Meta(description="total payload size of these queued messages")] = 16_777_216
+    payload_bytes_max: Annotated[
+        Positive | Literal["auto"] | None,
+        Meta(
+            description="largest payload from a client; a larger message is acknowledged and dropped. `auto`: whatever "
+            "fits in `limits.frame_bytes_max`. Not set: a message that does not fit closes the connection"
+        ),
+    ] = None
     topic_aliases_max: Annotated[
         Annotated[int, Meta(ge=0, le=U16)], Meta(description="topic aliases that a client may use; 0: none")
     ] = 100

@@ -262,6 +262,8 @@ class DialectProtocol:
     """Whether tokens may set the expiry of a connection or subscription with the ``expire_at`` claim."""
     aligned_records = False
     """Whether TLS records must end between frames, because the client reads each frame with a single call."""
+    reads_partial_messages = False
+    """Whether ``receive`` gets binary WebSocket messages in pieces as they arrive, and limits sizes by itself."""
     certificate = ""
     """The common name of the client's verified certificate."""
     _claimed_names: tuple[str, str] | None = None

@@ -67,7 +67,8 @@ class MqttStreamProtocol(DialectStreamProtocol):
         can_use_fast_path = self._fast_path is not None and not self.peer.ended
         framer = self._framer
         self._missing = framer.missing if can_use_fast_path and framer.pieces else 0
-        self._size_max = self.dialect.frame_bytes_max if can_use_fast_path and not framer.pieces else 0
+        size_max = min(self.dialect.frame_bytes_max, framer.payload_bytes_max)
+        self._size_max = size_max if can_use_fast_path and not framer.pieces else 0
 
 
 if extension.prepare_mqtt is not None:

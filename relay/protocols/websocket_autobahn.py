@@ -35,6 +35,8 @@ MEMORY_LEVEL: Final = 5
 
 This matters with context takeover, in which each connection keeps its own compressor between messages.
 """
+INFLATE_STEP_BYTES: Final = 1024
+"""How much of a message without a size limit is inflated at once. The result is at most about a megabyte."""
 
 
 class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autobahn has no types
@@ -51,6 +53,7 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         self.websocket: WebSocket | None = None
         self.spec: DialectSpec | None = None
         self._compressor: SharedCompressor | None = None  # None if Autobahn compresses for this connection alone
+        self._is_streaming = False
 
     def processHandshake(self) -> None:  # noqa: N802 - autobahn's name
         """Prepare the request's headers for Autobahn's parser."""
@@ -123,6 +126,9 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
             deflate = self.websocket_extensions_in_use[0]
             if deflate.server_no_context_takeover or not self.factory.context_takeover:
                 self._compressor = self.factory.compressor(deflate.server_max_window_bits)
+            if connection.parser.streams_binary:
+                self._is_streaming = True
+                self.maxFramePayloadSize = self.maxMessagePayloadSize = 0
             self.websocket = connection
             connection.makeConnection(transport)
             return
@@ -172,6 +178,24 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
                 connection.handle_events(((opcode, payload),))
             except Exception:  # noqa: BLE001 - a bug must not reach the reactor
                 connection.close_after_bug()
+
+    def onFrameData(self, payload: bytes) -> Any:
+        """Let Autobahn inflate the next bytes of a frame. Return False to stop reading, as Autobahn does."""
+        if not self._is_streaming:
+            return super().onFrameData(payload)
+        for start in range(0, len(payload), INFLATE_STEP_BYTES):
+            if self.websocket is None or self.websocket.peer.ended:
+                return False
+            if super().onFrameData(payload[start : start + INFLATE_STEP_BYTES]) is False:
+                return False
+        return None
+
+    def onMessageFrameData(self, payload: bytes) -> None:
+        """Pass on a piece of a message at once if the protocol reads pieces, and otherwise let Autobahn collect it."""
+        if self._is_streaming:
+            self.onMessage(payload, self.message_is_binary)
+        else:
+            super().onMessageFrameData(payload)
 
     def onMessage(self, payload: bytes, isBinary: bool) -> None:  # noqa: N803 - autobahn's name
         """Handle a message that Autobahn has decompressed and validated."""

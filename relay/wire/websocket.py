@@ -141,6 +141,9 @@ class WebSocketMachine:
 
     If ``server`` is True the frames must be masked; otherwise they must not be. On a violation, ``failed`` is set and
     ``close_code`` holds the code to send. Do not call ``receive`` after a failure or a CLOSE event.
+
+    If ``streams_binary`` is True, a BINARY message is not buffered: each piece that arrives is an event of its own, and
+    ``message_bytes_max`` does not apply.
     """
 
     __slots__ = (
@@ -156,9 +159,13 @@ class WebSocketMachine:
         "failed",
         "limit_name",
         "message_bytes_max",
+        "streams_binary",
     )
 
-    def __init__(self, server: bool, message_bytes_max: int, limit_name: str = "a fixed limit") -> None:
+    def __init__(
+        self, server: bool, message_bytes_max: int, limit_name: str = "a fixed limit", streams_binary: bool = False
+    ) -> None:
+        self.streams_binary = streams_binary
         self.message_bytes_max = message_bytes_max
         self.limit_name = limit_name
         self.failed: RemoteProtocolError | None = None
@@ -280,14 +287,17 @@ class WebSocketMachine:
             events.append((opcode, payload))
             return start + length
 
-        if len(self._message) + length > self.message_bytes_max:
-            raise self.too_large_error()
         if opcode:
             self._message_opcode = opcode
+        if len(self._message) + length > self.message_bytes_max and not self._is_streaming():
+            raise self.too_large_error()
         self._is_final_frame = first & _FIN != 0
         self._mask = mask
         self._payload_left = length
         return self._consume_payload(data, start, events)
+
+    def _is_streaming(self) -> bool:
+        return self.streams_binary and self._message_opcode == BINARY
 
     def _check_header(self, first: int, second: int) -> None:
         if first & _RESERVED_BITS:
@@ -348,13 +358,15 @@ class WebSocketMachine:
         is_complete = self._is_final_frame and not self._payload_left
         if self._message_opcode == TEXT:
             self._utf8_tail = _check_utf8(self._utf8_tail + piece, is_complete)
-        if not is_complete:
-            self._message = self._message or bytearray()
-            self._message += piece
-        else:
+        if is_complete:
             events.append((self._message_opcode, bytes(self._message + piece) if self._message else piece))
             self._message = b""
             self._message_opcode = 0
+        elif self._is_streaming():
+            events.append((BINARY, piece))
+        else:
+            self._message = self._message or bytearray()
+            self._message += piece
         return offset
 
 

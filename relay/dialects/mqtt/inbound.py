@@ -142,16 +142,23 @@ class InboundPublishes:
         seq = self._add_pending(1, packet_id) if packet_id else 0
         return Message(kinds.PUBLISH, name, payload, codec, flags, seq)
 
-    def publish(self, packet: Publish) -> Message | None:
+    def publish(self, packet: Publish, refusal: RelayError | None = None) -> Message | None:
         """Convert a PUBLISH to a message for the core, or None if there is nothing to forward.
 
-        Raises ``MqttProtocolError`` for an invalid topic alias.
+        Args:
+            refusal: Why the packet's payload was skipped. Such a packet still defines its topic alias.
+
+        Raises:
+            MqttProtocolError: If the topic alias is invalid.
         """
         properties = packet.properties
         topic = self._resolve_alias(packet) if wire.ALIAS in properties else packet.topic
         qos = packet.qos
         if qos == 2 and packet.id in self.session_state.inbound_qos2:
             self._handle_duplicate(packet.id)
+            return None
+        if refusal is not None:
+            self._reject(packet, topic, refusal, codes.OF_ERRORS[refusal.code])
             return None
 
         try:
@@ -163,10 +170,7 @@ class InboundPublishes:
             if topic.count("/") < QUICK_LEVELS:
                 _cache_topic(topic.encode(), name)
         except RelayError as error:
-            self.output.rejected(error, kinds.PUBLISH, topic)
-            if qos:
-                seq = self._add_pending(qos, packet.id)
-                self._acknowledge_in_order(seq, codes.DENIED if isinstance(error, Denied) else BAD_TOPIC, str(error))
+            self._reject(packet, topic, error, codes.DENIED if isinstance(error, Denied) else BAD_TOPIC)
             return None
 
         payload = packet.payload
@@ -186,6 +190,13 @@ class InboundPublishes:
     def expect_reply(self, packet_id: int) -> int:
         """Register a QoS 1 publication that the C fast path has delivered. Return the ``seq`` for its reply."""
         return self._add_pending(1, packet_id)
+
+    def _reject(self, packet: Publish, topic: str, error: RelayError, code: int) -> None:
+        """Record a permanent failure, and acknowledge the packet so that the client does not resend it."""
+        self.output.rejected(error, kinds.PUBLISH, topic)
+        if packet.qos:
+            seq = self._add_pending(packet.qos, packet.id)
+            self._acknowledge_in_order(seq, code, str(error))
 
     def _start_call(self, name: str, packet: Publish) -> Message:
         """Convert a PUBLISH to a call and acknowledge it immediately. The response reports the outcome."""

@@ -27,7 +27,7 @@ from relay.dialects.mqtt.connect import (
     decode_credential,
     will_of,
 )
-from relay.dialects.mqtt.framing import PacketFramer
+from relay.dialects.mqtt.framing import PAYLOAD_LIMIT, PacketFramer
 from relay.dialects.mqtt.inbound import InboundPublishes
 from relay.dialects.mqtt.outbound import PACKET_BYTES_MAX, OutboundPublishes
 from relay.dialects.mqtt.packets import (
@@ -60,6 +60,7 @@ from relay.wire import kinds
 from relay.wire.handshake import Goodbye, Welcome, write
 from relay.wire.handshake import read as read_body
 from relay.wire.message import Message
+from relay.wire.size_limits import describe_excess
 
 WAITING: Final = 0
 CHECKING: Final = 1
@@ -88,6 +89,7 @@ class MqttProtocol(DialectProtocol):
         self.level = 0
         self._options = setting.listener.mqtt
         self.framer = PacketFramer()
+        self.reads_partial_messages = self._options.payload_bytes_max is not None
         self._session_state = MqttSessionState()
         self.ready = self._session_state.subscriptions.ready
         self._will: tuple[float, Message] | None = None
@@ -113,7 +115,7 @@ class MqttProtocol(DialectProtocol):
                     return self._receive_packets(data)
                 size = size & 127 | data[2] << 7
                 start = 3
-            if start + size == len(data) <= self.frame_bytes_max:
+            if start + size == len(data) <= self.frame_bytes_max and size <= self.framer.payload_bytes_max:
                 message = self._inbound.convert_simple_publish(data[0], data, start, len(data))
                 if message is not None:
                     return (message,)
@@ -131,7 +133,7 @@ class MqttProtocol(DialectProtocol):
                 first_byte, start, end = bounds
 
                 # Fast path: a plain publication, or PUBACK.
-                if first_byte in FAST_PATH_PACKETS and self.state == OPEN:
+                if first_byte in FAST_PATH_PACKETS and self.state == OPEN and framer.refusal is None:
                     if first_byte != PUBACK:
                         message = self._inbound.convert_simple_publish(first_byte, framer.data, start, end)
                         if message is not None:
@@ -154,7 +156,7 @@ class MqttProtocol(DialectProtocol):
                 if self.state == CHECKING and self._negotiated.method and type(packet) not in (Auth, Disconnect):
                     raise MqttProtocolError(PROTOCOL, "only AUTH and DISCONNECT are allowed during authentication")
                 if type(packet) is Publish:
-                    message = self._inbound.publish(packet)
+                    message = self._inbound.publish(packet, framer.take_refusal())
                     if message is not None:
                         yield message
                 else:
@@ -176,6 +178,7 @@ class MqttProtocol(DialectProtocol):
         generated_id = f"mqtt-{self.setting.random_bytes(ID_BYTES).hex()}"
         negotiated = self._negotiated = ConnectResult(packet, self._options, generated_id)
         self.password_optional = not negotiated.method
+        self._limit_payloads(packet)
 
         if packet.will is not None and packet.will.topic.startswith(BRIDGE_STATE):
             ignored = Denied("the will of a bridge is ignored, because $SYS is reserved for the server")
@@ -205,6 +208,17 @@ class MqttProtocol(DialectProtocol):
             self._session_state, buffer, self.level, self._options, subscriptions_max, packet.bridge
         )
         return write(kinds.HELLO, negotiated.login())
+
+    def _limit_payloads(self, packet: Connect) -> None:
+        """Apply ``mqtt.payload_bytes_max`` to the will in ``packet``, and to the publications that follow."""
+        setting = self._options.payload_bytes_max
+        if setting is None:
+            return
+        bytes_max = codec.LENGTH_MAX if setting == "auto" else setting
+        if packet.will is not None and len(packet.will.payload) > bytes_max:
+            text = describe_excess("will", len(packet.will.payload), bytes_max, PAYLOAD_LIMIT)
+            raise MqttProtocolError(codes.TOO_LARGE, text)
+        self.framer.skip_payloads(bytes_max, has_properties=packet.level == V5)
 
     def _handle_ack(self, packet: Ack) -> Iterable[Message]:
         if packet.kind == PUBREL:
