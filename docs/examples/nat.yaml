@@ -1,7 +1,7 @@
 # A node that lets clients detect their NAT type: relay run --config=docs/examples/nat.yaml
 # Anyone may connect, but has no other permissions. See docs/guides/peer-to-peer.md.
 
-defaults_version: 1
+defaults_version: 2
 
 listeners:
   - {name: clients, address: "tcp:8000"}

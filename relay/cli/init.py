@@ -48,7 +48,7 @@ LOCAL_NODES_MAX: Final = 9
     "version",
     type=click.IntRange(0, NEWEST_VERSION),
     metavar="N",
-    help="Use this version of the defaults. From 1, which a new site should use, each user also gets a budget.",
+    help="Use this version of the defaults; a new site should use 2. From 1, each user also gets a budget.",
 )
 def init(file: str, redis_url: str | None, hosts: tuple[str, ...], node_count: int | None, version: int | None) -> None:
     """Write a starter configuration to FILE (by default relay.yaml), and print the next steps.
@@ -59,7 +59,7 @@ def init(file: str, redis_url: str | None, hosts: tuple[str, ...], node_count: i
     All nodes of a cluster use the same file, and the command that starts each of them is printed.
 
     If git would track FILE, the secrets go into the directory relay-secrets beside it, which git ignores. A Redis
-    password always goes there. With --defaults 1, a missing .gitignore is written if git would track relay-data.
+    password always goes there. From --defaults 1, a missing .gitignore is written if git would track relay-data.
     """
     if sum((redis_url is not None, bool(hosts), node_count is not None)) > 1:
         raise click.UsageError("give only one of --redis, --host and --nodes")

@@ -212,8 +212,8 @@ class Config(Section, frozen=True, kw_only=True):
         int,
         Meta(
             ge=0,
-            le=1,
-            description="which defaults apply to the settings that are left out; a new site should use 1. See "
+            le=2,
+            description="which defaults apply to the settings that are left out; a new site should use 2. See "
             "docs/reference/defaults.md",
         ),
         LIVE,

@@ -1,4 +1,4 @@
-defaults_version: 1
+defaults_version: 2
 
 listeners:
   - name: web

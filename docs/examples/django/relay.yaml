@@ -1,6 +1,6 @@
 # start.py runs relay with this file, and adds the API key. See docs/guides/django.md.
 
-defaults_version: 1
+defaults_version: 2
 
 listeners:
   - name: web

@@ -1,5 +1,5 @@
 # The passwords are in README.md. Replace them before other machines can reach this node.
-defaults_version: 1
+defaults_version: 2
 
 listeners:
   - name: web

@@ -30,6 +30,7 @@ class Version(IntEnum):
     """A version of the defaults. In a ``Config``, this type shows that the loader has applied the version."""
 
     ONE = 1
+    TWO = 2
 
 
 NEWEST_VERSION: Final = int(max(Version))
@@ -76,6 +77,10 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
         "standby_listeners.*.wamp.uris": "verbatim",
         "limits.realm_documents_percent": 10,
         "yaml_1_2_documents": True,
+    },
+    Version.TWO: {
+        "listeners.*.mqtt.payload_bytes_max": "auto",
+        "standby_listeners.*.mqtt.payload_bytes_max": "auto",
     },
 }
 """A row never turns on an optional section, such as ``cluster``. It applies only if that section is present."""

@@ -74,7 +74,7 @@ class ProductionTests(SynchronousTestCase):
         printed = subprocess.run(command, capture_output=True, text=True, check=True).stdout
         self.backend, self.operator = re.findall(r"relay_[\w-]{43}", printed)
         with (self.folder / "relay.yaml").open("a") as file:
-            file.write((DEPLOY / "defaults-1.yaml").read_text())
+            file.write((DEPLOY / "defaults-2.yaml").read_text())
         self.admin = free_port()
 
     def start_node(self) -> NodeProcess:
@@ -268,7 +268,7 @@ class ChecklistTests(SynchronousTestCase):
         self.addCleanup(self.node.close)
         self.admin = free_port()
         file = self.node.folder / "relay.yaml"
-        self.backend, self.operator = re.findall(r"relay_[\w-]{43}", self.relay("init", "--defaults=1", str(file)))
+        self.backend, self.operator = re.findall(r"relay_[\w-]{43}", self.relay("init", "--defaults=2", str(file)))
 
         config = yaml.safe_load(file.read_text())
         web, stream = config["listeners"]

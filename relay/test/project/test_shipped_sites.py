@@ -19,6 +19,8 @@ from relay.backend import Backend
 from relay.cli.main import cli
 from relay.client import connect
 from relay.client.protocol.connection import CannotConnect
+from relay.config.loader.load import load
+from relay.config.loader.versioned_defaults import NEWEST_VERSION
 from relay.errors import Unauthenticated
 from relay.test.support.paths import DEPLOY, EXAMPLES, PACKAGE, ROOT
 from relay.test.support.requirements import require
@@ -65,11 +67,11 @@ class SiteCase(SynchronousTestCase):
     def assert_defaults(self, is_new, version=0):
         for node in self.site.nodes:
             config = node.read_config()
-            self.assertEqual(config.defaults_version, 1 if is_new else version)
+            self.assertEqual(config.defaults_version, NEWEST_VERSION if is_new else version)
             self.assertEqual(config.user_budget is not None, is_new)
 
     def live(self, is_new=False, version=0):
-        """Run the site. A new one must have version 1 and a budget, and any other ``version`` and no budget."""
+        """Run the site. A new one must have the newest defaults and a budget; any other, ``version`` and no budget."""
         self.assert_defaults(is_new, version)
         first = self.site.nodes[0]
         report = json.loads(first.relay("config", "check", "--json", first.file.name))
@@ -183,7 +185,7 @@ class GeneratedSiteTests(SiteCase):
         self.live()
 
     def test_init_of_hosts(self):
-        recipes.init(self.site, "--defaults 1 --host relay1 --host relay2 --host relay3")
+        recipes.init(self.site, "--defaults 2 --host relay1 --host relay2 --host relay3")
         self.live(is_new=True)
 
     @covers("relay/cli/raft_init.py")
@@ -208,7 +210,7 @@ class DeploymentTests(SiteCase):
         complaints = [line for line in result.stderr.splitlines() if unit.name in line]
         self.assertEqual((result.returncode, complaints), (0, []))
 
-    @covers("docs/examples/production/relay.yaml", "deploy/defaults-1.yaml")
+    @covers("docs/examples/production/relay.yaml", "deploy/defaults-2.yaml")
     def test_production_example(self):
         recipes.production(self.site)
         self.live(is_new=True)
@@ -250,6 +252,10 @@ class DeploymentTests(SiteCase):
         recipes.production(self.site, is_new=False)
         self.assert_defaults(is_new=False)
 
+    @covers("deploy/defaults-1.yaml")
+    def test_earlier_appendix_keeps_its_version(self):
+        self.assertEqual(load(str(DEPLOY / "defaults-1.yaml"), {}).defaults_version, 1)
+
     def test_upgraded_compose_files_choose_no_defaults(self):
         for file in DEPLOY.glob("docker/compose*.yaml"):
             with Site() as self.site:
@@ -258,17 +264,17 @@ class DeploymentTests(SiteCase):
 
 
 class ExampleTests(SiteCase):
-    test_arena = example("arena/relay.yaml", version=1)
-    test_chat = example("chat/relay.yaml", version=1)
+    test_arena = example("arena/relay.yaml", version=2)
+    test_chat = example("chat/relay.yaml", version=2)
     test_cluster = example("cluster/n1.yaml", "cluster/n2.yaml", "cluster/n3.yaml")
-    test_django = example("django/relay.yaml", version=1)
-    test_export = example("export/relay.yaml", version=1)
-    test_fleet = example("fleet/relay.yaml", version=1, password="fleet-demo")
-    test_greenhouse = example("greenhouse/relay.yaml", version=1)
-    test_nat = example("nat.yaml", version=1)
+    test_django = example("django/relay.yaml", version=2)
+    test_export = example("export/relay.yaml", version=2)
+    test_fleet = example("fleet/relay.yaml", version=2, password="fleet-demo")
+    test_greenhouse = example("greenhouse/relay.yaml", version=2)
+    test_nat = example("nat.yaml", version=2)
     test_public_node = example("relay.yaml", password="correct horse")
     test_redis = example("redis/n1.yaml", "redis/n2.yaml", recipe=recipes.redis_example)
-    test_wamp = example("wamp/relay.yaml", version=1)
+    test_wamp = example("wamp/relay.yaml", version=2)
 
     @covers("relay.yaml")
     def test_file_of_the_clone(self):

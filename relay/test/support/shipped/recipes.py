@@ -48,7 +48,7 @@ def init(site, options=""):
 
 def init_on_redis(site):
     redis = site.start_redis("--requirepass", "swordfish")
-    init(site, f"--defaults 1 --redis redis://:swordfish@127.0.0.1:{redis.port}")
+    init(site, f"--defaults 2 --redis redis://:swordfish@127.0.0.1:{redis.port}")
 
 
 def cluster_init(site):

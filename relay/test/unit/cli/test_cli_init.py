@@ -49,7 +49,7 @@ class DefaultsTests(InitCase):
 
         result = self.init()
         self.assertEqual(without_secrets(self.file), without_secrets(DATA / "manual7" / "relay.yaml"))
-        self.assertIn("--defaults 1", result.stderr)
+        self.assertIn("--defaults 2", result.stderr)
 
     def test_option_adds_the_version_and_a_budget(self):
         result = self.init("--defaults", "1")

@@ -52,7 +52,7 @@ class FileTests(ConfigCase):
         missing = str(Path(self.mktemp()) / "relay.yaml")
         error = self.assertRaises(ConfigError, config_load.load, missing, {})
         self.assertEqual(
-            str(error), f"{missing}: No such file or directory; create it with: relay init --defaults 1 {missing}"
+            str(error), f"{missing}: No such file or directory; create it with: relay init --defaults 2 {missing}"
         )
 
         directory = Path(self.mktemp() + ".yaml")

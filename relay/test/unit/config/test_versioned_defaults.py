@@ -14,6 +14,7 @@ from relay.config.loader import schema
 from relay.config.loader.load import differences, load, read_listener
 from relay.config.loader.versioned_defaults import DEFAULTS, NEWEST_VERSION, default_at
 from relay.errors import ConfigError
+from relay.node.checks.config import problems
 from relay.node.checks.warnings import notes
 from relay.service import RelayService
 from relay.test.support.paths import ROOT
@@ -128,6 +129,30 @@ class LoadingTests(FileCase):
         applied, pending = differences(self.load({"defaults_version": 0}), self.load({}))
         self.assertIn("auth.local_sys_topics", applied)
         self.assertIn("handlers.validate_results", pending)
+
+
+class SecondVersionTests(FileCase):
+    def test_earlier_versions_have_none_of_its_rows(self):
+        for row in DEFAULTS[2]:
+            self.assertEqual(default_at(path_of(row), 1), default_at(path_of(row), 0), row)
+        self.assertIsNone(self.load({}).listeners[0].mqtt.payload_bytes_max)
+
+    def test_it_includes_version_1(self):
+        config = self.load({"defaults_version": 2})
+        self.assertEqual(config.listeners[0].mqtt.payload_bytes_max, "auto")
+        self.assertTrue(config.handlers.validate_results)
+
+    def test_payload_limit_can_be_changed_or_declined(self):
+        for written, value in (("10KiB", 10_240), (None, None)):
+            listener = {"address": "tcp:1883", "protocols": ["mqtt"], "mqtt": {"payload_bytes_max": written}}
+            config = self.load({"defaults_version": 2, "listeners": [listener]})
+            self.assertEqual(config.listeners[0].mqtt.payload_bytes_max, value)
+
+    def test_listener_without_mqtt_gets_no_complaint(self):
+        listeners = [{"address": "127.0.0.1:8000", "protocols": ["relay"]}]
+        config = self.load({"defaults_version": 2, "listeners": listeners})
+        self.assertEqual(problems(config), [])
+        self.assertEqual(list(notes(config)), list(notes(self.load({"listeners": listeners}))))
 
 
 class EmbeddingTests(FileCase):
