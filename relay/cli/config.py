@@ -123,8 +123,10 @@ class _ServerChoice(click.Choice):  # type: ignore[type-arg]  # generic only sin
 def import_(server: str, file: str, run_components: bool, raft: bool) -> None:
     """Convert FILE, the configuration of another SERVER, and print the result. Comments list what was not converted.
 
-    If an access rule cannot be converted, the command prints the result, names the rule, and fails.
+    If an access rule cannot be converted, the command prints the result, names the rule, and fails. If a node would
+    refuse the resulting settings, it prints only the reasons, and fails.
     """
+    from relay.cli.config_check import find_import_conflicts
     from relay.config.imports.source_file import AccessNote
 
     system = next((system for system in BUILTIN_INTEGRATIONS if system.importer_name == server), None)
@@ -151,7 +153,12 @@ def import_(server: str, file: str, run_components: bool, raft: bool) -> None:
     except msgspec.ValidationError as error:
         raise ConfigError(f"{file}: {error}") from None
     comments = "".join(f"# {' '.join(note.split())}\n" for note in notes)
-    echo(comments + dump_yaml(msgspec.to_builtins(converted)), end="", multiline=True)
+    text = comments + dump_yaml(msgspec.to_builtins(converted))
+    conflicts = find_import_conflicts(text)
+    if conflicts:
+        summary = f"{file}: a node would refuse the result; change what leads to these settings, and import it again:"
+        raise ConfigError("\n".join([summary, *conflicts]))
+    echo(text, end="", multiline=True)
 
     access_notes = [note for note in notes if isinstance(note, AccessNote)]
     if access_notes:

@@ -18,9 +18,12 @@ from relay.config import Config
 from relay.config.loader.error_messages import is_caused_by_placeholder
 from relay.config.loader.file_notes import file_notes, variable_notes
 from relay.config.loader.load import review, settings_left_to_version
+from relay.config.loader.parsers import FILE_BYTES_MAX
 from relay.config.loader.schema import Path
+from relay.config.types import Sent
 from relay.core.rooms.room_types import RoomTypes
 from relay.errors import ConfigError
+from relay.node.checks.common import MissingResource
 from relay.node.checks.components import is_classname
 from relay.node.checks.config import problems
 from relay.node.checks.config_sources import code_overlaps
@@ -93,6 +96,19 @@ def find_conflicts(file: str | None, environ: Mapping[str, str]) -> list[str]:
     """
     config, _, bad_paths, _ = review(file, environ)
     return _without_side_effects(list(problems(config)), bad_paths)
+
+
+def find_import_conflicts(text: str) -> list[str]:
+    """Return the reasons why no node would accept the imported configuration ``text``.
+
+    The import need not run on the node's machine, so secrets, files and packages may be missing.
+    """
+    size = len(text.encode())
+    if size > FILE_BYTES_MAX:
+        return [f"it has {size} bytes, and a node reads at most {FILE_BYTES_MAX}; import fewer users at a time"]
+    config, _, bad_paths, _ = review(None, {}, Sent(text, "yaml"))
+    errors = _without_side_effects(problems(config), bad_paths)
+    return [error for error in errors if not isinstance(error, MissingResource)]
 
 
 def _without_side_effects(errors: list[str], bad_paths: list[Path]) -> list[str]:

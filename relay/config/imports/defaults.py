@@ -87,13 +87,15 @@ def default_notes(converted: dict[str, Any], notes: Sequence[str] = ()) -> Itera
 def align_size_limits(converted: dict[str, Any]) -> None:
     """Raise the node's and the WebSockets' limits on a message's size together, because the lower one applies.
 
-    A listener that has its own limit keeps it.
+    A listener that has its own limit keeps it. The limit on metadata is lowered if it would exceed that on a message.
     """
     listeners = _websocket_listeners(converted)
     default = Config().limits.frame_bytes_max
     largest = converted.get("limits", {}).get("frame_bytes_max")
     if largest is None:
         largest = max((listener.get("websocket", {}).get("message_bytes_max", 0) for listener in listeners), default=0)
+    elif largest < Config().limits.metadata_bytes_max:
+        converted["limits"].setdefault("metadata_bytes_max", largest)
     if largest <= default:
         return
 

@@ -23,6 +23,7 @@ from relay.config.imports.defaults import (
 )
 from relay.config.imports.mosquitto_acl import UNRESTRICTED, Acl, Permissions, intersect_permissions
 from relay.config.imports.source_file import CLOSED, WEBSOCKET_ONLY, AccessNote, Json, listen_address
+from relay.config.limits import Limits
 from relay.config.loader.parsers import FILE_BYTES_MAX, read_text
 from relay.config.types import SECONDS_MAX
 from relay.core.auth.grant import check_user
@@ -31,6 +32,8 @@ from relay.errors import BadName, ConfigError
 
 U16: Final = 65_535
 FRAME_BYTES_MIN: Final = 1024
+HEADER_BYTES: Final = 16_384
+"""The room that a packet needs beside its payload, for the topic and the properties."""
 _ORIGINAL_DEFAULTS: Final = {
     **NO_CONNECTION_LIMITS,
     **NO_CHANNEL_LIMITS,
@@ -139,12 +142,13 @@ class _Importer:
 
     def convert(self, path: str) -> Json:
         shared, sections = self._read_sections(path)
-        for name in ("max_packet_size", "message_size_limit"):
-            self._convert_limit(shared, name, "frame_bytes_max", FRAME_BYTES_MIN)
+        self._convert_limit(shared, "max_packet_size", "frame_bytes_max", FRAME_BYTES_MIN)
+        payload_bytes_max = self._convert_payload_limit(shared)
 
         listeners: list[Json] = []
         for section in sections:
             listener = self._convert_listener(shared | section)
+            listener.setdefault("mqtt", {})["payload_bytes_max"] = payload_bytes_max
             if listener["address"].startswith("unix:") and "deny" in listener:
                 continue  # a list of networks cannot close a Unix socket
             if any(other["name"] == listener["name"] for other in listeners):
@@ -167,6 +171,15 @@ class _Importer:
         if name in pending and pending[name].number() >= lowest:
             value = pending.pop(name).number()
             self._limits[setting] = min(value, self._limits.get(setting, value))
+
+    def _convert_payload_limit(self, pending: _Directives) -> int | str:
+        """Return ``mqtt.payload_bytes_max``, and make room for such a payload unless ``max_packet_size`` is set."""
+        if "message_size_limit" not in pending or pending["message_size_limit"].number() <= 0:
+            return "auto"
+        bytes_max = pending.pop("message_size_limit").number()
+        if bytes_max + HEADER_BYTES > Limits().frame_bytes_max:
+            self._limits.setdefault("frame_bytes_max", bytes_max + HEADER_BYTES)
+        return bytes_max
 
     def _read_sections(self, path: str) -> tuple[_Directives, list[_Directives]]:
         """Return the directives that apply to all listeners, and those of each listener."""

@@ -17,7 +17,7 @@ from relay.config.addresses import host_and_port
 from relay.config.bridges import Bridge, Broker, BrokerTls, Route, Sink, Source
 from relay.config.webhooks import OccurrenceName
 from relay.errors import RelayError
-from relay.node.checks.common import errors_from
+from relay.node.checks.common import MissingResource, errors_from
 from relay.util.extras import install_hint
 from relay.wire.names import check_name, check_pattern, refuse_own
 
@@ -76,7 +76,7 @@ def problems(config: Config) -> Iterator[str]:
 def _check_broker(path: str, broker: Broker) -> Iterator[str]:
     kind = KINDS[broker.kind]
     if find_spec(kind.required_module) is None:
-        yield f"{path}: the client for {broker.kind} is not installed; {install_hint(kind.extra)}"
+        yield MissingResource(f"{path}: the client for {broker.kind} is not installed; {install_hint(kind.extra)}")
     elif broker.kind == "kafka" and broker.options:
         from relay.bridges.brokers.kafka import options_error
 
@@ -114,7 +114,7 @@ def _check_dsn(path: str, bridge: Bridge) -> Iterator[str]:
 
 def _check_nats_credentials(path: str, file: str) -> Iterator[str]:
     if find_spec("nkeys") is None:
-        yield f"{path}: the library for NKeys is not installed; {install_hint('nats')}"
+        yield MissingResource(f"{path}: the library for NKeys is not installed; {install_hint('nats')}")
         return
     from relay.bridges.brokers.nats_credentials import login_fields
 

@@ -14,6 +14,7 @@ from relay.config.listener import EXTERNAL
 from relay.config.mesh import MULTICAST, Mesh
 from relay.config.registry import REGISTRY, SERVICE_PATTERN, Registry
 from relay.errors import BadName, ConfigError
+from relay.node.checks.common import MissingResource
 from relay.node.endpoints import parse_endpoint
 from relay.util.dialer import describe_unusable_endpoint
 from relay.util.extras import install_hint
@@ -186,7 +187,7 @@ def check_registry(config: Config) -> Iterator[str]:
             )
 
     if registry.kind == "zookeeper" and find_spec("kazoo") is None:
-        yield f"registry: kazoo is not installed; {install_hint('zookeeper')}"
+        yield MissingResource(f"registry: kazoo is not installed; {install_hint('zookeeper')}")
     if registry.username and not registry.password:
         yield "registry.password: registry.username needs a password"
     if isinstance(registry.token, str) and not re.fullmatch(r"[!-~]*", registry.token):
@@ -205,7 +206,7 @@ def _check_external_services(registry: Registry) -> Iterator[str]:
     for index, service in enumerate(registry.services):
         key = f"registry.services[{index}]"
         if service.protocol == "grpc" and find_spec("h2") is None:
-            yield f"{key}.protocol: h2 is not installed; {install_hint('grpc')}"
+            yield MissingResource(f"{key}.protocol: h2 is not installed; {install_hint('grpc')}")
         for number, procedure in enumerate(service.procedures):
             if service.protocol == "rpcx" and not re.fullmatch(r"/.+/[^/]+", procedure.path):
                 yield f"{key}.procedures[{number}].path: expected /SERVICE/METHOD, such as /Greeter/Hello"

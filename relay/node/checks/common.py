@@ -13,6 +13,12 @@ from relay.wire.server_urls import parse_http_url
 _HTTP_URL: Final = re.compile(r"https?://[A-Za-z0-9._:\[\]-]+([/?][!-~]*)?")
 
 
+class MissingResource(str):
+    """A problem that lies with this machine and not with the settings, such as a missing file or package."""
+
+    __slots__ = ()
+
+
 def check_http_url(path: str, url: object) -> Iterator[str]:
     """Yield a message if the setting at ``path`` is not an HTTP URL. It never quotes what may be a password."""
     text = str(url)
@@ -46,4 +52,11 @@ def errors_from(path: str, make: Callable[..., object], *arguments: object) -> I
     try:
         make(*arguments)
     except ConfigError as error:
-        yield f"{path}: {error}" if path else str(error)
+        message = f"{path}: {error}" if path else str(error)
+        yield MissingResource(message) if _is_caused_by_machine(error) else message
+
+
+def _is_caused_by_machine(error: BaseException | None) -> bool:
+    while error is not None and not isinstance(error, OSError | ImportError):
+        error = error.__context__
+    return error is not None

@@ -17,7 +17,7 @@ from relay.config.quic import Quic
 from relay.config.udp import Udp
 from relay.dialects.registry import ADMIN, GRPC, MQTT, PROXY, RELAY, conflicts, on_streams, on_websocket
 from relay.errors import BadName, ConfigError
-from relay.node.checks.common import errors_from, has_duplicates
+from relay.node.checks.common import MissingResource, errors_from, has_duplicates
 from relay.node.endpoints import parse_endpoint
 from relay.protocols.listener import UNIX_KINDS
 from relay.protocols.tls import context_of
@@ -78,7 +78,7 @@ def check_certificates(config: Config) -> Iterator[str]:
     """Load each certificate as the node would, to report unreadable files and mismatched keys before start-up."""
     for index, listener in enumerate(config.listeners):
         if listener.tls is not None:
-            yield from errors_from(f"listeners[{index}].tls", context_of, listener.tls)
+            yield from map(MissingResource, errors_from(f"listeners[{index}].tls", context_of, listener.tls))
 
 
 def check_turn(config: Config) -> Iterator[str]:
@@ -177,7 +177,7 @@ def _check_protocols(listener: Listener, path: str) -> Iterator[str]:
     if listener.websocket != WebSocket() and "websocket" not in listener.protocols:
         yield f"{path}.websocket: has no effect without websocket in {path}.protocols"
     if GRPC in listener.protocols and not GRPC_INSTALLED:
-        yield f"{path}.protocols: grpc needs h2 and protobuf; {install_hint('grpc')}"
+        yield MissingResource(f"{path}.protocols: grpc needs h2 and protobuf; {install_hint('grpc')}")
     if listener.grpc != Grpc() and GRPC not in listener.protocols:
         yield f"{path}.grpc: has no effect without grpc in {path}.protocols"
 
@@ -186,10 +186,10 @@ def _check_http(listener: Listener, path: str) -> Iterator[str]:
     if listener.http != Http() and not {"http", ADMIN, PROXY} & set(listener.protocols):
         yield f"{path}.http: has no effect without http in {path}.protocols"
     if listener.http.files and not Path(listener.http.files).is_dir():
-        yield f"{path}.http.files: there is no directory {listener.http.files}"
+        yield MissingResource(f"{path}.http.files: there is no directory {listener.http.files}")
     for mount in listener.http.directories:
         if not Path(mount.directory).is_dir():
-            yield f"{path}.http.directories: there is no directory {mount.directory}"
+            yield MissingResource(f"{path}.http.directories: there is no directory {mount.directory}")
         if _is_builtin_path(mount.path):
             yield f"{path}.http.directories: {mount.path} is used by relay; choose another path"
     if {"http", "websocket"} <= set(listener.protocols) and _is_builtin_path(listener.websocket.path):
@@ -277,7 +277,7 @@ def _check_kcp(listener: Listener, path: str) -> Iterator[str]:
 def _check_quic(listener: Listener, path: str) -> Iterator[str]:
     from relay.protocols.quic.endpoint import check_package
 
-    yield from errors_from(f"{path}.transport", check_package)
+    yield from map(MissingResource, errors_from(f"{path}.transport", check_package))
     if listener.tls is None:
         yield f"{path}.tls: transport quic needs this section, with a certificate"
     elif listener.tls.directory:

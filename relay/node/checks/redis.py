@@ -9,6 +9,7 @@ from relay.config import Config
 from relay.config._server_address import TlsParameters, parse_endpoint
 from relay.config.addresses import host_and_port
 from relay.config.redis import Redis
+from relay.node.checks.common import MissingResource
 from relay.util.client_tls import TlsContext
 from relay.util.dialer import describe_unusable_endpoint
 from relay.util.extras import install_hint
@@ -33,7 +34,7 @@ def check_redis(config: Config) -> Iterator[str]:
             "remove this section or set redis.users"
         )
     if find_spec("txredisapi") is None or find_spec("hiredis") is None:
-        yield f"redis: txredisapi and hiredis are not installed; {install_hint('redis')}"
+        yield MissingResource(f"redis: txredisapi and hiredis are not installed; {install_hint('redis')}")
 
     if redis.username and not redis.password:
         yield "redis.password: redis.username needs a password"
@@ -62,7 +63,7 @@ def _check_ca(redis: Redis) -> Iterator[str]:
     try:
         TlsContext(TlsParameters(ca=redis.ca))
     except (OSError, ValueError) as error:
-        yield f"redis.ca: {error}"
+        yield MissingResource(f"redis.ca: {error}")
 
 
 def _check_store(config: Config) -> Iterator[str]:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from importlib.util import find_spec
 
 from relay.config import Config
-from relay.node.checks.common import check_http_url
+from relay.node.checks.common import MissingResource, check_http_url
 from relay.util.extras import install_hint
 
 
@@ -17,4 +17,4 @@ def check_tracing(config: Config) -> Iterator[str]:
         return
     yield from check_http_url("tracing.url", tracing.url)
     if find_spec("opentelemetry") is None or find_spec("opentelemetry.exporter.otlp.proto.http") is None:
-        yield f"tracing: the OpenTelemetry SDK is not installed; {install_hint('otel')}"
+        yield MissingResource(f"tracing: the OpenTelemetry SDK is not installed; {install_hint('otel')}")

@@ -165,7 +165,7 @@ class MosquittoTests(ImportCase):
             "ciphers X",
             "max_qos 1",
             "retain_available false",
-            "message_size_limit 100",
+            "max_packet_size 100",
             "allow_zero_length_clientid false",
             "future false",
             "max_future 1",
@@ -178,6 +178,20 @@ class MosquittoTests(ImportCase):
     def test_directives_that_restrict_nothing_leave_the_listener_open(self):
         lines = "tls_version tlsv1.2\nmax_qos 2\nretain_available true\nmax_connections -1\nmax_queued_messages 9\n"
         self.assertEqual(self.mosquitto(SECURED + lines + "require_certificate false")[0].listeners[0].deny, ())
+
+    def test_message_size_limit_applies_to_the_payload(self):
+        for size in (100, 4096, 1 << 20, 268_435_455):
+            config, _ = self.mosquitto(f"{SECURED}message_size_limit {size}")
+            self.assertEqual((config.listeners[0].mqtt.payload_bytes_max, config.listeners[0].deny), (size, ()))
+            self.assertGreater(config.limits.frame_bytes_max, size + config.limits.metadata_bytes_max)
+
+    def test_oversized_messages_are_dropped_without_a_size_limit_too(self):
+        config, _ = self.mosquitto(f"{SECURED}message_size_limit 0")
+        self.assertEqual(config.listeners[0].mqtt.payload_bytes_max, "auto")
+
+    def test_small_packet_limit_is_kept(self):
+        config, _ = self.mosquitto(f"{SECURED}max_packet_size 4096\nmessage_size_limit 2000000")
+        self.assertEqual(config.limits.frame_bytes_max, 4096)
 
     def test_lowest_connection_limit_applies(self):
         config, _ = self.mosquitto(f"{SECURED}max_connections 9\nlistener 1884\nmax_connections 5")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from relay.bridges.brokers.to_broker import RecordExporter
+from relay.cli import config_check
 from relay.config import Config
 from relay.config.auth import Permit
 from relay.config.loader import load as config_load
@@ -340,3 +341,25 @@ class ImportTests(CommandCase):
         ):
             with self.assertRaisesRegex(ConfigError, pattern):
                 self.imported(server, name, text)
+
+
+class RefusedResultTests(CommandCase):
+    def test_result_that_a_node_would_refuse_is_not_printed(self):
+        for server, original in (
+            ("mosquitto", "listener 1883\nlistener 1883\nallow_anonymous true"),
+            ("majula", MAJULA.replace("ws://localhost:8080/ws", "localhost")),
+            ("teleport", "server: {listen_port: 90000}"),
+        ):
+            result = self.run_command("import", server, self.file(original))
+            self.assertIn("a node would refuse the result", str(result.exception))
+            self.assertEqual(result.output, "")
+
+    def test_certificate_may_be_on_another_machine(self):
+        original = "listener 8883\nallow_anonymous true\ncertfile /missing/cert.pem\nkeyfile /missing/key.pem"
+        result = self.run_command("import", "mosquitto", self.file(original))
+        self.assertIsNone(result.exception)
+
+    def test_result_that_is_too_large_to_read_is_not_printed(self):
+        self.patch(config_check, "FILE_BYTES_MAX", 100)
+        result = self.run_command("import", "mosquitto", self.file(""))
+        self.assertIn("a node reads at most 100", str(result.exception))
