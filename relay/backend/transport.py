@@ -117,7 +117,7 @@ class HttpTransport:
         self._url = url
         base_path = parts.path.rstrip("/").removesuffix("/api/v1")
         self._path = f"{base_path}/api/v1/"
-        self._websocket_url = f"{parts.scheme.replace('http', 'ws')}://{parts.netloc}{base_path}/ws"
+        self.websocket_url = f"{parts.scheme.replace('http', 'ws')}://{parts.netloc}{base_path}/ws"
         self._tls = (tls or create_tls_context()) if parts.scheme == "https" else None
         self._timeout_s = timeout_s
         self._header_lines = b"Accept-Encoding: identity\r\nContent-Type: application/json\r\n"

@@ -194,7 +194,7 @@ class Worker:
             raise ConfigError("give the URLs as positional arguments: Worker(backend, url, other_url)")
 
         self._backend = backend
-        self._urls = urls or (backend._transport._websocket_url,)
+        self._urls = urls or (backend._transport.websocket_url,)
         self._user = user
         self._shutdown_s = shutdown_s
         self._settings = settings
@@ -313,7 +313,7 @@ class Worker:
 
     def _start_consumers(self, client: Client, shares_loop: bool, cleanup: ExitStack) -> None:
         for queue, (handler, policy, validate_results) in self._registrations.items():
-            results = client._driver.callbacks._create_converter(handler, validate_results) if policy.track else None
+            results = client._driver.callbacks.create_converter(handler, validate_results) if policy.track else None
             threads = PooledThreads(queue, policy.threads) if shares_loop else FreshThreads(queue)
             cleanup.callback(threads.close)
             needs_thread = not (shares_loop and inspect.iscoroutinefunction(handler))

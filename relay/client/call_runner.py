@@ -47,7 +47,7 @@ class CallRunner:
     def _run_handler(self, call: effects.Call) -> Coroutine[Any, Any, None] | None:
         try:
             result = call.provider.handler(Call(call.message, call.deadline))
-        except self._driver.callbacks._raised as error:  # Any exception from the handler is reported to the caller.
+        except self._driver.callbacks.raised as error:  # Any exception from the handler is reported to the caller.
             self._reply_with_error(call, error)
             return None
 
@@ -65,7 +65,7 @@ class CallRunner:
                 self._driver.run(lambda now: self._core.calls.reply(call, b"", kinds.RAW, now))
             else:
                 self._reply(call, await result)
-        except self._driver.callbacks._failures as error:
+        except self._driver.callbacks.failures as error:
             self._reply_with_error(call, error)
         except BaseException as error:
             # Something the handler awaited was cancelled, or the program is exiting. A revoked call has already been
@@ -112,7 +112,7 @@ class CallRunner:
     def _reply_with_error(self, call: effects.Call, raised: BaseException) -> None:
         if call.done:
             return
-        error = self._driver.callbacks._error_for_caller(call.message.name, raised)
+        error = self._driver.callbacks.error_for_caller(call.message.name, raised)
         self._driver.run(lambda now: self._core.calls.fail(call, error, now))
 
     def revoke(self, effect: effects.Revoke) -> None:

@@ -78,22 +78,22 @@ class Callbacks:
         self._runtime = runtime
         self._log_throttle = ErrorLogThrottle(runtime.now)
         exits = () if self._host is None else EXITS
-        self._raised: tuple[type[BaseException], ...] = (*RAISED, *exits)
-        self._failures: tuple[type[BaseException], ...] = (Exception, *exits)  # The same for awaiting.
-        self._launcher = self._create_launcher("callback", "a callback of the client")
+        self.raised: tuple[type[BaseException], ...] = (*RAISED, *exits)
+        self.failures: tuple[type[BaseException], ...] = (Exception, *exits)  # The same for awaiting.
+        self._launcher = self.create_launcher("callback", "a callback of the client")
 
-    def _create_launcher(self, kind: CallbackKind, name: str) -> Launcher:
+    def create_launcher(self, kind: CallbackKind, name: str) -> Launcher:
         """Return the launcher for a callback that the application is registering."""
         return DirectLauncher(self._runtime) if self._host is None else self._host.launcher(kind, name)
 
-    def _create_converter(self, handler: Callable[..., Any], validate_results: bool) -> ResultConverter:
+    def create_converter(self, handler: Callable[..., Any], validate_results: bool) -> ResultConverter:
         """Return the converter for a handler's results. Inside a node, the node's settings apply without the option."""
         node_mode: Mode | None = getattr(self._runtime, "result_mode", None)
         if node_mode is not None and not validate_results:
-            return ResultConverter.for_handler(handler, ResultPolicy(node_mode, self._warn))
+            return ResultConverter.for_handler(handler, ResultPolicy(node_mode, self.warn))
         mode = Mode.SERIALIZE if validate_results else Mode.WARN
         remedy = "register the handler with validate_results=True"
-        return ResultConverter.for_handler(handler, ResultPolicy(mode, self._warn, remedy, remedy))
+        return ResultConverter.for_handler(handler, ResultPolicy(mode, self.warn, remedy, remedy))
 
     def call(self, callback: Callable[..., Any] | None, *args: object) -> None:
         """Call ``callback`` unless it is None.
@@ -101,13 +101,13 @@ class Callbacks:
         Exceptions are logged. If the callback returns a coroutine, it runs in the background.
         """
         if callback is not None:
-            self._launcher.start(None, self._call_guarded, callback, *args)
+            self._launcher.start(None, self.call_guarded, callback, *args)
 
-    def _call_guarded(self, callback: Callable[..., Any], *args: object) -> Coroutine[Any, Any, None] | None:
+    def call_guarded(self, callback: Callable[..., Any], *args: object) -> Coroutine[Any, Any, None] | None:
         result = self.begin(callback, *args)
         return None if result is None else self.guard(result, f"the callback {callback!r}")
 
-    def _launch(self, coroutine: Coroutine[Any, Any, None]) -> Task:
+    def launch(self, coroutine: Coroutine[Any, Any, None]) -> Task:
         """Run a coroutine that calls the application's code in the background. It must handle that code's errors."""
         return self._launcher.start(None, lambda: coroutine)
 
@@ -115,7 +115,7 @@ class Callbacks:
         """Call ``callback`` and return its result if that is awaitable. Exceptions are logged."""
         try:
             result = callback(*args)
-        except self._raised as error:
+        except self.raised as error:
             self.report(f"the callback {callback!r}", error)
             return None
         return result if result is not None and inspect.isawaitable(result) else None
@@ -127,7 +127,7 @@ class Callbacks:
         else:
             self.call(self._on_notice, name, error)
 
-    def _notice_lost_job(self, queue: str, error: RelayError) -> None:
+    def notice_lost_job(self, queue: str, error: RelayError) -> None:
         """Pass the refusal of a late ack or nack to ``on_notice``, or warn of it. It is no error of the application."""
         if self._on_notice is not None:
             self.notice(queue, error)
@@ -135,20 +135,20 @@ class Callbacks:
         what = f"a job of queue {queue} ended after its lease was lost, so another consumer may have run it too"
         suppressed_note = self._log_throttle.due(what)
         if suppressed_note is not None:
-            self._warn(f"{what}: {error}{suppressed_note}")
+            self.warn(f"{what}: {error}{suppressed_note}")
 
     async def guard(self, awaitable: Awaitable[Any], what: str) -> None:
         """Await ``awaitable`` and log any exception."""
         try:
             await awaitable
-        except self._failures as error:
+        except self.failures as error:
             self.report(what, error)
 
     def spawn(self, awaitable: Awaitable[Any], what: str) -> Task:
         """Await ``awaitable`` in the background and log any exception."""
         return self._runtime.spawn(self.guard(awaitable, what))
 
-    def _error_for_caller(self, procedure: str, raised: BaseException) -> RelayError:
+    def error_for_caller(self, procedure: str, raised: BaseException) -> RelayError:
         """Return the error that answers a call whose handler has raised, and log it if it is a bug."""
         if not isinstance(raised, RelayError):
             self.report(f"the provider of {procedure}", raised)
@@ -163,7 +163,7 @@ class Callbacks:
             self._host.callback_failed(what, error)
         self.log_error(what, error)
 
-    def _count_overruns(self, change: int) -> None:
+    def count_overruns(self, change: int) -> None:
         if self._host is not None:
             self._host.count_overruns(change)
 
@@ -173,15 +173,15 @@ class Callbacks:
             return f"{type(error).__name__}: {format_message(error)}"
         return self._host.job_failed(queue, error, propagates)
 
-    def _mask(self, text: str) -> str:
+    def mask(self, text: str) -> str:
         return text if self._host is None else self._host.mask(text)
 
-    def _is_caused_by_stop(self, error: BaseException) -> bool:
+    def is_caused_by_stop(self, error: BaseException) -> bool:
         return self._host is not None and self._host.is_caused_by_stop(error)
 
-    def _warn(self, text: str) -> None:
+    def warn(self, text: str) -> None:
         """Log a warning, with the standard library unless the runtime has a log of its own."""
-        warn = getattr(self._runtime, "_warn", logging.getLogger("relay.client").warning)
+        warn = getattr(self._runtime, "warn", logging.getLogger("relay.client").warning)
         warn(text)
 
     def log_error(self, what: str, error: BaseException) -> None:

@@ -184,7 +184,7 @@ class Delivery(Event):
         await self._consumption.holdings.renew(self)
 
     async def _settle(self, message: Message, wait: bool) -> None:
-        self._consumption._driver._check_caller()
+        self._consumption._driver.check_caller()
         if self.settled:
             raise ConfigError("this message has already been acknowledged or returned")
         self.settled = True
@@ -194,11 +194,11 @@ class Delivery(Event):
         """Return whether relay has cut the handler short, so that the attempt must not count."""
         if self._interruption:
             return self._interruption in (SHUTDOWN, LEASE_LOST)
-        return error is not None and self._consumption._driver.callbacks._is_caused_by_stop(error)
+        return error is not None and self._consumption._driver.callbacks.is_caused_by_stop(error)
 
     async def __aenter__(self) -> Self:
         self.stage = PROCESSING
-        self._consumption.holdings._track_again(self)
+        self._consumption.holdings.track_again(self)
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
@@ -258,7 +258,7 @@ class Consumption(MessageIterator[Delivery], Confirmable):
         delivery = Delivery(event.message, self)
         self.holdings.add(delivery)
         core = self._driver.core
-        if self._ended or self.entry._is_paused or core.closing or core.consumers._is_suspended:
+        if self._ended or self.entry.is_paused or core.closing or core.consumers.is_suspended:
             self._release(delivery)  # It was in flight when the application stopped consuming.
         elif self._worker is None:
             self._items.append(delivery)
@@ -312,7 +312,7 @@ class Consumption(MessageIterator[Delivery], Confirmable):
             self._retry_later(delivery, verdict, encodable(reason, REASON_CHARS_MAX))
             return
 
-        message = encodable(callbacks._mask(verdict.message), MESSAGE_CHARS_MAX)
+        message = encodable(callbacks.mask(verdict.message), MESSAGE_CHARS_MAX)
         if verdict.__cause__ is not None:
             reason = callbacks.note_failed_job(self.queue, verdict.__cause__)
             callbacks.log_error(f"the handler of {self!r} has given up on a job", verdict.__cause__)
@@ -391,7 +391,7 @@ class Consumption(MessageIterator[Delivery], Confirmable):
     def _pause_unless_read(self) -> None:
         """Stop the deliveries and return the buffered messages, unless the application is reading."""
         if self._waiting is None and not self._is_iterating():
-            self._driver.run(lambda now: self._driver.core.consumers._pause(self.entry, now))
+            self._driver.run(lambda now: self._driver.core.consumers.pause(self.entry, now))
             self._release_buffered()
 
     def _release_buffered(self) -> None:
@@ -415,17 +415,17 @@ class Consumption(MessageIterator[Delivery], Confirmable):
     def __aiter__(self) -> AsyncIterator[Delivery]:
         iterator = _LoopIterator(self)
         self._iterator_ref = ref(iterator)
-        self._driver._when_dropped(iterator, self._original._pause_unless_read)
+        self._driver.when_dropped(iterator, self._original._pause_unless_read)
         self._end_when_dropped()
         return iterator
 
     async def __anext__(self) -> Delivery:
-        self._driver._check_caller()
+        self._driver.check_caller()
         if self._current is not None and self._current.stage == YIELDED:
             self._current.stage = UNATTENDED
         while True:
-            if self.entry._is_paused:
-                self._driver.run(lambda now: self._driver.core.consumers._resume(self.entry, now))
+            if self.entry.is_paused:
+                self._driver.run(lambda now: self._driver.core.consumers.resume(self.entry, now))
             delivery = await super().__anext__()
             try:
                 is_leased = await self.holdings.keeps(delivery)

@@ -68,8 +68,8 @@ class Driver:
         core.closing_frames = self.running_jobs.closing_frames
         self._cleanups: deque[Callable[[], object]] = deque()
         self._cleanups_by_target: dict[weakref.ref[object], Callable[[], None]] = {}
-        self._endless_calls: weakref.WeakSet[Replies] = weakref.WeakSet()
-        self._check_caller = runtime._check_caller if isinstance(runtime, _ThreadAware) else lambda: None
+        self.endless_calls: weakref.WeakSet[Replies] = weakref.WeakSet()
+        self.check_caller = runtime._check_caller if isinstance(runtime, _ThreadAware) else lambda: None
         """Raises an error in the wrong thread or event loop. Public methods call it before they change anything."""
 
         call_runner = CallRunner(self)
@@ -109,7 +109,7 @@ class Driver:
 
     def tell(self, message: Message) -> None:
         """Send ``message`` without expecting a response. This is faster than calling ``Requests.tell`` via ``run``."""
-        self._check_caller()
+        self.check_caller()
         now = self.runtime.now()
         try:
             self.core.requests.tell(message, now)
@@ -130,7 +130,7 @@ class Driver:
 
         ``waiter`` is a new future that receives the result. If the wait is cancelled, the request is abandoned.
         """
-        self._check_caller()
+        self.check_caller()
         waiter = self.runtime.waiter()
         self.run(partial(call, waiter))
         try:
@@ -140,14 +140,14 @@ class Driver:
             del waiter  # It holds the error, whose traceback refers to this frame.
             raise
 
-    def _expect_traffic(self) -> None:
+    def expect_traffic(self) -> None:
         """Probe the connection as soon as it falls silent, instead of waiting for the next heartbeat."""
-        if self.core.link._expect_traffic():
+        if self.core.link.expect_traffic():
             self.run(lambda now: None)  # Reschedules the timer.
 
-    def _end_endless_calls(self) -> None:
+    def end_endless_calls(self) -> None:
         """Fail the calls behind watches, because a closing client would wait for them in vain."""
-        for replies in list(self._endless_calls):
+        for replies in list(self.endless_calls):
             replies.cancel()
             replies.end(self.core.requests.closed)
 
@@ -165,7 +165,7 @@ class Driver:
 
     # --- objects that the application has dropped -------------------------------------------------------------------
 
-    def _when_dropped(self, target: object, cleanup: Callable[[], None]) -> None:
+    def when_dropped(self, target: object, cleanup: Callable[[], None]) -> None:
         """Call ``cleanup`` in the event loop once ``target`` has been garbage collected."""
         # The registry of ``weakref.finalize`` would keep the whole client alive if anything in it led to ``target``.
         if self.closed is None:
@@ -174,16 +174,16 @@ class Driver:
     def _target_dropped(self, target: weakref.ref[object]) -> None:
         cleanup = self._cleanups_by_target.pop(target, None)
         if cleanup is not None and not sys.is_finalizing():
-            self._schedule_cleanup(cleanup)
+            self.schedule_cleanup(cleanup)
 
-    def _schedule_cleanup(self, cleanup: Callable[[], object]) -> None:
+    def schedule_cleanup(self, cleanup: Callable[[], object]) -> None:
         # A finalizer can run in any thread, and in the middle of a call into the core.
         if self.closed is None:
             self._cleanups.append(cleanup)
             if isinstance(self.runtime, _ThreadAware):
-                self.runtime._call_soon_threadsafe(self._run_cleanups)
+                self.runtime._call_soon_threadsafe(self.run_cleanups)
 
-    def _run_cleanups(self) -> None:
+    def run_cleanups(self) -> None:
         while self._cleanups:
             cleanup = self._cleanups.popleft()
             cleanup()
@@ -261,7 +261,7 @@ class Driver:
 
     async def _get_token(self, source: TokenSource) -> None:
         try:
-            token = await self._fetch_token(source)
+            token = await self.fetch_token(source)
         except RelayError as raised:
             error = _without_driver_frames(raised)
         else:
@@ -269,7 +269,7 @@ class Driver:
             return
         self.run(partial(self.core.token_failed, error))
 
-    async def _fetch_token(self, source: TokenSource) -> str:
+    async def fetch_token(self, source: TokenSource) -> str:
         """Call a token callback. If it takes too long, cancel it and raise ``DeadlineExceeded``."""
         waiter = self.runtime.waiter()
         timeout_s = self.core.options.connect_timeout_s
@@ -285,7 +285,7 @@ class Driver:
             self._effect_queue.append(effects.Reject(waiter, DeadlineExceeded(text, outcome="not_done")))
 
         deadline = self.run(lambda now: self.core.deadlines.add(now + timeout_s, expire))
-        task = self.callbacks._launch(fetch())
+        task = self.callbacks.launch(fetch())
         try:
             token: str = await waiter
             return token
@@ -312,8 +312,8 @@ class Driver:
         self.callbacks.call(self.callbacks.on_state, effect)
 
     def _handle_notice(self, notice: effects.Notice) -> None:
-        if self.core.consumers._is_about_lost_job(notice):
-            self.callbacks._notice_lost_job(notice.name, notice.error)
+        if self.core.consumers.is_about_lost_job(notice):
+            self.callbacks.notice_lost_job(notice.name, notice.error)
         else:
             self.callbacks.notice(notice.name, notice.error)
 

@@ -217,7 +217,7 @@ class JobAttempt:
             self._schedule_report()
 
     def _may_renew(self, now: float) -> bool:
-        return self._delivery._consumption.holdings._may_renew(self._delivery, now)
+        return self._delivery._consumption.holdings.may_renew(self._delivery, now)
 
     def _is_in_new_session(self) -> bool:
         return self._delivery.generation != self._delivery._consumption.entry.generation

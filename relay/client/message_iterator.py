@@ -58,7 +58,7 @@ class MessageIterator(Generic[Item]):
     def _end_when_dropped(self) -> None:
         if self._handle_of is not None and not self._is_handle_watched:
             self._is_handle_watched = True
-            self._driver._when_dropped(self, self._handle_of._abandon)
+            self._driver.when_dropped(self, self._handle_of._abandon)
 
     def _abandon(self) -> None:
         """Stop the messages, because the application can no longer read them. Subclasses override this."""
@@ -82,7 +82,7 @@ class MessageIterator(Generic[Item]):
                 raise StopAsyncIteration
             if self._waiting is not None:
                 raise RuntimeError(f"{self!r} is already being iterated over")
-            self._driver._check_caller()
+            self._driver.check_caller()
             self._waiting = self._driver.runtime.waiter()
             try:
                 await self._waiting

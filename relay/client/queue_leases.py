@@ -63,7 +63,7 @@ class LeaseTracker:
     def __init__(self, driver: Driver, consumption: Consumption) -> None:
         self._driver = driver
         self._consumption = consumption
-        self._deliveries: dict[int, Delivery] = {}
+        self.deliveries: dict[int, Delivery] = {}
         self._recently_acknowledged: dict[tuple[int, int], bytes] = {}
         self._lease_s = 0.0
         self._is_renewal_scheduled = False
@@ -77,7 +77,7 @@ class LeaseTracker:
         offset = message.get(kinds.OFFSET, 0)
         accepted_at = message.get(kinds.ACCEPTED_AT, 0)
         entry = self._consumption.entry
-        original = self._deliveries.get(offset)
+        original = self.deliveries.get(offset)
         if original is not None and original.stage != UNATTENDED and original.accepted_at == accepted_at:
             if original.generation == entry.generation and message.get(kinds.DELIVERIES, 1) > original.deliveries:
                 original.until = 0.0  # The lease has expired, whatever this client's clock says.
@@ -96,7 +96,7 @@ class LeaseTracker:
 
     def add(self, delivery: Delivery) -> None:
         """Start tracking a new delivery."""
-        self._deliveries[delivery.offset] = delivery
+        self.deliveries[delivery.offset] = delivery
         self._lease_s = delivery.message.get(kinds.LEASE_MS, 0) / 1000
         delivery.since = self._driver.runtime.now()
         delivery.until = delivery.since + self._lease_s
@@ -107,8 +107,8 @@ class LeaseTracker:
         self._log_if_overdue(delivery, self._driver.runtime.now())
         if delivery._consumption._current is delivery:
             delivery._consumption._current = None
-        if self._deliveries.get(delivery.offset) is delivery:
-            del self._deliveries[delivery.offset]
+        if self.deliveries.get(delivery.offset) is delivery:
+            del self.deliveries[delivery.offset]
         if done:
             self._recently_acknowledged[delivery.offset, delivery.accepted_at] = ack_body
             if len(self._recently_acknowledged) > DONE_MAX:
@@ -153,7 +153,7 @@ class LeaseTracker:
     def _is_due(self, delivery: Delivery, now: float) -> bool:
         return delivery.until - now < self._lease_s * _RENEW_BELOW_FRACTION
 
-    def _may_renew(self, delivery: Delivery, now: float) -> bool:
+    def may_renew(self, delivery: Delivery, now: float) -> bool:
         has_time_limit = delivery._attempt is not None and delivery._attempt.policy.time_limit_s is not None
         return has_time_limit or now - delivery.since < self._driver.core.options.held_s_max
 
@@ -165,25 +165,25 @@ class LeaseTracker:
             return  # The server has not said how long a lease is.
 
         delivery._is_overdue = True
-        if self._may_renew(delivery, now):
+        if self.may_renew(delivery, now):
             cause = "the event loop was blocked, or the connection was lost"
         else:
             cause = "it is not renewed after held_s_max; set time_limit_s to interrupt such a job, or to give it longer"
         job = f"job {delivery.offset} of queue {delivery.queue}"
-        self._driver.callbacks._warn(f"{job} has outlived its lease, and may run twice: {cause}")
+        self._driver.callbacks.warn(f"{job} has outlived its lease, and may run twice: {cause}")
 
     def _review_deliveries(self, now: float) -> None:
         """Log the overdue jobs, and forget the expired ones that the application has left unsettled."""
-        for delivery in list(self._deliveries.values()):
+        for delivery in list(self.deliveries.values()):
             self._log_if_overdue(delivery, now)
             is_left = delivery.stage == UNATTENDED or (delivery.stage == YIELDED and self._consumption._ended)
             if is_left and now >= delivery.until + self._lease_s:
                 self.drop(delivery, done=False)
 
-    def _track_again(self, delivery: Delivery) -> None:
+    def track_again(self, delivery: Delivery) -> None:
         """Track a delivery that the application takes up, in case it has been forgotten."""
-        if not delivery.settled and delivery.offset not in self._deliveries:
-            self._deliveries[delivery.offset] = delivery
+        if not delivery.settled and delivery.offset not in self.deliveries:
+            self.deliveries[delivery.offset] = delivery
             self._schedule_renewal(self._driver.runtime.now())
 
     def _renew_all(self, now: float) -> None:
@@ -195,23 +195,23 @@ class LeaseTracker:
         self._is_renewal_scheduled = False
         core = self._driver.core
         self._review_deliveries(now)
-        if not self._deliveries:
+        if not self.deliveries:
             return
 
         renewable_stages = {YIELDED, PROCESSING}
         if self._consumption.goes_on():
             renewable_stages.add(WAITING)
-        elif any(delivery.stage == WAITING and self._is_due(delivery, now) for delivery in self._deliveries.values()):
+        elif any(delivery.stage == WAITING and self._is_due(delivery, now) for delivery in self.deliveries.values()):
             # If these leases expired, the server would count failures for messages that the application never saw.
-            self._driver._schedule_cleanup(self._consumption._pause_unless_read)
+            self._driver.schedule_cleanup(self._consumption._pause_unless_read)
 
         due = [
             delivery
-            for delivery in self._deliveries.values()
+            for delivery in self.deliveries.values()
             if self._is_due(delivery, now)
             and delivery.stage in renewable_stages
             and delivery.generation == self._consumption.entry.generation
-            and self._may_renew(delivery, now)
+            and self.may_renew(delivery, now)
         ]
         if due and core.consumers.renews and core.link.state == "ready":
             core.consumers.renew(self._consumption.queue, [delivery.offset for delivery in due], now)

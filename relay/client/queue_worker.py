@@ -41,7 +41,7 @@ class QueueWorker:
         self._handler = handler
         self._tasks = driver.running_jobs.tasks
         self._has_explicit_acks = explicit
-        self._launcher = driver.callbacks._create_launcher("consumer", consumption.queue)
+        self._launcher = driver.callbacks.create_launcher("consumer", consumption.queue)
         self._description = f"the handler of {consumption!r}"
         self._is_catching_up = False
         self.behind: deque[Delivery] = deque()
@@ -84,7 +84,7 @@ class QueueWorker:
         delivery.stage = PROCESSING
         try:
             result = self._handler(delivery)
-        except self._driver.callbacks._raised as error:  # The message will be redelivered.
+        except self._driver.callbacks.raised as error:  # The message will be redelivered.
             self._handle_failure(delivery, error)
             return None
 
@@ -100,7 +100,7 @@ class QueueWorker:
     async def _await_handler(self, result: Awaitable[Any], delivery: Delivery) -> None:
         try:
             await result
-        except self._driver.callbacks._failures as error:
+        except self._driver.callbacks.failures as error:
             if not delivery._is_blameless(error) and not is_verdict(error):
                 raise
             self._handle_failure(delivery, error)
@@ -113,7 +113,7 @@ class QueueWorker:
     async def _await_and_settle(self, result: Awaitable[Any], delivery: Delivery) -> None:
         try:
             value = await result
-        except self._driver.callbacks._failures as error:
+        except self._driver.callbacks.failures as error:
             self._handle_failure(delivery, error)
         except BaseException as error:
             delivery._consumption.give_back(delivery, "the handler was cancelled", error)

@@ -174,7 +174,7 @@ class QueueCalls(JobCalls):
         """
         results = None
         if track and handler is not None:
-            results = self._driver.callbacks._create_converter(handler, validate_results)
+            results = self._driver.callbacks.create_converter(handler, validate_results)
         policy = JobPolicy(time_limit_s=time_limit_s, track=track, cancellable=cancellable, results=results)
         if policy.needs_supervision and handler is None:
             raise ConfigError("time_limit_s, track and cancellable need a handler: consume(queue, handler, ...)")
@@ -192,8 +192,8 @@ class QueueCalls(JobCalls):
         lease_s: float | None = None,
         explicit: bool = False,
     ) -> Consumption:
-        self._driver._check_caller()
-        self._driver._run_cleanups()
+        self._driver.check_caller()
+        self._driver.run_cleanups()
         if queue != INBOX:
             check_name(queue)
         if credits < 1:

@@ -78,7 +78,7 @@ class Rooms:
         self._pending_joins = 0
         self._abandoned_member = ""
         Pushes(driver, f"{rooms.PREFIX}.*", self._handle_push)
-        driver.core.subscriptions._seat_checks.append(self._is_rejoining)
+        driver.core.subscriptions.seat_checks.append(self._is_rejoining)
 
     async def join_or_create(
         self, room: str, properties: Properties | None = None, **more: Unpack[JoinOptions]
@@ -440,7 +440,7 @@ class JoinedRoom:
         self._sent_at = self._driver.runtime.now()
         self._driver.tell(message)
         if self.rate >= _PROBED_RATE_MIN:
-            self._driver._expect_traffic()
+            self._driver.expect_traffic()
 
     def _poll(self) -> None:
         now = self._driver.runtime.now()

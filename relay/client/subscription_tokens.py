@@ -84,7 +84,7 @@ class TokenRenewer:
 
     async def _renew(self) -> None:
         try:
-            token = await self._driver._fetch_token(self._source)
+            token = await self._driver.fetch_token(self._source)
             if not self._is_stopped:
                 self._driver.run(lambda now: self._send(token, now))
         except RelayError as error:
@@ -105,7 +105,7 @@ class TokenRenewer:
     def _send(self, token: str, now: float) -> None:
         subscription = self._subscription
         registry = self._driver.core.subscriptions
-        options = registry._options_of(subscription.name, subscription) or self._options
+        options = registry.options_of(subscription.name, subscription) or self._options
         options = msgspec.structs.replace(options, token=token)
         self._is_token_new = True
         if self._is_subscribed:

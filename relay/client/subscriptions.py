@@ -54,7 +54,7 @@ class MessageStream(MessageIterator[Event]):
         self._has_own_reader = inspect.iscoroutinefunction(callback)
         if callback is None:
             return
-        self._launcher = driver.callbacks._create_launcher("callback", repr(self))
+        self._launcher = driver.callbacks.create_launcher("callback", repr(self))
         if self._has_own_reader:
             # Run coroutine callbacks one at a time, in order. Synchronous ones are called immediately.
             self._callback = None
@@ -105,7 +105,7 @@ class MessageStream(MessageIterator[Event]):
     def _end_own_reader(self) -> None:
         """Let the task of a coroutine callback end, once it has handled the messages that have arrived."""
         if self._has_own_reader and not self._ended:
-            self._driver._schedule_cleanup(partial(MessageStream.end, self, None))
+            self._driver.schedule_cleanup(partial(MessageStream.end, self, None))
 
     def _begin_callback(self, callback: Callback, event: Event) -> Coroutine[Any, Any, None] | None:
         awaitable = self._driver.callbacks.begin(callback, event)
@@ -235,13 +235,11 @@ class Subscription(MessageStream, Confirmable):
             LimitExceeded: If it is too large. The subscription continues with the previous value.
             NotFound: If the subscription has ended.
         """
-        self._driver._check_caller()
+        self._driver.check_caller()
         snapshot = decode_body(encode_body(info, kinds.JSON), kinds.JSON, Any)
         await self.confirmed()
         registry = self._driver.core.subscriptions
-        await self._driver.wait(
-            lambda waiter, now: registry._set_info(self.name, self._original, snapshot, waiter, now)
-        )
+        await self._driver.wait(lambda waiter, now: registry.set_info(self.name, self._original, snapshot, waiter, now))
 
     @property
     def members(self) -> tuple[handshake.Member, ...]:
@@ -324,14 +322,14 @@ class Subscription(MessageStream, Confirmable):
 
     def cancel(self) -> None:
         """Unsubscribe without waiting for the server's response."""
-        self._driver._check_caller()
+        self._driver.check_caller()
         self._stop_renewing()
         self._end_own_reader()
         self._driver.run(lambda now: self._driver.core.subscriptions.leave(self.name, self._original, None, now))
 
     async def unsubscribe(self) -> None:
         """Unsubscribe and wait for the server's response. Iterators end after yielding their buffered events."""
-        self._driver._check_caller()
+        self._driver.check_caller()
         self.end(None)
         await self._driver.wait(
             lambda waiter, now: self._driver.core.subscriptions.leave(self.name, self._original, waiter, now)
@@ -378,7 +376,7 @@ class Replies(MessageStream):
 
     def cancel(self) -> None:
         """Cancel the call, which stops the provider's handler."""
-        self._driver._check_caller()
+        self._driver.check_caller()
         self._driver.run(lambda now: self._driver.core.requests.abandon(self._original, now))
 
     async def __aenter__(self) -> Self:
@@ -433,7 +431,7 @@ class Registration(Confirmable):
         self.name = name
         self.handler = handler
         self._results = _results if _results is not None and _results.is_needed else None
-        self._launcher = driver.callbacks._create_launcher("provider", name)
+        self._launcher = driver.callbacks.create_launcher("provider", name)
         self._on_end = on_end
         self._ended = False
 
@@ -449,11 +447,11 @@ class Registration(Confirmable):
     def deliver(self, event: Event) -> None:
         """Run the handler for a push to the procedure's name, and discard its result."""
         call = Call(event.message, float("inf"))
-        self._launcher.start(event.message, self._driver.callbacks._call_guarded, self.handler, call)
+        self._launcher.start(event.message, self._driver.callbacks.call_guarded, self.handler, call)
 
     async def unregister(self) -> None:
         """Stop providing the procedure. Calls in progress continue."""
-        self._driver._check_caller()
+        self._driver.check_caller()
         self._ended = True
         await self._driver.wait(lambda waiter, now: self._driver.core.registrations.leave(self.name, self, waiter, now))
 

@@ -91,7 +91,7 @@ class SupervisedWorker(QueueWorker):
             callbacks.note_failed_job(delivery.queue, interruption)
         if reason != CANCELLED:
             job = f"job {delivery.offset} of queue {delivery.queue}"
-            callbacks._warn(f"attempt {delivery.deliveries} of {job} was interrupted: {reason}")
+            callbacks.warn(f"attempt {delivery.deliveries} of {job} was interrupted: {reason}")
         delivery._consumption.give_back(delivery, reason)
         return True
 

@@ -99,11 +99,11 @@ class StoreCalls:
         """Call a procedure that streams without end. Closing the client, or dropping the result, cancels the call."""
         message = compose(kinds.PULL, name, _without_none(arguments), {})
         driver = self.driver
-        driver._check_caller()
+        driver.check_caller()
         replies = Replies(driver, name)
         limit_s = self._limit_timeout(timeout_s)
         driver.run(lambda now: driver.core.requests.ask(message, replies, now, timeout_s=limit_s, stream=True))
-        driver._endless_calls.add(replies)
+        driver.endless_calls.add(replies)
 
         handle = replies._create_handle()
         handle._end_when_dropped()
@@ -121,7 +121,7 @@ class StoreCalls:
     async def prepare_retry(self, error: RelayError) -> None:
         """Wait a moment. If the node is silent or cut off from its store, also move the client to another address."""
         if isinstance(error, Unavailable | DeadlineExceeded):
-            self.driver.run(partial(self.driver.core.link._switch_server, str(error)))
+            self.driver.run(partial(self.driver.core.link.switch_server, str(error)))
         await self.sleep(RETRY_S)
 
     async def sleep(self, seconds: float) -> None:

@@ -95,7 +95,7 @@ class Lease:
         self._scope = None
         if self._is_overrunning:
             self._is_overrunning = False
-            self._calls.driver.callbacks._count_overruns(-1)
+            self._calls.driver.callbacks.count_overruns(-1)
         # A block that never awaits cannot be cancelled, but it must still learn that it has overrun.
         loss = "" if self._is_valid() else self._loss or self._describe_expiry()
 
@@ -108,7 +108,7 @@ class Lease:
             if isinstance(raised, GeneratorExit):
                 # A coroutine that is being destroyed cannot wait, and the garbage collector may have interrupted the
                 # client's own code.
-                self._calls.driver._schedule_cleanup(partial(self._revoke, self.id))
+                self._calls.driver.schedule_cleanup(partial(self._revoke, self.id))
                 self.id = 0
             elif is_cancellation(raised) or isinstance(raised, LeaseLost | DeadlineExceeded):
                 await self._release(HURRIED_RELEASE_S)
@@ -205,7 +205,7 @@ class Lease:
         error = LeaseLost(f"{self._subject} was lost, but its block ignores the cancellation and is still running")
         self._calls.driver.callbacks.report(self._subject, error)
         self._is_overrunning = True
-        self._calls.driver.callbacks._count_overruns(1)
+        self._calls.driver.callbacks.count_overruns(1)
 
     def _is_valid(self) -> bool:
         return not self._loss and self._now() < self._valid_until

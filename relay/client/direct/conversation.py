@@ -193,7 +193,7 @@ class Direct:
         self._invite.stun = peer.stun
         self._invite.turn = peer.turn
         self._listener._sender_fields = {**self._listener._sender_fields, kinds.FROM_SESSION: peer.session}
-        self.paths._resume_relaying()
+        self.paths.resume_relaying()
 
     def _handle_refused_rejoin(self, error: RelayError | None) -> None:
         self.paths.unreachable(error)
@@ -228,7 +228,7 @@ class ConversationListener:
 
     def send(self, message: Message) -> None:
         """Encode and send a message. Raises ``ConnectionClosed``, ``FrameTooLarge`` or ``Full``."""
-        self._driver._check_caller()
+        self._driver.check_caller()
         paths = self._get_paths()
         limit = self._driver.core.options.direct.queue_bytes_max
         if paths.over:
@@ -312,7 +312,7 @@ class ConversationListener:
             # On Twisted, the handler can finish and remove its key before spawn() returns.
             key = object()
             self._handler_tasks[key] = None
-            task = self._driver.callbacks._launch(self._handle_call(key, message))
+            task = self._driver.callbacks.launch(self._handle_call(key, message))
             if key in self._handler_tasks:
                 self._handler_tasks[key] = task
         elif message.seq in self._pending_calls:
@@ -382,10 +382,10 @@ class ConversationListener:
         try:
             try:
                 self.send(await self._run_handler(request))
-            except self._driver.callbacks._failures as error:
+            except self._driver.callbacks.failures as error:
                 if self._get_paths().over:
                     return
-                self._send_error(request, self._driver.callbacks._error_for_caller(request.name, error))
+                self._send_error(request, self._driver.callbacks.error_for_caller(request.name, error))
         except Full as error:  # The other client keeps calling but does not read the replies.
             self._handler_tasks.pop(key)
             self._get_paths().end(error)

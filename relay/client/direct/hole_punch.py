@@ -88,10 +88,10 @@ class PunchSignaling(Protocol):
     calling: bool
     seen: str
     held_bytes_max: int
-    _call_id: str
-    _failures_by_method: Counter[Method]
+    call_id: str
+    failures_by_method: Counter[Method]
 
-    async def _verify_peer_host(self, host: str, proof: bytes) -> bool:
+    async def verify_peer_host(self, host: str, proof: bytes) -> bool:
         """Return whether the node vouches that ``host`` is the other client's, so that its ports may be guessed."""
 
     async def places(self) -> tuple[list[str], list[HostPort]]:
@@ -204,7 +204,7 @@ class HolePunchPath:
             self._timers.stop()
             self._sockets.close()
             if self._link is not None:
-                self._link._send = weak_callback(self._send)
+                self._link.send = weak_callback(self._send)
 
     # --- finding the path -----------------------------------------------------------------------------------------
 
@@ -216,19 +216,19 @@ class HolePunchPath:
             self._timers.after("tick", 0, self._fail)
             return
 
-        self._local_addresses = self._sockets._host_candidates(hosts)
+        self._local_addresses = self._sockets.host_candidates(hosts)
         self._nat_detector = NatDetector(
             servers,
             partial(self._sockets.send, 0),
             self._runtime.random_bytes,
-            self._signaling._call_id.encode(),
+            self._signaling.call_id.encode(),
         )
         self._nat_detector.start()
         self._advance()
 
     async def _handle_offer(self, offer: Offer) -> None:
         external = offer.profile.outside
-        if external is not None and await self._signaling._verify_peer_host(external[0], offer.proof):
+        if external is not None and await self._signaling.verify_peer_host(external[0], offer.proof):
             self._verified_peer_host = external[0]
         else:
             self._verified_peer_host = ""
@@ -242,7 +242,7 @@ class HolePunchPath:
             both_may_guess = self._verified_peer_host and other.may_guess
             if method.startswith("birthday") and not both_may_guess:
                 method = "dial"
-            failures = self._signaling._failures_by_method[method]
+            failures = self._signaling.failures_by_method[method]
             self._owner.signal({"method": method, "failures": failures})
             self._start_punching(method, failures)
         except RelayError:  # The node is unreachable, or the other client's key is invalid.
@@ -366,7 +366,7 @@ class HolePunchPath:
         self._missed_keepalives = 0 if self._link.answered else self._missed_keepalives + 1
         self._link.answered = False
         if self._missed_keepalives == _DOUBTFUL_BEATS:
-            self._owner._probe_node()
+            self._owner.probe_node()
         if self._missed_keepalives >= SILENT_BEATS:
             self._fail()
         else:

@@ -71,7 +71,7 @@ class PathOwner(Protocol):
     def broken(self) -> None:
         """Called when an open path stops working."""
 
-    def _probe_node(self) -> None:
+    def probe_node(self) -> None:
         """Check the connection to the node, because the path is silent and the network may have changed."""
 
     def heard(self, lines: list[Line]) -> None:

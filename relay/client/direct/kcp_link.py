@@ -47,7 +47,7 @@ class SecureKcpLink:
         self.ended = False
         self._sealer = DatagramSealer(AES_256_GCM, sending)
         self._opener = DatagramOpener(AES_256_GCM, receiving)
-        self._send = send
+        self.send = send
         self._buffered_bytes_max = held_bytes_max
         self._stream = PacedStream(DATAGRAM_BYTES - len(MARK) - OVERHEAD_BYTES)
         self._encoding = BinaryEncoding()
@@ -61,7 +61,7 @@ class SecureKcpLink:
 
     def say(self, payload: bytes) -> None:
         """Encrypt ``payload`` and send it as one datagram."""
-        self._send(MARK + self._sealer.seal(payload))
+        self.send(MARK + self._sealer.seal(payload))
 
     def flush(self, now: int) -> int | None:
         """Send pending data and return when to flush next. Raises ``RemoteProtocolError`` if the peer is stalled."""

@@ -123,7 +123,7 @@ class ConversationManager:
         if event.name == "$direct.signal":
             paths.signalled(payload)
         elif event.name == "$direct.end" and payload == _LOST:
-            paths._interrupt_relaying()
+            paths.interrupt_relaying()
         elif event.name == "$direct.end":
             paths.unreachable()
         else:
@@ -171,7 +171,7 @@ class ConversationManager:
             raise Refused("declined")
         if not verdict and not self._has_warned_of_verdict:
             self._has_warned_of_verdict = True
-            self._driver.callbacks._warn(
+            self._driver.callbacks.warn(
                 f"the accept callback of on_direct returned {verdict!r}, which admits the user {invite.user!r}; "
                 "return False to decline, or True to accept"
             )
@@ -197,7 +197,7 @@ class ConversationManager:
         if peer.call in self._conversations:
             direct, _ = self._conversations[peer.call]
             rejoiner = direct._rejoiner
-            is_open = direct.paths._can_relay and not direct.paths.over
+            is_open = direct.paths.can_relay and not direct.paths.over
             if is_open and rejoiner is not None and rejoiner.key == peer.info:
                 rejoiner.accept(peer)
                 return
@@ -205,7 +205,7 @@ class ConversationManager:
 
     def _start_handler(self, handler: Callable[[Direct], Any], direct: Direct) -> None:
         callbacks = self._driver.callbacks
-        callbacks._launch(callbacks.guard(self._run_handler(handler, direct), "the handler of a conversation"))
+        callbacks.launch(callbacks.guard(self._run_handler(handler, direct), "the handler of a conversation"))
 
     async def _run_handler(self, handler: Callable[[Direct], Any], direct: Direct) -> None:
         if direct.paths.over:

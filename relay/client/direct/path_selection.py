@@ -119,7 +119,7 @@ class PathSelector:
         self._timers = Timers(driver.runtime)
         self._session = self._current_session_id()
         self._welcome = driver.core.link.welcome  # Each connection has its own.
-        self._can_relay = True  # False once the relayed path has ended for good.
+        self.can_relay = True  # False once the relayed path has ended for good.
         self._relay_error: RelayError | None = None  # Why it has ended, unless the other client closed it.
         self._rejoiner = _rejoiner
         self._is_interrupted = False
@@ -143,7 +143,7 @@ class PathSelector:
         try:
             signal = msgspec.json.decode(text, type=dict[str, Any])
             if "error" in signal:
-                self._can_relay = False
+                self.can_relay = False
                 self.end(ConnectionClosed(f"the conversation has failed on the other side: {signal['error']}"))
                 return
             generation = msgspec.convert(signal.get("generation"), int)
@@ -161,11 +161,11 @@ class PathSelector:
 
     def unreachable(self, error: RelayError | None = None) -> None:
         """Stop using the relayed path because the node no longer knows the conversation."""
-        if not self._can_relay:
+        if not self.can_relay:
             return
         if error is not None:
             self._send_end(error)
-        self._can_relay = False
+        self.can_relay = False
         self._relay_error = error
         self._stop_rejoining()
         self.node.clear()
@@ -181,7 +181,7 @@ class PathSelector:
         self.counted.report()
         if self._path is not None:
             self._path.flush()
-        if self._can_relay:
+        if self.can_relay:
             self.node.clear()
             final_ack = (0, self.counted.received, b"")
             self.node.write(final_ack)
@@ -198,8 +198,8 @@ class PathSelector:
         # These lead back here, and would keep the conversation's buffers until a full collection.
         self._listener = _EndedListener()
         self._path = None
-        self.counted._write = weak_callback(self._write)
-        self.counted._deliver = self._listener.frame
+        self.counted.write = weak_callback(self._write)
+        self.counted.deliver = self._listener.frame
 
     # --- PathOwner --------------------------------------------------------------------------------------------------
 
@@ -220,7 +220,7 @@ class PathSelector:
     def broken(self) -> None:
         """Fall back to the relayed path and, on the calling side, schedule another attempt."""
         self._path = None
-        if not self._can_relay:
+        if not self.can_relay:
             self.end(self._relay_error)
             return
 
@@ -256,7 +256,7 @@ class PathSelector:
     def _report_path(self) -> None:
         """Tell the node which path is in use, if that has changed. A node before 0.5 refuses, which does no harm."""
         self._timers.after("report", _REPORT_S, self._report_path)
-        if not self._can_relay or self._is_interrupted or self._driver.core.link.state != "ready":
+        if not self.can_relay or self._is_interrupted or self._driver.core.link.state != "ready":
             return
         path = "direct" if self.direct else "node"
         reason = self._explain_path()
@@ -285,8 +285,8 @@ class PathSelector:
             return f"{method} failed between NATs of the types {attempt.own} and {attempt.other}"
         return f"{method} failed"
 
-    def _probe_node(self) -> None:
-        self._driver._expect_traffic()
+    def probe_node(self) -> None:
+        self._driver.expect_traffic()
 
     def _send_end(self, error: RelayError | None) -> None:
         if error is not None and self._rejoiner is not None:
@@ -294,9 +294,9 @@ class PathSelector:
         end = Message(kinds.PULL, "$direct.end", self._call_id.encode(), kinds.TEXT)
         relayed_path.request_from_node(self._driver, end)
 
-    def _interrupt_relaying(self) -> None:
+    def interrupt_relaying(self) -> None:
         """Start rejoining the call, because the node no longer knows it."""
-        if self._is_interrupted or not self._can_relay:
+        if self._is_interrupted or not self.can_relay:
             return
         if self._rejoiner is None:
             self.unreachable(ConnectionClosed("a session was lost, and the other client needs relay 0.4 to continue"))
@@ -305,7 +305,7 @@ class PathSelector:
         self.node.clear()
         self._rejoiner.start()
 
-    def _resume_relaying(self) -> None:
+    def resume_relaying(self) -> None:
         """Resend what may have been lost, now that the call has been rejoined."""
         if self.over:
             self._send_end(ConnectionClosed("it was closed while it was interrupted"))
@@ -328,16 +328,16 @@ class PathSelector:
             self._rejoiner.stop()
 
     @property
-    def _is_dependable(self) -> bool:
+    def is_dependable(self) -> bool:
         """Whether the conversation has a working path, and could outlive its direct path."""
-        return self._can_relay and (self.direct or not self._is_interrupted)
+        return self.can_relay and (self.direct or not self._is_interrupted)
 
     def _retry_attempt(self) -> None:
         if not self.direct and not self._is_interrupted:
             self._start_attempt()
 
     def _start_attempt(self) -> None:
-        if self._path_factory is None or not self._can_relay:
+        if self._path_factory is None or not self.can_relay:
             return
         if self._path is not None:
             self._path.close()
@@ -380,7 +380,7 @@ class PathSelector:
         if self.over:
             return
         if isinstance(error, NoReceiver):
-            self._interrupt_relaying()
+            self.interrupt_relaying()
         elif self._driver.core.closing:
             return  # The conversation is about to end with the client.
         elif not error.temporary:
@@ -396,7 +396,7 @@ class PathSelector:
         """Check periodically whether the client has a new session, or has been without a path for too long."""
         self._timers.after("watch", REPEAT_S, self._check_session)
         if self._current_session_id() != self._session:
-            self._interrupt_relaying()
+            self.interrupt_relaying()
 
         link = self._driver.core.link
         if link.welcome is not self._welcome and self._path is None:  # An attempt that is under way may finish first.

@@ -107,7 +107,7 @@ class RelayedPath:
             )
 
         if self._batches_in_flight:
-            self._driver._expect_traffic()
+            self._driver.expect_traffic()
 
     def _handle_response(self, error: RelayError | None) -> None:
         self._batches_in_flight -= 1

@@ -157,8 +157,8 @@ class SequencedChannel:
         self.received = 0
         self.kept_bytes = 0
         self.paused = False
-        self._write = write
-        self._deliver = deliver
+        self.write = write
+        self.deliver = deliver
         self._window_bytes = window_bytes
         self._reorder_bytes_max = early_bytes_max
         self._waiting: deque[bytes] = deque()
@@ -215,7 +215,7 @@ class SequencedChannel:
                     break
                 self.received += 1
                 self._reorder_bytes -= len(frame)
-                self._deliver(frame)
+                self.deliver(frame)
         finally:
             self._is_delivering = False
 
@@ -223,7 +223,7 @@ class SequencedChannel:
         """Send an acknowledgement if there is anything new to acknowledge."""
         if self._last_ack_sent != self.received:
             self._last_ack_sent = self.received
-            self._write((0, self.received, b""))
+            self.write((0, self.received, b""))
 
     def again(self, window_bytes: int) -> None:
         """Switch to a new path's window size and retransmit every unacknowledged frame."""
@@ -256,4 +256,4 @@ class SequencedChannel:
             in_flight.append(frame)
             self._in_flight_bytes += len(frame)
             self._last_ack_sent = self.received
-            self._write((self.confirmed + len(in_flight), self.received, frame))
+            self.write((self.confirmed + len(in_flight), self.received, frame))

@@ -45,9 +45,9 @@ class NodeSignaling:
         self._call_node = pull
         self._invite = invite
         self._failed_methods: list[Method] = []
-        self._call_id = invite.call
+        self.call_id = invite.call
         self._is_first_attempt = True
-        self._failures_by_method: Counter[Method] = Counter()
+        self.failures_by_method: Counter[Method] = Counter()
         """Selects the TTL of the next attempt. A success does not reset it, so a TTL that has worked is used again."""
 
     async def places(self) -> tuple[list[str], list[HostPort]]:
@@ -80,7 +80,7 @@ class NodeSignaling:
             self._invite.turn = servers.turn
         self._is_first_attempt = False
 
-    async def _verify_peer_host(self, host: str, proof: bytes) -> bool:
+    async def verify_peer_host(self, host: str, proof: bytes) -> bool:
         if not self.seen:
             return False  # The node forbids guessing ports.
         if host == self.seen:
@@ -88,7 +88,7 @@ class NodeSignaling:
         if not proof:
             return False
         try:
-            reply = await self._call_node("$direct.verify", {"call": self._call_id, "host": host, "proof": proof})
+            reply = await self._call_node("$direct.verify", {"call": self.call_id, "host": host, "proof": proof})
         except RelayError:  # The node is unreachable or older than 0.4. The attempt continues without guessing.
             return False
         return reply.value is True
@@ -109,7 +109,7 @@ class NodeSignaling:
         """Record the outcome and report it to the node, which uses it to rank the methods."""
         self._failed_methods = [] if opened else [*self._failed_methods[-8:], method]
         if not opened and "silent" not in (caller, callee):  # Without UDP, the TTL was not the cause.
-            self._failures_by_method[method] += 1
+            self.failures_by_method[method] += 1
         outcome = {"call": self._invite.call, "caller": caller, "callee": callee, "method": method, "opened": opened}
         request_from_node(self._driver, compose(kinds.PULL, "$direct.result", outcome, {}))
 

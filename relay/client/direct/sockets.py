@@ -73,7 +73,7 @@ class Sockets:
                 addresses[probe.getsockname()[0], port] = None
         return tuple(addresses)
 
-    def _host_candidates(self, node_hosts: Sequence[str]) -> tuple[HostPort, ...]:
+    def host_candidates(self, node_hosts: Sequence[str]) -> tuple[HostPort, ...]:
         """Return socket 0's address on each interface (RFC 8445 section 5.1.1.1), those that lead to the node first."""
         sock, _ = self._sockets[0]
         port = sock.getsockname()[1]

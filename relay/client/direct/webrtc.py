@@ -255,7 +255,7 @@ class WebRtcPath:
 
     def _heartbeat(self) -> None:
         if self._is_open and self._missed_heartbeats == _DOUBTFUL_BEATS:
-            self._owner._probe_node()
+            self._owner.probe_node()
         self._missed_heartbeats += 1
         if self._missed_heartbeats > (SILENT_BEATS if self._is_open else ATTEMPT_BEATS_MAX):
             self._fail()

@@ -201,7 +201,7 @@ class Receiver:
         """
         transfer = self._get_transfer(user, piece.transfer)
         if path != "direct":
-            self._client._driver._expect_traffic()
+            self._client._driver.expect_traffic()
         if transfer.finishing is None:
             transfer.part.write(piece)
             self._on_progress(Progress(transfer.offer.name, transfer.part.verified_bytes, transfer.offer.size, path))

@@ -131,7 +131,7 @@ def _describe_missing_receiver(user: str, error: RelayError) -> str:
 
 def _expect_traffic_and_report(client: Client, on_progress: Callable[[Progress], object], progress: Progress) -> None:
     if progress.path != "direct":
-        client._driver._expect_traffic()
+        client._driver.expect_traffic()
     on_progress(progress)
 
 

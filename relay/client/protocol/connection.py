@@ -313,13 +313,13 @@ class ClientConnection:
     def _handle_silence(self, now: float) -> None:
         """Send a ping, or reconnect if the previous one has timed out."""
         heartbeat = self._heartbeat
-        if heartbeat._is_probe_wanted:
+        if heartbeat.is_probe_wanted:
             assert self._outbound.ledger is not None
-            heartbeat._start_probe(now, self._probe_timeout.seconds(self._outbound.ledger.kept_bytes, now))
+            heartbeat.start_probe(now, self._probe_timeout.seconds(self._outbound.ledger.kept_bytes, now))
             self.ping()
         elif heartbeat.ask(now):
             self.ping()
-        elif not heartbeat._extend_after_stall(now):
+        elif not heartbeat.extend_after_stall(now):
             self._probe_timeout.record_failure(now)
             self._suspects_outage = True
             goodbye = handshake.Goodbye(kinds.IDLE, "idle", reconnect=True)
@@ -340,16 +340,16 @@ class ClientConnection:
             self._is_ack_requested = True
             self.ping()
 
-    def _expect_traffic(self) -> bool:
+    def expect_traffic(self) -> bool:
         """Request a probe at the next silence, and return whether that changes ``next_wake``.
 
         A session that cannot be resumed is not probed, because a false alarm would end it.
         """
         if self.state != "ready" or self._outbound.ledger is None:
             return False
-        return self._heartbeat._expect_traffic()
+        return self._heartbeat.expect_traffic()
 
-    def _switch_server(self, reason: str, now: float) -> None:
+    def switch_server(self, reason: str, now: float) -> None:
         """Reconnect to the next address, if there is one, because this server cannot do what the client needs.
 
         All servers may have the same problem, so the client stays longer with each one that it tries.
@@ -364,7 +364,7 @@ class ClientConnection:
         else:
             self._stay.increase()
 
-        self._policy._skip_address()
+        self._policy.skip_address()
         self._effects.append(Hangup(self.attempt, abort=True))
         self._retry(reason, now)
 

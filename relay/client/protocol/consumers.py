@@ -47,7 +47,7 @@ class ConsumerState(msgspec.Struct, eq=False):
     request: Request | None = None
     generation: int = 0
     retry: Deadline | None = None
-    _is_paused: bool = False
+    is_paused: bool = False
 
 
 class Consumers:
@@ -59,8 +59,8 @@ class Consumers:
         self._timeout_s = options.request_timeout_s
         self._effects = effects
         self._entries: dict[str, ConsumerState] = {}
-        self._is_suspended = False
-        self._outlasts_outages = False
+        self.is_suspended = False
+        self.outlasts_outages = False
         """Whether a new consumer counts as started while its queue is unavailable, and keeps trying."""
         self.busy = 0
         self.renews = False
@@ -77,7 +77,7 @@ class Consumers:
         if self._requests.closed is not None:
             raise copy_error(self._requests.closed)
         previous = self._entries.get(queue)
-        if previous is not None and previous._is_paused:
+        if previous is not None and previous.is_paused:
             self._remove(previous)
             self._effects.append(Ended(previous.listener, None))
         elif previous is not None:
@@ -90,7 +90,7 @@ class Consumers:
 
     def leave(self, entry: ConsumerState, waiter: Any, now: float) -> None:
         """Stop consuming, and resolve ``waiter`` when the server confirms. Delivered messages can still be settled."""
-        if not self._remove(entry) or entry._is_paused:
+        if not self._remove(entry) or entry.is_paused:
             if waiter is not None:
                 self._effects.append(Resolve(waiter, None))
             return
@@ -119,7 +119,7 @@ class Consumers:
     def push(self, message: Message, now: float) -> None:
         """Deliver a queue message to its consumer. If there is no consumer, return the message to the queue."""
         entry = self._entries.get(message.get(kinds.QUEUE))
-        if entry is not None and not entry._is_paused and self._requests.closed is None:
+        if entry is not None and not entry.is_paused and self._requests.closed is None:
             self._effects.append(Deliver((entry.listener,), message))
         else:
             nack = build_nack(message.get(kinds.QUEUE), message.get(kinds.OFFSET, 0), {"released": True})
@@ -170,7 +170,7 @@ class Consumers:
 
     def release_all(self, now: float) -> None:
         """Stop deliveries because the client is closing. Running handlers continue."""
-        if self._is_suspended:
+        if self.is_suspended:
             return  # They have been stopped already, so the server would log a rejected request.
         for entry in self._entries.values():
             self._send_unconsume(entry, now)
@@ -188,24 +188,24 @@ class Consumers:
 
     # --- internals --------------------------------------------------------------------------------------------------
 
-    def _is_about_lost_job(self, notice: Notice) -> bool:
+    def is_about_lost_job(self, notice: Notice) -> bool:
         """Return whether a notice refuses an ack or nack that came too late. Its error frame names only the queue."""
         return isinstance(notice.error, NotFound) and notice.name in self._entries
 
-    def _listeners(self) -> list[Any]:
+    def listeners(self) -> list[Any]:
         return [entry.listener for entry in self._entries.values()]
 
-    def _pause(self, entry: ConsumerState, now: float) -> None:
+    def pause(self, entry: ConsumerState, now: float) -> None:
         """Stop the deliveries to a consumer that is not being read."""
-        if self._entries.get(entry.queue) is entry and not entry._is_paused:
-            entry._is_paused = True
+        if self._entries.get(entry.queue) is entry and not entry.is_paused:
+            entry.is_paused = True
             self._send_unconsume(entry, now)
 
-    def _set_suspended(self, is_suspended: bool, now: float) -> None:
+    def set_suspended(self, is_suspended: bool, now: float) -> None:
         """Stop or resume the deliveries to all consumers, including those that are added meanwhile."""
-        if is_suspended == self._is_suspended or self._requests.closed is not None:
+        if is_suspended == self.is_suspended or self._requests.closed is not None:
             return
-        self._is_suspended = is_suspended
+        self.is_suspended = is_suspended
         for entry in list(self._entries.values()):
             if is_suspended:
                 self._send_unconsume(entry, now)
@@ -216,13 +216,13 @@ class Consumers:
         message = Message(kinds.UNCONSUME, entry.queue)
         self._requests.ask(message, None, now, fate="done", forced=True, answer=_ignore)
 
-    def _resume(self, entry: ConsumerState, now: float) -> None:
+    def resume(self, entry: ConsumerState, now: float) -> None:
         if self._entries.get(entry.queue) is entry and self._requests.closed is None:
-            entry._is_paused = False
+            entry.is_paused = False
             self._send_consume(entry, now)
 
     def _send_consume(self, entry: ConsumerState, now: float) -> None:
-        if entry._is_paused:
+        if entry.is_paused:
             return
         message = Message(kinds.CONSUME, entry.queue, fields=dict(entry.fields))
         entry.request = self._requests.ask(
@@ -234,7 +234,7 @@ class Consumers:
             forced=True,
             answer=lambda result, now: self._handle_response(entry, result, now),
         )
-        if self._is_suspended:
+        if self.is_suspended:
             self._send_unconsume(entry, now)  # The request above still confirms or rejects a new consumer.
 
     def _handle_response(self, entry: ConsumerState, result: Message | RelayError, now: float) -> None:
@@ -242,7 +242,7 @@ class Consumers:
         if self._entries.get(entry.queue) is not entry:
             return
 
-        if self._outlasts_outages and isinstance(result, Unavailable) and result.temporary:
+        if self.outlasts_outages and isinstance(result, Unavailable) and result.temporary:
             self._confirm(entry, None)
 
         is_unconfirmed = entry.pending is not None
@@ -276,7 +276,7 @@ class Consumers:
         return True
 
     def _expire(self, entry: ConsumerState, now: float) -> None:
-        if self._outlasts_outages:
+        if self.outlasts_outages:
             self._confirm(entry, None)  # The request itself has no timeout.
             return
         was_sent = entry.request is not None and entry.request.outgoing.sent

@@ -217,8 +217,8 @@ class ClientCore:
         self.consumers.welcomed(welcome.features)
         self.positions.fresh(welcome.session, now)
         to_resend = self.requests.renewed(now)
-        self.outbound._wait_for_user()
-        self._restorer._restore(welcome, now, self._handle_user)
+        self.outbound.wait_for_user()
+        self._restorer.restore(welcome, now, self._handle_user)
         self.subscriptions.renewed(now)
         if not self.closing:
             self.registrations.renewed(now)
@@ -230,12 +230,12 @@ class ClientCore:
         if has_changed:
             reason = "the client has reconnected as another user, so the previous user's messages were discarded"
             self._effects.append(Notice("user", Unauthenticated(reason)))
-            self.requests._discard_unsent(reason, now)
+            self.requests.discard_unsent(reason, now)
             for waiter, deadline in self._space_waiters.items():
                 deadline.cancel()
                 self._effects.append(Reject(waiter, Unauthenticated(reason)))
             self._space_waiters = {}
-        self.outbound._confirm_user(now)
+        self.outbound.confirm_user(now)
 
     def frame(self, message: Message, now: float) -> None:
         """Dispatch a session frame from the server."""
@@ -258,7 +258,7 @@ class ClientCore:
         self.subscriptions.close(error)
         self.registrations.close(error)
         self.consumers.close(error)
-        self.deadlines._cancel_all()
+        self.deadlines.cancel_all()
         self._frame_handlers.clear()
 
     # --- frames ---------------------------------------------------------------------------------------------------
@@ -275,8 +275,8 @@ class ClientCore:
 
     def _handle_unsubscribe(self, message: Message, now: float) -> None:
         self.subscriptions.over(message.name, error_of(message))
-        if self.subscriptions._awaits_token(message.name):
-            self.positions._interrupt(message.name)
+        if self.subscriptions.awaits_token(message.name):
+            self.positions.interrupt(message.name)
 
     def _handle_reply(self, message: Message, now: float) -> None:
         if message.fields is not None and kinds.OFFSET in message.fields:

@@ -54,7 +54,7 @@ class Deadlines:
             self._heap = [deadline for deadline in self._heap if deadline.expire is not None]
             heapq.heapify(self._heap)
 
-    def _cancel_all(self) -> None:
+    def cancel_all(self) -> None:
         heap = self._heap
         self._heap = []
         for deadline in heap:

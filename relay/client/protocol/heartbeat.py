@@ -50,11 +50,11 @@ class HeartbeatMonitor:
         "_heartbeat_s",
         "_initial_interval_s",
         "_is_probe_pending",
-        "_is_probe_wanted",
         "_ping_deadline",
         "_ping_interval_s",
         "_ping_timeout_s",
         "heard_at",
+        "is_probe_wanted",
     )
 
     def __init__(
@@ -66,7 +66,7 @@ class HeartbeatMonitor:
         self._ping_interval_s = self._initial_interval_s = min(heartbeat_s, QUIET_S if datagrams else _INF)
         self._ping_timeout_s = min(heartbeat_s * (factor - 1.0), ANSWER_S if datagrams else _INF)
         self._ping_deadline: float | None = None  # The deadline for a pending ping.
-        self._is_probe_wanted = False
+        self.is_probe_wanted = False
         self._is_probe_pending = False
 
     def heard(self, now: float) -> None:
@@ -83,26 +83,26 @@ class HeartbeatMonitor:
 
     def next(self) -> float:
         """Return when ``ask`` should next be called."""
-        if self._is_probe_wanted:
+        if self.is_probe_wanted:
             return min(self.heard_at + _PROBE_QUIET_S, self._next_heartbeat())
         return self._next_heartbeat()
 
-    def _expect_traffic(self) -> bool:
+    def expect_traffic(self) -> bool:
         """Request a probe at the next silence. Return False if one is already wanted or pending."""
-        if self._is_probe_wanted or self._is_probe_pending:
+        if self.is_probe_wanted or self._is_probe_pending:
             return False
-        self._is_probe_wanted = True
+        self.is_probe_wanted = True
         return True
 
-    def _start_probe(self, now: float, timeout_s: float) -> None:
+    def start_probe(self, now: float, timeout_s: float) -> None:
         """Record that a probe is being sent. It never postpones the deadline of a pending ping."""
         deadline = now + min(timeout_s, self._ping_timeout_s)
         if self._ping_deadline is None or deadline < self._ping_deadline:
             self._ping_deadline = deadline
-        self._is_probe_wanted = False
+        self.is_probe_wanted = False
         self._is_probe_pending = True
 
-    def _extend_after_stall(self, now: float) -> bool:
+    def extend_after_stall(self, now: float) -> bool:
         """Postpone a probe's deadline if it passed while this process was stalled, and return whether it did."""
         if not self._is_probe_pending or now - self._next_heartbeat() < _STALL_S:
             return False

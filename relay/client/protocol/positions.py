@@ -75,8 +75,8 @@ class Positions:
         self._backfill = HistoryBackfill(
             requests,
             deadlines,
-            lambda *page: owner._handle_page(*page),
-            lambda cursor, now: owner._skip_gap(cursor, cursor.epoch, cursor.offset, now),
+            lambda *page: owner.handle_page(*page),
+            lambda cursor, now: owner.skip_gap(cursor, cursor.epoch, cursor.offset, now),
         )
         self._own_session_ids: deque[str] = deque(maxlen=SESSIONS_MAX)
         self._is_check_scheduled = False
@@ -136,7 +136,7 @@ class Positions:
             if not self._subscriptions.listeners(cursor.name):
                 del self._cursors[cursor.name]
 
-    def _interrupt(self, name: str) -> None:
+    def interrupt(self, name: str) -> None:
         """Make the next subscribe request for a channel recover the events that are missed from now on."""
         cursor = self._cursors.get(name)
         if cursor is not None:
@@ -253,7 +253,7 @@ class Positions:
         if self._is_check_scheduled:
             self._deadlines.add(now + period_s, self._check_idle_channels)
             for cursor in self._cursors.values():
-                if now - cursor.heard_at >= period_s and not self._subscriptions._awaits_token(cursor.name):
+                if now - cursor.heard_at >= period_s and not self._subscriptions.awaits_token(cursor.name):
                     cursor.heard_at = now
                     self._fetch_missed_events(cursor, now)
 
@@ -261,7 +261,7 @@ class Positions:
         if not cursor.filling and _receives_all_events(self._subscriptions, cursor.name):
             self._backfill.begin(cursor, now)
 
-    def _handle_page(self, cursor: BackfillCursor, page: dict[int, Message], end: HistoryEnd, now: float) -> bool:
+    def handle_page(self, cursor: BackfillCursor, page: dict[int, Message], end: HistoryEnd, now: float) -> bool:
         """Deliver a page of history, and return whether to fetch the next one."""
         missed = [page[offset] for offset in sorted(page) if offset > cursor.offset]
         # A previously empty channel got its real epoch with its first publication.
@@ -269,7 +269,7 @@ class Positions:
         is_trimmed = end.last > cursor.offset and end.first > cursor.offset + 1
         has_epoch_changed = end.epoch != cursor.epoch and not is_first_epoch
         if has_epoch_changed or is_trimmed or end.last < cursor.offset:
-            self._skip_gap(cursor, end.epoch, end.last, now)
+            self.skip_gap(cursor, end.epoch, end.last, now)
             return False
 
         cursor.epoch = end.epoch
@@ -287,7 +287,7 @@ class Positions:
         self._finish_backfill(cursor, now)
         return False
 
-    def _skip_gap(self, cursor: BackfillCursor, epoch: str, offset: int, now: float) -> None:
+    def skip_gap(self, cursor: BackfillCursor, epoch: str, offset: int, now: float) -> None:
         """Report an unrecoverable gap and continue after it."""
         self._report_recovery(cursor, recovered=False)
         offset_by_epoch = {cursor.epoch: cursor.offset}

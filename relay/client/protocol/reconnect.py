@@ -297,7 +297,7 @@ class ReconnectPolicy:
         self.rounds += 1
         return self._backoff_s()
 
-    def _skip_address(self) -> None:
+    def skip_address(self) -> None:
         """Make the next attempt go to the next address, without the delay that follows failures."""
         self._index = (self._index + 1) % len(self.addresses)
         self.rounds = 0

@@ -69,12 +69,12 @@ class Request(msgspec.Struct, eq=False):
     stream: bool = False
     partial: Message | None = None
     more: Callable[[Message], object] | None = None
-    _was_sent_before: bool = False
+    was_sent_before: bool = False
 
 
 def _outcome_of(request: Request) -> Outcome:
     """Return the outcome of a request that ends without a response."""
-    return "unknown" if request.outgoing.sent or request._was_sent_before else "not_done"
+    return "unknown" if request.outgoing.sent or request.was_sent_before else "not_done"
 
 
 def error_of(message: Message) -> RelayError:
@@ -202,7 +202,7 @@ class Requests:
         request = self._pending.get(seq)
         return None if request is None else request.outgoing.message
 
-    def _is_pending(self, kind: int) -> bool:
+    def is_pending(self, kind: int) -> bool:
         """Return whether a request of this kind is waiting for its response."""
         return any(request.outgoing.message.kind == kind for request in self._pending.values())
 
@@ -267,7 +267,7 @@ class Requests:
                 to_resend.append(request)
             elif request.outgoing.sent:
                 self._remove(request)
-                is_unread = request.outgoing.is_unread and not request._was_sent_before
+                is_unread = request.outgoing.is_unread and not request.was_sent_before
                 outcome: Outcome = "not_done" if is_unread else "unknown"
                 error = ConnectionClosed("the session ended before the answer came", outcome=outcome)
                 self._complete(request, error, now)
@@ -278,13 +278,13 @@ class Requests:
         for request in requests:
             if self._pending.get(request.outgoing.message.seq) is not request:
                 continue  # It belonged to the previous session's user.
-            request._was_sent_before = True
+            request.was_sent_before = True
             request.outgoing = self._build_frame(request.outgoing.message, bound=False)
             self._outbound.offer(request.outgoing, now, forced=True)
 
-    def _discard_unsent(self, reason: str, now: float) -> None:
+    def discard_unsent(self, reason: str, now: float) -> None:
         """Discard the application's queued messages, and fail its pending requests with ``Unauthenticated``."""
-        self._outbound._discard_application_frames()
+        self._outbound.discard_application_frames()
         for request in list(self._pending.values()):
             if not request.outgoing.bound:
                 self._remove(request)

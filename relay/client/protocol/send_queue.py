@@ -206,15 +206,15 @@ class SendQueue:
         self._suspended = deque()
         self._start_sending(find_stale_frames(self._queue, now), now)
 
-    def _wait_for_user(self) -> None:
-        """Keep the application's frames in the queue until ``_confirm_user`` is called."""
+    def wait_for_user(self) -> None:
+        """Keep the application's frames in the queue until ``confirm_user`` is called."""
         self._is_user_known = False
 
-    def _confirm_user(self, now: float) -> None:
+    def confirm_user(self, now: float) -> None:
         self._is_user_known = True
         self.flush(now)
 
-    def _discard_application_frames(self) -> None:
+    def discard_application_frames(self) -> None:
         """Drop the unsent frames, except those that the client itself needs for the current session."""
         for outgoing in self._suspended:
             outgoing.dropped = True

@@ -65,7 +65,7 @@ class SessionRestorer:
             self._request(handshake.write(kinds.BIND, self._bind_options), "bind", now)
         self._restore_will(now)
 
-    def _restore(self, welcome: handshake.Welcome, now: float, on_user: Callable[[bool, float], None]) -> None:
+    def restore(self, welcome: handshake.Welcome, now: float, on_user: Callable[[bool, float], None]) -> None:
         """Restore the bound user in a new session, and then the will, unless it belongs to another user.
 
         ``on_user(has_changed, now)`` is called as soon as the session's user is known.
@@ -78,7 +78,7 @@ class SessionRestorer:
             if has_changed:
                 self._will = None
             # The old will must not overwrite a newer one that has been waiting for the bind.
-            if self._bind_options is None or not self._requests._is_pending(kinds.WILL):
+            if self._bind_options is None or not self._requests.is_pending(kinds.WILL):
                 self._restore_will(now)
             on_user(has_changed, now)
 

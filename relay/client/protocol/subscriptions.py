@@ -160,7 +160,7 @@ class InterestRegistry(Generic[Options]):
         self._entries: dict[str, _Entry[Options]] = {}
         self._patterns: PatternTable[_Entry[Options]] = PatternTable()
         self._get_observer: Callable[[], InterestObserver[Options] | None] = get_observer
-        self._seat_checks: list[Callable[[], bool]] = []
+        self.seat_checks: list[Callable[[], bool]] = []
         """Functions that return whether a seat has yet to be reclaimed. A subscription may depend on that seat."""
 
     def __len__(self) -> int:
@@ -291,21 +291,21 @@ class InterestRegistry(Generic[Options]):
                 else:
                     self._effects.append(Ended(interest.listener, error))
         self._entries = {}
-        self._seat_checks = []
+        self.seat_checks = []
         self._patterns = PatternTable()
 
     # --- internals --------------------------------------------------------------------------------------------------
 
-    def _options_of(self, name: str, listener: Any) -> Options | None:
+    def options_of(self, name: str, listener: Any) -> Options | None:
         """Return a listener's options, or None if it has ended."""
         entry = self._entries.get(name)
         if entry is None or listener not in entry.wanted:
             return None
         return entry.wanted[listener].options
 
-    def _set_info(self, name: str, listener: Any, info: Any, waiter: Any, now: float) -> None:
+    def set_info(self, name: str, listener: Any, info: Any, waiter: Any, now: float) -> None:
         """Replace a subscriber's info. If the server rejects it, the subscription continues with the previous one."""
-        options = self._options_of(name, listener)
+        options = self.options_of(name, listener)
         if not isinstance(options, handshake.SubscribeOptions):
             raise NotFound(f"the subscription to {name} has ended")
         interest = self._entries[name].wanted[listener]
@@ -344,7 +344,7 @@ class InterestRegistry(Generic[Options]):
             change.deadline.cancel()
             self._effects.append(Reject(change.waiter, NotFound("the subscription has ended", outcome="unknown")))
 
-    def _awaits_token(self, name: str) -> bool:
+    def awaits_token(self, name: str) -> bool:
         """Return whether a subscription is interrupted until a listener replaces its expired token."""
         entry = self._entries.get(name)
         return entry is not None and entry.expired
@@ -373,7 +373,7 @@ class InterestRegistry(Generic[Options]):
         self._send_request(entry, merged, now)
 
     def _is_rejoining_rooms(self) -> bool:
-        return any(is_rejoining() for is_rejoining in self._seat_checks)
+        return any(is_rejoining() for is_rejoining in self.seat_checks)
 
     def _sync_after_seats(self, entry: _Entry[Options], now: float) -> None:
         if self._requests.closed is not None:

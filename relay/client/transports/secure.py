@@ -36,7 +36,7 @@ class SecureFraming:
         self._failed: RelayError | None = None
         self._buffered = b""
         owner = weak_proxy(self)
-        self._handshake = ClientHandshake(random_bytes(32), lambda key: owner._is_trusted(key), options.private)
+        self._handshake = ClientHandshake(random_bytes(32), lambda key: owner.is_trusted(key), options.private)
         self._sealer: StreamSealer | None = None
         self._opener: StreamOpener | None = None
         hello = self._handshake.hello
@@ -92,7 +92,7 @@ class SecureFraming:
         self.ready = True
         return self._buffered[response_end:]
 
-    def _is_trusted(self, identity: bytes) -> bool:
+    def is_trusted(self, identity: bytes) -> bool:
         presented = fingerprint(identity)
         if self._address.key != FIRST_USE:
             return presented == self._address.key

@@ -105,7 +105,7 @@ class ForwardPeer:
             await self._connect(skipped)
             return True
 
-        if not session.direct.paths._is_dependable:
+        if not session.direct.paths.is_dependable:
             try:
                 await self._connect(skipped)
             except RelayError as error:

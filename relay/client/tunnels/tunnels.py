@@ -320,7 +320,7 @@ class Tunnels:
         if self._reconnected_at > carrier.mux.heard_at:
             carrier.cut()
         else:
-            self._client._driver._expect_traffic()
+            self._client._driver.expect_traffic()
 
     async def _monitor_health(self, tunnel: Tunnel) -> None:
         failures = FAILED_CHECKS - 1  # A failure of the first check counts immediately.

@@ -101,7 +101,7 @@ class InProcessRuntime(TwistedRuntime):
         """Return the client once it has a session."""
         client = await open_client(self, random.random, (ADDRESS,), options=self._options, **callbacks)
         # Otherwise a plugin that consumes in ``start`` would stop a node that has started before its peers or Redis.
-        client._core.consumers._outlasts_outages = True
+        client._core.consumers.outlasts_outages = True
         return client
 
     def open(self, address: Address, line: TransportAdapter) -> Task:

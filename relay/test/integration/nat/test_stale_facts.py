@@ -105,8 +105,8 @@ class ConversationTests(Scene):
         signaling = await self.signaling_for(invite)
         invite.address = "192.0.2.2"  # As a rejoin does.
         await signaling.places()
-        self.assertFalse(await signaling._verify_peer_host("192.0.2.1", b""))
-        self.assertTrue(await signaling._verify_peer_host("192.0.2.2", b""))
+        self.assertFalse(await signaling.verify_peer_host("192.0.2.1", b""))
+        self.assertTrue(await signaling.verify_peer_host("192.0.2.2", b""))
 
     @asyncio_test
     async def test_backoff_starts_anew_after_a_reconnect(self):

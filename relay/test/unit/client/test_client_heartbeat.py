@@ -141,7 +141,7 @@ class ProbeTests(unittest.TestCase):
 
     def seconds_until_disconnect(self):
         started_at = self.client.now
-        self.link._expect_traffic()
+        self.link.expect_traffic()
         while self.link.state == "ready":
             self.client.wait(0.1)
         return round(self.client.now - started_at)
@@ -154,13 +154,13 @@ class ProbeTests(unittest.TestCase):
 
     def test_steady_traffic_needs_no_ping(self):
         for _ in range(20):
-            self.link._expect_traffic()
+            self.link.expect_traffic()
             self.client.wait(1)
             self.client.deliver(event("a"))
         self.assertEqual(self.client.sent, [])
 
     def test_client_that_becomes_idle_pings_once(self):
-        self.link._expect_traffic()
+        self.link.expect_traffic()
         self.client.wait(2)
         self.client.deliver(Message(kinds.PONG))
         self.client.wait(24)
@@ -190,7 +190,7 @@ class ProbeTests(unittest.TestCase):
         self.assertEqual(durations_s, [4, 4, 7, 13])
 
     def test_stalled_client_reads_before_it_gives_up(self):
-        self.link._expect_traffic()
+        self.link.expect_traffic()
         self.client.wait(2)
         self.client.now += 10
         self.client.wait(0.1)
