@@ -31,7 +31,7 @@ class HeldRequests:
             f"the seat in {self._room} was not regained in time (request_timeout_s)", outcome="not_done"
         )
         released = self._releases[number] = OneShotEvent(self._runtime)
-        timer = self._runtime.call_at(deadline, partial(released.happen, timeout))
+        timer = self._runtime.call_at(deadline, partial(released.fire, timeout))
         try:
             await released.wait()
         finally:
@@ -41,4 +41,4 @@ class HeldRequests:
     def release(self) -> None:
         """Let all requests continue, oldest first."""
         for _, released in sorted(self._releases.items()):
-            released.happen()
+            released.fire()

@@ -82,7 +82,7 @@ class CallRunner:
                 if call.done:
                     return
                 self._reply(call, value, more=True)
-                if not self._core.outbound.roomy:
+                if not self._core.outbound.has_room:
                     await self._driver.wait(self._core.room)
         finally:
             close = getattr(values, "aclose", None)

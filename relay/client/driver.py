@@ -253,7 +253,7 @@ class Driver:
             self._adapter = None
         self._adapters.pop(adapter.attempt, None)
         if self.closed is not None and not self._adapters:
-            self._closed_event.happen()
+            self._closed_event.fire()
 
     def _request_token(self, effect: effects.WantToken) -> None:
         assert self._token_source is not None
@@ -308,7 +308,7 @@ class Driver:
     def _handle_state_change(self, effect: effects.Changed) -> None:
         self.state = effect
         if effect.state == "ready":
-            self.ready.happen()
+            self.ready.fire()
         self.callbacks.call(self.callbacks.on_state, effect)
 
     def _handle_notice(self, notice: effects.Notice) -> None:
@@ -326,9 +326,9 @@ class Driver:
             self._timer.cancel()
             self._timer = None
         self.running_jobs.client_closed(is_orderly=effect.error is None)
-        self.ready.happen(effect.error or self.core.requests.closed)
+        self.ready.fire(effect.error or self.core.requests.closed)
         if not self._adapters:
-            self._closed_event.happen()
+            self._closed_event.fire()
 
 
 def _without_driver_frames(error: RelayError) -> RelayError:

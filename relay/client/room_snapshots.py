@@ -30,18 +30,24 @@ class SnapshotBuffer:
     """The recent snapshots of one room.
 
     Attributes:
-        stills: The snapshots, oldest first.
+        recent: The snapshots, oldest first.
         input: The sequence number of the last input that the room has processed.
     """
 
     def __init__(self) -> None:
-        self.stills: deque[RoomSnapshot] = deque(maxlen=KEPT)
+        self.recent: deque[RoomSnapshot] = deque(maxlen=KEPT)
+        self.stills = self.recent  # The name in earlier releases.
         self.input = 0
         self._lag = float("inf")
 
-    def _add(self, update: StateUpdate, now: float) -> bool:
+    @property
+    def newest(self) -> RoomSnapshot:
+        """The latest snapshot. Raises ``IndexError`` until the first has arrived."""
+        return self.recent[-1]
+
+    def apply(self, update: StateUpdate, now: float) -> bool:
         """Apply a state update. Return False if it is outdated or its base snapshot is missing."""
-        snapshots = self.stills
+        snapshots = self.recent
         if snapshots and update.tick <= snapshots[-1].tick:
             return False
 
@@ -61,7 +67,7 @@ class SnapshotBuffer:
             self._lag += (lag - self._lag) * DRIFT
         return True
 
-    add = renamed_parameters(picture="update")(_add)
+    add = renamed_parameters(picture="update")(apply)
 
     def time(self, now: float) -> float:
         """Estimate the time on the room's clock.
@@ -72,8 +78,8 @@ class SnapshotBuffer:
 
     def around(self, time: float) -> tuple[State, State, float]:
         """Return the states before and after ``time``, and the interpolation factor between them, from 0 to 1."""
-        after = self.stills[-1]
-        for before in reversed(self.stills):
+        after = self.newest
+        for before in reversed(self.recent):
             if before.time <= time:
                 span = after.time - before.time
                 factor = (time - before.time) / span if span > 0 else 0.0

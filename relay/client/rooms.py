@@ -237,12 +237,12 @@ class JoinedRoom:
     @property
     def state(self) -> State:
         """The newest state. Do not modify it."""
-        return self._snapshots.stills[-1].state
+        return self._snapshots.newest.state
 
     @property
     def tick(self) -> int:
         """The tick number of ``state``."""
-        return self._snapshots.stills[-1].tick
+        return self._snapshots.newest.tick
 
     @property
     def rollbacks(self) -> int:
@@ -325,15 +325,15 @@ class JoinedRoom:
         if isinstance(payload, StateUpdate):
             self._routed_session = self._latest_session_id()
             self._release_requests()
-            if not self._snapshots._add(payload, now):
+            if not self._snapshots.apply(payload, now):
                 return
             if now - self._sent_at >= CONFIRM_S:
                 self._send_input()
             call(self._options.get("on_state"), self.state)
-            self.first.happen()
+            self.first.fire()
             state_changed = self._state_changed
             self._state_changed = OneShotEvent(self._driver.runtime)
-            state_changed.happen()
+            state_changed.fire()
         else:
             push_name, event = payload
             if push_name == rooms.LEFT:
@@ -342,7 +342,7 @@ class JoinedRoom:
             else:
                 self._events.append(event)
 
-        while self._events and self._snapshots.stills:
+        while self._events and self._snapshots.recent:
             event = self._events.popleft()
             call(self._options.get("on_event"), event.name, event.value)
 
@@ -357,10 +357,10 @@ class JoinedRoom:
         if self._owner.joined.get(self.name) is self:
             del self._owner.joined[self.name]
 
-        self.first.happen(errors.Gone(f"the seat in {self.name} has ended before its first state: {reason}"))
-        self._state_changed.happen()
+        self.first.fire(errors.Gone(f"the seat in {self.name} has ended before its first state: {reason}"))
+        self._state_changed.fire()
         self._release_requests()
-        if self._snapshots.stills:
+        if self._snapshots.recent:
             self._driver.callbacks.call(self._options.get("on_left"), reason)
 
     # --- internals --------------------------------------------------------------------------------------------------
@@ -422,10 +422,15 @@ class JoinedRoom:
         """Acknowledge the newest snapshot, and send the current input if the room has not processed it."""
         core = self._driver.core
         snapshots = self._snapshots
-        if self.reason or not self._current_session_id() or core.requests.closed is not None or not core.outbound.roomy:
+        if (
+            self.reason
+            or not self._current_session_id()
+            or core.requests.closed is not None
+            or not core.outbound.has_room
+        ):
             return
 
-        payload = Input(self.name, snapshots.stills[-1].tick if snapshots.stills else 0)
+        payload = Input(self.name, snapshots.newest.tick if snapshots.recent else 0)
         if self._input_seq > snapshots.input:
             payload.seq = self._input_seq
             payload.value = self._input_value
@@ -452,7 +457,7 @@ class JoinedRoom:
 
         if self._driver.closed is not None:
             self.end("left" if self._driver.closed.error is None else "lost")
-        elif not self._snapshots.stills and now - self._started_at > FIRST_S:
+        elif not self._snapshots.recent and now - self._started_at > FIRST_S:
             self.end("lost")
         elif session and self._session not in (session, _REJOINING):
             self._session = _REJOINING

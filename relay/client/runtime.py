@@ -124,7 +124,7 @@ class OneShotEvent:
         self._fired = False
         self._error: BaseException | None = None
 
-    def happen(self, error: BaseException | None = None) -> None:
+    def fire(self, error: BaseException | None = None) -> None:
         """Fire the event, which wakes all current and future waiters. Later calls do nothing.
 
         If ``error`` is given, it is raised in each waiter.
@@ -136,6 +136,8 @@ class OneShotEvent:
             self._waiters = []
             for waiter in waiters:
                 waiter.succeed(None)
+
+    happen = fire  # The name in earlier releases.
 
     async def wait(self) -> None:
         """Wait for the event, and raise its error if it has one."""

@@ -137,11 +137,11 @@ class Confirmable:
 
     def succeed(self, message: Message | None) -> None:
         """Handle the server's confirmation."""
-        self._confirmation.happen()
+        self._confirmation.fire()
 
     def fail(self, error: RelayError) -> None:
         """Handle a rejection, or a failure to send the request."""
-        self._confirmation.happen(copy_error(error))  # An iterator may raise the original.
+        self._confirmation.fire(copy_error(error))  # An iterator may raise the original.
 
     def renew(self, message: Message) -> None:
         """Handle the server's confirmation in a new session."""

@@ -87,12 +87,12 @@ class StoreCalls:
         ended = OneShotEvent(self.runtime)
 
         def answered(_result: object, now: float) -> None:
-            self.runtime.call_at(now, ended.happen)  # On Twisted, a waiter would otherwise resume inside the core.
+            self.runtime.call_at(now, ended.fire)  # On Twisted, a waiter would otherwise resume inside the core.
 
         try:
             self.driver.run(lambda now: requests.ask(message, None, now, timeout_s=timeout_s, answer=answered))
         except RelayError:
-            ended.happen()
+            ended.fire()
         return ended
 
     def open_stream(self, name: str, arguments: dict[str, Any], timeout_s: float) -> Replies:

@@ -235,4 +235,4 @@ class Lock(Lease):
     def _end_wait(self, error: RelayError | None = None) -> None:
         # Twisted would resume the waiter at once, inside the background task that it then wants to cancel.
         runtime = self._calls.runtime
-        self._background.append(runtime.call_at(runtime.now(), partial(self._wait_ended.happen, error)))
+        self._background.append(runtime.call_at(runtime.now(), partial(self._wait_ended.fire, error)))

@@ -141,7 +141,7 @@ class Lease:
             return  # After a loss, the store is probably out of reach.
 
         runtime = self._calls.runtime
-        timer = runtime.call_at(runtime.now() + wait_s, revoked.happen)
+        timer = runtime.call_at(runtime.now() + wait_s, revoked.fire)
         try:
             await revoked.wait()
         finally:

@@ -99,7 +99,7 @@ class Direct:
         """
         check_name(name)
         self._listener.send(compose(kinds.PUSH, name, value, {}, codec))
-        return self.paths.counted.roomy
+        return self.paths.counted.has_room
 
     async def room(self) -> None:
         """Wait until the send window has space."""
@@ -254,7 +254,7 @@ class ConversationListener:
 
     async def room(self) -> None:
         """Wait until the send window has space."""
-        if not self._get_paths().counted.roomy:
+        if not self._get_paths().counted.has_room:
             waiter = self._create_waiter()
             self._blocked_senders.append(waiter)
             try:
@@ -332,7 +332,7 @@ class ConversationListener:
             self._ack_waiters.popleft()
             waiter.succeed(None)
 
-        if self._blocked_senders and channel.roomy:
+        if self._blocked_senders and channel.has_room:
             blocked = self._blocked_senders
             self._blocked_senders = []
             for waiter in blocked:
@@ -365,7 +365,7 @@ class ConversationListener:
             if task is not None:
                 task.cancel()
         self.handlers.clear()
-        self.gone.happen()
+        self.gone.fire()
 
     # --- internals --------------------------------------------------------------------------------------------------
 

@@ -170,9 +170,11 @@ class SequencedChannel:
         self._is_delivering = False
 
     @property
-    def roomy(self) -> bool:
+    def has_room(self) -> bool:
         """True unless frames are waiting for space in the send window."""
         return not self._waiting
+
+    roomy = has_room  # The name in earlier releases.
 
     def send(self, frame: bytes) -> int:
         """Send a frame as soon as the window allows, and return its sequence number."""

@@ -220,7 +220,7 @@ class ClientConnection:
                 if message.kind < kinds.SESSION_KIND_MIN:
                     self._handle_control_frame(message, now)
                 elif self.state == "ready":
-                    self._heartbeat.happened()
+                    self._heartbeat.reset_ping_interval()
                     resume_buffer = self._outbound.ledger
                     out_of_band = self._outbound.apart
                     if resume_buffer is not None and not (out_of_band and is_loose(message, out_of_band)):

@@ -106,7 +106,7 @@ class ClientCore:
         if self.outbound.blocked:
             self.link.probe()
 
-        if self._space_waiters and (self.outbound.roomy or self.requests.closed is not None):
+        if self._space_waiters and (self.outbound.has_room or self.requests.closed is not None):
             for waiter, deadline in self._space_waiters.items():
                 deadline.cancel()
                 self._effects.append(Resolve(waiter, None))
@@ -175,7 +175,7 @@ class ClientCore:
             del self._space_waiters[waiter]
             self._effects.append(Reject(waiter, Full(QUEUE_FULL)))
 
-        if self.outbound.roomy:
+        if self.outbound.has_room:
             self._effects.append(Resolve(waiter, None))
         else:
             self._space_waiters[waiter] = self.deadlines.add(now + self.options.request_timeout_s, expire)

@@ -77,9 +77,11 @@ class HeartbeatMonitor:
         self._ping_deadline = None
         self._is_probe_pending = False
 
-    def happened(self) -> None:
+    def reset_ping_interval(self) -> None:
         """Reset the ping interval, because a session frame arrived rather than just a heartbeat."""
         self._ping_interval_s = self._initial_interval_s
+
+    happened = reset_ping_interval  # The name in earlier releases.
 
     def next(self) -> float:
         """Return when ``ask`` should next be called."""

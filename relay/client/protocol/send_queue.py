@@ -63,10 +63,12 @@ class SendQueue:
         return not self.queued_frames and not (self.ledger and self.ledger.kept)
 
     @property
-    def roomy(self) -> bool:
+    def has_room(self) -> bool:
         """Whether the queue is less than half full."""
         options = self._options
         return self.queued_frames * 2 < options.queue_frames_max and self.queued_bytes * 2 < options.queue_bytes_max
+
+    roomy = has_room  # The name in earlier releases.
 
     def offer(self, outgoing: UnackedFrame, now: float, *, forced: bool = False) -> None:
         """Send ``outgoing`` now, or queue it.

@@ -75,7 +75,7 @@ class LocalService:
         self.target = target_of(exposure.target)
         self._hosts = hosts_of(exposure.target)
         self._spawn = spawn
-        self._on_access = seen
+        self.on_access = seen
 
     def take(self, stream: Stream, opening: StreamOpenInfo, visitor: str = "") -> None:
         """Connect a new stream to the service.
@@ -84,8 +84,8 @@ class LocalService:
         """
         exposure = self.exposure
         observer = None
-        if self._on_access is not None and exposure.kind == "http":
-            observer = _HttpObserver(self._on_access, opening.host)
+        if self.on_access is not None and exposure.kind == "http":
+            observer = _HttpObserver(self.on_access, opening.host)
         header = proxy_header.header(exposure.proxy_protocol, opening) if exposure.proxy_protocol else b""
         self._spawn(self._connect_stream(stream, LocalConnection(stream, header, observer), visitor or opening.host))
 
@@ -127,7 +127,7 @@ class LocalService:
 
     async def _connect_stream(self, stream: Stream, local: LocalConnection, client_address: str) -> None:
         loop = asyncio.get_running_loop()
-        on_access = self._on_access  # The tunnel may close meanwhile.
+        on_access = self.on_access  # The tunnel may close meanwhile.
         host, port = self.target
         try:
             async with asyncio.timeout(CONNECT_S):

@@ -381,7 +381,7 @@ class _TunnelRouter:
 
     def forget(self, tunnel: Tunnel) -> None:
         self.tunnels.pop(tunnel.number, None)
-        tunnel.service._on_access = None  # It refers to the tunnel. Open connections have their own reference.
+        tunnel.service.on_access = None  # It refers to the tunnel. Open connections have their own reference.
 
     def opened(self, stream: Stream, opening: StreamOpenInfo) -> None:
         tunnel = self.tunnels.get(opening.number)

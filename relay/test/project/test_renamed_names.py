@@ -18,7 +18,11 @@ from relay.wire.udp_link import UdpLink
 RENAMED_OBJECTS = [
     ("relay.app", "Arguments", "ArgumentDecoder"),
     ("relay.app", "Found", "RouteSpec"),
+    ("relay.client.direct.sequencing", "SequencedChannel.roomy", "SequencedChannel.has_room"),
+    ("relay.client.protocol.heartbeat", "HeartbeatMonitor.happened", "HeartbeatMonitor.reset_ping_interval"),
+    ("relay.client.protocol.send_queue", "SendQueue.roomy", "SendQueue.has_room"),
     ("relay.client.race", "Race.go_on", "Race.proceed"),
+    ("relay.client.runtime", "OneShotEvent.happen", "OneShotEvent.fire"),
     ("relay.config.corrections", "HOMES_MAX", "SECTIONS_MAX"),
     ("relay.config.imports.cable", "NOBODY", "NO_ANONYMOUS_ACCESS"),
     ("relay.config.imports.due", "PACKET", "PACKET_SETTINGS"),
