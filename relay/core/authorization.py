@@ -200,7 +200,7 @@ def token_allows(session: Session, action: Action, channel: str) -> bool:
 
 def subscriber_may(session: Session, action: str, channel: str) -> bool:
     """Return whether ``as_subscriber`` lists ``channel`` for ``action``, and ``deny`` does not."""
-    if session.identity.permissions.rules["subscribe"]._overlaps_denied(channel) and names.is_pattern(channel):
+    if session.identity.permissions.rules["subscribe"].overlaps_denied(channel) and names.is_pattern(channel):
         return False  # The session is not a subscriber of every channel that this pattern matches.
     permit = session.identity.permissions.permit
 

@@ -143,7 +143,7 @@ def login_allows(identity: Identity, name: str) -> bool:
     """Return whether a login allows a subscription to ``name``, leaving hooks aside."""
     if name.startswith("$"):  # Shared subscriptions cannot skip the channels in ``deny``.
         return is_allowed(identity.permissions, *subscription_request(name))
-    return name in identity.granted_channels or identity.permissions.rules["subscribe"]._allows_filtered(name)
+    return name in identity.granted_channels or identity.permissions.rules["subscribe"].allows_filtered(name)
 
 
 def may_list_members(session: Session, name: str, grant: SubscriptionGrant | None) -> bool:
@@ -265,7 +265,7 @@ def _falls_back_on_subscribe(session: Session, action: ReadAction) -> bool:
 def _is_closed(session: Session, channel: str) -> bool:
     """Return whether ``deny`` or ``user_channels`` keeps the session out of ``channel``."""
     identity = session.identity
-    if not identity.permissions.rules["subscribe"]._closes(channel):
+    if not identity.permissions.rules["subscribe"].closes(channel):
         return False
     return channel not in identity.granted_channels and not _has_entered(session, channel)
 
@@ -280,12 +280,12 @@ def _has_entered(session: Session, channel: str) -> bool:
 
 def needs_deny_filter(permissions: Permissions, name: str) -> bool:
     """Return whether ``name`` is a pattern whose events must each be checked with ``is_excluded``."""
-    return permissions.rules["subscribe"]._overlaps_denied(name) and names.is_pattern(name)
+    return permissions.rules["subscribe"].overlaps_denied(name) and names.is_pattern(name)
 
 
 def is_excluded(session: Session, channel: str) -> bool:
     """Return whether ``deny`` withholds the events of ``channel`` from the session's pattern subscriptions."""
-    is_denied = session.identity.permissions.rules["subscribe"]._overlaps_denied(channel)
+    is_denied = session.identity.permissions.rules["subscribe"].overlaps_denied(channel)
     return is_denied and not _has_entered(session, channel)
 
 

@@ -212,19 +212,19 @@ class Rule:
 
         return tuple(pattern for pattern in narrowed if not is_redundant(pattern))
 
-    def _overlaps_denied(self, name: str) -> bool:
+    def overlaps_denied(self, name: str) -> bool:
         """Return whether ``deny`` lists ``name``, or a part of it if it is a pattern."""
         return False
 
-    def _closes(self, name: str) -> bool:
+    def closes(self, name: str) -> bool:
         """Return whether ``deny`` or ``user_channels`` rules out ``name``, whatever the patterns allow."""
         return False
 
-    def _allows_filtered(self, name: str) -> bool:
+    def allows_filtered(self, name: str) -> bool:
         """Like ``allows``, but for a caller that skips the denied names within a pattern."""
         return self.allows(name)
 
-    def _narrow_filtered(self, wanted: tuple[str, ...]) -> tuple[str, ...]:
+    def narrow_filtered(self, wanted: tuple[str, ...]) -> tuple[str, ...]:
         """Like ``narrow``, but for a caller that skips the denied names within a pattern."""
         return self.narrow(wanted)
 
@@ -262,17 +262,17 @@ class _RuleWithExceptions(Rule):
         self._escaped_user = user_segment(user) if user else None
 
     def allows(self, name: str) -> bool:
-        return not self._overlaps_denied(name) and self._allows_ignoring_deny(name)
+        return not self.overlaps_denied(name) and self._allows_ignoring_deny(name)
 
-    def _overlaps_denied(self, name: str) -> bool:
+    def overlaps_denied(self, name: str) -> bool:
         return any(intersect(pattern, name) for pattern in self._denied)
 
-    def _allows_filtered(self, name: str) -> bool:
+    def allows_filtered(self, name: str) -> bool:
         is_wholly_denied = any(covers(pattern, name) for pattern in self._denied)
         return not is_wholly_denied and self._allows_ignoring_deny(name)
 
-    def _closes(self, name: str) -> bool:
-        return self._overlaps_denied(name) or (self._is_limited_to_users(name) and not self._lists_user(name))
+    def closes(self, name: str) -> bool:
+        return self.overlaps_denied(name) or (self._is_limited_to_users(name) and not self._lists_user(name))
 
     def _allows_ignoring_deny(self, name: str) -> bool:
         if self._user_channels and self._is_limited_to_users(name):
@@ -291,8 +291,8 @@ class _RuleWithExceptions(Rule):
     def narrow(self, wanted: tuple[str, ...]) -> tuple[str, ...]:
         return tuple(filter(self.allows, super().narrow(wanted)))
 
-    def _narrow_filtered(self, wanted: tuple[str, ...]) -> tuple[str, ...]:
-        return tuple(filter(self._allows_filtered, super().narrow(wanted)))
+    def narrow_filtered(self, wanted: tuple[str, ...]) -> tuple[str, ...]:
+        return tuple(filter(self.allows_filtered, super().narrow(wanted)))
 
     def __str__(self) -> str:
         exceptions = list(self._denied[:SHOWN_MAX])
@@ -343,7 +343,7 @@ class Permissions:
 
     def _narrow_subscription(self, wanted: tuple[str, ...]) -> tuple[str, ...]:
         """Like ``narrow``, but keep the patterns that overlap ``deny``, because the core filters their events."""
-        return self.rules["subscribe"]._narrow_filtered(wanted)
+        return self.rules["subscribe"].narrow_filtered(wanted)
 
     def denied(self, action: Action, what: str) -> Denied:
         """Build a ``Denied`` error from the message ``what`` and the patterns allowed for ``action``."""

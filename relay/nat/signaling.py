@@ -259,11 +259,11 @@ class SignalingService:
             raise errors.NoReceiver(f"there is no call {call!r}: it has ended or has not been accepted yet")
         return leg
 
-    def _call_ids(self) -> Iterable[str]:
+    def call_ids(self) -> Iterable[str]:
         """Return the IDs of the calls that have a local leg, including those that are still ringing."""
         return self._calls.keys()
 
-    def _established_legs(self, call: str) -> list[CallLeg]:
+    def established_legs(self, call: str) -> list[CallLeg]:
         """Return the local legs of a call that has been accepted."""
         return [leg for leg in self._calls.get(call, {}).values() if leg.peer_session_id]
 

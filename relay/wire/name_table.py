@@ -59,7 +59,7 @@ class NameTable(Generic[T]):
     def __len__(self) -> int:
         return len(self._values_by_name)
 
-    def _names(self) -> Collection[str]:
+    def names(self) -> Collection[str]:
         """Return a live view of all names."""
         return self._values_by_name.keys()
 
@@ -108,9 +108,9 @@ class NameTable(Generic[T]):
 
     def find(self, pattern: str) -> list[T]:
         """Return the values of all names that match ``pattern``, which may be a plain name."""
-        return list(chain.from_iterable(self._find_in_steps(pattern)))
+        return list(chain.from_iterable(self.find_in_steps(pattern)))
 
-    def _find_in_steps(self, pattern: str) -> Iterator[list[T]]:
+    def find_in_steps(self, pattern: str) -> Iterator[list[T]]:
         """Yield the result of ``find`` in parts that are quick to compute. The table may change between them."""
         values = self._values_by_name
         search = self._search(pattern)

@@ -44,8 +44,8 @@ log = Logger(namespace="relay.cluster.messages.arrivals")
 ANSWERS: Final[dict[str, Any]] = {
     internode.MEMBERS: msgspec.json.Decoder(Members),
     internode.PRESENCE: msgspec.json.Decoder(UserPresence),
-    internode._MATCHES: msgspec.json.Decoder(dict[str, Members] | None),
-    internode._USERS: msgspec.json.Decoder(list[str]),
+    internode.MATCHES: msgspec.json.Decoder(dict[str, Members] | None),
+    internode.USERS: msgspec.json.Decoder(list[str]),
 }
 _TARGET: Final = msgspec.msgpack.Decoder(Target)
 _QUERY: Final = msgspec.msgpack.Decoder(PresenceQuery)

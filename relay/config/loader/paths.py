@@ -27,7 +27,7 @@ from relay.errors import ConfigError
 
 def _settings_marked(marker: msgspec.Meta) -> dict[type, tuple[str, ...]]:
     names_by_section: dict[type, tuple[str, ...]] = {}
-    for section in schema._all_sections():
+    for section in schema.all_sections():
         names = tuple(setting.name for setting in section.fields if has_marker(setting, marker))
         if names:
             names_by_section[section.cls] = names

@@ -61,7 +61,7 @@ def root() -> inspect.StructType:
     return struct(Config)
 
 
-def _all_sections() -> list[inspect.StructType]:
+def all_sections() -> list[inspect.StructType]:
     """Return the type information for every section class."""
     root()  # This fills the cache.
     return list(_structs.values())

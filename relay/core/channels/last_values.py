@@ -414,7 +414,7 @@ class LastValueCache:
         """Yield the result of ``find`` in parts that are quick to compute. A part may be empty."""
         table = self._realms.get(realm)
         if table is not None:
-            for entries in table._find_in_steps(pattern):
+            for entries in table.find_in_steps(pattern):
                 yield [entry for entry in entries if pattern_reaches(pattern, entry.name)]
 
     async def fetch_page(self, realm: str, pattern: str, after: str) -> tuple[list[LastValueEntry], str]:
@@ -441,7 +441,7 @@ class LastValueCache:
     def names(self, realm: str) -> Collection[str]:
         """Return the channels that have an entry, in no particular order."""
         table = self._realms.get(realm)
-        return () if table is None else table._names()
+        return () if table is None else table.names()
 
     def entries(self) -> Iterator[LastValueEntry]:
         """Yield the entries of all realms."""

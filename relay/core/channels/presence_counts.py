@@ -77,7 +77,7 @@ class UserCounter:
         if remote_nodes is None:
             answered(tuple, 0)
         else:
-            remote_nodes.query_presence(internode.PresenceQuery(internode._USERS, realm, name), answered)
+            remote_nodes.query_presence(internode.PresenceQuery(internode.USERS, realm, name), answered)
 
     def _answered(
         self,

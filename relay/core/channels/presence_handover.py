@@ -53,7 +53,7 @@ class AbsenceHandover:
 
     def _keep_capable(self, node_mask: NodeMask) -> NodeMask:
         peers = self._peers.describe_peers()
-        return node_mask & sum(peer.bit for peer in peers if internode._ABSENT_MEMBERS in peer.knows)
+        return node_mask & sum(peer.bit for peer in peers if internode.ABSENT_MEMBERS in peer.knows)
 
     # --- the new process --------------------------------------------------------------------------------------------
 
@@ -68,7 +68,7 @@ class AbsenceHandover:
         def request(found: list[Hosts]) -> None:
             of_user, of_absences = found
             node_mask = self._keep_capable(of_user.known | of_absences.known)
-            target = Target(internode._ABSENT_OF, user, device, node=node_mask)
+            target = Target(internode.ABSENT_OF, user, device, node=node_mask)
             if not self._peers.send_message(realm, target, Message(0), None, lambda _: then()):
                 then()
 
@@ -131,7 +131,7 @@ class AbsenceHandover:
 
         event = write(kinds.JOINED, absence.member, 0, absence.channel)
         event.sender = absence.sender
-        target = Target(internode._ABSENT_MEMBER, deadline_ms=remaining_ms, node=node)
+        target = Target(internode.ABSENT_MEMBER, deadline_ms=remaining_ms, node=node)
         answered: Deferred[DeliveryTally] = Deferred()
         if not self._peers.send_message(absence.sender.realm, target, event, None, answered.callback):
             answered.callback(DeliveryTally())

@@ -49,7 +49,7 @@ HANDLED_LOCALLY: Final = frozenset(
         internode.OPERATE,
         internode.COMMANDS,
         internode.OLDER,
-        internode._ABSENT_MEMBER,
+        internode.ABSENT_MEMBER,
     )
 )
 """The kinds of target that the receiving node handles on its own behalf.
@@ -203,7 +203,7 @@ class LocalNode:
 
     def _notify_room(self, realm: str, target: Target, message: Message) -> Outcome:
         origin_mask = self.source.node
-        if target.move != internode._ROOM_EVENT_COPIES:  # A migrating session selects one copy by its source.
+        if target.move != internode.ROOM_EVENT_COPIES:  # A migrating session selects one copy by its source.
             self.source.node = 0
         if self._hub.rooms is not None:
             self._hub.rooms.told(origin_mask, realm, target, message)
@@ -396,9 +396,9 @@ class LocalNode:
         local_realm = self._hub.realms.get(question.realm) or Realm(question.realm, self._hub.directory)
         if question.what == internode.MEMBERS:
             done(presence.members(local_realm, question.name, question.limit > 0))
-        elif question.what == internode._MATCHES:
+        elif question.what == internode.MATCHES:
             done(list_matches(presence, local_realm, question.name))
-        elif question.what == internode._USERS:
+        elif question.what == internode.USERS:
             done(presence.user_counter.list_for_peer(question.realm, question.name))
         elif question.what == internode.PRESENCE:
             presence.users.find(question.realm, question.name, done)
@@ -438,8 +438,8 @@ _HANDLERS: Final[dict[int, Callable[[LocalNode, str, Target, Message], Outcome]]
     internode.OPERATE: LocalNode._operate,
     internode.COMMANDS: LocalNode._run_commands,
     internode.DEVICE: LocalNode._yield_device,
-    internode._ABSENT_OF: LocalNode._send_absent_members,
-    internode._ABSENT_MEMBER: LocalNode._adopt_absent_member,
+    internode.ABSENT_OF: LocalNode._send_absent_members,
+    internode.ABSENT_MEMBER: LocalNode._adopt_absent_member,
     internode.OLDER: LocalNode._replace_device,
     internode.MARK: LocalNode._migration_step,
     internode.MARKED: LocalNode._migration_step,

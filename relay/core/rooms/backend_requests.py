@@ -17,7 +17,7 @@ from relay.wire.rooms import JoinCriteria
 
 async def send_backend_request(nodes: RoomTransport, realm: str, request: BackendRequest) -> bytes:
     """Find the room, send it the request once, and return the result as JSON. Raises ``RelayError``."""
-    if not nodes.all_nodes_support(internode._ROOM_CALLS):
+    if not nodes.all_nodes_support(internode.ROOM_CALLS):
         raise errors.Unsupported("calling or closing a room needs relay 0.8 or later on all nodes")
 
     responses = await query_all_nodes(nodes, realm, FindRequest(JoinCriteria(request.room)), require_all=True)

@@ -432,7 +432,7 @@ class RoomProcedures:
         """Ask the matchmaker for a seat, and retry if a node that handles the join leaves meanwhile."""
         retries_left = JOIN_RETRIES_MAX
         # Clients retry with a seat key themselves, and nodes before 0.4 would take a retry for another join.
-        if match.wish.key or not self._nodes.all_nodes_support(internode._EMPTY_ROOMS):
+        if match.wish.key or not self._nodes.all_nodes_support(internode.EMPTY_ROOMS):
             retries_left = 0
 
         while True:

@@ -133,7 +133,7 @@ class RoomManager:
     async def create_empty_room(self, realm: str, criteria: rooms.JoinCriteria, wait_s: float) -> messages.RoomAccess:
         """Create a room on any node, which waits ``wait_s`` seconds for its first player. Raises ``RelayError``."""
         pattern = self._room_types.of(criteria.room).pattern
-        if not self._nodes.all_nodes_support(internode._EMPTY_ROOMS):
+        if not self._nodes.all_nodes_support(internode.EMPTY_ROOMS):
             raise errors.Unsupported("creating a room without a player needs relay 0.4 or later on all nodes")
 
         match = messages.MatchRequest(criteria, session="", user="", wait_s=wait_s)

@@ -112,9 +112,9 @@ class RoomTransport:
         while other_node := remote_nodes.find_known(realm, session_target, excluded=node_mask):
             node_mask |= other_node
 
-        if node_mask == target.node or not remote_nodes.all_support(internode._ROOM_EVENT_COPIES):
+        if node_mask == target.node or not remote_nodes.all_support(internode.ROOM_EVENT_COPIES):
             return target
-        return msgspec.structs.replace(target, node=node_mask, move=internode._ROOM_EVENT_COPIES)
+        return msgspec.structs.replace(target, node=node_mask, move=internode.ROOM_EVENT_COPIES)
 
     def send(self, node: NodeMask, realm: str, target: Target, message: Message, sender: Session | None = None) -> None:
         """Send a one-way message to ``node``. It is lost if the link fails."""

@@ -40,7 +40,7 @@ class DirectOperations:
         rows: dict[str, schema.ConversationShown] = {}
 
         def is_listed(call: str) -> bool:
-            legs = self._signaling._established_legs(call)
+            legs = self._signaling.established_legs(call)
             if caller.realm:
                 legs = [leg for leg in legs if leg.session.realm.name == caller.realm]
             # The other client's node must come to the same result, or the row would lack a side.
@@ -50,7 +50,7 @@ class DirectOperations:
             return True
 
         calls, next_cursor = await select_page(
-            self._clock, self._signaling._call_ids(), is_listed, request.after, request.limit
+            self._clock, self._signaling.call_ids(), is_listed, request.after, request.limit
         )
         return schema.ConversationsShown(conversations=tuple(rows[call] for call in calls), next=next_cursor)
 
@@ -107,8 +107,8 @@ def _describe_allocation(allocation: Allocation, now: float) -> schema.Allocatio
         allocation=_name_of(allocation),
         user=allocation.claims.owner,
         peers=len(allocation.permissions),
-        bytes_in=allocation._bytes_to_client,
-        bytes_out=allocation._bytes_to_peers,
+        bytes_in=allocation.bytes_to_client,
+        bytes_out=allocation.bytes_to_peers,
         expires_in_s=max(0, round(allocation.expires_at - now)),
         realm=allocation.claims.realm,
     )

@@ -108,20 +108,20 @@ class JobHolders:
                 f"job {number} was sent to a worker on node {node_of(session.node)}, which cannot be reached; "
                 "try again when that node is back or the lease has expired"
             )
-        question = QueueRequest(internode._HOLDS_JOB, consumer.queue.name, key=session.id, held=(number,))
+        question = QueueRequest(internode.HOLDS_JOB, consumer.queue.name, key=session.id, held=(number,))
         await self._ask(session.node, consumer.queue.realm, question)
 
     async def call_roll(self, queue: Queue, takeover: Takeover) -> None:
         """Raise ``Unavailable`` unless every consumer of ``queue`` has registered here, or has no lease left."""
         elapsed_s = self._hub.clock.seconds() - takeover.at_s
         self._check_missing_nodes(queue.realm, queue.name, elapsed_s)
-        question = QueueRequest(internode._ROLL_CALL, queue.name, key_s=elapsed_s)
+        question = QueueRequest(internode.ROLL_CALL, queue.name, key_s=elapsed_s)
         for node in self._nodes.reachable_nodes():
             if elapsed_s < self._lease_horizon_s(node, queue.name):
                 await self._ask(node, queue.realm, question)
 
     async def _ask(self, node: NodeId, realm: str, question: QueueRequest) -> None:
-        if not self._nodes.supports(node, internode._JOB_HOLDERS):
+        if not self._nodes.supports(node, internode.JOB_HOLDERS):
             return  # It runs an earlier version, so its claims are all that can be known.
         answered: Deferred[Message] = Deferred()
         self._requests.ask_node(node, realm, question, answered.callback)
@@ -135,7 +135,7 @@ class JobHolders:
     def answer(self, leader: NodeId, realm: str, question: QueueRequest, seq: int) -> None:
         """Answer a leader's question: with a reply for "yes", and otherwise with an error that gives the reason."""
         try:
-            if question.what == internode._HOLDS_JOB:
+            if question.what == internode.HOLDS_JOB:
                 self._check_held(realm, question)
             else:
                 self._check_missing_nodes(realm, question.queue, question.key_s)
@@ -199,7 +199,7 @@ class JobHolders:
 
     def _announce_lease(self, nodes: Collection[NodeId]) -> None:
         for node in nodes:
-            self._nodes.ask(node, "-", QueueRequest(internode._LONGEST_LEASE, key_s=self._longest_lease_s), Message(0))
+            self._nodes.ask(node, "-", QueueRequest(internode.LONGEST_LEASE, key_s=self._longest_lease_s), Message(0))
 
     def lease_announced(self, node: NodeId, lease_s: float) -> None:
         """Record the longest lease that a consumer on ``node`` has asked for."""
@@ -209,7 +209,7 @@ class JobHolders:
         """Tell the other nodes not to wait for this one's leases. Call this after disconnecting the clients."""
         if all(session.peer is None for session in self._sessions):
             for node in self._nodes.reachable_nodes():
-                self._nodes.ask(node, "-", QueueRequest(internode._DEPARTING), Message(0))
+                self._nodes.ask(node, "-", QueueRequest(internode.DEPARTING), Message(0))
 
     def departure_announced(self, node: NodeId) -> None:
         """Record that ``node`` is shutting down, which ends its sessions and their leases."""

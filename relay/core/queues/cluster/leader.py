@@ -166,11 +166,11 @@ class QueueLeader:
         """Handle a request that is not a client's frame."""
         holders = self._queues.registry.holders
         assert holders is not None
-        if request.what in (internode._HOLDS_JOB, internode._ROLL_CALL):
+        if request.what in (internode.HOLDS_JOB, internode.ROLL_CALL):
             holders.answer(node, realm, request, message.seq)
-        elif request.what == internode._LONGEST_LEASE:
+        elif request.what == internode.LONGEST_LEASE:
             holders.lease_announced(node, request.key_s)
-        elif request.what == internode._DEPARTING:
+        elif request.what == internode.DEPARTING:
             holders.departure_announced(node)
         else:
             self._handle_state_change(node, session, request.what, message.name)
@@ -266,7 +266,7 @@ class QueueLeader:
         elif change == internode.BACK:
             session.peer = CONNECTED
             queues.resumed(session)
-        elif change == internode._DISMISSED:
+        elif change == internode.DISMISSED:
             queues.dismissed(session)
         elif change == internode.CUT:
             queues.on_abrupt_disconnect(session)

@@ -36,7 +36,7 @@ from relay.core.sessions.migration.outgoing import POLL_S
 from relay.core.sessions.migration.pacing import TARGET_S
 from relay.util.node_ids import NodeMask
 from relay.wire import kinds
-from relay.wire.internode import _HOLDS, ORDER, SESSION, TAKE, Target
+from relay.wire.internode import HOLDS, ORDER, SESSION, TAKE, Target
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -298,7 +298,7 @@ class SessionLookup:
 
     def _hold_session(self) -> None:
         """Ask the old node to keep the session until its client has had time to try again."""
-        if self._node > 0 and self._migrations.remote_nodes.all_support(_HOLDS):
+        if self._node > 0 and self._migrations.remote_nodes.all_support(HOLDS):
             hold_s = RETRY_WITHIN_S + self._migrations.hub.config.timing.resume_window_s
             self._notify_old_node(self._node, msgspec.structs.replace(self._request, hold_s=hold_s))
 

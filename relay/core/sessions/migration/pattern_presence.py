@@ -178,12 +178,12 @@ class PatternRepairs:
     def _query_next(self) -> None:
         key, waiting = next(iter(self._waiting.items()))
         peers = self._migrations.remote_nodes
-        if self._hub.clock.seconds() >= waiting.until_s or not peers.all_support(internode._MATCHING_CHANNELS):
+        if self._hub.clock.seconds() >= waiting.until_s or not peers.all_support(internode.MATCHING_CHANNELS):
             self._continue(key, is_finished=True)
         elif waiting.views and self.has_lost_peer():
             self._continue(key, is_finished=False)
         else:
-            query = PresenceQuery(internode._MATCHES, *key, watch=waiting.is_new)
+            query = PresenceQuery(internode.MATCHES, *key, watch=waiting.is_new)
             waiting.is_new = False
             peers.query_presence(query, partial(self._answered, key, len(waiting.views)))
 

@@ -98,10 +98,10 @@ class Allocation:
     """
 
     __slots__ = (
-        "_bytes_to_client",
-        "_bytes_to_peers",
         "account",
         "allocate_reply",
+        "bytes_to_client",
+        "bytes_to_peers",
         "channels",
         "channels_by_peer",
         "claims",
@@ -135,7 +135,7 @@ class Allocation:
         self.claims = parse_claims(username)
         self.account = account
         self.traffic = traffic
-        self._bytes_to_client = self._bytes_to_peers = 0
+        self.bytes_to_client = self.bytes_to_peers = 0
         self.expires_at = self.expires_at_max = self.next_expiry_at = 0.0
         self.allocate_reply = b"", b""
         self.permissions: dict[str, tuple[float, Verdict]] = {}
@@ -190,7 +190,7 @@ class Allocation:
             local_allocation.forward_to_client([(data, self.relayed_address) for data in payloads])
         traffic.packets += len(payloads)
         traffic.bytes += size
-        self._bytes_to_peers += size
+        self.bytes_to_peers += size
 
     def forward_to_client(self, batch: Sequence[tuple[bytes, HostPort]]) -> None:
         """Forward datagrams from the relayed port to the client."""
@@ -221,7 +221,7 @@ class Allocation:
             relayed_bytes += size
 
         if frames:
-            self._bytes_to_client += relayed_bytes
+            self.bytes_to_client += relayed_bytes
             traffic.bytes += relayed_bytes
             traffic.packets += len(frames)
             transport.send(frames, self.client)

@@ -395,7 +395,7 @@ class DeclarationTests(SynchronousTestCase):
 
     def test_every_setting_that_names_a_file_is_declared_as_a_path(self):
         undeclared = set()
-        for section in schema._all_sections():
+        for section in schema.all_sections():
             declared = READ.get(section.cls, ()) + MADE.get(section.cls, ())
             for setting in section.fields:
                 is_text = isinstance(schema.strip_metadata(setting.type), msgspec.inspect.StrType)

@@ -572,7 +572,7 @@ class CoverageTests(SynchronousTestCase):
     def setUp(self):
         self.fields = {
             f"{section.cls.__name__}.{field.name}": field
-            for section in schema._all_sections()
+            for section in schema.all_sections()
             for field in section.fields
         }
         self.dialed = {

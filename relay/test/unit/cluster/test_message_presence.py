@@ -78,7 +78,7 @@ class UpdateTests(MessageTestCase):
         self.assertEqual(self.change_info([self.watch(1, updates=False), self.watch(2, updates=False)]), [[], []])
 
     def test_nodes_of_earlier_versions_receive_nothing(self):
-        features = tuple(name for name in exchange.FEATURES if name != internode._PRESENCE_UPDATES)
+        features = tuple(name for name in exchange.FEATURES if name != internode.PRESENCE_UPDATES)
         self.patch(exchange, "FEATURES", features)
         self.cluster()
         self.assertEqual(self.change_info([self.watch(1), self.watch(2)]), [[(kinds.UPDATED, "away")], []])

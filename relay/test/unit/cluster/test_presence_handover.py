@@ -142,7 +142,7 @@ class ReloadTests(HandoverTestCase):
         self.assertEqual([member.user for member in members].count("bob"), 1)
 
     def test_node_of_an_earlier_version_is_sent_nothing(self):
-        self.patch(exchange, "FEATURES", tuple(set(exchange.FEATURES) - {internode._ABSENT_MEMBERS}))
+        self.patch(exchange, "FEATURES", tuple(set(exchange.FEATURES) - {internode.ABSENT_MEMBERS}))
         self.start()
         self.open_page(2)
         self.assertEqual(len(self.listed()), 2)
@@ -361,7 +361,7 @@ class PatternWatcherTests(MessageTestCase):
         self.assertEqual(self.events(), [])
 
     def test_nodes_of_earlier_versions_are_not_asked(self):
-        self.patch(exchange, "FEATURES", tuple(set(exchange.FEATURES) - {internode._MATCHING_CHANNELS}))
+        self.patch(exchange, "FEATURES", tuple(set(exchange.FEATURES) - {internode.MATCHING_CHANNELS}))
         self.start()
         self.cut()
         self.ann.disconnect()

@@ -329,7 +329,7 @@ class RollCallTests(FaultCase):
         self.assertGreaterEqual(self.cluster.clock.seconds() - exported_at, MIGRATION_S)
 
     def test_node_of_an_earlier_version_is_not_asked(self):
-        self.patch(exchange, "FEATURES", tuple(set(exchange.FEATURES) - {internode._JOB_HOLDERS}))
+        self.patch(exchange, "FEATURES", tuple(set(exchange.FEATURES) - {internode.JOB_HOLDERS}))
         self.cluster = Cluster()
         self.patch(self.cluster.cores[3].queues.proxy.holders, "answer", lambda *arguments: None)
         offset = self.enqueue()
