@@ -32,14 +32,15 @@ import msgspec
 from relay.app.type_checks import decode_argument_part, require_supported
 from relay.dialects.wamp import payload
 from relay.errors import BadBody, ConfigError, RelayError
-from relay.wire import kinds, protobuf_bodies
+from relay.wire import kinds
 from relay.wire._handler_errors import keep_outcome
 from relay.wire.bodies import decode_body, encode_body, encode_json, encode_msgpack
 from relay.wire.map_keys import UNCHECKED_BYTES_MAX, check_body_keys
 from relay.wire.message import Message
-from relay.wire.pydantic_bodies import Validator, find_validator, is_field_info, is_model_class
-from relay.wire.results.shapes import AliasShape, AnnotatedShape, LeafShape, Shape, UnionShape, shape_of
-from relay.wire.type_hints import members_of
+from relay.wire.typed import protobuf_bodies
+from relay.wire.typed.pydantic_bodies import Validator, find_validator, is_field_info, is_model_class
+from relay.wire.typed.results.shapes import AliasShape, AnnotatedShape, LeafShape, Shape, UnionShape, shape_of
+from relay.wire.typed.type_hints import members_of
 
 CONTEXT_NAMES: Final = ("ctx", "context")
 """An unannotated parameter with one of these names receives the context."""

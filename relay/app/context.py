@@ -17,9 +17,9 @@ from relay.wire import kinds
 from relay.wire.bodies import decode_body
 from relay.wire.events import fields_of
 from relay.wire.message import Message
-from relay.wire.protobuf_bodies import is_message
-from relay.wire.stored_values import check_stored_value
 from relay.wire.trace_context import with_trace_context_of
+from relay.wire.typed.protobuf_bodies import is_message
+from relay.wire.typed.stored_values import check_stored_value
 
 if TYPE_CHECKING:
     from relay.app.application import Application

@@ -14,8 +14,8 @@ import msgspec
 
 from relay.app.schema_graph import REFERENCE_PREFIX, Schema, walk
 from relay.app.schema_writer import describe_opaque_class, require_defaults
-from relay.wire.pydantic_bodies import find_validator
-from relay.wire.type_hints import UNRESOLVED, members_of, parts_of
+from relay.wire.typed.pydantic_bodies import find_validator
+from relay.wire.typed.type_hints import UNRESOLVED, members_of, parts_of
 
 
 class LegacyNames:

@@ -17,8 +17,8 @@ from relay.errors import NoProvider
 from relay.interfaces import IDirectProvider, ILocalProvider, IResponder
 from relay.wire import kinds
 from relay.wire.message import Message
-from relay.wire.pydantic_bodies import is_model_class
-from relay.wire.results.annotations import result_type_of
+from relay.wire.typed.pydantic_bodies import is_model_class
+from relay.wire.typed.results.annotations import result_type_of
 
 if TYPE_CHECKING:
     from relay.app.application import Application

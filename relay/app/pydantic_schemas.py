@@ -10,7 +10,7 @@ from pydantic import PydanticUserError, TypeAdapter
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode
 
 from relay.app.schema_graph import REFERENCE_PREFIX, Schema
-from relay.wire.pydantic_bodies import Validator
+from relay.wire.typed.pydantic_bodies import Validator
 
 _YEARS: Final = {"past": 2000, "future": 2100, None: 2030}
 _STEPS_IN_DAYS: Final = {"ge": 0, "le": 0, "gt": 1, "lt": -1}

@@ -1,4 +1,4 @@
-"""Chooses how the results of a plugin's handler are sent. ``relay.wire.results`` applies its return annotation."""
+"""Chooses how the results of a plugin's handler are sent. ``relay.wire.typed.results`` applies its annotation."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from relay.app.replies import Reply, ReplySender, send_reply
 from relay.config import Handlers
 from relay.interfaces import IResponder
 from relay.wire import kinds
-from relay.wire.results.converter import ResultConverter, ResultPolicy
-from relay.wire.results.traversal import Mode
+from relay.wire.typed.results.converter import ResultConverter, ResultPolicy
+from relay.wire.typed.results.traversal import Mode
 
 log = Logger(namespace="relay.app")
 

@@ -28,10 +28,10 @@ from relay.app.schema_graph import (
     resolve,
     walk,
 )
-from relay.wire.protobuf_bodies import is_message_class
-from relay.wire.pydantic_bodies import Validator
-from relay.wire.results.fields import Field
-from relay.wire.results.shapes import (
+from relay.wire.typed.protobuf_bodies import is_message_class
+from relay.wire.typed.pydantic_bodies import Validator
+from relay.wire.typed.results.fields import Field
+from relay.wire.typed.results.shapes import (
     AliasShape,
     AnnotatedShape,
     ArrayShape,
@@ -42,8 +42,8 @@ from relay.wire.results.shapes import (
     UnionShape,
     shape_of,
 )
-from relay.wire.results.traversal import Mode
-from relay.wire.type_hints import UNRESOLVED, is_custom_class, members_of
+from relay.wire.typed.results.traversal import Mode
+from relay.wire.typed.type_hints import UNRESOLVED, is_custom_class, members_of
 
 _TIME_FORMATS: Final = {datetime.datetime: "date-time", datetime.time: "time"}
 

@@ -31,9 +31,9 @@ from relay.app.schema_graph import (
     walk,
 )
 from relay.app.schema_writer import name_of, suit_generators, write_schema
-from relay.wire.pydantic_bodies import is_model_class
-from relay.wire.results.shapes import named_shapes_in, shape_of
-from relay.wire.results.traversal import Mode
+from relay.wire.typed.pydantic_bodies import is_model_class
+from relay.wire.typed.results.shapes import named_shapes_in, shape_of
+from relay.wire.typed.results.traversal import Mode
 
 
 class SchemaCollection:

@@ -9,7 +9,7 @@ from weakref import WeakSet
 import msgspec
 
 from relay.util.redaction import MASK
-from relay.wire.pydantic_bodies import is_model_class
+from relay.wire.typed.pydantic_bodies import is_model_class
 
 SettingsT = TypeVar("SettingsT")
 F = TypeVar("F", bound=Callable[..., Any])

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from types import NoneType
 from typing import Any, Final
 
-from relay.wire import protobuf_bodies
 from relay.wire.bodies import decode_custom
-from relay.wire.pydantic_bodies import belongs_to_pydantic, find_validator
-from relay.wire.type_hints import is_custom_class, parts_of
+from relay.wire.typed import protobuf_bodies
+from relay.wire.typed.pydantic_bodies import belongs_to_pydantic, find_validator
+from relay.wire.typed.type_hints import is_custom_class, parts_of
 
 _DECODED_TYPES: Final = (dict, list, str, bytes, int, float, bool, NoneType)
 _REMEDY: Final = "use a msgspec.Struct, a dataclass or a pydantic model"

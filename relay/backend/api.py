@@ -20,7 +20,7 @@ from relay.wire._masked_repr import masked_repr
 from relay.wire.job_tracking import POLL_S, WAIT_S_MAX, JobHandle, JobStatus, StatusChanges, create_key, with_tracking
 from relay.wire.job_tracking import Cancellation as Cancellation
 from relay.wire.names import check_name, check_pattern
-from relay.wire.stored_values import check_stored_value
+from relay.wire.typed.stored_values import check_stored_value
 
 TOKEN_LIFETIME_S: Final = 600.0
 SECRET_BYTES_MIN: Final = 32

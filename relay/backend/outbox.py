@@ -12,7 +12,7 @@ from relay.backend.api import _body_field, _enqueue_fields
 from relay.backend.transport import _encode_request
 from relay.errors import ConfigError
 from relay.wire.names import check_name
-from relay.wire.stored_values import check_stored_value
+from relay.wire.typed.stored_values import check_stored_value
 
 # The payload is json, because jsonb cannot hold a NUL character and reorders the keys of an object.
 _CREATE_TABLE: Final = """\

@@ -35,7 +35,7 @@ from relay.wire.names import check_name
 if TYPE_CHECKING:
     from relay.client import Changed, Client, Consumption, Delivery
     from relay.client.job_attempt import JobPolicy
-    from relay.wire.results.converter import ResultConverter
+    from relay.wire.typed.results.converter import ResultConverter
 
 _POLL_S: Final = 0.05
 _WARNING_INTERVAL_S: Final = 60.0

@@ -16,8 +16,8 @@ from relay.client.runtime import Runtime, Task
 from relay.errors import InternalError, RelayError
 from relay.util.error_text import format_message
 from relay.wire._handler_errors import for_caller, has_invalid_data
-from relay.wire.results.converter import ResultConverter, ResultPolicy
-from relay.wire.results.traversal import Mode
+from relay.wire.typed.results.converter import ResultConverter, ResultPolicy
+from relay.wire.typed.results.traversal import Mode
 
 RAISED: Final = (Exception, CancelledError)
 """The exceptions that are caught when calling synchronous application code.

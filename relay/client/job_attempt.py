@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from relay.client.consumption import Delivery
     from relay.client.driver import Driver
     from relay.client.runtime import Task
-    from relay.wire.results.converter import ResultConverter
+    from relay.wire.typed.results.converter import ResultConverter
 
 PROGRESS_S: Final = 0.2
 """The shortest time between two reports. Only the latest progress is sent."""

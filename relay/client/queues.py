@@ -27,7 +27,7 @@ from relay.wire._masked_repr import masked_repr
 from relay.wire.job_tracking import JobHandle, create_key, with_tracking
 from relay.wire.message import Fields, Message
 from relay.wire.names import check_name
-from relay.wire.stored_values import check_stored_value
+from relay.wire.typed.stored_values import check_stored_value
 
 if TYPE_CHECKING:
     from relay.client.driver import Driver

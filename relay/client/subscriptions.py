@@ -29,7 +29,7 @@ from relay.wire.names import is_pattern
 
 if TYPE_CHECKING:
     from relay.client.driver import Driver, TokenSource
-    from relay.wire.results.converter import ResultConverter
+    from relay.wire.typed.results.converter import ResultConverter
 
 Callback = Callable[[Event], Any]
 Handler = Callable[[Call], Any]

@@ -28,7 +28,7 @@ from relay.wire.handshake import SubscribeOptions
 from relay.wire.internode import DeliveryTally, Done, NotHandedOn, Target
 from relay.wire.message import Message
 from relay.wire.names import check_pattern
-from relay.wire.stored_values import check_stored_value
+from relay.wire.typed.stored_values import check_stored_value
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub

@@ -16,7 +16,7 @@ from relay.config import Config
 from relay.config.loader._secret_text import SecretText
 from relay.node.checks.plugin_settings import WHOLE_WORD_CHARACTERS_MAX
 from relay.util.redaction import MASK, is_secret_name
-from relay.wire.pydantic_bodies import belongs_to_pydantic, is_model_class
+from relay.wire.typed.pydantic_bodies import belongs_to_pydantic, is_model_class
 
 FORMER_SECRETS_MAX: Final = 1000
 """How many secrets are still masked after reloads have replaced them, since a plugin may go on using those."""

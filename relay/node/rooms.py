@@ -26,7 +26,7 @@ from relay.node.core import CoreService
 from relay.node.data_layout import has_other_nodes
 from relay.node.plugins import import_attribute
 from relay.node.service import POLL_S, NodeService, NodeServices
-from relay.wire.results.traversal import Mode
+from relay.wire.typed.results.traversal import Mode
 
 MATCHES_QUESTION: Final = "has running matches"
 RESULTS_S: Final = 5.0

@@ -28,18 +28,7 @@ kcp                         the KCP transport
 grpc_lengths                gRPC's framing of messages
 grpc_frames, grpc_shapes    relay's frames as Protocol Buffers messages, and their schema
 protobuf, protobuf_fields   Protocol Buffers schemas in Python, and a minimal codec for small messages
-protobuf_bodies             generated Protocol Buffers classes as message bodies
-pydantic_bodies             pydantic's types as message bodies
-msgspec_forms               the bytes and decimals that pydantic would read differently
-pydantic_refusals           pydantic's errors, without the values that they quote
-pydantic_large_bodies       keeps the refusal of a large body cheap
-pydantic_versions           warns about the versions of pydantic that relay is not tested with
-declared_losses             predicts what a stored value loses, without reading it back
-decoding_hooks              whether decoding a class would run the application's code
-stored_values               warns about a value that does not come back as it was stored
-value_differences           compares a value with its decoded copy
-type_hints                  finds the classes and constraints in a type annotation
-results                     applies a handler's return annotation to its results
+typed                       the application's own types, including pydantic's, as bodies and results
 internode, audience         routing data exchanged between nodes
 trace_context               W3C Trace Context
 files, rooms, signaling     messages for file transfer, game rooms and peer-to-peer calls

@@ -12,8 +12,9 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from relay.errors import BadBody
-from relay.wire import kinds, protobuf_bodies, pydantic_bodies
+from relay.wire import kinds
 from relay.wire.map_keys import UNCHECKED_BYTES_MAX, check_body_keys, decode_untyped_msgpack
+from relay.wire.typed import protobuf_bodies, pydantic_bodies
 
 T = TypeVar("T")
 

@@ -18,8 +18,8 @@ from relay.app.schema_examples import example_of
 from relay.app.schema_graph import Schema, resolve
 from relay.app.schemas import SchemaCollection
 from relay.util.version import installed_version
-from relay.wire.results.traversal import Mode
-from relay.wire.type_hints import members_of
+from relay.wire.typed.results.traversal import Mode
+from relay.wire.typed.type_hints import members_of
 
 DESCRIPTION: Final = "The procedures of this application's plugins. A key needs the role `publish` to call them."
 STREAM_KEYWORD: Final = "x-relay-stream"

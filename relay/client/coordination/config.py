@@ -13,7 +13,7 @@ from relay.client.subscriptions import Replies
 from relay.errors import BadBody
 from relay.wire import kinds
 from relay.wire.bodies import decode_json, encode_body
-from relay.wire.stored_values import check_stored_value
+from relay.wire.typed.stored_values import check_stored_value
 
 T = TypeVar("T")
 

@@ -9,7 +9,7 @@ import msgspec
 from relay.errors import BadBody
 from relay.wire import kinds
 from relay.wire.bodies import body_of, decode_body
-from relay.wire.stored_values import check_stored_value
+from relay.wire.typed.stored_values import check_stored_value
 
 T = TypeVar("T")
 

@@ -11,8 +11,8 @@ import msgspec
 from relay import errors
 from relay.rooms import Room
 from relay.wire.bodies import convert_value, encode_json
-from relay.wire.pydantic_bodies import find_validator
-from relay.wire.results.converter import ResultConverter, ResultPolicy
+from relay.wire.typed.pydantic_bodies import find_validator
+from relay.wire.typed.results.converter import ResultConverter, ResultPolicy
 
 _NAMED_KINDS: Final = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
 

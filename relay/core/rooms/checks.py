@@ -23,7 +23,7 @@ from relay.core.rooms.room_types import RoomType
 from relay.core.rooms.settings import CONSTRAINTS, instance_settings
 from relay.rooms import Room
 from relay.wire.bodies import encode_json
-from relay.wire.value_differences import MASKED, SECRET_REMEDY, RecordField, compare_values
+from relay.wire.typed.value_differences import MASKED, SECRET_REMEDY, RecordField, compare_values
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from relay.core.rooms.settings import instance_settings
 from relay.rooms import Room
-from relay.wire.value_differences import Difference, compare_values
+from relay.wire.typed.value_differences import Difference, compare_values
 
 MANAGED_ATTRIBUTES: Final = frozenset(
     ("name", "realm", "properties", "locked", "state", "players", "watchers", "node", "runner")

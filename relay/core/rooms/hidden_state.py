@@ -21,10 +21,10 @@ from twisted.logger import Logger
 from relay.core.rooms.mentions import names_used_by
 from relay.core.rooms.room_types import RoomType
 from relay.wire.bodies import encode_json
-from relay.wire.pydantic_bodies import CACHED_TYPES_MAX, is_model_class
 from relay.wire.rooms import apply_delta, compute_delta
-from relay.wire.type_hints import parts_of
-from relay.wire.value_differences import (
+from relay.wire.typed.pydantic_bodies import CACHED_TYPES_MAX, is_model_class
+from relay.wire.typed.type_hints import parts_of
+from relay.wire.typed.value_differences import (
     RecordField,
     compare_values,
     fields_of_class,

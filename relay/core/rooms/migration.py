@@ -13,7 +13,7 @@ from relay.core.rooms.runner import RoomRunner
 from relay.core.rooms.settings import instance_settings
 from relay.rooms import Member
 from relay.wire.bodies import encode_json
-from relay.wire.stored_values import check_stored_value
+from relay.wire.typed.stored_values import check_stored_value
 
 
 def serialize_room(runner: RoomRunner, is_checkpoint: bool = False) -> PrepareMigration:

@@ -15,10 +15,10 @@ from relay.core.rooms.backend_methods import find_backend_methods
 from relay.core.rooms.settings import RATE_MAX, RATE_MIN
 from relay.rooms import Room
 from relay.wire.bodies import convert_value
-from relay.wire.pydantic_bodies import find_validator, is_model_class
-from relay.wire.results.converter import ResultConverter, ResultPolicy
-from relay.wire.results.traversal import Mode
-from relay.wire.type_hints import parts_of
+from relay.wire.typed.pydantic_bodies import find_validator, is_model_class
+from relay.wire.typed.results.converter import ResultConverter, ResultPolicy
+from relay.wire.typed.results.traversal import Mode
+from relay.wire.typed.type_hints import parts_of
 
 log = Logger(namespace="relay.rooms")
 

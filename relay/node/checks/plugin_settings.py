@@ -25,9 +25,9 @@ from relay.errors import ConfigError
 from relay.node.checks.model_shapes import section_of_model
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
 from relay.util.redaction import MASK
-from relay.wire import pydantic_bodies
-from relay.wire.pydantic_bodies import Validator, find_validator, is_model_class
-from relay.wire.pydantic_refusals import HIDDEN_KEY, Refusal
+from relay.wire.typed import pydantic_bodies
+from relay.wire.typed.pydantic_bodies import Validator, find_validator, is_model_class
+from relay.wire.typed.pydantic_refusals import HIDDEN_KEY, Refusal
 
 WHOLE_WORD_CHARACTERS_MAX: Final = 3
 """Text up to this length is masked only as a whole word, since it would otherwise match everywhere."""

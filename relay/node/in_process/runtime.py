@@ -27,7 +27,7 @@ from relay.hosting.portable_deferred import wait_in_any_task
 from relay.node.in_process.callback_host import NodeCallbackHost, is_cancellation
 from relay.node.in_process.tracing import InvocationTracing
 from relay.protocols.in_process import connect_in_process
-from relay.wire.results.traversal import Mode
+from relay.wire.typed.results.traversal import Mode
 
 if TYPE_CHECKING:
     from relay.core.identity import Identity

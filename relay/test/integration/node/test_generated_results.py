@@ -18,8 +18,8 @@ from relay.test.support.installing import scratch_directory
 from relay.test.support.requirements import require
 from relay.test.support.typed_replies import FILTERING, VERSION_1, TypedNodeCase, request_of, result_schema_of
 from relay.wire import kinds
-from relay.wire.pydantic_bodies import is_model_class
-from relay.wire.type_hints import parts_of
+from relay.wire.typed.pydantic_bodies import is_model_class
+from relay.wire.typed.type_hints import parts_of
 
 RELEASE_0_7 = "bcab778b"
 EXAMPLES = int(os.environ.get("RELAY_TEST_EXAMPLES", "60"))

@@ -18,8 +18,8 @@ from relay.errors import BadBody, LimitExceeded
 from relay.interfaces import IRelayPlugin
 from relay.test.support.fixtures.in_process import InProcessCase
 from relay.test.support.generated_types import HIDDEN_TEXT, SECRET_TEXT, SPECIAL_MODELS, typed_values
-from relay.wire import stored_values
 from relay.wire.job_tracking import PROGRESS_DEPTH_MAX
+from relay.wire.typed import stored_values
 
 T = TypeVar("T")
 

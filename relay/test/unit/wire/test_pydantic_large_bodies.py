@@ -19,9 +19,10 @@ from typing_extensions import TypeAliasType
 
 from relay.errors import BadBody, Denied
 from relay.test.support.generated_types import SPECIAL_MODELS, typed_values
-from relay.wire import kinds, pydantic_large_bodies
+from relay.wire import kinds
 from relay.wire.bodies import decode_body, encode_body
-from relay.wire.pydantic_bodies import SMALL_BYTES_MAX
+from relay.wire.typed import pydantic_large_bodies
+from relay.wire.typed.pydantic_bodies import SMALL_BYTES_MAX
 
 MANY = 5000
 PADDING = b" " * SMALL_BYTES_MAX

@@ -8,8 +8,9 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.app import Context
 from relay.app.arguments import ArgumentDecoder
 from relay.errors import BadBody
-from relay.wire import kinds, pydantic_versions
+from relay.wire import kinds
 from relay.wire.bodies import decode_body
+from relay.wire.typed import pydantic_versions
 
 
 def decode_positive(body):

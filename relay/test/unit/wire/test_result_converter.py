@@ -16,8 +16,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from typing_extensions import TypeAliasType, TypedDict
 
 from relay.wire.bodies import encode_json
-from relay.wire.results.converter import SAMPLE_STEPS_MAX, SAMPLING_PERIOD, ResultConverter, ResultPolicy
-from relay.wire.results.traversal import Mode
+from relay.wire.typed.results.converter import SAMPLE_STEPS_MAX, SAMPLING_PERIOD, ResultConverter, ResultPolicy
+from relay.wire.typed.results.traversal import Mode
 
 T = TypeVar("T")
 ANN = {"name": "ann"}

@@ -24,10 +24,17 @@ import msgspec
 from relay.errors import BadBody
 from relay.wire import kinds
 from relay.wire.bodies import decode_body, encode_body
-from relay.wire.declared_losses import PARTS_MAX, REFUSED, SERIALIZED, first_items, predict_losses
-from relay.wire.decoding_hooks import has_decoding_hooks, has_encoding_hooks
-from relay.wire.pydantic_bodies import CACHED_TYPES_MAX, belongs_to_pydantic, is_model_class
-from relay.wire.value_differences import MASKED, SECRET_REMEDY, Difference, compare_values, fields_of_class, is_secret
+from relay.wire.typed.declared_losses import PARTS_MAX, REFUSED, SERIALIZED, first_items, predict_losses
+from relay.wire.typed.decoding_hooks import has_decoding_hooks, has_encoding_hooks
+from relay.wire.typed.pydantic_bodies import CACHED_TYPES_MAX, belongs_to_pydantic, is_model_class
+from relay.wire.typed.value_differences import (
+    MASKED,
+    SECRET_REMEDY,
+    Difference,
+    compare_values,
+    fields_of_class,
+    is_secret,
+)
 
 log = logging.getLogger("relay.values")
 

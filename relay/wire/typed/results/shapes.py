@@ -16,8 +16,14 @@ from typing import Annotated, Any, Final, Literal, TypeVar
 
 import msgspec
 
-from relay.wire.pydantic_bodies import CACHED_TYPES_MAX, Validator, belongs_to_pydantic, find_validator, is_model_class
-from relay.wire.results.fields import (
+from relay.wire.typed.pydantic_bodies import (
+    CACHED_TYPES_MAX,
+    Validator,
+    belongs_to_pydantic,
+    find_validator,
+    is_model_class,
+)
+from relay.wire.typed.results.fields import (
     AliasFunction,
     Field,
     alias_function_of,
@@ -27,7 +33,7 @@ from relay.wire.results.fields import (
     resolve_or_any,
     substitute,
 )
-from relay.wire.type_hints import is_custom_class, is_typed_dict, parts_of
+from relay.wire.typed.type_hints import is_custom_class, is_typed_dict, parts_of
 
 ARRAY_TYPES: Final = (list, tuple, set, frozenset)
 SCALAR_TYPES: Final = frozenset((NoneType, bool, int, float, str, bytes))

@@ -17,9 +17,9 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from relay.wire.pydantic_bodies import Validator, find_validator, is_model_class
-from relay.wire.results.fields import Field, is_record_class
-from relay.wire.results.shapes import (
+from relay.wire.typed.pydantic_bodies import Validator, find_validator, is_model_class
+from relay.wire.typed.results.fields import Field, is_record_class
+from relay.wire.typed.results.shapes import (
     ARRAY_TYPES,
     SCALAR_TYPES,
     AliasShape,

@@ -8,11 +8,11 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from relay.wire.pydantic_bodies import Validator, is_model_class
-from relay.wire.results.annotations import function_of, result_type_of
-from relay.wire.results.shapes import shape_of
-from relay.wire.results.traversal import Differences, Mode, Traversal
-from relay.wire.type_hints import parts_of
+from relay.wire.typed.pydantic_bodies import Validator, is_model_class
+from relay.wire.typed.results.annotations import function_of, result_type_of
+from relay.wire.typed.results.shapes import shape_of
+from relay.wire.typed.results.traversal import Differences, Mode, Traversal
+from relay.wire.typed.type_hints import parts_of
 
 SAMPLING_PERIOD: Final = 100
 """Where relay only warns, it looks at this many results of a handler, and then at one in this many."""

@@ -22,13 +22,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from relay.wire.msgspec_forms import decode_base64, find_shape, quote_decimals
-from relay.wire.pydantic_refusals import describe_refusal
-from relay.wire.pydantic_versions import is_usable, warn_if_untested
-from relay.wire.type_hints import is_custom_class, parts_of
+from relay.wire.typed.msgspec_forms import decode_base64, find_shape, quote_decimals
+from relay.wire.typed.pydantic_refusals import describe_refusal
+from relay.wire.typed.pydantic_versions import is_usable, warn_if_untested
+from relay.wire.typed.type_hints import is_custom_class, parts_of
 
 if TYPE_CHECKING:
-    from relay.wire.pydantic_large_bodies import LargeBodyValidator
+    from relay.wire.typed.pydantic_large_bodies import LargeBodyValidator
 
 log = logging.getLogger("relay.values")
 
@@ -162,7 +162,7 @@ class Validator:
         """Return the validator for large bodies, which is created on first use, or None if that is not possible."""
         if is_json not in self._large_validators:
             try:
-                from relay.wire.pydantic_large_bodies import LargeBodyValidator
+                from relay.wire.typed.pydantic_large_bodies import LargeBodyValidator
 
                 schema = dict(self.adapter.core_schema)  # This completes a model whose build was deferred.
                 self._large_validators[is_json] = LargeBodyValidator(schema, is_json, self._options)

@@ -26,7 +26,7 @@ from typing import Any, Final, NamedTuple
 
 from pydantic_core import PydanticCustomError, SchemaValidator, ValidationError, core_schema
 
-from relay.wire.pydantic_refusals import (
+from relay.wire.typed.pydantic_refusals import (
     PROBLEMS_MAX,
     declared_names,
     describe_refusal,

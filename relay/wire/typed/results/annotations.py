@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaita
 from functools import partial
 from typing import Any
 
-from relay.wire.type_hints import resolve_annotation
+from relay.wire.typed.type_hints import resolve_annotation
 
 
 def function_of(handler: Callable[..., Any]) -> Any:

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 import attrs
 import msgspec
 
-from relay.wire.pydantic_bodies import CACHED_TYPES_MAX, belongs_to_pydantic, is_model_class
+from relay.wire.typed.pydantic_bodies import CACHED_TYPES_MAX, belongs_to_pydantic, is_model_class
 
 COMPARABLE_TYPES: Final = (str, bytes, bytearray, Number, set, frozenset, Enum, date, time, timedelta)
 """The types that are compared by value. For an object such as a timer or a connection, only the type is compared."""

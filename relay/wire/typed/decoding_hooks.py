@@ -7,10 +7,10 @@ from typing import Any, Final
 
 import attrs
 
-from relay.wire.pydantic_bodies import find_validator, is_model_class
-from relay.wire.pydantic_refusals import walk_containers
-from relay.wire.results.fields import fields_of, is_record_class
-from relay.wire.type_hints import parts_of
+from relay.wire.typed.pydantic_bodies import find_validator, is_model_class
+from relay.wire.typed.pydantic_refusals import walk_containers
+from relay.wire.typed.results.fields import fields_of, is_record_class
+from relay.wire.typed.type_hints import parts_of
 
 EMPTY_FACTORIES: Final = (list, dict, set, frozenset, tuple)
 

@@ -11,8 +11,8 @@ from typing import Annotated, Any, TypeVar
 import attrs
 import msgspec
 
-from relay.wire.pydantic_bodies import is_field_info, is_model_class
-from relay.wire.type_hints import UNRESOLVED, is_named_tuple, is_typed_dict, resolve_annotation
+from relay.wire.typed.pydantic_bodies import is_field_info, is_model_class
+from relay.wire.typed.type_hints import UNRESOLVED, is_named_tuple, is_typed_dict, resolve_annotation
 
 AliasFunction = Callable[[str], str]
 

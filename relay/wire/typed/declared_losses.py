@@ -7,12 +7,19 @@ from functools import lru_cache
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from relay.wire.decoding_hooks import EMPTY_FACTORIES
-from relay.wire.pydantic_bodies import CACHED_TYPES_MAX, is_model_class
-from relay.wire.results.fields import fields_of, is_record_class
-from relay.wire.results.shapes import ARRAY_TYPES, SCALAR_TYPES
-from relay.wire.type_hints import parts_of
-from relay.wire.value_differences import MASKED, Difference, RecordField, fields_of_class, is_secret, pydantic_config
+from relay.wire.typed.decoding_hooks import EMPTY_FACTORIES
+from relay.wire.typed.pydantic_bodies import CACHED_TYPES_MAX, is_model_class
+from relay.wire.typed.results.fields import fields_of, is_record_class
+from relay.wire.typed.results.shapes import ARRAY_TYPES, SCALAR_TYPES
+from relay.wire.typed.type_hints import parts_of
+from relay.wire.typed.value_differences import (
+    MASKED,
+    Difference,
+    RecordField,
+    fields_of_class,
+    is_secret,
+    pydantic_config,
+)
 
 PARTS_MAX: Final = 200
 """The number of parts of a value, outermost first, after which a search takes no more items from collections."""
