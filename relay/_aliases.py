@@ -94,6 +94,7 @@ MOVED_MODULES: Final[dict[str, str]] = {
     "relay.config.shape": "relay.config.loader.schema",
     "relay.core.lane": "relay.core.fastpath",
     "relay.core.lane.check": "relay.core.fastpath.check",
+    "relay.core.sessions.outbox": "relay.core.sessions.send_buffer",
     "relay.elsewhere": "relay.interfaces.cluster",
     "relay.inside": "relay.interfaces.plugin",
     "relay.lasting": "relay.interfaces.storage",
@@ -204,6 +205,7 @@ RENAMED_CLASSES: Final[dict[str, dict[str, str]]] = {
     "relay.config.imports.old": {"Old": "ForeignConfig"},
     "relay.config.imports.teleport": {"ADDRESSES": "ADDRESS_SETTINGS", "imported": "convert_settings"},
     "relay.config.load": {"MISTAKES_MAX": "ERRORS_MAX", "centre_of": "remote_config_source"},
+    "relay.core.sessions.outbox": {"Outbox": "SendBuffer"},
     "relay.elsewhere": {
         "ICalls": "ISignaling",
         "IElsewhere": "IRemoteNodes",

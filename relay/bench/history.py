@@ -36,7 +36,7 @@ from relay.core.permissions import permissions_for
 from relay.core.router import Router
 from relay.core.sessions.admission import ConnectionAdmission
 from relay.core.sessions.manager import SessionManager
-from relay.core.sessions.outbox import Flusher
+from relay.core.sessions.send_buffer import Flusher
 from relay.core.stores import Stores, local_histories
 from relay.hooks import Hooks
 from relay.interfaces import IPeer

@@ -2,7 +2,7 @@
 
     transport ─▶ admission ─▶ connection ─▶ session ─▶ router ─┬─▶ channels ─▶ histories ─▶ store
                                   ▲                            ├─▶ rpc
-                                  └───────── outbox ◀──────────┴─▶ queues ─▶ store
+                                  └────── send buffer ◀────────┴─▶ queues ─▶ store
 
 Packages:
 

@@ -30,7 +30,7 @@ ENTRY_BYTES: Final = 200
 RECORD_BYTES: Final = 200
 """The assumed size of a small publication from another node."""
 FLUSH_WAIT_S_MAX: Final = 0.5
-"""The longest wait for the outboxes, which other publishers may keep filling."""
+"""The longest wait for the send buffers, which other publishers may keep filling."""
 RESERVATION_S_MAX: Final = 0.5
 """The longest time for which a reserved turn holds up the work behind it."""
 
@@ -133,7 +133,7 @@ class FanOutQueue:
     def flush_waits(self, deliveries: int) -> Iterator[bool]:
         """Yield True for each reactor iteration that a source should skip after causing ``deliveries`` at once.
 
-        Otherwise, all outboxes of a large channel would fill up with the same message, and be written in one iteration.
+        Otherwise, all buffers of a large channel would fill up with the same message, and be written in one iteration.
         """
         if self._flushes is None or deliveries <= FLUSHES_AT_ONCE_MAX:
             return

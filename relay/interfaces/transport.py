@@ -56,7 +56,7 @@ class IPeer(TypedInterface, metaclass=ZopeInterface):
 
         Args:
             key: Conflation key. If the peer is slow, only the newest frame with this key is sent.
-            flags: Flags from ``relay.core.sessions.outbox``.
+            flags: Flags from ``relay.core.sessions.send_buffer``.
         """
 
     def queued_bytes(self) -> int:

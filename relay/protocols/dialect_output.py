@@ -5,7 +5,7 @@ The outbox is the connection's queue of outgoing frames.
 
 These classes implement ``relay.dialects.base.DialectOutput``:
 
-    core ─▶ StreamOutput.send ─▶ DialectProtocol.send ─▶ StreamOutput.write ─▶ Outbox
+    core ─▶ StreamOutput.send ─▶ DialectProtocol.send ─▶ StreamOutput.write ─▶ SendBuffer
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
-from relay.core.sessions.outbox import CONTROL, LIMIT_EXEMPT, LOSSY
+from relay.core.sessions.send_buffer import CONTROL, LIMIT_EXEMPT, LOSSY
 from relay.util.cycles import weak_proxy
 from relay.wire.kinds import GOODBYE, INTERNAL
 from relay.wire.websocket import PING, server_frame, server_head
 
 if TYPE_CHECKING:
-    from relay.core.sessions.outbox import Outbox
     from relay.core.sessions.persistence import WriteBarrier
+    from relay.core.sessions.send_buffer import SendBuffer
     from relay.core.sessions.session import Session
     from relay.dialects.base import DialectProtocol, SharedEncoding
     from relay.errors import RelayError
@@ -51,7 +51,7 @@ class StreamOutput:
         "session",
     )
 
-    def __init__(self, adapter: DialectProtocol, outbox: Outbox) -> None:
+    def __init__(self, adapter: DialectProtocol, outbox: SendBuffer) -> None:
         self.adapter = adapter
         self._ready = adapter.ready
         self.outbox = outbox
@@ -214,7 +214,7 @@ class WebSocketOutput(StreamOutput):
 
     __slots__ = ("opcode", "whole")
 
-    def __init__(self, adapter: DialectProtocol, outbox: Outbox, opcode: int, whole: bool) -> None:
+    def __init__(self, adapter: DialectProtocol, outbox: SendBuffer, opcode: int, whole: bool) -> None:
         super().__init__(adapter, outbox)
         self.opcode = opcode
         self.whole = whole

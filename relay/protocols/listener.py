@@ -32,7 +32,7 @@ from twisted.python.failure import Failure
 
 from relay.config import Limits, Listener, Slow, Timing
 from relay.config.listener import EXTERNAL
-from relay.core.sessions.outbox import Flusher
+from relay.core.sessions.send_buffer import Flusher
 from relay.dialects.registry import GRPC
 from relay.errors import ConfigError
 from relay.http.site import RouteFinder

@@ -31,7 +31,7 @@ from zope.interface import implementer
 
 from relay.config import Limits, Listener, Slow, Timing
 from relay.config.wamp import LoginCookie
-from relay.core.sessions.outbox import Flusher
+from relay.core.sessions.send_buffer import Flusher
 from relay.dialects import registry
 from relay.http.client_address import ClientAddressResolver, Headers, is_local_client, passes_origin_check
 from relay.interfaces import IAdmission

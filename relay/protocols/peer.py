@@ -20,13 +20,13 @@ from twisted.internet.error import ConnectionDone
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from relay.core.sessions.outbox import (
+from relay.core.sessions.send_buffer import (
     CONTROL,
     JOIN_BYTES_MAX,
-    AlignedOutbox,
+    AlignedSendBuffer,
     BufferedPeer,
-    Outbox,
-    WriteThroughOutbox,
+    SendBuffer,
+    WriteThroughSendBuffer,
     transport_backlog,
 )
 from relay.core.sessions.session import message_memory_bytes
@@ -139,10 +139,10 @@ class Peer(BufferedPeer):
         slow = listener_context.listener.slow or listener_context.slow
         # Skip the outbox's batching if the transport coalesces writes, unless they are compressed or encrypted.
         direct_writes = write is None and transport not in SECURE and getattr(io, "joins_writes", False)
-        outbox_class = WriteThroughOutbox if direct_writes else Outbox
+        buffer_class = WriteThroughSendBuffer if direct_writes else SendBuffer
         if transport in SECURE and self.machine is not None and self.machine.aligned_records:
-            outbox_class = AlignedOutbox
-        self.outbox = outbox_class(listener_context.flusher, write or io.write, slow, self._overflow)
+            buffer_class = AlignedSendBuffer
+        self.outbox = buffer_class(listener_context.flusher, write or io.write, slow, self._overflow)
         # A wrapper method here would add a sixth to the cost of each delivery.
         self.send: Callable[..., None] = self.outbox.send
 

@@ -23,7 +23,7 @@ from zope.interface import implementer
 
 from relay.core.fastpath import extension
 from relay.core.sessions.admission import ConnectionAdmission
-from relay.core.sessions.outbox import CONTROL
+from relay.core.sessions.send_buffer import CONTROL
 from relay.dialects.relay_v1 import BinaryStream, JsonLines
 from relay.errors import FrameTooLarge, RelayError
 from relay.protocols.input_backlog import (

@@ -14,11 +14,11 @@ from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
 
 from relay import errors
-from relay.core.sessions.outbox import BufferedPeer
+from relay.core.sessions.send_buffer import BufferedPeer
 from relay.util.token_bucket import TokenBucket
 
 if TYPE_CHECKING:
-    from relay.core.sessions.outbox import Outbox
+    from relay.core.sessions.send_buffer import SendBuffer
     from relay.core.sessions.session import Session
 
 FREE_FRACTION: Final = 1 / 2
@@ -29,7 +29,7 @@ ALLOWANCES_MAX: Final = 10_000
 """How many pairs of a user and a receiver a process remembers. Beyond it, the least recent one starts afresh."""
 
 
-def paused_outbox(receiver: Session) -> Outbox | None:
+def paused_outbox(receiver: Session) -> SendBuffer | None:
     """Return the receiver's outbox if frames have to wait in it."""
     peer = receiver.peer
     return peer.outbox if isinstance(peer, BufferedPeer) and peer.outbox.paused else None
@@ -42,7 +42,7 @@ class BacklogAllowances:
         # Each comes with the time of its last use. The least recent comes first.
         self._allowances: OrderedDict[tuple[str, str], tuple[TokenBucket, float]] = OrderedDict()
 
-    def charge(self, budget_name: str, receiver_id: str, outbox: Outbox, size: int, now_s: float) -> None:
+    def charge(self, budget_name: str, receiver_id: str, outbox: SendBuffer, size: int, now_s: float) -> None:
         """Raise ``LimitExceeded`` unless the user may add ``size`` bytes to the receiver's ``outbox``."""
         limit = outbox.slow.queue_bytes_max
         # An empty queue takes any message, or a large one could never be sent to a busy receiver.

@@ -7,7 +7,7 @@ login                       the steps from a hello to an open session
 login_claim                 who a client claimed to be, for the log of failed logins
 stale_hellos                recognizing a hello that its client has abandoned
 remote_counts               counting a user's sessions in other processes
-rate_limit, outbox          inbound rate limits and the outbound send buffer
+rate_limit, send_buffer     inbound rate limits and the outbound send buffer
 pacing, flush_backlog       making large output and busy publishers wait
 message_batch               delivering the same messages to many sessions cheaply
 memory_budget, spill        the budget for all buffers, and moving offline messages to disk

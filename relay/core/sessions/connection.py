@@ -23,8 +23,8 @@ from relay import errors
 from relay.core.channels.presence_grace import away_s_for
 from relay.core.sessions.login import PendingLogin
 from relay.core.sessions.login_claim import NO_CLAIM, read_claim
-from relay.core.sessions.outbox import CONTROL, BufferedPeer
 from relay.core.sessions.rate_limit import ConnectionRateLimiter
+from relay.core.sessions.send_buffer import CONTROL, BufferedPeer
 from relay.core.sessions.session import NO_RESUME_BUFFER, Session
 from relay.interfaces import IConnection, IPeer
 from relay.util.scheduler import Job

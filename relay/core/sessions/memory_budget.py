@@ -15,7 +15,7 @@ from inspect import GEN_CLOSED, getgeneratorstate
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from relay.core.overload import OverloadAction
-from relay.core.sessions.outbox import BufferedPeer
+from relay.core.sessions.send_buffer import BufferedPeer
 from relay.core.sessions.session import NO_RESUME_BUFFER, Session
 from relay.dialects.base import PersistentSessionState
 from relay.wire import kinds

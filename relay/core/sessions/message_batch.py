@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from typing import TYPE_CHECKING, Final
 
-from relay.core.sessions.outbox import DROPPABLE, BufferedPeer
+from relay.core.sessions.send_buffer import DROPPABLE, BufferedPeer
 from relay.core.sessions.session import NO_RESUME_BUFFER, buffered_bytes
 from relay.errors import RelayError
 from relay.wire.contracts import BINARY_STREAM, WS_BINARY, WS_JSON

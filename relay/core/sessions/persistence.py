@@ -39,11 +39,11 @@ from relay.core.sessions.change_batch import ChangeBatch
 from relay.core.sessions.grant_records import GrantRecord, dump_reasons, dump_tokens
 from relay.core.sessions.identity_record import IdentityRecord
 from relay.core.sessions.local_writes import LocalSessionWrites
-from relay.core.sessions.outbox import LIMIT_EXEMPT
 from relay.core.sessions.positions import ChannelPositions
 from relay.core.sessions.record_repair import extract_infos
 from relay.core.sessions.redo_log import RedoLog, RedoStore
 from relay.core.sessions.restored_messages import RestoredMessages
+from relay.core.sessions.send_buffer import LIMIT_EXEMPT
 from relay.core.sessions.session import trim_resume_buffer
 from relay.core.sessions.spill import SpillFile
 from relay.core.sessions.undelivered import FILLER

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final, Protocol, TypeGuard
 from relay import errors
 from relay.core.authorization import allows_anything
 from relay.core.fastpath.extension import release
-from relay.core.sessions.outbox import CONTROL, LIMIT_EXEMPT, BufferedPeer
+from relay.core.sessions.send_buffer import CONTROL, LIMIT_EXEMPT, BufferedPeer
 from relay.core.sessions.spill import SpillFile, pop_oldest, spill_range
 from relay.core.sessions.stale_messages import PLACEHOLDER, replace_stale
 from relay.dialects.base import PersistentSessionState

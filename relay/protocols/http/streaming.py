@@ -20,7 +20,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.error import ConnectionDone
 from twisted.python.failure import Failure
 
-from relay.core.sessions.outbox import CONTROL
+from relay.core.sessions.send_buffer import CONTROL
 from relay.dialects.registry import DialectSpec
 from relay.http import origin
 from relay.http.message import TAKEN_OVER, Headers, HttpError, Request, Response
@@ -37,7 +37,7 @@ from relay.wire import kinds, upgrade
 from relay.wire.handshake import Goodbye, write
 
 if TYPE_CHECKING:
-    from relay.core.sessions.outbox import Outbox
+    from relay.core.sessions.send_buffer import SendBuffer
     from relay.dialects.base import DialectProtocol, SharedEncoding
     from relay.dialects.http_streaming import HttpStreamProtocol
 
@@ -53,7 +53,7 @@ class HttpStreamWriter(StreamOutput):
     adapter: HttpStreamProtocol
 
     def __init__(
-        self, adapter: DialectProtocol, outbox: Outbox, call_soon: Callable[[Callable[[], object]], object]
+        self, adapter: DialectProtocol, outbox: SendBuffer, call_soon: Callable[[Callable[[], object]], object]
     ) -> None:
         super().__init__(adapter, outbox)
         self.protocol: HttpStreamConnection | None = None

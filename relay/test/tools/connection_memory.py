@@ -22,7 +22,7 @@ from twisted.application.reactors import installReactor
 from zope.interface import implementer
 
 from relay.config import Limits, Listener, Slow, Timing
-from relay.core.sessions.outbox import Flusher
+from relay.core.sessions.send_buffer import Flusher
 from relay.errors import RelayError
 from relay.http.site import Site
 from relay.interfaces import IAdmission, IConnection, IPeer

@@ -19,7 +19,7 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 
 from relay.config import Http, Limits, Listener, Slow, Timing, Tls, WebSocket
-from relay.core.sessions.outbox import Flusher
+from relay.core.sessions.send_buffer import Flusher
 from relay.errors import ConfigError
 from relay.http.site import Route, Site
 from relay.protocols.listener import ListenerService, endpoint_with_defaults, endpoint_words

@@ -27,7 +27,7 @@ from relay.client.options import DATAGRAM_BUFFER_BYTES, ClientOptions, KcpSettin
 from relay.client.transports.kcp import KcpConnection
 from relay.config import Limits, Listener, Slow, Timing
 from relay.config.kcp import Kcp
-from relay.core.sessions.outbox import Flusher
+from relay.core.sessions.send_buffer import Flusher
 from relay.protocols.datagram.sockets import Address, DatagramSocket, bound_socket
 from relay.protocols.detection import ProtocolDetectorFactory
 from relay.protocols.kcp.endpoint import cipher_for, options_of

@@ -25,7 +25,7 @@ from twisted.internet.protocol import Protocol
 from relay.bench.certificates import make_certificate
 from relay.config import Limits, Listener, Slow, Timing, Tls
 from relay.config.quic import Quic
-from relay.core.sessions.outbox import Flusher
+from relay.core.sessions.send_buffer import Flusher
 from relay.protocols.datagram.sockets import DatagramSocket, bound_socket
 from relay.protocols.detection import ProtocolDetectorFactory
 from relay.protocols.listener_context import ListenerContext, host_of

@@ -8,8 +8,8 @@ from relay.config import ChannelHistory, ChannelRule, Config, Slow
 from relay.core import fan_out
 from relay.core.sessions.flush_backlog import FLUSHES_AT_ONCE_MAX, HALF_FULL_BYTES
 from relay.core.sessions.gap_fill import GapFill
-from relay.core.sessions.outbox import Outbox
 from relay.core.sessions.positions import ChannelPositions
+from relay.core.sessions.send_buffer import SendBuffer
 from relay.errors import RemoteProtocolError
 from relay.interfaces.records import Publication
 from relay.test.support.clusters.message_cluster import MessageCluster
@@ -137,7 +137,7 @@ class FlushWaitTests(SynchronousTestCase):
     def broadcast(self, size):
         frame = bytes(size)
         for _ in range(self.RECEIVERS):
-            Outbox(self.core.flusher, lambda data: None, Slow(), on_overflow=self.fail).send(frame)
+            SendBuffer(self.core.flusher, lambda data: None, Slow(), on_overflow=self.fail).send(frame)
         self.core.flusher.flush()
 
     def must_wait(self):

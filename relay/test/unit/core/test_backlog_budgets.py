@@ -7,7 +7,7 @@ from relay.config import Config, PushRule, Slow
 from relay.config.auth import EVERYTHING
 from relay.core.budgets import backlogs
 from relay.core.rpc import procedures, remote_calls
-from relay.core.sessions.outbox import LIMIT_EXEMPT, BufferedPeer, Outbox
+from relay.core.sessions.send_buffer import LIMIT_EXEMPT, BufferedPeer, SendBuffer
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.budgets import with_budget
 from relay.test.support.fixtures.core import FakePeer
@@ -26,7 +26,7 @@ class SlowPeer(FakePeer, BufferedPeer):
         super().__init__()
         self.overflows = []
         slow = Slow(queue_bytes_max=QUEUE_BYTES)
-        self.outbox = Outbox(flusher, lambda data: None, slow, lambda: self.overflows.append(True))
+        self.outbox = SendBuffer(flusher, lambda data: None, slow, lambda: self.overflows.append(True))
         self.outbox.pauseProducing()
 
     def send(self, frame, key=None, flags=0):

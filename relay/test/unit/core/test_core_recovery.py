@@ -9,7 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay import errors
 from relay.config import ChannelRule, Config, Timing
 from relay.config.history import ChannelHistory
-from relay.core.sessions.outbox import LIMIT_EXEMPT
+from relay.core.sessions.send_buffer import LIMIT_EXEMPT
 from relay.interfaces.records import HistoryResult
 from relay.test.support.fixtures.core import Core, FakeClient
 from relay.test.support.fixtures.history import core_with_history, offsets, outcome, publish, settle, subscribe

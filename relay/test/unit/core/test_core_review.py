@@ -13,7 +13,7 @@ from relay.config.auth import Permit
 from relay.core.hub import Hub
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
-from relay.core.sessions.outbox import Outbox
+from relay.core.sessions.send_buffer import SendBuffer
 from relay.core.sessions.session import Session
 from relay.test.support.fixtures.core import Core, FakeClient
 from relay.wire import kinds
@@ -91,7 +91,7 @@ class ResumeTests(SynchronousTestCase):
         core = Core()
         guest, _ = self.connect_resumable(core)
         written: list[bytes] = []
-        outbox = Outbox(core.flusher, written.append, core.config.slow, lambda: None)
+        outbox = SendBuffer(core.flusher, written.append, core.config.slow, lambda: None)
         peer = guest.peer
         peer.send = outbox.send  # type: ignore[method-assign]  # the real queue before the transport
         peer.unsent = outbox.unsent  # type: ignore[method-assign]
@@ -208,7 +208,9 @@ class ConversationTests(SynchronousTestCase):
         core = Core()
         guest = core.connect("slow")
         written: list[bytes] = []
-        outbox = Outbox(core.flusher, written.append, Slow(policy="drop_oldest", queue_bytes_max=1000), lambda: None)
+        outbox = SendBuffer(
+            core.flusher, written.append, Slow(policy="drop_oldest", queue_bytes_max=1000), lambda: None
+        )
         peer = guest.peer
         connection = guest.connection
         outbox.on_overflow = connection.on_overflow

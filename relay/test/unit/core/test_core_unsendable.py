@@ -10,7 +10,7 @@ from relay import errors
 from relay.app import Application, Reply
 from relay.config import ChannelRule, Config, Handlers, Limits, Slow
 from relay.config.history import ChannelHistory
-from relay.core.sessions.outbox import Flusher, Outbox
+from relay.core.sessions.send_buffer import Flusher, SendBuffer
 from relay.test.support.fixtures.core import Core, FakeClient
 from relay.wire import kinds
 from relay.wire.binary import decode_frame
@@ -168,7 +168,7 @@ class ConflationTests(SynchronousTestCase):
             ann.send(kinds.PUSH, "tick.a", b"%d" % number, user="bob", conflation_key="k")
         self.assertEqual(len(bob.peer.sent), 18)
 
-        outbox = Outbox(Flusher(lambda f: f()), lambda data: None, Slow(policy="latest"), lambda: None)
+        outbox = SendBuffer(Flusher(lambda f: f()), lambda data: None, Slow(policy="latest"), lambda: None)
         outbox.pauseProducing()
         for frame, key, flags in bob.peer.sent:
             outbox.send(frame, key, flags)

@@ -3,7 +3,7 @@
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.core.channels import replay_cache
-from relay.core.sessions.outbox import LIMIT_EXEMPT
+from relay.core.sessions.send_buffer import LIMIT_EXEMPT
 from relay.test.support.fixtures.history import core_with_history, offsets, publish, subscribe
 from relay.wire import kinds
 

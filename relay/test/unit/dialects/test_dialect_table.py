@@ -11,7 +11,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config, Listener, Slow
 from relay.config.listener import PROTOCOLS
-from relay.core.sessions.outbox import Flusher, Outbox, WriteThroughOutbox
+from relay.core.sessions.send_buffer import Flusher, SendBuffer, WriteThroughSendBuffer
 from relay.dialects import registry
 from relay.dialects.base import DialectProtocol, SharedEncoding
 from relay.dialects.inflight import InflightWindow
@@ -167,12 +167,12 @@ class SizePrefixProtocol(DialectProtocol):
 
 
 class OutputTests(SynchronousTestCase):
-    def outbox(self) -> tuple[Outbox, list[bytes], list[str]]:
+    def outbox(self) -> tuple[SendBuffer, list[bytes], list[str]]:
         """Return an outbox, and the lists that record its writes and overflows."""
         written: list[bytes] = []
         overflows: list[str] = []
         flusher = Flusher(lambda function: function())
-        return Outbox(flusher, written.append, Slow(), lambda: overflows.append("overflow")), written, overflows
+        return SendBuffer(flusher, written.append, Slow(), lambda: overflows.append("overflow")), written, overflows
 
     def make_protocol(self) -> SizePrefixProtocol:
         return SizePrefixProtocol(IPv4Address("TCP", "", 0))  # type: ignore[arg-type]
@@ -197,7 +197,7 @@ class OutputTests(SynchronousTestCase):
     def test_direct_writes_keep_order(self) -> None:
         written: list[bytes] = []
         flusher = Flusher(lambda function: function())
-        outbox = WriteThroughOutbox(flusher, written.append, Slow(), lambda: None)
+        outbox = WriteThroughSendBuffer(flusher, written.append, Slow(), lambda: None)
         output = StreamOutput(self.make_protocol(), outbox)
         output.write(b"1")
         outbox.pauseProducing()

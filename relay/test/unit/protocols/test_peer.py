@@ -11,7 +11,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
 from relay.config import Slow, Timing
-from relay.core.sessions.outbox import DROPPABLE
+from relay.core.sessions.send_buffer import DROPPABLE
 from relay.dialects.relay_v1 import JsonLines, WebSocketJson
 from relay.interfaces import IAdmission, IConnection, IPeer
 from relay.protocols.listener_context import PendingConnection

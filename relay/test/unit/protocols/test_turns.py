@@ -13,7 +13,7 @@ from relay.core.sessions.flush_backlog import (
     QUIETEST_FLUSHES,
     FlushBacklog,
 )
-from relay.core.sessions.outbox import DROPPABLE, JOIN_BYTES_MAX, Flusher, Outbox
+from relay.core.sessions.send_buffer import DROPPABLE, JOIN_BYTES_MAX, Flusher, SendBuffer
 from relay.protocols import input_backlog, stream
 from relay.reactor.read_queue import SETUP_ABANDONED_S, SETUP_STALE_S, Priority, ReadQueue
 from relay.test.support.fixtures.busy_clock import BusyClock
@@ -170,7 +170,7 @@ class PortionSizeTests(SynchronousTestCase):
 
     def stall_clients(self, count):
         for _ in range(count):
-            Outbox(self.core.hub.flusher, len, Slow(), on_overflow=self.fail).pauseProducing()
+            SendBuffer(self.core.hub.flusher, len, Slow(), on_overflow=self.fail).pauseProducing()
 
     def test_stalled_clients_make_portions_smaller(self):
         self.patch(input_backlog, "DELIVERIES_PER_TURN", 4000)
@@ -207,7 +207,7 @@ class LargeFlushTests(SynchronousTestCase):
         self.written = []
         self.frames = [b"broadcast"] * (2 * FLUSHES_AT_ONCE_MAX) + [b"a longer reply"]
         for frame in self.frames:
-            Outbox(flusher, self.written.append, Slow(), on_overflow=self.fail).send(frame)
+            SendBuffer(flusher, self.written.append, Slow(), on_overflow=self.fail).send(frame)
         self.clock.iterate()
 
     def test_reply_is_sent_in_the_first_iteration(self):
@@ -232,7 +232,7 @@ class OverloadedFlushTests(SynchronousTestCase):
         self.broadcast(b"first.")
 
     def build_outbox(self):
-        return Outbox(self.flusher, self.written.append, Slow(), on_overflow=self.fail)
+        return SendBuffer(self.flusher, self.written.append, Slow(), on_overflow=self.fail)
 
     def broadcast(self, frame):
         for outbox in self.busy:
@@ -290,9 +290,9 @@ class OverflowTests(SynchronousTestCase):
     def test_queue_without_anything_to_drop_is_not_scanned(self):
         overflows = []
         slow = Slow(queue_bytes_max=65_536)
-        outbox = Outbox(Flusher(lambda flush: None), self.fail, slow, partial(overflows.append, True))
-        self.patch(Outbox, "_policy", lambda outbox, flags: self.fail("a frame was examined"))
-        self.patch(Outbox, "_merge_skips", lambda outbox: self.fail("the queue was copied"))
+        outbox = SendBuffer(Flusher(lambda flush: None), self.fail, slow, partial(overflows.append, True))
+        self.patch(SendBuffer, "_policy", lambda outbox, flags: self.fail("a frame was examined"))
+        self.patch(SendBuffer, "_merge_skips", lambda outbox: self.fail("the queue was copied"))
         outbox.pauseProducing()
         for _ in range(100):
             outbox.send(bytes(1000), None, DROPPABLE)

@@ -24,9 +24,9 @@ Invariants:
 
 - ``queued_bytes`` is the total size of ``frames`` and ``held``.
 
-The reference implementation, with one write per send and no dropping, is ``PlainOutbox`` in
-``relay/test/unit/core/test_outbox.py``. If the transport coalesces writes itself, as relay's reactor does,
-``WriteThroughOutbox`` skips the first stage.
+The reference implementation, with one write per send and no dropping, is ``ReferenceBuffer`` in
+``relay/test/unit/core/test_send_buffer.py``. If the transport coalesces writes itself, as relay's reactor does,
+``WriteThroughSendBuffer`` skips the first stage.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ log = Logger(namespace="relay.core.sessions")
 JOIN_BYTES_MAX: Final = 65_536
 """Above this size, frames are flushed immediately. The transport writes this much in one system call."""
 ALIGNED_BYTES_MAX: Final = 4096
-"""The maximum number of bytes that ``AlignedOutbox`` joins into one write.
+"""The maximum number of bytes that ``AlignedSendBuffer`` joins into one write.
 
 This is the size of the read buffer in Go's WebSocket client, and it fits in one TLS record.
 """
@@ -108,22 +108,22 @@ HELD_FRAME_BYTES: Final = 72
 """The memory of a ``_HeldFrame`` and its place in the queue."""
 
 _NO_FRAMES: Final[list[bytes]] = []
-"""The frame list of every empty outbox. It must never be modified.
+"""The frame list of every empty buffer. It must never be modified.
 
 An empty list of its own would cost each delivery a cache miss.
 """
 
 
 class Flusher:
-    """Flushes, at the end of each reactor iteration, every outbox that was written to during it.
+    """Flushes, at the end of each reactor iteration, every buffer that was written to during it.
 
     Args:
         at_turn_end: Schedules a function for the end of the iteration, by a reactor hook or ``callLater(0, f)``.
         seconds: The clock for frame expiry. With the default, frames never expire.
-        backlog: Takes over the outboxes that are too many for one iteration. Without it, all are flushed at once.
+        backlog: Takes over the buffers that are too many for one iteration. Without it, all are flushed at once.
 
     Attributes:
-        dirty: The outboxes to flush. For speed, an outbox appends itself. It must then call ``schedule``, unless
+        dirty: The buffers to flush. For speed, a buffer appends itself. It must then call ``schedule``, unless
             ``scheduled`` is already true.
     """
 
@@ -140,9 +140,9 @@ class Flusher:
         self.backlog = backlog
         self.scheduled = False
         self._before_flush: dict[Callable[[], object], None] = {}
-        self.dirty: list[Outbox] = []
-        self.stalled: dict[Outbox, None] = {}
-        """The outboxes whose transport is paused."""
+        self.dirty: list[SendBuffer] = []
+        self.stalled: dict[SendBuffer, None] = {}
+        """The buffers whose transport is paused."""
 
     def schedule(self) -> None:
         """Schedule ``flush`` for the end of this reactor iteration."""
@@ -159,34 +159,34 @@ class Flusher:
             self.schedule()
 
     def flush(self) -> None:
-        """Flush the outboxes in ``dirty``, with one write each."""
+        """Flush the buffers in ``dirty``, with one write each."""
         while self._before_flush:
             function, _ = self._before_flush.popitem()
             try:
                 function()
-            except Exception:  # noqa: BLE001 - logged; the outboxes must still be flushed
-                log.failure("a call before flushing the outboxes failed")
+            except Exception:  # noqa: BLE001 - logged; the buffers must still be flushed
+                log.failure("a call before flushing the buffers failed")
 
         self.scheduled = False
         dirty = self.dirty
         self.dirty = []
         if len(dirty) > FLUSHES_AT_ONCE_OVERLOADED and self.backlog is not None:
             dirty = self.backlog.postpone_excess(dirty)
-        for outbox in dirty:
-            outbox.flush()
+        for buffer in dirty:
+            buffer.flush()
 
     def sweep(self, now: float) -> None:
-        """Report the outboxes of stalled peers as overflowed, so that the peers are disconnected.
+        """Report the buffers of stalled peers as overflowed, so that the peers are disconnected.
 
         A peer is stalled if at least ``stall_bytes`` are queued for it and it has made no progress for
         ``stalled_s_max``. Call this once a second.
         """
-        for outbox in list(self.stalled):
-            stalled_s = outbox.check_stalled_s(now)
-            if stalled_s > outbox.slow.stalled_s_max and outbox.queued_bytes >= outbox.stall_bytes:
-                outbox.overflow()
-            elif stalled_s >= BORROWER_STALLED_S_MAX and outbox.is_borrowing:
-                outbox.stop_borrowing()
+        for buffer in list(self.stalled):
+            stalled_s = buffer.check_stalled_s(now)
+            if stalled_s > buffer.slow.stalled_s_max and buffer.queued_bytes >= buffer.stall_bytes:
+                buffer.overflow()
+            elif stalled_s >= BORROWER_STALLED_S_MAX and buffer.is_borrowing:
+                buffer.stop_borrowing()
 
 
 class _HeldFrame:
@@ -202,7 +202,7 @@ class _HeldFrame:
 
 
 @implementer(IPushProducer)
-class Outbox:
+class SendBuffer:
     """Buffers the outgoing frames of one connection.
 
     Attributes:
@@ -268,7 +268,7 @@ class Outbox:
 
     @property
     def direct_write(self) -> Callable[[bytes], object] | None:
-        """A function that can be called instead of ``send`` while the outbox is not paused, or None."""
+        """A function that can be called instead of ``send`` while the buffer is not paused, or None."""
         return None
 
     def send(self, frame: bytes, key: str | None = None, flags: int = 0) -> None:
@@ -323,7 +323,7 @@ class Outbox:
         return now - self._progressed_s
 
     def memory_bytes(self) -> int:
-        """Estimate this outbox's share of the memory of the held frames."""
+        """Estimate this buffer's share of the memory of the held frames."""
         if not self._held:
             return 0
         frame_bytes = estimate_proportional_bytes(self._held, self.queued_bytes, attrgetter("frame"), len)
@@ -409,7 +409,7 @@ class Outbox:
         del stalled[self]
         self._progressed_s = None
 
-        # The outbox stays paused meanwhile, so that a frame that is sent during a write cannot overtake the held ones.
+        # The buffer stays paused meanwhile, so that a frame that is sent during a write cannot overtake the held ones.
         while self._held and self not in stalled:
             self._write_held()
         if self._held or self._write is None:
@@ -504,7 +504,7 @@ class Outbox:
         exempt.
 
         Frames are dropped until the queue is at most 7/8 full, so that a consistently slow peer causes only occasional
-        scans. Unreliable frames whose policy is to disconnect are dropped only if the outbox cannot borrow.
+        scans. Unreliable frames whose policy is to disconnect are dropped only if the buffer cannot borrow.
         """
         assert self._held is not None
         target_bytes = self.slow.queue_bytes_max - self.slow.queue_bytes_max // 8
@@ -575,8 +575,8 @@ class Outbox:
         self._write(b"".join(frames))
 
 
-class WriteThroughOutbox(Outbox):
-    """An outbox that writes each frame immediately, for transports that coalesce writes themselves.
+class WriteThroughSendBuffer(SendBuffer):
+    """A buffer that writes each frame immediately, for transports that coalesce writes themselves.
 
     This saves 0.3 us when a frame is the only one in its reactor iteration.
     """
@@ -585,7 +585,7 @@ class WriteThroughOutbox(Outbox):
 
     @property
     def direct_write(self) -> Callable[[bytes], object] | None:
-        """The transport's write function, which can be called directly while the outbox is not paused."""
+        """The transport's write function, which can be called directly while the buffer is not paused."""
         return self._write
 
     def send(self, frame: bytes, key: str | None = None, flags: int = 0) -> None:
@@ -593,13 +593,13 @@ class WriteThroughOutbox(Outbox):
         if self.paused:
             self._hold(frame, key, flags)
         else:
-            self._write(frame)  # type: ignore[misc]  # an outbox without a transport is always paused
+            self._write(frame)  # type: ignore[misc]  # a buffer without a transport is always paused
 
 
-class AlignedOutbox(Outbox):
-    """An outbox for TLS clients that expect a single read to return a whole frame.
+class AlignedSendBuffer(SendBuffer):
+    """A buffer for TLS clients that expect a single read to return a whole frame.
 
-    TLS starts a new record with each write, and cuts a longer write at arbitrary places. This outbox therefore joins
+    TLS starts a new record with each write, and cuts a longer write at arbitrary places. This buffer therefore joins
     only as many frames as fit in ``ALIGNED_BYTES_MAX``, and writes a larger frame on its own.
     """
 
@@ -628,7 +628,7 @@ class AlignedOutbox(Outbox):
 
 
 class BufferedPeer:
-    """Base class for peers (``IPeer``) that send through an outbox. The C fast path reads its attributes.
+    """Base class for peers (``IPeer``) that send through a buffer. The C fast path reads its attributes.
 
     While ``outbox`` is not paused, ``send`` accepts several concatenated frames, except on third-party protocols.
     ``ended`` is "" until the peer is closed.
@@ -637,7 +637,7 @@ class BufferedPeer:
     __slots__ = ("encode", "encoding", "ended", "outbox", "send")
 
     ended: str
-    outbox: Outbox
+    outbox: SendBuffer
 
     def memory_bytes(self) -> int:
         """Estimate the memory of the output that has not left the process."""

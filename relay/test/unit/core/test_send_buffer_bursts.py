@@ -8,14 +8,14 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Slow
 from relay.config.loader.load import read
-from relay.core.sessions.outbox import (
+from relay.core.sessions.send_buffer import (
     BORROWER_STALLED_S_MAX,
     CONTROL,
     DROPPABLE,
     JOIN_BYTES_MAX,
     LOSSY,
     Flusher,
-    Outbox,
+    SendBuffer,
 )
 
 FRAME = bytes(JOIN_BYTES_MAX)
@@ -28,7 +28,7 @@ class BurstTests(SynchronousTestCase):
         self.written = []
         self.has_overflowed = False
         self.flusher = Flusher(lambda function: None)
-        self.outbox = Outbox(self.flusher, self.write, slow, self.overflow)
+        self.outbox = SendBuffer(self.flusher, self.write, slow, self.overflow)
         self.outbox.pauseProducing()
         for _ in range(mib * FRAMES_PER_MIB):
             self.outbox.send(FRAME, None, flags)

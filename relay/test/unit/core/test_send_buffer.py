@@ -1,4 +1,4 @@
-"""Tests for write coalescing and slow clients (``relay.core.sessions.outbox``)."""
+"""Tests for write coalescing and slow clients (``relay.core.sessions.send_buffer``)."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
 from relay.config import Slow
-from relay.core.sessions.outbox import (
+from relay.core.sessions.send_buffer import (
     CONTROL,
     DROP_OLDEST,
     DROPPABLE,
@@ -21,12 +21,12 @@ from relay.core.sessions.outbox import (
     LATEST,
     LIMIT_EXEMPT,
     Flusher,
-    Outbox,
-    WriteThroughOutbox,
+    SendBuffer,
+    WriteThroughSendBuffer,
 )
 
 
-class ReferenceOutbox:
+class ReferenceBuffer:
     """The reference implementation, which writes every frame at once and drops nothing."""
 
     def __init__(self) -> None:
@@ -49,8 +49,8 @@ class Turn:
 
 
 def outbox(
-    policy: str = "disconnect", queue_bytes_max: int = 1000, kind: type[Outbox] = Outbox
-) -> tuple[Outbox, Turn, list[bytes], list[str]]:
+    policy: str = "disconnect", queue_bytes_max: int = 1000, kind: type[SendBuffer] = SendBuffer
+) -> tuple[SendBuffer, Turn, list[bytes], list[str]]:
     """Return an outbox, its reactor iteration, a list of its writes and a list of its overflows."""
     turn = Turn()
     written: list[bytes] = []
@@ -93,7 +93,7 @@ class CoalescedWriteTests(SynchronousTestCase):
     @settings(max_examples=150)
     def test_bytes_match_reference(self, steps):
         box, turn, written, _ = outbox(queue_bytes_max=1 << 20)
-        plain = ReferenceOutbox()
+        plain = ReferenceBuffer()
         for step in steps:
             if step == "turn":
                 turn.end()
@@ -113,14 +113,14 @@ class CoalescedWriteTests(SynchronousTestCase):
 
 class ImmediateWriteTests(SynchronousTestCase):
     def test_frames_are_written_immediately(self):
-        box, turn, written, _ = outbox(kind=WriteThroughOutbox)
+        box, turn, written, _ = outbox(kind=WriteThroughSendBuffer)
         box.send(b"a")
         box.send(b"b")
         self.assertEqual((written, turn.waiting, box.queued_bytes), ([b"a", b"b"], [], 0))
 
     def test_frames_after_close_are_dropped(self):
-        for end in (WriteThroughOutbox.close, WriteThroughOutbox.stopProducing):
-            box, _, written, _ = outbox(kind=WriteThroughOutbox)
+        for end in (WriteThroughSendBuffer.close, WriteThroughSendBuffer.stopProducing):
+            box, _, written, _ = outbox(kind=WriteThroughSendBuffer)
             box.send(b"a")
             end(box)
             box.send(b"b")
@@ -142,7 +142,7 @@ class ImmediateWriteTests(SynchronousTestCase):
     )
     @settings(max_examples=200)
     def test_behaviour_matches_coalescing_outbox(self, policy, steps):
-        twins = [outbox(policy, 200, kind) for kind in (Outbox, WriteThroughOutbox)]
+        twins = [outbox(policy, 200, kind) for kind in (SendBuffer, WriteThroughSendBuffer)]
         for step in steps:
             for box, turn, _, _ in twins:
                 if step in ("pause", "lost"):
@@ -346,7 +346,7 @@ class SlowPeerTests(SynchronousTestCase):
         box.pauseProducing()
         while not overflows:
             box.send(b"x" * 100, None, DROPPABLE)
-        self.patch(Outbox, "_drop_oldest", lambda *_: self.fail("looked at again"))
+        self.patch(SendBuffer, "_drop_oldest", lambda *_: self.fail("looked at again"))
         box.send(b"y", None, DROPPABLE)
         self.assertEqual(overflows, ["overflow"])
 
