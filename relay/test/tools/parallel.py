@@ -6,6 +6,7 @@ because one result that is too large for its worker protocol kills the worker an
 
 import argparse
 import collections
+import contextlib
 import dataclasses
 import os
 import shutil
@@ -17,11 +18,12 @@ import textwrap
 import time
 from pathlib import Path
 
+from relay.test.support.servers import forking
 from relay.test.tools import schedule
 from relay.test.tools.descendants import adopt_orphans, stop_descendants
 from relay.test.tools.discovery import UnknownTestError, resolve, short_name, split_name
 from relay.test.tools.report import Results
-from relay.test.tools.suites import suite_modules
+from relay.test.tools.suites import needs_real_starts, suite_modules
 
 DESCRIPTION = """\
 Runs ruff, mypy and the self-contained tests. bin/test-extended and bin/test-weekly
@@ -84,6 +86,7 @@ class Job:
         directory: Where its output and logs go.
         is_check: Whether the exit status is its only result.
         live: Whether it writes to the runner's own output instead of a file.
+        may_fork: Whether its nodes may come from the fork servers.
     """
 
     label: str
@@ -91,14 +94,20 @@ class Job:
     directory: Path
     is_check: bool = False
     live: bool = False
+    may_fork: bool = False
 
-    def start(self):
+    def start(self, fork_servers=None):
         """Start the process and return its pid. The caller has to wait for it, and then call ``finish``."""
         self.directory.mkdir()
         self.started = time.monotonic()
+        variables = fork_servers.environment if self.may_fork else {forking.VARIABLE: ""}
         with (self.directory / "output").open("wb") as output:
             self.process = subprocess.Popen(
-                self.command, stdin=subprocess.DEVNULL, stdout=None if self.live else output, stderr=subprocess.STDOUT
+                self.command,
+                env=os.environ | variables,
+                stdin=subprocess.DEVNULL,
+                stdout=None if self.live else output,
+                stderr=subprocess.STDOUT,
             )
         return self.process.pid
 
@@ -127,16 +136,17 @@ def batch_job(names, directory, trial_options=(), live=False):
         *trial_options,
         *names,
     ]
-    return Job(" ".join(map(short_name, names)), command, directory, live=live)
+    may_fork = not any(map(needs_real_starts, names))
+    return Job(" ".join(map(short_name, names)), command, directory, live=live, may_fork=may_fork)
 
 
-def run_jobs(jobs, limit, results):
+def run_jobs(jobs, limit, results, fork_servers):
     """Run ``jobs`` in order, at most ``limit`` at a time, and add each one's outcome to ``results``."""
     waiting, running = collections.deque(jobs), {}
     while waiting or running:
         while waiting and len(running) < limit:
             job = waiting.popleft()
-            running[job.start()] = job
+            running[job.start(fork_servers)] = job
         pid, status = os.wait()
         job = running.pop(pid, None)
         if job is None:
@@ -171,7 +181,8 @@ def plan(options, scratch):
     if not is_suite and all(len(resolve(name, options.cwd)) == 1 for name in names):
         return [batch_job(selected, scratch / "1", options.trial, live=True)]
     durations = schedule.load_durations()
-    batches = schedule.make_batches({name: schedule.estimate(name, durations) for name in selected}, options.jobs)
+    seconds = {name: schedule.estimate(name, durations) for name in selected}
+    batches = schedule.make_batches(seconds, options.jobs, kind_of=needs_real_starts)
     return jobs + [batch_job(batch, scratch / str(number), options.trial) for number, batch in enumerate(batches, 1)]
 
 
@@ -209,6 +220,9 @@ def parse_arguments(argv):
     parser.add_argument("names", nargs="*", metavar="name")
     parser.add_argument("-j", "--jobs", type=job_count, default=jobs, help="processes at a time (default: %(default)s)")
     parser.add_argument("--record", action="store_true", help="save each module's time in tools/durations.tsv")
+    parser.add_argument(
+        "--real-starts", action="store_true", help="start every node in a new interpreter, not by forking"
+    )
     parser.set_defaults(suite="quick")
     for suite in ("extended", "weekly"):
         parser.add_argument(f"--{suite}", action="store_const", dest="suite", const=suite, help=argparse.SUPPRESS)
@@ -245,7 +259,9 @@ def main():
             # Under nohup, SIGHUP is ignored and has to stay that way.
             if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
                 signal.signal(number, _interrupt)
-        run_jobs(jobs, options.jobs, results)
+        server_count = 0 if options.real_starts or options.suite == "weekly" else forking.SERVER_COUNT
+        with contextlib.closing(forking.ForkServers(scratch, server_count)) as fork_servers:
+            run_jobs(jobs, options.jobs, results, fork_servers)
     except Interrupted as interrupted:
         stopped_by = signal.Signals(interrupted.args[0])
         results.failed.append(f"the run was interrupted by {stopped_by.name}")

@@ -22,6 +22,7 @@ from pathlib import Path
 from twisted.application.reactors import getReactorTypes
 from twisted.scripts import trial
 
+from relay.test.support.servers.forking import ForkedProcess
 from relay.test.tools.discovery import UnknownTestError, qualified, split_name
 
 HANG_S_DEFAULT = "1200"
@@ -68,7 +69,7 @@ class Results:
 
 def _clocks():
     """Return the wall time, and the CPU time of this process and the children that it has waited for."""
-    return time.monotonic(), sum(os.times()[:4])
+    return time.monotonic(), sum(os.times()[:4]) + ForkedProcess.total_cpu_s
 
 
 def _restart_watchdog():

@@ -40,21 +40,24 @@ def estimate(name, durations):
     return IMPORT_S + durations.get(split_name(name)[0], [default])[0]
 
 
-def make_batches(seconds, jobs):
+def make_batches(seconds, jobs, kind_of=lambda name: None):
     """Divide names into batches, in the order in which they should start.
 
     Batches shrink as less work remains, so that all ``jobs`` processes finish at about the same time.
 
     Args:
         seconds: The expected duration of each name.
+        kind_of: Names share a batch only if this function returns the same for them.
     """
     remaining = sum(seconds.values())
-    batches, room = [], 0.0
+    batches, open_batches, room = [], {}, {}
     for name in sorted(seconds, key=lambda name: (-seconds[name], name)):
-        if not batches or seconds[name] > room:
-            batches.append([])
-            room = min(max(remaining / (2 * jobs), BATCH_S_MIN), BATCH_S_MAX)
-        batches[-1].append(name)
-        room -= seconds[name]
+        kind = kind_of(name)
+        if kind not in open_batches or seconds[name] > room[kind]:
+            open_batches[kind] = []
+            batches.append(open_batches[kind])
+            room[kind] = min(max(remaining / (2 * jobs), BATCH_S_MIN), BATCH_S_MAX)
+        open_batches[kind].append(name)
+        room[kind] -= seconds[name]
         remaining -= seconds[name]
     return batches

@@ -4,7 +4,7 @@ The extended suite is defined as everything else, so no module can be missed by 
 """
 
 from relay.test.support.paths import TESTS
-from relay.test.tools.discovery import find_test_files, module_name
+from relay.test.tools.discovery import find_test_files, module_name, split_name
 
 QUICK_DIRECTORIES = ("unit", "integration", "project")
 EXTENDED_MODULES = frozenset(
@@ -40,6 +40,7 @@ EXTENDED_MODULES = frozenset(
         "test_expose_forever",
         "test_file_transfers",
         "test_finding_services",
+        "test_forking",
         "test_generated_results",
         "test_graceful_restart",
         "test_graceful_stop",
@@ -135,6 +136,32 @@ WEEKLY_MODULES = frozenset(
     )
 )
 """The slow modules whose subjects few changes affect. Leaving them out keeps ``.ci/run`` under 40 minutes."""
+REAL_START_MODULES = frozenset(
+    (
+        # Starting, restarting and ending the process:
+        "test_cli_run",
+        "test_endings",
+        "test_graceful_restart",
+        "test_restart_application",
+        "test_service_manager",
+        "test_start",
+        # Imports and packaging:
+        "test_packaging",
+        "test_plugin_libraries",
+        "test_protocol_integration",
+        # The growth of a node's memory:
+        "test_dialect_garbage",
+        "test_memory_budget_nodes",
+        "test_neighbours",
+    )
+)
+"""The modules whose nodes are never forked; see ``support/servers/fork_server.py``. Nor are the weekly suite's."""
+
+
+def needs_real_starts(name):
+    """Return whether the test or module with this dotted name starts each node in a new interpreter."""
+    stem = split_name(name)[0]
+    return stem in REAL_START_MODULES or stem in WEEKLY_MODULES
 
 
 def suite_of(path):

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import IO, Any, ClassVar
 
 from relay.test.support import polling
+from relay.test.support.servers import forking
 from relay.testing import _process
 from relay.testing.server import LOG_TAIL_BYTES
 
@@ -41,7 +42,7 @@ class ServerProcess:
         self._name = name
         self.folder = folder or Path(tempfile.mkdtemp(prefix=f"relay-{name}-"))
         self.log_file = self.folder / "output"
-        self.process: subprocess.Popen[bytes] | None = None
+        self.process: subprocess.Popen[bytes] | forking.ForkedProcess | None = None
 
     @property
     def log(self) -> str:
@@ -72,9 +73,11 @@ class ServerProcess:
         if failure is not None:
             raise RuntimeError(f"the {self._name} did not start: it {failure}:\n{self.log[-LOG_TAIL_BYTES:]}")
 
-    def _run(self, command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
+    def _run(self, command: Sequence[str], **options: Any) -> subprocess.Popen[bytes] | forking.ForkedProcess:
         with self._open_log() as log:
-            return _process.spawn(command, log, cwd=self.folder, **options)
+            can_fork = options.keys() == {"env"}
+            forked = forking.fork(command, log, log, self.folder, **options) if can_fork else None
+            return forked or _process.spawn(command, log, cwd=self.folder, **options)
 
     def _open_log(self) -> IO[bytes]:
         return self.log_file.open("ab")

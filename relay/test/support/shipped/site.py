@@ -3,7 +3,6 @@
 import collections
 import re
 import shutil
-import subprocess
 import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
@@ -14,6 +13,7 @@ from relay.config.loader.load import load
 from relay.node.process.banner import local_address
 from relay.test.support.deployment import RELAY
 from relay.test.support.paths import DEPLOY, EXAMPLES, ROOT
+from relay.test.support.servers import forking
 from relay.test.support.servers.node_process import inherited
 from relay.test.support.servers.redis_process import RedisProcess
 from relay.test.support.servers.server_process import ServerProcess, is_listening
@@ -139,6 +139,6 @@ class Node(ServerProcess):
 
 
 def run(command, directory, environment):
-    result = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, timeout=300)
+    result = forking.run(command, cwd=directory, env=environment, timeout=300)
     assert result.returncode == 0, f"{command}:\n{result.stdout}{result.stderr}"
     return result.stdout
