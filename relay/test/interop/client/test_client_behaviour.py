@@ -254,5 +254,5 @@ class ChannelTests(SynchronousTestCase):
         for number in range(3):
             await app.observer.publish(app.name, number)
         await app.connect()
-        self.assertIs(await app.run("subscribe", name=app.name, from_start=True), True)
+        self.assertIs(await app.run("subscribe", name=app.name, replay="since"), True)
         await app.until(lambda: app.events["event"] == [0, 1, 2])

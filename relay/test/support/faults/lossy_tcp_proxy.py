@@ -1,13 +1,15 @@
 """A TCP proxy that simulates a bad network by discarding data and resetting connections, or by going offline.
 
 It runs on the caller's asyncio loop. ``break_one`` makes one connection discard some bytes in each direction, which the
-senders believe were sent, and then resets both ends.
+senders believe were sent, and then resets both ends. A link's valves hold its data back without telling either end,
+which makes it half open.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import socket
 import struct
 from collections.abc import Callable, Iterable
@@ -19,6 +21,33 @@ SWALLOW_S: Final = 0.5
 RESET: Final = struct.pack("ii", 1, 0)  # SO_LINGER on, 0 s: closing sends a reset
 
 
+class Valve:
+    """Holds back the data in one direction of a link, and also the end of that data.
+
+    Attributes:
+        is_holding: Whether something is waiting to pass.
+    """
+
+    def __init__(self) -> None:
+        self.is_holding = False
+        self._allowance = math.inf
+        self._changed = asyncio.Event()
+
+    def allow(self, chunks: float = math.inf) -> None:
+        """Let this many further chunks pass. A chunk is the result of one read."""
+        self._allowance = chunks
+        self.is_holding = self.is_holding and not chunks
+        self._changed.set()
+
+    async def admit(self) -> None:
+        """Wait until one chunk may pass."""
+        while not self._allowance:
+            self.is_holding = True
+            self._changed.clear()
+            await self._changed.wait()
+        self._allowance -= 1
+
+
 class Link:
     """One proxied connection. ``swallow`` is the number of bytes per direction to discard before the reset."""
 
@@ -28,6 +57,8 @@ class Link:
         self.breaking = False
         self.swallow = 0
         self.swallowed = 0
+        self.to_near = Valve()
+        self.to_far = Valve()
 
     def reset(self) -> None:
         """Reset both ends immediately."""
@@ -36,6 +67,12 @@ class Link:
             if sock is not None and sock.fileno() >= 0:
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
             writer.transport.abort()
+        self.flow()
+
+    def flow(self) -> None:
+        """Open both valves."""
+        self.to_near.allow()
+        self.to_far.allow()
 
 
 class BadNetwork:
@@ -86,6 +123,10 @@ class BadNetwork:
         """Open a connection to the target, or raise ``OSError``."""
         return await asyncio.open_connection(*self.target)
 
+    def create_link(self, near: asyncio.StreamWriter, far: asyncio.StreamWriter) -> Link:
+        """Return the link for a new connection. A subclass can set its valves before any data passes."""
+        return Link(near, far)
+
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None
@@ -99,7 +140,7 @@ class BadNetwork:
         except OSError:
             writer.transport.abort()
             return
-        link = Link(writer, far_writer)
+        link = self.create_link(writer, far_writer)
         self.links.add(link)
         try:
             await asyncio.gather(self._pump(link, reader, far_writer), self._pump(link, far_reader, writer))
@@ -112,8 +153,10 @@ class BadNetwork:
 
     async def _pump(self, link: Link, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         lost = 0
+        valve = link.to_near if writer is link.near else link.to_far
         try:
             while data := await reader.read(READ_BYTES):
+                await valve.admit()
                 if link.breaking:
                     lost += len(data)
                     self.lost_bytes += len(data)
@@ -126,9 +169,11 @@ class BadNetwork:
                 else:
                     writer.write(data)
                     await writer.drain()
+            await valve.admit()
             if not (link.breaking or writer.is_closing()) and writer.can_write_eof():
                 writer.write_eof()
         except OSError:
+            await valve.admit()
             link.reset()
 
 

@@ -5,28 +5,21 @@ import atexit
 import contextlib
 import functools
 import itertools
-import json
 import math
-import os
-import subprocess
-import sys
 import time
 import traceback
 import uuid
 from collections import defaultdict
-from pathlib import Path
 
 import jwt
 
 from relay import errors
 from relay.client import connect
+from relay.test.interop.client.behaviour.driver_process import CURRENT_SOURCES, DriverProcess, driver_command
 from relay.test.support.faults.lossy_tcp_proxy import BadNetwork
-from relay.test.support.paths import PACKAGE, ROOT
 from relay.test.support.polling import until
-from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import NodeProcess
 
-HERE = Path(__file__).resolve().parent
 SECRET = "a secret for the behaviour tests, 32 bytes or more"
 WAIT_S = 30
 CONNECT_TIMEOUT_MS = 10_000
@@ -48,28 +41,14 @@ def node():
     return process.start()
 
 
-@functools.cache
-def driver_command(language):
-    if language == "python":
-        return [sys.executable, "-m", f"{__package__}.driver"]
-    if language == "javascript":
-        modules = (PACKAGE / "client" / "browser").as_uri()
-        return [require("node"), "--experimental-websocket", "--no-warnings", HERE / "driver.mjs", modules]
-
-    program = node().folder / "go-driver"
-    build = [require("go-1.23", "checkout"), "build", "-o", program, HERE / "driver.go"]
-    subprocess.run(build, cwd=ROOT / "clients" / "go", env={**os.environ, "GOWORK": "off"}, check=True, timeout=600)
-    return [program]
-
-
-def sign(user, lifetime_s=600, channel=None):
+def sign(user, lifetime_s=600, channel=None, **overrides):
     """Return a login token that allows everything, or a subscription token for ``channel``."""
     claims = {"sub": user, "exp": math.ceil(time.time()) + lifetime_s}
     if channel is None:
         claims["permissions"] = {action: ["**"] for action in ACTIONS}
     else:
         claims["channel"] = channel
-    return jwt.encode(claims, SECRET)
+    return jwt.encode(claims | overrides, SECRET)
 
 
 def unique_name():
@@ -147,31 +126,23 @@ class Application:
         stack.push_async_callback(self.network.stop)
         self.observer = await stack.enter_async_context(await connect_observer())
 
-        log = stack.enter_context((node().folder / f"{self.name}.log").open("w"))
-        self._process = await asyncio.create_subprocess_exec(
-            *driver_command(language), stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log
-        )
-        self._reader = asyncio.create_task(self._read())
-        stack.push_async_callback(self._stop)
+        self._driver = await stack.enter_async_context(DriverProcess(language))
+        self._driver.receivers[self.name] = self._receive
+        stack.callback(self._check_unhandled)
 
-    async def _read(self):
-        async for text in self._process.stdout:
-            line = json.loads(text)
-            if "event" in line:
-                self.events[line["event"]].append(line.get("value"))
-            else:
-                self._responses[line["id"]] = line
+    def _check_unhandled(self):
+        assert not self._driver.unhandled, self._driver.unhandled
 
-    async def _stop(self):
-        if self._process.returncode is None:
-            self._process.kill()
-        await self._process.wait()
-        await self._reader
+    def _receive(self, line):
+        if "event" in line:
+            self.events[line["event"]].append(line.get("value"))
+        else:
+            self._responses[line["id"]] = line
 
     def run(self, op, **arguments):
         """Send a command now, and return a task for its result."""
         number = next(self._ids)
-        self._process.stdin.write(json.dumps({"id": number, "op": op, **arguments}).encode() + b"\n")
+        self._driver.send(app=self.name, id=number, op=op, **arguments)
         return asyncio.create_task(self._result(number))
 
     async def _result(self, number):
@@ -190,8 +161,7 @@ class Application:
 
     async def until(self, condition):
         def describe():
-            log = (node().folder / f"{self.name}.log").read_text()
-            return f"a condition; the driver emitted {dict(self.events)} and logged {log[-2000:]}"
+            return f"a condition; the driver emitted {dict(self.events)} and logged {self._driver.log}"
 
         return await until(condition, describe, timeout_s=WAIT_S, interval_s=0.05)
 
@@ -240,7 +210,7 @@ def in_clients(*languages, variants=()):
 
         def test_method(test):
             for language in languages:
-                driver_command(language)  # This skips the test if a toolchain is missing.
+                driver_command(language, CURRENT_SOURCES)  # This skips the test if a toolchain is missing.
             failures = asyncio.run(run_all(test))
             if failures:
                 test.fail(failures)
