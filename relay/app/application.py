@@ -195,9 +195,17 @@ class Application:
 
     def type_warnings(self) -> list[str]:
         """Return a warning for each annotation of the application's handlers that relay cannot honour."""
+        return sorted({text for method in self._plugin_methods() for text in method.type_warnings()})
+
+    def parameter_types(self) -> list[tuple[str, Any]]:
+        """Return the handler's name and the annotation for each parameter that the application's callers fill."""
+        methods = self._plugin_methods()
+        return [(method.where, each.annotation) for method in methods for each in method.arguments.parameters]
+
+    def _plugin_methods(self) -> list[Method]:
         routes = [*self._routes.values(), *self._unknown_routes.values()]
         methods = {method for route in routes for method in (route.puller, route.pusher) if method is not None}
-        return sorted({text for method in methods if method.label[0] != "$" for text in method.type_warnings()})
+        return [method for method in methods if method.label[0] != "$"]
 
     def names_of(self, plugin: str) -> set[str]:
         """Return the names for which a plugin handles calls or pushes. An ``@unknown`` handler has a pattern."""

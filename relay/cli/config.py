@@ -42,6 +42,7 @@ def check(file: str, as_json: bool, connect: bool) -> int:
 
     This also reads certificates, imports plugins and rooms, and tests directories and ports. Some problems, such as a
     port in use, may no longer exist when the node starts. Those are reported as notes instead of errors.
+    If the application uses pydantic, the plugins' routes() are called, to check their models.
     If FILE does not have the newest defaults_version, the settings that it would change are listed too. With --json,
     they are in "newer_defaults".
 
@@ -51,7 +52,7 @@ def check(file: str, as_json: bool, connect: bool) -> int:
     """
     from relay.cli.config_check import examine
 
-    problems, notes = examine(file, os.environ, connect)
+    problems, notes = examine(file, os.environ, connect, checks_models=True)
     newer_defaults = {} if problems else config_load.changes_in_newest_defaults(file, os.environ)
     if as_json:
         report: dict[str, object] = {"valid": not problems, "problems": problems}

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Mapping
-from contextlib import redirect_stdout
+from contextlib import redirect_stdout, suppress
 from functools import partial
 from typing import Any
 
@@ -27,6 +27,7 @@ from relay.node.checks.common import MissingResource
 from relay.node.checks.components import is_classname
 from relay.node.checks.config import problems
 from relay.node.checks.config_sources import code_overlaps
+from relay.node.checks.costly_models import costly_model_warnings
 from relay.node.checks.declarations import declaration_warnings
 from relay.node.checks.missing_access import omitted_permission_warnings
 from relay.node.checks.plugin_settings import located_settings_problems
@@ -34,18 +35,23 @@ from relay.node.checks.preflight import check_ports, unwritable_directories
 from relay.node.checks.rooms import check_checkpoints
 from relay.node.checks.singletons import singleton_problems
 from relay.node.checks.warnings import notes
+from relay.node.offline_handlers import parameter_types
 from relay.node.plugins import add_config_directory_to_path, import_attribute, load_plugins
 from relay.node.process.directories import visit_working_directory
 
 
 def examine(
-    file: str, environ: Mapping[str, str], connect: bool = False, requires_rooms: bool = False
+    file: str,
+    environ: Mapping[str, str],
+    connect: bool = False,
+    requires_rooms: bool = False,
+    checks_models: bool = False,
 ) -> tuple[list[str], list[str]]:
     """Return the configuration's errors and notes.
 
     Notes are warnings. They are collected only if the file itself has no errors, and only then does ``connect`` try
     the servers that it names. A room's module that cannot be imported is only a note, since the game may be installed
-    on the nodes alone, unless ``requires_rooms`` is true.
+    on the nodes alone, unless ``requires_rooms`` is true. ``checks_models`` allows calling the plugins' ``routes``.
     """
     try:
         config, errors, bad_paths, source = review(file, environ)
@@ -77,6 +83,8 @@ def examine(
     warnings += [message for message, _ in notes(config)]
     warnings += omitted_permission_warnings(config, settings_left_to_version(file, environ))
     warnings += declaration_warnings(plugins, sys.modules.keys() - earlier_modules)
+    if checks_models and "pydantic" in sys.modules:
+        warnings += _model_warnings(config, plugins)
     warnings += [*directory_warnings, *check_ports(config)]
     if not connect:
         return [], warnings
@@ -114,6 +122,22 @@ def find_import_conflicts(text: str) -> list[str]:
 def _without_side_effects(errors: list[str], bad_paths: list[Path]) -> list[str]:
     """Drop the errors that are only consequences of an invalid setting that was replaced by its default."""
     return [error for error in errors if not any(is_caused_by_placeholder(error, path) for path in bad_paths)]
+
+
+def _model_warnings(config: Config, plugins: list[Any]) -> list[str]:
+    """Return the warnings about costly pydantic models that the node would log at its start."""
+    warnings = []
+    types: list[tuple[str, Any]] = []
+    with visit_working_directory(config), redirect_stdout(sys.stderr):
+        for plugin in plugins:
+            try:
+                types += parameter_types(plugin, config)
+            except ConfigError as error:  # Its ``routes`` may need something that only the node has.
+                warnings.append(f"the models of the plugin {plugin.name} were not checked: {error}")
+        for reference in config.rooms.classes:
+            with suppress(ConfigError):  # A missing module already has its note.
+                types += RoomTypes([import_attribute(reference, "rooms.classes")]).parameter_types()
+    return warnings + costly_model_warnings(config.handlers, types)
 
 
 def _import_application(config: Config, file: str) -> tuple[list[Any], list[str], list[str], list[str]]:

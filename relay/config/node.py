@@ -154,6 +154,13 @@ class Handlers(Section, frozen=True, kw_only=True):
     keep_empty_text: Annotated[
         bool, Meta(description="an empty text reaches a handler's only parameter, instead of selecting its default")
     ] = False
+    costly_body_bytes_max: Annotated[
+        Positive | None,
+        Meta(
+            description="largest value that is validated with a pydantic model whose refusal can exhaust the memory; "
+            "it also limits the depth. See docs/reference/typed-values.md"
+        ),
+    ] = None
     working_directory: Annotated[
         str,
         Meta(

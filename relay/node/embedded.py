@@ -32,6 +32,7 @@ from relay.node.admin import AdminService
 from relay.node.admission import AdmissionService
 from relay.node.assembly import service_classes
 from relay.node.checks.config import check, problems
+from relay.node.checks.costly_models import costly_model_warnings
 from relay.node.checks.declarations import declaration_warnings
 from relay.node.checks.plugin_settings import located_settings_problems
 from relay.node.checks.warnings import log_guard_warnings, log_yaml_warnings
@@ -335,7 +336,9 @@ class RelayService(MultiService):
             self.parts = parts
             loaded_modules = sys.modules.keys() - earlier_modules
             self._declaration_warnings = declaration_warnings(parts[CoreService].plugins, loaded_modules)
-            self._declaration_warnings += parts[CoreService].application.type_warnings()
+            application = parts[CoreService].application
+            self._declaration_warnings += application.type_warnings()
+            self._declaration_warnings += costly_model_warnings(self.config.handlers, application.parameter_types())
             while self._early_log:
                 self.observe_log(self._early_log.popleft())
         return self.parts

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from msgspec.structs import replace
 
 from relay.app import Method
-from relay.app.routing import routes_of
+from relay.app.routing import RouteSpec, routes_of
 from relay.config import Config
 from relay.config.loader.load import review
 from relay.errors import ConfigError
@@ -32,11 +32,22 @@ def load_handlers(file: str, environ: Mapping[str, str]) -> dict[str, Method]:
     methods: dict[str, Method] = {}
     with visit_working_directory(config):
         for plugin in load_plugins(config.handlers):
-            for instance in _handler_objects(plugin, config):
-                for spec in routes_of(instance, getattr(instance, "prefix", "")):
-                    if spec.pull and not spec.unknown:
-                        methods |= dict.fromkeys(spec.names, Method(spec, config=config.handlers))
+            for spec in _route_specs(plugin, config):
+                if spec.pull and not spec.unknown:
+                    methods |= dict.fromkeys(spec.names, Method(spec, config=config.handlers))
     return methods
+
+
+def parameter_types(plugin: Any, config: Config) -> Iterator[tuple[str, Any]]:
+    """Yield the handler's name and the annotation for each parameter that callers fill. Raises ``ConfigError``."""
+    for spec in _route_specs(plugin, config):
+        for parameter in Method(spec, config=config.handlers).arguments.parameters:
+            yield spec.where, parameter.annotation
+
+
+def _route_specs(plugin: Any, config: Config) -> Iterator[RouteSpec]:
+    for instance in _handler_objects(plugin, config):
+        yield from routes_of(instance, getattr(instance, "prefix", ""))
 
 
 def _handler_objects(plugin: Any, config: Config) -> list[Any]:

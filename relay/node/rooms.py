@@ -13,6 +13,7 @@ from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamil
 from prometheus_client.registry import Collector
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
+from twisted.logger import Logger
 
 from relay.core.collaborators import HubCollaborators
 from relay.core.rooms.host import RoomHost
@@ -21,12 +22,15 @@ from relay.core.rooms.room_types import RoomTypes
 from relay.interfaces.problems import Problem
 from relay.node.admission import AdmissionService
 from relay.node.application_start import ApplicationStartService
+from relay.node.checks.costly_models import costly_model_warnings
 from relay.node.checks.rooms import check_checkpoints
 from relay.node.core import CoreService
 from relay.node.data_layout import has_other_nodes
 from relay.node.plugins import import_attribute
 from relay.node.service import POLL_S, NodeService, NodeServices
 from relay.wire.typed.results.traversal import Mode
+
+log = Logger(namespace="relay.rooms")
 
 MATCHES_QUESTION: Final = "has running matches"
 RESULTS_S: Final = 5.0
@@ -54,6 +58,7 @@ class RoomService(NodeService):
             checkpoint_store = connect_to_store(node)
 
         self._node = node
+        self._model_warnings = costly_model_warnings(handlers, classes.parameter_types())
         self.overdue: set[object] = set()
         self._stop_deadline = node.stop_deadline
         self._is_standalone = not has_other_nodes(node.config)
@@ -78,6 +83,8 @@ class RoomService(NodeService):
     def startService(self) -> None:
         """Start the room manager's timers."""
         super().startService()
+        for text in self._model_warnings:
+            log.warn("{text}", text=text)
         self.manager.start()
 
     def problems(self) -> list[Problem]:

@@ -79,6 +79,7 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
         "yaml_1_2_documents": True,
     },
     Version.TWO: {
+        "handlers.costly_body_bytes_max": 16_384,
         "listeners.*.mqtt.payload_bytes_max": "auto",
         "standby_listeners.*.mqtt.payload_bytes_max": "auto",
     },

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any, Final, get_type_hints
 
 import msgspec
@@ -15,6 +15,7 @@ from relay.core.rooms.backend_methods import find_backend_methods
 from relay.core.rooms.settings import RATE_MAX, RATE_MIN
 from relay.rooms import Room
 from relay.wire.bodies import convert_value
+from relay.wire.typed.costly_bodies import trusted_values
 from relay.wire.typed.pydantic_bodies import find_validator, is_model_class
 from relay.wire.typed.results.converter import ResultConverter, ResultPolicy
 from relay.wire.typed.results.traversal import Mode
@@ -108,7 +109,8 @@ class RoomType:
 
     def convert_state(self, json_state: Any) -> Any:
         """Convert a state from JSON values to its annotated type. Raises ``msgspec.ValidationError``."""
-        return convert_value(json_state, self.state, str_keys=True)
+        with trusted_values():
+            return convert_value(json_state, self.state, str_keys=True)
 
 
 class RoomTypes:
@@ -120,6 +122,15 @@ class RoomTypes:
             room_type = RoomType(room_class, result_mode)
             if self.by_pattern.setdefault(room_type.pattern, room_type) is not room_type:
                 raise errors.ConfigError(f"rooms.classes: two classes have the pattern {room_type.pattern}")
+
+    def parameter_types(self) -> Iterator[tuple[str, Any]]:
+        """Yield the method's name and the annotation for each parameter that players or back ends fill."""
+        for room_type in self.by_pattern.values():
+            class_name = room_type.room_class.__qualname__
+            yield f"{class_name}.input", room_type.input
+            for name, method in room_type.backend_methods.items():
+                for annotation in method.parameter_types.values():
+                    yield f"{class_name}.{name}", annotation
 
     def is_checkpointed(self, room: str) -> bool:
         """Return whether a room's name belongs to a class that has checkpoints."""

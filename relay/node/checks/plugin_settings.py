@@ -26,6 +26,7 @@ from relay.node.checks.model_shapes import section_of_model
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
 from relay.util.redaction import MASK
 from relay.wire.typed import pydantic_bodies
+from relay.wire.typed.costly_bodies import trusted_values
 from relay.wire.typed.pydantic_bodies import Validator, find_validator, is_model_class
 from relay.wire.typed.pydantic_refusals import HIDDEN_KEY, Refusal
 
@@ -106,7 +107,8 @@ def _convert_all(config: Config, plugins: Iterable[Any]) -> tuple[dict[str, Any]
     settings = {}
     for name, struct in structs.items():
         converter = _EntryConverter()
-        converted = converter.convert(config.plugin_settings.get(name, {}), struct, (SECTION, name))
+        with trusted_values():
+            converted = converter.convert(config.plugin_settings.get(name, {}), struct, (SECTION, name))
         problems += converter.problems
         if converted is not None:
             settings[name] = converted

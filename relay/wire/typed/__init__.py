@@ -5,6 +5,8 @@ pydantic_bodies        pydantic's types as message bodies
 msgspec_forms          the bytes and decimals that pydantic would read differently
 pydantic_refusals      pydantic's errors, without the values that they quote
 pydantic_large_bodies  keeps the refusal of a large body cheap
+costly_shapes          finds the models for which that is not possible
+costly_bodies          limits the size and depth of their bodies
 pydantic_versions      warns about the versions of pydantic that relay is not tested with
 declared_losses        predicts what a stored value loses, without reading it back
 decoding_hooks         whether decoding a class would run the application's code

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from relay.wire.typed.costly_bodies import RefusalCost, check_body
 from relay.wire.typed.msgspec_forms import decode_base64, find_shape, quote_decimals
 from relay.wire.typed.pydantic_refusals import describe_refusal
 from relay.wire.typed.pydantic_versions import is_usable, warn_if_untested
@@ -109,6 +110,8 @@ class Validator:
         self._annotation = annotation
         self._validation_error = ValidationError  # Importing it for each body would take as long as validating one.
         self._large_validators: dict[bool, LargeBodyValidator | None] = {}
+        self._refusal_cost: RefusalCost | None = None
+        self._is_examined = False
         self._options: dict[str, Any] = {}
         self._base64_shape: msgspec.inspect.Type | None = None
         self._decimal_shape: msgspec.inspect.Type | None = None
@@ -145,7 +148,29 @@ class Validator:
         del value  # If the caller holds no reference either, this frees it before pydantic parses the text.
         return self._validate(text, len(text), name, is_json=True)
 
+    def find_refusal_cost(self) -> RefusalCost | None:
+        """Return why refusing a body can take any amount of memory, or None if it cannot."""
+        if self._is_examined:
+            return self._refusal_cost
+        from pydantic import PydanticUserError
+
+        try:
+            from relay.wire.typed.costly_shapes import find_refusal_cost
+
+            self._refusal_cost = find_refusal_cost(dict(self.adapter.core_schema))
+        except PydanticUserError:
+            return None  # The model is not fully defined yet, so it validates nothing.
+        except Exception as error:  # noqa: BLE001 - an untested pydantic may have other schemas
+            cause = f"relay cannot examine {self._annotation} ({error!r}); use a tested version of pydantic"
+            self._refusal_cost = RefusalCost((cause,))
+        self._is_examined = True
+        return self._refusal_cost
+
     def _validate(self, data: Any, size: int, name: str, is_json: bool) -> Any:
+        cost = self._refusal_cost if self._is_examined else self.find_refusal_cost()
+        if cost is not None:
+            check_body(cost, data, size, name, is_json)
+
         large_validator = self._find_large_validator(is_json) if size > SMALL_BYTES_MAX else None
         try:
             if large_validator is not None:

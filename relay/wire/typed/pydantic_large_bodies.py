@@ -40,16 +40,16 @@ REFUSED: Final = object()
 ERRORS_MAX: Final = 200
 """A refusal is not explained if one value of a recursive type has more errors than this."""
 
-_COLLECTIONS: Final = ("list", "tuple", "set", "frozenset", "deque", "dict", "frozendict", "ordered-dict", "counter")
+COLLECTIONS: Final = ("list", "tuple", "set", "frozenset", "deque", "dict", "frozendict", "ordered-dict", "counter")
 _RECORDS: Final = ("model", "dataclass", "typed-dict")
-_FIELD_LISTS: Final = ("model-fields", "dataclass-args", "typed-dict")
+FIELD_LISTS: Final = ("model-fields", "dataclass-args", "typed-dict")
 _JSON_SCALARS: Final = ("bool", "int", "float", "str")
 _OTHER_SCALARS: Final = ("none", "bytes", "literal", "decimal", "uuid", "date", "time", "datetime", "timedelta")
-_TAKING_PYTHON_VALUES: Final = ("any", "function-before", "function-wrap", "function-plain")
+TAKING_PYTHON_VALUES: Final = ("any", "function-before", "function-wrap", "function-plain")
 _CHECKED_EXTRAS: Final = ("allow", "forbid")
 _OPAQUE: Final = ("call", "json")
 """The schemas in which neither the number nor the size of the errors can be limited."""
-_CHILD_KEYS: Final = (
+CHILD_KEYS: Final = (
     *("schema", "items_schema", "keys_schema", "values_schema", "extras_schema", "extras_keys_schema", "fields"),
     *("choices", "steps", "lax_schema", "strict_schema", "json_schema", "python_schema", "arguments_schema"),
 )
@@ -166,19 +166,19 @@ class _SchemaCopy:
             place = place._replace(config={**schema.get("config", {}), "title": None})
             if "cls" in schema:
                 self._classes.add(schema["cls"])
-        if _shows_errors_to_application(schema):
+        if shows_errors_to_application(schema):
             place = place._replace(is_observed=True)
         if schema["type"] in ("union", "function-wrap") or "on_error" in schema:
             place = place._replace(may_recover=True)
 
         copied = dict(schema)
         copied.pop("ref", None)
-        for key in _CHILD_KEYS:
+        for key in CHILD_KEYS:
             if key in schema:
                 copied[key] = self._copy(schema[key], place._replace(is_key=place.is_key or key == "keys_schema"))
         if place.is_observed:
             return copied
-        if schema["type"] in _COLLECTIONS:
+        if schema["type"] in COLLECTIONS:
             copied["fail_fast"] = True
         return self._adapt(copied, place)
 
@@ -222,28 +222,12 @@ class _DecidingCopy(_SchemaCopy):
     def _adapt_field(self, field: Schema) -> Schema:
         """Give a required field an invalid default, since the error for a missing field copies the record."""
         schema = field["schema"]
-        if schema["type"] in _TAKING_PYTHON_VALUES:
+        if schema["type"] in TAKING_PYTHON_VALUES:
             schema = core_schema.no_info_before_validator_function(_reject_marker, schema)
-        elif not self._rejects_marker(schema):
+        elif not rejects_marker(schema, self._definitions):
             return field
         with_default = core_schema.with_default_schema(schema, default=REFUSED, validate_default=True)
         return field | {"schema": with_default, "required": False}
-
-    def _rejects_marker(self, schema: Schema) -> bool:
-        """Return whether ``schema`` is certain to reject ``REFUSED``, without passing it to the application's code."""
-        match schema["type"]:
-            case "nullable" | "function-after" | "definitions" | "model" | "dataclass":
-                return not schema.get("custom_init") and self._rejects_marker(schema["schema"])
-            case "definition-ref":
-                return self._rejects_marker(self._definitions[schema["schema_ref"]])
-            case "union":
-                choices = [each[0] if isinstance(each, tuple) else each for each in schema["choices"]]
-                return all(map(self._rejects_marker, choices))
-            case "tagged-union":
-                return not callable(schema["discriminator"])
-            case "enum":
-                return bool(schema["cls"]._missing_.__module__ == "enum")
-        return schema["type"] in _JSON_SCALARS + _OTHER_SCALARS + _COLLECTIONS + _FIELD_LISTS
 
 
 class _ExplainingCopy(_SchemaCopy):
@@ -265,9 +249,9 @@ class _ExplainingCopy(_SchemaCopy):
         if has_typed_extras or schema["type"] in _OPAQUE:
             return _with_one_error(schema, _reject_marker)
         extras = schema.get("extra_behavior") or place.config.get("extra_fields_behavior")
-        if schema["type"] in _FIELD_LISTS and extras == "forbid":
+        if schema["type"] in FIELD_LISTS and extras == "forbid":
             return core_schema.no_info_before_validator_function(partial(_trim_unknown_keys, self._names), schema)
-        if schema["type"] in _FIELD_LISTS and extras == "allow" and not self._is_json:
+        if schema["type"] in FIELD_LISTS and extras == "allow" and not self._is_json:
             return core_schema.no_info_before_validator_function(partial(_trim_if_invalid_keys, self._names), schema)
         return schema
 
@@ -275,7 +259,24 @@ class _ExplainingCopy(_SchemaCopy):
         return core_schema.no_info_wrap_validator_function(_limit_errors, schema)
 
 
-def _shows_errors_to_application(schema: Schema) -> bool:
+def rejects_marker(schema: Schema, definitions: dict[str, Schema]) -> bool:
+    """Return whether ``schema`` is certain to reject ``REFUSED``, without passing it to the application's code."""
+    match schema["type"]:
+        case "nullable" | "function-after" | "definitions" | "model" | "dataclass":
+            return not schema.get("custom_init") and rejects_marker(schema["schema"], definitions)
+        case "definition-ref":
+            return rejects_marker(definitions[schema["schema_ref"]], definitions)
+        case "union":
+            choices = [each[0] if isinstance(each, tuple) else each for each in schema["choices"]]
+            return all(rejects_marker(choice, definitions) for choice in choices)
+        case "tagged-union":
+            return not callable(schema["discriminator"])
+        case "enum":
+            return bool(schema["cls"]._missing_.__module__ == "enum")
+    return schema["type"] in _JSON_SCALARS + _OTHER_SCALARS + COLLECTIONS + FIELD_LISTS
+
+
+def shows_errors_to_application(schema: Schema) -> bool:
     """Return whether ``schema`` is lazy, or has a wrap validator that might, for example, drop the invalid items."""
     if schema["type"] != "function-wrap":
         return bool(schema["type"] == "generator")

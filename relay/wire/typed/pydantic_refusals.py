@@ -97,7 +97,7 @@ def _has_own_message(details: ErrorDetails) -> bool:
     return details["type"] in typing.get_args(ErrorType) and details["type"] not in ("value_error", "assertion_error")
 
 
-def parse_leniently(text: bytes) -> Any:
+def parse_leniently(text: bytes | str) -> Any:
     """Parse JSON as pydantic does, which allows NaN and infinity. Return None if it is malformed."""
     for parse in (msgspec.json.decode, json.loads):
         with suppress(ValueError, RecursionError, msgspec.DecodeError):

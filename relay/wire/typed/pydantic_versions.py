@@ -21,6 +21,11 @@ def is_usable() -> bool:
     return _parse(_loaded_version()) >= (2, 0)
 
 
+def stops_early_in_dictionaries() -> bool:
+    """Return whether the imported pydantic supports ``fail_fast`` for dictionaries."""
+    return _parse(_loaded_version()) >= (2, 12)
+
+
 def warn_if_untested(cls: type) -> None:
     """Log a warning, once, if ``cls`` or one of its bases comes from an untested version of pydantic."""
     modules = [str(base.__module__) for base in cls.__mro__]

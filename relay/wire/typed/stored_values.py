@@ -24,6 +24,7 @@ import msgspec
 from relay.errors import BadBody
 from relay.wire import kinds
 from relay.wire.bodies import decode_body, encode_body
+from relay.wire.typed.costly_bodies import trusted_values
 from relay.wire.typed.declared_losses import PARTS_MAX, REFUSED, SERIALIZED, first_items, predict_losses
 from relay.wire.typed.decoding_hooks import has_decoding_hooks, has_encoding_hooks
 from relay.wire.typed.pydantic_bodies import CACHED_TYPES_MAX, belongs_to_pydantic, is_model_class
@@ -192,7 +193,8 @@ def _find_problems(item: Any, codec: int, neighbour: Any, body: bytes | None) ->
     if len(body) > READ_BACK_BYTES_MAX:
         raise _TooLarge
     try:
-        restored = decode_body(body, codec, annotation)
+        with trusted_values():
+            restored = decode_body(body, codec, annotation)
         if not _are_equal(item, restored):
             yield from map(_describe, compare_values("", item, restored))
     except BadBody as error:
