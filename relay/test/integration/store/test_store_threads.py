@@ -191,7 +191,7 @@ class ThreadTests(Contract, TestCase):
     async def test_log_shrinks_after_reader_ends(self) -> None:
         warnings: list[dict[str, Any]] = []
         self.patch(sqlite.log, "warn", lambda text, **fields: warnings.append(fields))
-        stores = self.create_stores(wal_bytes=65_536)
+        stores = self.create_stores(wal_bytes=65_536, trim_interval_s=3600)  # Only the test ticks.
         history = stores.history_durable
         stores.start()
         warnings.clear()
