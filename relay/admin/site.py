@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Callable, Collection, Iterable
 from http import HTTPStatus
@@ -87,6 +88,7 @@ def shrink_script(script: bytes) -> bytes:
     return b"\n".join(line.lstrip(b" ") for line in lines)
 
 
+@functools.lru_cache(maxsize=4 * len(STATIC))  # Listeners with the same settings share the work and the memory.
 def read_static_file(name: str, websocket: str, has_site_login: bool = False) -> bytes:
     """Read a static file from the package, substituting the listener's WebSocket path and the way to sign in."""
     content = (_PACKAGE / name).read_bytes()
