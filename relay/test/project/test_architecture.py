@@ -20,6 +20,7 @@ from relay.test.support.source_tree import (
     is_function,
     is_type_checking_block,
     modules,
+    nodes,
     walk,
     within,
 )
@@ -179,11 +180,6 @@ def unit(name):
     return max((each for each in LAYERS if within(name, each)), key=len, default=None)
 
 
-@functools.cache
-def all_nodes(module):
-    return list(ast.walk(module.tree))
-
-
 def layer(name):
     return PURE_LAYER if name in client_core() else LAYERS.get(unit(name))
 
@@ -229,7 +225,7 @@ def purity_violations(module):
     for name in imports(module):
         if any(within(name, impure) for impure in IMPURE_MODULES):
             yield f"{module.name} is pure but imports {name}"
-    for node in all_nodes(module):
+    for node in nodes(module.tree):
         if isinstance(node, ast.Attribute):
             if node.attr in IMPURE_NAMES or ast.unparse(node).endswith(IMPURE_CALLS):
                 yield f"{module.name} is pure but uses {ast.unparse(node)}"
@@ -259,7 +255,7 @@ def wiring_violations(module):
     """Callbacks are passed to a constructor, not assigned to another object. Benchmarks act like applications."""
     if within(module.name, "relay.bench"):
         return
-    for owner in (each for each in all_nodes(module) if isinstance(each, ast.ClassDef)):
+    for owner in (each for each in nodes(module.tree) if isinstance(each, ast.ClassDef)):
         own = {"self", *(f"self.{each.name}" for each in owner.body if is_function(each))}
         for node in ast.walk(owner):
             if isinstance(node, ast.Assign) and isinstance(target := node.targets[0], ast.Attribute):
@@ -274,7 +270,7 @@ def authorization_violations(module):
     """Only ``relay.core.authorization`` evaluates permissions. Other modules may store them and pass them on."""
     if module.name in AUTHORIZATION:
         return
-    for node in all_nodes(module):
+    for node in nodes(module.tree):
         if isinstance(node, ast.ImportFrom) and node.module == "relay.core.permissions":
             yield from (f"{module.name} imports {each.name}" for each in node.names if each.name in ("Rule", "covers"))
         elif isinstance(node, ast.Attribute) and node.attr in (*EVALUATING, *ACTIONS, "allows_user"):
@@ -288,7 +284,7 @@ def deployment_violations(module):
     """The core asks ``hub.stores`` and ``hub.remote_nodes`` what they guarantee, and not how the node is deployed."""
     if not within(module.name, "relay.core"):
         return
-    for node in all_nodes(module):
+    for node in nodes(module.tree):
         if isinstance(node, ast.Name | ast.Attribute):
             match = DEPLOYMENT_SETTING.search(ast.unparse(node))
             if match:
@@ -342,7 +338,7 @@ def closure_violations(module):
     if within(module.name, "relay.bench"):
         return
     definition = ast.FunctionDef | ast.AsyncFunctionDef
-    for outer in all_nodes(module):
+    for outer in nodes(module.tree):
         if not isinstance(outer, definition):
             continue
         statements = walk(outer, lambda node: isinstance(node, ast.expr | ast.ClassDef))

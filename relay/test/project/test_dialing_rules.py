@@ -5,7 +5,7 @@ import functools
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.test.support.source_tree import modules, within
+from relay.test.support.source_tree import modules, nodes, within
 
 DIALER = (
     "relay.util.dialer",
@@ -77,7 +77,7 @@ def dialing_names(tree):
     """Return the names in a module that open a connection, or prepare TLS for one."""
     imported = set()
     used = set()
-    for node in ast.walk(tree):
+    for node in nodes(tree):
         if isinstance(node, ast.Import):
             imported.update(alias.name.partition(".")[0] for alias in node.names)
         elif isinstance(node, ast.ImportFrom):

@@ -6,7 +6,7 @@ import re
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.test.support.source_tree import modules, within
+from relay.test.support.source_tree import modules, nodes, within
 
 PLATFORM_LAYER = ("relay.util.platforms", "relay.util.process_limits", "relay.util.socket_watcher")
 POSIX_FEATURES = (
@@ -57,7 +57,7 @@ POSIX_METHODS = ("add_reader", "add_writer", "is_mount", "recvmsg", "recvmsg_int
 def posix_names(tree):
     """Return the modules, functions and constants in ``tree`` that Windows lacks."""
     found = set()
-    for node in ast.walk(tree):
+    for node in nodes(tree):
         if isinstance(node, ast.Import):
             found.update(alias.name for alias in node.names if POSIX_MODULES.fullmatch(alias.name))
         elif isinstance(node, ast.ImportFrom):
@@ -112,7 +112,7 @@ class PortabilityTests(SynchronousTestCase):
         found = [
             f"{module.name}: {ast.unparse(node)}"
             for module in portable_modules()
-            for node in ast.walk(module.tree)
+            for node in nodes(module.tree)
             if isinstance(node, ast.Call) and depends_on_system_defaults(node)
         ]
         self.assertEqual(found, [])

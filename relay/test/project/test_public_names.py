@@ -27,14 +27,15 @@ EXCUSED = (
 LOAD_PROGRAMS = """
 import importlib.util, sys
 from relay._aliases import MOVED_MODULES
-for name in sys.argv[1:]:
-    name = MOVED_MODULES.get(name, name)
+for program in sys.argv[1:]:
+    name = MOVED_MODULES.get(program, program)
     if importlib.util.find_spec(name).submodule_search_locations:
         name += ".__main__"
     spec = importlib.util.find_spec(name)
     assert '__name__ == "__main__"' in spec.loader.get_source(name), name
     if not name.startswith("relay.test.interop.peers."):  # These need optional packages; their own tests run them.
         importlib.import_module(name)
+    print(program)
 """
 """Runs in a process of its own, because importing some of the programs installs a reactor."""
 
@@ -105,6 +106,15 @@ def refused(was: Found, now: Found) -> Iterator[str]:
                 yield f"{section}.{name} has to be there"
 
 
+@functools.cache
+def load_recorded_programs() -> subprocess.CompletedProcess[str]:
+    """Load the programs of all records in one process, which prints the name of each that it has loaded."""
+    records = [json.loads(path.read_text("utf-8")) for path in sorted(DATA.glob("public*.json"))]
+    programs = dict.fromkeys(name for record in records for name in record.get("programs", ()))
+    command = [sys.executable, "-c", LOAD_PROGRAMS, *programs]
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300)
+
+
 current_interfaces = functools.cache(interfaces)
 current_api = functools.cache(public_api)
 
@@ -160,9 +170,8 @@ class Record2Tests(RecordChecks, SynchronousTestCase):
 
     def test_documented_programs_exist(self) -> None:
         """For every documented ``python -m`` command, Python finds a module that imports and has a main block."""
-        command = [sys.executable, "-c", LOAD_PROGRAMS, *self.was["programs"]]
-        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300)
-        self.assertEqual(done.returncode, 0, done.stderr)
+        done = load_recorded_programs()
+        self.assertEqual(set(self.was["programs"]) - set(done.stdout.split()), set(), done.stderr)
 
 
 class Record3Tests(Record2Tests):

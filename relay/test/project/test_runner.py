@@ -90,9 +90,13 @@ class ScheduleTests(SynchronousTestCase):
             self.assertTrue(len(batch) == 1 or sum(map(seconds.get, batch)) < schedule.BATCH_S_MAX + 0.001)
 
     def test_batches_shrink_towards_the_end(self):
-        sizes = [len(batch) for batch in schedule.make_batches({str(number): 1.0 for number in range(300)}, 3)]
+        sizes = [len(batch) for batch in schedule.make_batches({str(number): 1.0 for number in range(1000)}, 3)]
         self.assertEqual(sizes[0], schedule.BATCH_S_MAX)
         self.assertLessEqual(max(sizes[-3:]), schedule.BATCH_S_MIN)
+
+    def test_kinds_do_not_share_a_batch(self):
+        batches = schedule.make_batches({"a": 4, "B": 3, "c": 2, "D": 1}, 1, kind_of=str.isupper)
+        self.assertEqual(batches, [["a", "c"], ["B", "D"]])
 
     def test_recording_merges_and_drops_deleted_modules(self):
         path = Path(self.enterContext(tempfile.TemporaryDirectory()), "durations.tsv")

@@ -4,7 +4,7 @@ import ast
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.test.support.source_tree import modules, within
+from relay.test.support.source_tree import modules, nodes, within
 
 WRITING_NAMES = frozenset(
     (
@@ -26,7 +26,7 @@ EXCEPTIONS = {
 
 def writing_names(tree):
     names = set()
-    for node in ast.walk(tree):
+    for node in nodes(tree):
         if isinstance(node, ast.ImportFrom):
             names.update(f"{node.module}.{alias.name}" for alias in node.names)
         elif isinstance(node, ast.Name):

@@ -4,7 +4,7 @@ import ast
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.test.support.source_tree import modules, within
+from relay.test.support.source_tree import modules, nodes, within
 
 BORROWING_NAMES = frozenset(
     (
@@ -28,7 +28,7 @@ EXCEPTIONS = {
 
 def borrowing_names(tree):
     names = set()
-    for node in ast.walk(tree):
+    for node in nodes(tree):
         if isinstance(node, ast.ImportFrom):
             names.update(alias.name for alias in node.names)
         elif isinstance(node, ast.Attribute):

@@ -26,6 +26,12 @@ def parse(path):
 
 
 @functools.cache
+def nodes(tree):
+    """Return all nodes of a tree. Walking it costs more than most checks do, so they share the result."""
+    return list(ast.walk(tree))
+
+
+@functools.cache
 def modules():
     """Return every source module by name. Tests are not included."""
     found = {}

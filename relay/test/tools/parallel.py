@@ -70,6 +70,14 @@ EXTENSION_TESTS = [
     "test_websocket_machine",
     "test_reactor_joined",
 ]
+SOURCE_SCANS = (
+    "test_architecture",
+    "test_dialing_rules",
+    "test_portability",
+    "test_terminal_rules",
+    "test_thread_rules",
+)
+"""These share a process, so that the source is parsed once, and its trees do not slow down other tests' collections."""
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 JOBS_DEFAULT_MAX = 8
 
@@ -166,6 +174,11 @@ def select(names, cwd):
     return [name for name in selected if not any(name.startswith(f"{other}.") for other in selected)]
 
 
+def batch_kind(name):
+    """Return what a test module must have in common with the others in its process."""
+    return needs_real_starts(name), split_name(name)[0] in SOURCE_SCANS
+
+
 def plan(options, scratch):
     """Return the jobs that the command line asks for."""
     names, jobs = options.names, []
@@ -182,7 +195,7 @@ def plan(options, scratch):
         return [batch_job(selected, scratch / "1", options.trial, live=True)]
     durations = schedule.load_durations()
     seconds = {name: schedule.estimate(name, durations) for name in selected}
-    batches = schedule.make_batches(seconds, options.jobs, kind_of=needs_real_starts)
+    batches = schedule.make_batches(seconds, options.jobs, kind_of=batch_kind)
     return jobs + [batch_job(batch, scratch / str(number), options.trial) for number, batch in enumerate(batches, 1)]
 
 

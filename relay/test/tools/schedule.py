@@ -1,7 +1,7 @@
 """Divides test modules into batches, using the times in ``durations.tsv``.
 
 Each batch runs in a process of its own. Slow modules run alone and start first, so that the run does not end with one
-busy process. Fast modules share a process, because starting one takes about a second.
+busy process. Fast modules share a process, because starting one takes a few seconds.
 
 ``bin/test --record`` updates the file. It is committed so that a fresh clone is scheduled well too, and so that the
 same modules share a process on every machine. A stale entry only costs time.
@@ -16,8 +16,8 @@ HEADER = "module\twall_s\tcpu_s"
 IMPORT_S = 0.1
 UNKNOWN_UNIT_S = 1.0
 UNKNOWN_S = 20.0
-BATCH_S_MIN = 4.0
-BATCH_S_MAX = 30.0
+BATCH_S_MIN = 15.0
+BATCH_S_MAX = 100.0
 
 
 def load_durations(path=DURATIONS):
