@@ -14,7 +14,6 @@ It needs no event loop and no Twisted. ``docs/guides/backend.md`` is the guide.
     outbox      sends messages as part of a PostgreSQL transaction
     _drivers    runs the outbox's statement with any supported database library
     transport   HTTP requests, connection reuse and error conversion
-    _response   reads the head of an ordinary response quickly
     webhooks    verifies the requests that a node sends to the back end
     worker      runs job handlers, in threads or on an event loop
     _threads    the threads in which those handlers run

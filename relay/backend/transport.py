@@ -16,7 +16,6 @@ from urllib.parse import quote, urlsplit
 import msgspec
 
 from relay import errors
-from relay.backend._response import Response
 from relay.util.platforms import is_readable
 from relay.util.stdlib_tls import create_tls_context
 from relay.wire.bodies import encode_custom
@@ -56,33 +55,10 @@ class _Problem(msgspec.Struct):
     at: str = ""
 
 
-class _Connection(HTTPConnection):
-    """Sends a request with one write. ``http.client`` writes the head and then the body, and each wakes the node."""
-
-    response_class = Response
-    _unsent = b""
-
-    def post(self, path: str, header_lines: bytes, body: bytes) -> None:
-        """Send a request. ``header_lines`` are encoded already, which saves checking them again for each request."""
-        self.putrequest("POST", path, skip_accept_encoding=True)  # Tracing tools add their headers here.
-        self._unsent = b"%bContent-Length: %d\r\n\r\n%b" % (header_lines, len(body), body)
-        self.endheaders()
-
-    def send(self, data: Any) -> None:
-        """Send the head that ``endheaders`` has built, with the rest of the request in place of its empty line."""
-        rest = self._unsent
-        self._unsent = b""
-        super().send(data.removesuffix(b"\r\n") + rest)
-
-
-class _TlsConnection(_Connection, HTTPSConnection):
-    """A ``_Connection`` over TLS."""
-
-
 class _IdleConnection(NamedTuple):
     """A pooled connection. ``pid`` identifies the process that opened it."""
 
-    connection: _Connection
+    connection: HTTPConnection
     pid: int
     expires_at: float
 
@@ -120,9 +96,9 @@ class HttpTransport:
         self.websocket_url = f"{parts.scheme.replace('http', 'ws')}://{parts.netloc}{base_path}/ws"
         self._tls = (tls or create_tls_context()) if parts.scheme == "https" else None
         self._timeout_s = timeout_s
-        self._header_lines = b"Accept-Encoding: identity\r\nContent-Type: application/json\r\n"
+        self._headers = {"Content-Type": "application/json"}
         if api_key:
-            self._header_lines += f"Authorization: Bearer {api_key}\r\n".encode()
+            self._headers["Authorization"] = f"Bearer {api_key}"
         self._idle: deque[_IdleConnection] = deque()
 
     def post(self, operation: str, fields: dict[str, Any]) -> dict[str, Any]:
@@ -155,7 +131,8 @@ class HttpTransport:
         try:
             # A server rejects an oversized request without reading it all. Its response says why.
             with suppress(BrokenPipeError, ConnectionResetError):
-                connection.post(path, self._header_lines, request)
+                # Tracing tools add their headers to the dictionary, so each request needs its own.
+                connection.request("POST", path, request, dict(self._headers))
             with connection.getresponse() as response:
                 body = response.read(RESPONSE_BYTES_MAX + 1)
                 if len(body) > RESPONSE_BYTES_MAX:
@@ -175,11 +152,11 @@ class HttpTransport:
             else:
                 connection.close()
 
-    def _connect(self) -> _Connection:
+    def _connect(self) -> HTTPConnection:
         if self._tls is None:
-            connection = _Connection(self._host, self._port, self._timeout_s)
+            connection = HTTPConnection(self._host, self._port, self._timeout_s)
         else:
-            connection = _TlsConnection(self._host, self._port, timeout=self._timeout_s, context=self._tls)
+            connection = HTTPSConnection(self._host, self._port, timeout=self._timeout_s, context=self._tls)
 
         try:
             connection.connect()
@@ -189,7 +166,7 @@ class HttpTransport:
             raise errors.Unavailable(f"cannot connect to relay at {self._url}: {error}", temporary=temporary) from None
         return connection
 
-    def _reusable_connection(self) -> _Connection | None:
+    def _reusable_connection(self) -> HTTPConnection | None:
         while (idle := self._pop_idle()) is not None:
             connection, pid, expires_at = idle
             # An idle connection is readable only if the server has closed it.

@@ -216,18 +216,19 @@ class TransportTests(SynchronousTestCase):
     def echo(self, handler, body):
         handler.reply(200, b'{"port": %d, "path": "%b"}' % (handler.client_address[1], handler.path.encode()))
 
-    def test_request_is_sent_with_one_write(self):
-        backend = self.backend(self.echo)
-        writes = []
-        send = HTTPConnection.send
+    def test_header_that_a_tracer_adds_in_request_is_sent_only_with_that_request(self):
+        """This is how ddtrace adds its headers."""
+        request = HTTPConnection.request
 
-        def record_and_send(connection, data):
-            writes.append(data)
-            send(connection, data)
+        def traced_request(connection, method, url, body, headers):
+            if url.endswith("/traced"):
+                headers["Trace"] = "7"
+            request(connection, method, url, body, headers)
 
-        self.patch(HTTPConnection, "send", record_and_send)
-        backend.request("publish", channel="news")
-        self.assertEqual([data.partition(b"\r\n\r\n")[2] for data in writes], [b'{"channel":"news"}'])
+        self.patch(HTTPConnection, "request", traced_request)
+        backend = self.backend(lambda handler, body: handler.reply(200, json.dumps(dict(handler.headers)).encode()))
+        self.assertEqual(backend.request("traced")["Trace"], "7")
+        self.assertNotIn("Trace", backend.request("other"))
 
     def test_tracing_tool_can_add_a_header(self):
         put_request = HTTPConnection.putrequest
