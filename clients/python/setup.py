@@ -35,6 +35,7 @@ INCLUDED = (
     "relay/util/address_families.py",
     "relay/util/atomic_write.py",
     "relay/util/backoff.py",
+    "relay/util/bounded_table.py",
     "relay/util/cycles.py",
     "relay/util/decimal_context.py",
     "relay/util/error_text.py",

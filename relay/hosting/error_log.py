@@ -20,6 +20,7 @@ from twisted.python.failure import Failure
 
 from relay.hosting.error_records import emit_error_record
 from relay.hosting.masked_exceptions import mask_exception
+from relay.util.bounded_table import BoundedTable
 from relay.util.error_text import format_message
 from relay.util.redaction import mask_values, redact
 
@@ -144,10 +145,8 @@ class ErrorLog:
 
     def _store(self, key: Hashable, entry: ErrorEntry, new_errors: int) -> None:
         self._totals[entry.owner] = self.total(entry.owner) + new_errors
-        entries = self._entries.setdefault(entry.owner, {})
+        entries = self._entries.setdefault(entry.owner, BoundedTable(ENTRIES_PER_OWNER_MAX))
         entries[key] = entry
-        if len(entries) > ENTRIES_PER_OWNER_MAX:
-            del entries[next(iter(entries))]
 
 
 def describe_exception(error: BaseException) -> str:

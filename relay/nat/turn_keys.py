@@ -9,6 +9,7 @@ from twisted.python.failure import Failure
 from relay.core.internode.interfaces import PeerRequests
 from relay.errors import RelayError, Unavailable
 from relay.nat.ice.turn.claims import key_id_of
+from relay.util.bounded_table import BoundedTable
 from relay.util.node_ids import NodeId
 
 EXCHANGE: Final = "turn.exchange_keys"
@@ -22,7 +23,7 @@ class NodeKeys:
     def __init__(self, own_key: bytes, requests: PeerRequests | None) -> None:
         self.own_key = own_key
         self._requests = requests
-        self._peer_keys: dict[str, bytes] = {}
+        self._peer_keys: BoundedTable[str, bytes] = BoundedTable(KEYS_MAX)
         self._contacted: set[NodeId] = set()
         if requests is not None:
             requests.register(EXCHANGE, bytes, self._exchange)
@@ -48,8 +49,6 @@ class NodeKeys:
 
     def _store(self, key: bytes) -> None:
         self._peer_keys[key_id_of(key)] = key
-        if len(self._peer_keys) > KEYS_MAX:
-            del self._peer_keys[next(iter(self._peer_keys))]
 
     def _exchange_failed(self, failure: Failure, peer: NodeId) -> None:
         """Retry if the peer did not respond. A peer without TURN will start the exchange itself if it gains TURN."""

@@ -205,7 +205,7 @@ class AdminService(NodeService):
         self._traces.configure(config.api)
         self._levels.configure(config.log)
         self.log_buffer.resize(config.api.log_lines_max)
-        self.refusals.count_max = config.api.refusals_max
+        self.refusals.resize(config.api.refusals_max)
 
     def tick(self, now_s: float) -> None:
         """Sample the statistics that the console shows, remove expired log level overrides, and copy logins."""

@@ -30,6 +30,7 @@ The host:
     malloc_trim                        tunes the allocator, and returns freed memory to the system
     proportional_size, young_objects   the size of shared buffers, and quick garbage collections
     collection_pauses                  how long the garbage collections took
+    bounded_table                      a dictionary that evicts its oldest entries
     cycles                             avoids reference cycles
     atomic_write, own_files            replace a file, and recognize the node's private ones
     extras, version                    optional libraries, and the installed version

@@ -18,6 +18,8 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from relay.util.bounded_table import BoundedTable
+
 SEARCHES_CACHED_MAX: Final = 10_000
 FORMER_FILES_MAX: Final = 10_000
 
@@ -55,7 +57,7 @@ class OwnFiles:
 
     def __init__(self) -> None:
         self.paths: tuple[PrivatePath, ...] = ()
-        self._former_files: dict[tuple[_Identity, int], None] = {}
+        self._former_files: BoundedTable[tuple[_Identity, int], None] = BoundedTable(FORMER_FILES_MAX)
         """The identity and modification time of each input file, to recognize it after it has been replaced."""
         self._has_private_link = functools.lru_cache(SEARCHES_CACHED_MAX)(_search_for_link)
 
@@ -66,8 +68,6 @@ class OwnFiles:
         for private in self.paths:
             if private.is_input:
                 self._former_files.update(dict.fromkeys(_version(status) for status in _statuses(private)))
-        while len(self._former_files) > FORMER_FILES_MAX:
-            del self._former_files[next(iter(self._former_files))]
 
     def includes(self, path: Path, status: os.stat_result | None = None) -> bool:
         """Return whether ``path`` leads to a private file, or would if it were created.

@@ -17,6 +17,7 @@ from twisted.logger import Logger
 
 from relay.admin.schema.node import RefusalShown
 from relay.core.sessions.login_claim import NO_CLAIM, LoginClaim
+from relay.util.bounded_table import BoundedTable
 from relay.util.log_throttle import LogThrottle, SecondsClock, suppressed_suffix
 from relay.util.redaction import redact
 from relay.wire import kinds
@@ -90,10 +91,13 @@ class RejectionLog:
     def __init__(self, wall: Callable[[], float], count_max: int, clock: SecondsClock | None = None) -> None:
         self._log_throttle = None if clock is None else LogThrottle(clock, LOG_PERIOD_S)
         self._wall = wall
-        self.count_max = count_max
-        self._rows: dict[tuple[str, ...], RefusalShown] = {}
+        self._rows: BoundedTable[tuple[str, ...], RefusalShown] = BoundedTable(count_max)
         self._claimed_keys: dict[tuple[str, ...], None] = {}  # the rows of failed logins, oldest first
         self._number = 0
+
+    def resize(self, count_max: int) -> None:
+        """Change the maximum number of rows. The next rejection evicts any excess."""
+        self._rows.size_max = count_max
 
     def __iter__(self) -> Iterator[RefusalShown]:
         """Iterate over the rows, newest first."""
@@ -241,8 +245,6 @@ class RejectionLog:
         if previous is not None:
             hint = previous.cure
         self._number += 1
-        while len(self._rows) >= self.count_max:
-            del self._rows[next(iter(self._rows))]
 
         self._rows[key] = RefusalShown(
             number=self._number,
@@ -266,7 +268,7 @@ class RejectionLog:
     def _limit_claimed_rows(self, key: tuple[str, ...]) -> None:
         """Keep failed logins to half of the rows, because a client can give a new name with each attempt."""
         self._claimed_keys.pop(key, None)
-        while len(self._claimed_keys) >= max(1, self.count_max // 2):
+        while len(self._claimed_keys) >= max(1, self._rows.size_max // 2):
             oldest = next(iter(self._claimed_keys))
             del self._claimed_keys[oldest]
             self._rows.pop(oldest, None)

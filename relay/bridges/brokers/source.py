@@ -31,6 +31,7 @@ from relay.bridges.brokers.interfaces import (
 from relay.bridges.brokers.reconnect import ReconnectingService, log
 from relay.bridges.brokers.sink import dead_letter
 from relay.config.bridges import Source as SourceConfig
+from relay.util.bounded_table import BoundedTable
 
 RECENT_BATCHES: Final = 4
 """The number of recent batches that are remembered in order to skip duplicate records.
@@ -55,7 +56,7 @@ class Source(ReconnectingService):
         self.config = config
         self._module = module
         self._deliver = deliver
-        self._recent: dict[tuple[str, int], None] = {}
+        self._recent: BoundedTable[tuple[str, int], None] = BoundedTable(RECENT_BATCHES * config.batch_max)
         self._retry_reason = ""
 
     def retry_reason(self) -> str:
@@ -175,8 +176,6 @@ class Source(ReconnectingService):
     def _remember(self, record: BrokerRecord) -> None:
         if record.id:
             self._recent[_fingerprint(record)] = None
-            if len(self._recent) > RECENT_BATCHES * self.config.batch_max:
-                del self._recent[next(iter(self._recent))]
 
     async def _dead_letter(self, dead: list[tuple[BrokerRecord, str]], failures: int) -> list[tuple[BrokerRecord, str]]:
         """Write records to the dead-letter topic, or drop them if no such topic is configured.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Callable
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
@@ -17,6 +16,7 @@ from relay.bridges.lifecycle.table import OpenEvent, OpenEventTable
 from relay.core.lifecycle_events import OFFLINE_MESSAGE, LifecycleEvent, with_current_trace
 from relay.core.lifecycle_subjects import SubjectFinder, subject_of
 from relay.errors import RelayError
+from relay.util.bounded_table import BoundedTable
 from relay.util.node_ids import NodeId
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ class LifecycleTracker:
         self._webhooks = webhooks
         self._table = OpenEventTable(hub, webhooks.store, self._event_loaded)
         self._replicator = TableReplicator(hub, self._table, reporting_nodes)
-        self._closed_ids: OrderedDict[str, NodeId | None] = OrderedDict()
+        self._closed_ids: BoundedTable[str, NodeId | None] = BoundedTable(CLOSED_IDS_MAX)
         """For each recently closed event, the node that first reported that, or None if this node closed it."""
         self._disputed: dict[str, OpenEvent] = {}
         """The closed events that another node had open afterwards, and that this node may have to reopen."""
@@ -179,8 +179,6 @@ class LifecycleTracker:
         self._table.remove(event_id)
         self._loaded_ids.discard(event_id)
         self._closed_ids.setdefault(event_id, reported_by)
-        if len(self._closed_ids) > CLOSED_IDS_MAX:
-            self._closed_ids.popitem(last=False)
 
     # --- events of other nodes and earlier runs -----------------------------------------------------------------------
 

@@ -21,6 +21,7 @@ from relay.client.events import Call, Event, compose
 from relay.client.protocol.incoming_calls import LocalRoute
 from relay.client.subscriptions import Registration
 from relay.errors import ConfigError, Conflict, Gone, NoReceiver, Refused, RelayError, RemoteProtocolError
+from relay.util.bounded_table import BoundedTable
 from relay.wire import handshake, kinds
 from relay.wire.signaling import _LOST, _REJOIN, _REJOIN_WAY, PUNCH, CallAccepted, CallInvite, service_key
 
@@ -59,7 +60,9 @@ class ConversationManager:
         self._invite_route: LocalRoute | None = None
         self._acceptors: dict[str, _Acceptor] = {}  # By service key.
         self._has_warned_of_verdict = False
-        self._ended_cleanly: dict[tuple[str, str], bool] = {}  # By call ID and rejoin key, oldest first.
+        self._ended_cleanly: BoundedTable[tuple[str, str], bool] = BoundedTable(
+            _ENDED_MAX
+        )  # By call ID and rejoin key.
         rejoin_registration = Registration(driver, _REJOIN, self._handle_rejoin, None)
         driver.core.calls.pulls.add(_REJOIN, LocalRoute(_REJOIN, rejoin_registration))
         for name in ("signal", "frames", "end"):
@@ -242,9 +245,6 @@ class ConversationManager:
         del self._conversations[call]
         if direct._rejoiner is not None:
             self._ended_cleanly[call, direct._rejoiner.key] = error is None and not direct.paths.counted.kept_bytes
-        if len(self._ended_cleanly) > _ENDED_MAX:
-            oldest = next(iter(self._ended_cleanly))
-            del self._ended_cleanly[oldest]
 
     def _spawn(self, coroutine: Any) -> None:
         self._driver.callbacks.spawn(coroutine, "the handler of a conversation")

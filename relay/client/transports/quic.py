@@ -28,6 +28,7 @@ from relay.client.protocol.reconnect import Address
 from relay.client.protocol.stale_messages import outgoing_latest_key
 from relay.client.runtime import Runtime, Task
 from relay.errors import ConfigError
+from relay.util.bounded_table import BoundedTable
 from relay.wire.binary import LENGTH_BYTES, decode_frame
 from relay.wire.message import Message, is_loose
 from relay.wire.quic_connection import ALPN, CONNECTION_ID_BYTES, WINDOW_BYTES, BoundedConnection
@@ -54,7 +55,7 @@ TIMER_S_MIN: Final = 0.0005
 ANSWER_AFTER: Final = 8
 """The number of datagrams to acknowledge together when there is nothing else to send."""
 
-_tickets: dict[str, list[SessionTicket]] = {}
+_tickets: BoundedTable[str, list[SessionTicket]] = BoundedTable(TICKETS_MAX)
 """This process's session tickets, keyed by address, server name, CA file and client certificate."""
 
 
@@ -74,8 +75,6 @@ def _store_ticket(ticket_key: str, ticket: SessionTicket) -> None:
     tickets = _tickets.setdefault(ticket_key, [])
     tickets.append(ticket)
     del tickets[:-TICKETS_EACH_MAX]
-    if len(_tickets) > TICKETS_MAX:
-        del _tickets[next(iter(_tickets))]
 
 
 def _pop_ticket(ticket_key: str) -> SessionTicket | None:

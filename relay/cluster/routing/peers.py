@@ -61,6 +61,7 @@ from relay.config.cluster import ClusterMessages
 from relay.core.fan_out import FanOutQueue
 from relay.errors import RemoteProtocolError
 from relay.interfaces import INodeTransport, IRaftReceiver
+from relay.util.bounded_table import BoundedTable
 from relay.util.node_ids import NodeId, NodeMask
 
 CHECK_INTERVAL_S: Final = 1.0
@@ -260,7 +261,7 @@ class PeerNodes:
         self._local_info = local_info
         self.by_node: dict[int, PeerNode] = {}
         """The entries of ``all``, by node number."""
-        self._replaced: dict[int, tuple[int, PeerInfo | None]] = {}
+        self._replaced: BoundedTable[int, tuple[int, PeerInfo | None]] = BoundedTable(REPLACED_MAX)
         """The ``link_number`` and ``info`` of peers whose bit was reused, oldest first.
 
         Such a peer's own link may still be up. It then does not introduce itself again, and recognizes a new link from
@@ -560,9 +561,6 @@ class PeerNodes:
         if index < len(self.all):
             expired = self.by_node.pop(self.all[index].node)
             self._replaced[expired.node] = expired.link_number, expired.info
-            if len(self._replaced) > REPLACED_MAX:
-                oldest = next(iter(self._replaced))
-                del self._replaced[oldest]
             self.all[index] = peer
         else:
             self.all.append(peer)

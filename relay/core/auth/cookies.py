@@ -34,6 +34,7 @@ from relay.core.sessions.identity_record import IdentityRecord
 from relay.dialects.challenge_auth import AuthChallenge, is_token
 from relay.dialects.wamp.errors import NO_AUTH_METHOD, LoginRefused
 from relay.errors import AuthUnavailable, RelayError, Unauthenticated
+from relay.util.bounded_table import BoundedTable
 from relay.util.header_filter import forwarded_headers_of
 
 if TYPE_CHECKING:
@@ -92,8 +93,8 @@ class CookieLogins:
         self._hub = hub
         self._sessions = sessions
         self._revocations = revocations
-        self._identities: dict[str, Identity] = {}
-        self._previous_keys: dict[str, _Replaced] = {}
+        self._identities: BoundedTable[str, Identity] = BoundedTable(COOKIES_MAX)
+        self._previous_keys: BoundedTable[str, _Replaced] = BoundedTable(COOKIES_MAX)
         """For the cookies whose connections have not logged in, the cookies that they replaced."""
         self._pending = 0
         self._forget_count = 0
@@ -126,8 +127,6 @@ class CookieLogins:
         previous = _find_cookie(cookie_header, settings.name)
         if not previous:
             return
-        if len(self._previous_keys) >= COOKIES_MAX:
-            del self._previous_keys[next(iter(self._previous_keys))]
         expires_at = self._hub.unix_time() + settings.lifetime_s
         replaced = _Replaced(_key_of(previous, listener), expires_at)
         self._previous_keys[_key_of(new_cookie, listener)] = replaced
@@ -164,7 +163,7 @@ class CookieLogins:
 
     def _forget_here(self, logins: ForgottenLogins) -> None:
         self._forget_count += 1
-        self._identities = {key: kept for key, kept in self._identities.items() if not logins.includes(kept)}
+        self._identities.remove_where(logins.includes)
 
     def _lifetimes_s(self) -> list[float]:
         """Return the lifetime of the cookies of each listener that has any."""
@@ -177,8 +176,8 @@ class CookieLogins:
             return
         self._next_sweep_s = now_s + SWEEP_S
         now = self._hub.unix_time()
-        self._identities = {key: kept for key, kept in self._identities.items() if (kept.valid_until or 0) > now}
-        self._previous_keys = {key: kept for key, kept in self._previous_keys.items() if kept.expires_at > now}
+        self._identities.remove_where(lambda identity: (identity.valid_until or 0) <= now)
+        self._previous_keys.remove_where(lambda replaced: replaced.expires_at <= now)
 
     def _settings_for(self, peer: IPeer) -> LoginCookie | None:
         listeners = (*self._hub.config.listeners, *self._hub.config.standby_listeners)
@@ -270,8 +269,6 @@ class CookieLogins:
             valid_until = min(self._hub.unix_time() + settings.lifetime_s, identity.expires_at or math.inf)
             identity = attrs.evolve(identity, token_id=TOKEN_PREFIX + os.urandom(16).hex(), valid_until=valid_until)
 
-        if len(self._identities) >= COOKIES_MAX:
-            del self._identities[next(iter(self._identities))]
         self._identities[key] = identity
         return identity
 

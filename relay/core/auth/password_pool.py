@@ -17,7 +17,7 @@ import hmac
 import itertools
 import os
 from collections import OrderedDict
-from typing import Final, TypeVar
+from typing import Final
 
 import attrs
 from twisted.internet.defer import Deferred, succeed
@@ -28,6 +28,7 @@ from twisted.python.threadpool import ThreadPool
 
 from relay.core.auth.passwords import CheckableHash
 from relay.util.addresses import client_network
+from relay.util.bounded_table import BoundedTable
 
 VERIFIED_MAX: Final = 250_000
 """The number of correct passwords to remember. Wrong passwords have their own table, so they never evict these."""
@@ -35,9 +36,6 @@ ATTEMPTS_MAX: Final = 50_000
 """The size limit of the tables of wrong passwords and abandoned checks, which any client can fill."""
 GUESSERS_MAX: Final = 8
 """A remembered password is forgotten once this many networks have tried a wrong password for the same user."""
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
 @attrs.define(eq=False)
@@ -75,9 +73,9 @@ class PasswordCheckPool:
         self._next_position = itertools.count()
         self._checks: dict[bytes, _Check] = {}
         self._by_network: OrderedDict[str, set[_Check]] = OrderedDict()
-        self._verified: OrderedDict[CheckableHash, _Verified] = OrderedDict()
-        self._known_wrong: OrderedDict[bytes, None] = OrderedDict()
-        self._abandoned_positions: OrderedDict[bytes, int] = OrderedDict()
+        self._verified: BoundedTable[CheckableHash, _Verified] = BoundedTable(VERIFIED_MAX)
+        self._known_wrong: BoundedTable[bytes, None] = BoundedTable(ATTEMPTS_MAX)
+        self._abandoned_positions: BoundedTable[bytes, int] = BoundedTable(ATTEMPTS_MAX)
 
     @property
     def has_backlog(self) -> bool:
@@ -135,7 +133,7 @@ class PasswordCheckPool:
         if not check.waiters and check in self._by_network.get(check.network, ()):
             self._dequeue(check)
             del self._checks[check.fingerprint]
-            _remember(self._abandoned_positions, check.fingerprint, check.position, ATTEMPTS_MAX)
+            self._abandoned_positions[check.fingerprint] = check.position
 
     def _dequeue(self, check: _Check) -> None:
         self._by_network[check.network].remove(check)
@@ -165,9 +163,9 @@ class PasswordCheckPool:
             guessers: tuple[str, ...] = ()
             if verified is not None:
                 guessers = tuple(network for network in verified.guessers if network != check.network)
-            _remember(self._verified, check.stored, _Verified(check.fingerprint, guessers), VERIFIED_MAX)
+            self._verified[check.stored] = _Verified(check.fingerprint, guessers)
         elif result is False:
-            _remember(self._known_wrong, check.fingerprint, None, ATTEMPTS_MAX)
+            self._known_wrong[check.fingerprint] = None
 
         self._move_to_back(check.network)
         self._start_checks()
@@ -178,10 +176,3 @@ class PasswordCheckPool:
                 waiter.errback(result)
             else:
                 waiter.callback(result)
-
-
-def _remember(table: OrderedDict[K, V], key: K, value: V, size_max: int) -> None:
-    """Add an entry, and evict the oldest one if the table is full."""
-    table[key] = value
-    if len(table) > size_max:
-        table.popitem(last=False)

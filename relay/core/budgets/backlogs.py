@@ -10,11 +10,11 @@ Only the receiver's process can see its queue, so the allowances are kept there.
 from __future__ import annotations
 
 import math
-from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
 
 from relay import errors
 from relay.core.sessions.send_buffer import BufferedPeer
+from relay.util.bounded_table import BoundedTable
 from relay.util.token_bucket import TokenBucket
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ class BacklogAllowances:
 
     def __init__(self) -> None:
         # Each comes with the time of its last use. The least recent comes first.
-        self._allowances: OrderedDict[tuple[str, str], tuple[TokenBucket, float]] = OrderedDict()
+        self._allowances: BoundedTable[tuple[str, str], tuple[TokenBucket, float]] = BoundedTable(ALLOWANCES_MAX)
 
     def charge(self, budget_name: str, receiver_id: str, outbox: SendBuffer, size: int, now_s: float) -> None:
         """Raise ``LimitExceeded`` unless the user may add ``size`` bytes to the receiver's ``outbox``."""
@@ -65,8 +65,6 @@ class BacklogAllowances:
             allowance, _ = self._allowances.pop(pair)
         else:
             allowance = TokenBucket(depth / REFILL_S, depth, now_s)
-        if len(self._allowances) >= ALLOWANCES_MAX:
-            self._allowances.popitem(last=False)
         self._allowances[pair] = allowance, now_s
         return allowance
 

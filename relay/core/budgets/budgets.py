@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict, defaultdict
+from collections import defaultdict
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -17,6 +17,7 @@ from relay.core.budgets.refusals import RefusalCounts
 from relay.core.budgets.storage import RECOVERY_S, StorageUsage
 from relay.core.realm_limits import count_clients
 from relay.util.addresses import client_network
+from relay.util.bounded_table import BoundedTable
 from relay.wire import kinds
 from relay.wire.binary import encode_frame
 from relay.wire.internode import MeteredSender
@@ -60,7 +61,7 @@ class UserBudgets:
         self._calls: defaultdict[BudgetOwner, OpenCalls] = defaultdict(OpenCalls)
         self._backlogs = BacklogAllowances()
         # This outlives the sessions, or reconnecting would renew a budget. The least recently charged comes first.
-        self._storage: OrderedDict[BudgetOwner, StorageUsage] = OrderedDict()
+        self._storage: BoundedTable[BudgetOwner, StorageUsage] = BoundedTable(STORING_USERS_MAX)
 
     # --- sessions -----------------------------------------------------------------------------------------------------
 
@@ -234,8 +235,6 @@ class UserBudgets:
         now_s = self._hub.clock.seconds()
         usage = self._storage.get(owner)
         if usage is None:
-            if len(self._storage) >= STORING_USERS_MAX:
-                self._storage.popitem(last=False)
             usage = self._storage[owner] = StorageUsage(settings, now_s)
         self._storage.move_to_end(owner)
 

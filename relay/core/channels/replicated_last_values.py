@@ -18,6 +18,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Final
 
 from relay.interfaces.records import LastValue
+from relay.util.bounded_table import BoundedTable
 from relay.wire import kinds
 from relay.wire.binary import decode_frame
 
@@ -51,7 +52,7 @@ class ReplicatedLastValues:
         self._hub = hub
         self._table = table
         self._postponed: dict[tuple[str, str], LastValue] = {}
-        self._deleted: dict[tuple[str, str], int] = {}
+        self._deleted: BoundedTable[tuple[str, str], int] = BoundedTable(DELETED_MAX)
         self._retry_scheduled = False
 
     def reconcile(self, reread: Callable[[Callable[[], Collection[tuple[str, str]]]], object]) -> None:
@@ -122,8 +123,6 @@ class ReplicatedLastValues:
             self._postponed.pop(key, None)
             if not value.frame:
                 self._deleted[key] = value.at_ms
-                if len(self._deleted) > DELETED_MAX:
-                    del self._deleted[next(iter(self._deleted))]
 
             cached = self._table.get(*key)
             if cached is None or cached.event is None:

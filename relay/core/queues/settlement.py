@@ -21,6 +21,7 @@ from relay.core.queues.tracking.reports import confirm_cancellation, finish_job
 from relay.core.queues.window import CANCELLED_MARK, DELAYED, LEASED, READY, RETRYING, SETTLING, WindowEntry
 from relay.interfaces.records import ACKED, DEAD, RETRY, QueueSettlement
 from relay.util.backoff import backoff_s
+from relay.util.bounded_table import BoundedTable
 
 if TYPE_CHECKING:
     from relay.core.queues.consumers import Consumer
@@ -103,7 +104,7 @@ class SettlementHandler:
         The job may be the cause of the stops, as when a supervisor restarts each worker that hangs or grows too large.
         """
         queue = consumer.queue
-        counts = queue.shutdowns or {}
+        counts = queue.shutdowns or BoundedTable(SHUTDOWN_JOBS_MAX)
         count = counts.get(number, 0)
         if count >= FREE_SHUTDOWNS_MAX:
             reason = f"more than {FREE_SHUTDOWNS_MAX} consumers were stopped while they ran it"
@@ -112,8 +113,6 @@ class SettlementHandler:
 
         self.release(consumer, number, 0.0, done)
         counts[number] = count + 1
-        if len(counts) > SHUTDOWN_JOBS_MAX:
-            del counts[next(iter(counts))]
         queue.shutdowns = counts
 
     def extend(self, consumer: Consumer, number: int) -> bool:

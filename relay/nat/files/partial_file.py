@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from relay.errors import BadBody, LimitExceeded, Refused, RelayError
 from relay.util import platforms
+from relay.util.bounded_table import BoundedTable
 from relay.wire.files import CHUNK_BYTES, HASH_BYTES, ChunkPart, chunk_bytes, chunks_of
 
 PARTIAL_CHUNKS_MAX: Final = 64
@@ -94,7 +95,7 @@ class PartialFile:
         self.path = path
         self.size = size
         self.verified_bytes = 0
-        self._partial_chunks: dict[int, tuple[int, Any]] = {}
+        self._partial_chunks: BoundedTable[int, tuple[int, Any]] = BoundedTable(PARTIAL_CHUNKS_MAX)
         """The byte count and running hash of each partly received chunk."""
         with translate_disk_errors():
             self._descriptor = open_regular_file(path, os.O_RDWR | os.O_CREAT)
@@ -133,8 +134,6 @@ class PartialFile:
         write_all_at(self._descriptor, piece.data, chunk * CHUNK_BYTES + piece.offset)
         if end < chunk_bytes(self.size, chunk):
             self._partial_chunks[chunk] = end, hasher
-            if len(self._partial_chunks) > PARTIAL_CHUNKS_MAX:
-                del self._partial_chunks[next(iter(self._partial_chunks))]
             return
 
         digest = hasher.digest()

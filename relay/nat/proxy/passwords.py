@@ -14,13 +14,13 @@ import base64
 import binascii
 import hmac
 import math
-from collections import OrderedDict
 from collections.abc import Callable
 from http import HTTPStatus
 from typing import Final, NamedTuple
 
 from relay.http.message import Headers, HttpError
 from relay.util.addresses import client_network
+from relay.util.bounded_table import BoundedTable
 from relay.wire.tunnels.messages import hash_password
 
 GUESSES_MAX: Final = 10
@@ -49,7 +49,7 @@ class WrongGuesses:
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
-        self._windows: OrderedDict[Guesser, _Window] = OrderedDict()  # The first one ends first.
+        self._windows: BoundedTable[Guesser, _Window] = BoundedTable(GUESSERS_MAX)  # The first one ends first.
 
     def __len__(self) -> int:
         return len(self._windows)
@@ -64,11 +64,9 @@ class WrongGuesses:
     def add(self, guesser: Guesser, password: bytes) -> None:
         """Count a wrong password. Repeating one, as a browser does with an outdated password, is not a new guess."""
         self.remove_expired()
+        # A full table evicts. Refusing newcomers instead would let somebody with many addresses lock everybody out.
         window = self._windows.setdefault(guesser, _Window(self._now() + WINDOW_S, set()))
         window.fingerprints.add(hash(password))
-        if len(self._windows) > GUESSERS_MAX:
-            # Refusing newcomers instead would let somebody with many addresses lock everybody out.
-            self._windows.popitem(last=False)
 
     def remove_expired(self) -> None:
         """Forget the guesses whose window has ended."""
@@ -84,7 +82,7 @@ class PasswordGuard:
         self._name = name
         self._hashed_password = hashed_password
         self._wrong_guesses = wrong_guesses
-        self._known_visitors: OrderedDict[int, None] = OrderedDict()
+        self._known_visitors: BoundedTable[int, None] = BoundedTable(KNOWN_VISITORS_MAX)
         challenge = (b"WWW-Authenticate", b'Basic realm="%b", charset="UTF-8"' % name.encode())
         self._unauthorized = HttpError(HTTPStatus.UNAUTHORIZED, "this tunnel needs a password", [challenge, _NO_STORE])
 
@@ -106,14 +104,8 @@ class PasswordGuard:
         if not hmac.compare_digest(hash_password(password), self._hashed_password):
             self._wrong_guesses.add(guesser, password)
             return self._unauthorized
-        self._remember(visitor)
+        self._known_visitors.put_newest(visitor, None)
         return None
-
-    def _remember(self, visitor: int) -> None:
-        self._known_visitors[visitor] = None
-        self._known_visitors.move_to_end(visitor)
-        if len(self._known_visitors) > KNOWN_VISITORS_MAX:
-            self._known_visitors.popitem(last=False)
 
 
 def _basic_credentials(headers: Headers) -> bytes | None:

@@ -24,6 +24,7 @@ from relay.node.config_sources.documents import (
     SourceTooLarge,
 )
 from relay.util.atomic_write import atomic_write, sync_directory
+from relay.util.bounded_table import BoundedTable
 from relay.util.own_files import OwnFiles
 from relay.util.reactor_interface import IReactor
 from relay.util.threads import BULK_FILES
@@ -48,7 +49,7 @@ class DirectorySource:
         self._directory = os.path.abspath(directory)
         self._reactor = reactor
         self._is_busy = False
-        self._deleted_files: dict[str, os.stat_result] = {}
+        self._deleted_files: BoundedTable[str, os.stat_result] = BoundedTable(DOCUMENTS_MAX)
         """The last status of the files that this process has deleted, by their paths without the suffix."""
 
     async def read(self) -> list[Document]:
@@ -93,8 +94,6 @@ class DirectorySource:
         self._deleted_files.pop(name, None)
         if data is None and permissions is not None:
             self._deleted_files[name] = permissions
-            if len(self._deleted_files) > DOCUMENTS_MAX:
-                del self._deleted_files[next(iter(self._deleted_files))]
         return True
 
     async def _in_thread(self, function: Callable[..., T], *arguments: Any) -> T:

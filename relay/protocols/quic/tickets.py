@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from relay.util.bounded_table import BoundedTable
+
 if TYPE_CHECKING:
     from aioquic.tls import SessionTicket
 
@@ -18,16 +20,13 @@ class Tickets:
 
     def __init__(self, tickets_max: int) -> None:
         self.refused = 0
-        self._tickets_max = tickets_max
-        self._tickets: dict[bytes, SessionTicket] = {}
+        self._tickets: BoundedTable[bytes, SessionTicket] = BoundedTable(tickets_max)
 
     def __len__(self) -> int:
         return len(self._tickets)
 
     def add(self, ticket: SessionTicket) -> None:
         """Store a ticket that was issued to a client."""
-        if len(self._tickets) >= self._tickets_max:
-            del self._tickets[next(iter(self._tickets))]
         self._tickets[ticket.ticket] = ticket
 
     def pop(self, label: bytes) -> SessionTicket | None:

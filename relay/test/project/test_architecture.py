@@ -46,6 +46,7 @@ LAYERS = {
     "relay.interfaces.slot_commands": 1,
     "relay.interfaces": 2,
     "relay.util.backoff": 1,
+    "relay.util.bounded_table": 1,
     "relay.util.cycles": 1,
     "relay.util.node_ids": 1,
     "relay.util": 2,

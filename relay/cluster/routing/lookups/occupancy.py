@@ -6,7 +6,7 @@ processes with watchers, and the one that sends the webhooks for that name.
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice
@@ -25,6 +25,7 @@ from relay.cluster.routing.peers import PeerNodes
 from relay.core.internode.lookups import Listings
 from relay.core.internode.reporters import choose_reporters
 from relay.errors import RemoteProtocolError
+from relay.util.bounded_table import BoundedTable
 from relay.util.node_ids import NodeId, NodeMask
 from relay.wire.internode import worker_of
 
@@ -83,7 +84,7 @@ class OccupancyReporter:
         self._pending_counts: Counter[Key] = Counter()
         self._undecided_vacancies: dict[Key, bool] = {}
         """The names that may have lost their last member during a failure, and whether webhooks should know."""
-        self._recent_changes: OrderedDict[Key, tuple[int, float]] = OrderedDict()
+        self._recent_changes: BoundedTable[Key, tuple[int, float]] = BoundedTable(RECENT_CHANGES_MAX)
         """The table's time and the local time of each name's latest change."""
 
     def set_occupied(self, key: Key, is_occupied: bool) -> None:
@@ -234,10 +235,7 @@ class OccupancyReporter:
             # Race between two processes: their changes arrive on different links, so the table's time orders them.
             if change.at_us < latest_us and now_s - received_s < REORDER_S:
                 return
-            self._recent_changes[change.key] = change.at_us, now_s
-            self._recent_changes.move_to_end(change.key)
-            if len(self._recent_changes) > RECENT_CHANGES_MAX:
-                self._recent_changes.popitem(last=False)
+            self._recent_changes.put_newest(change.key, (change.at_us, now_s))
 
         self.watched.record_event(change.key, is_occupied=change.is_occupied)
         _, realm, _ = change.key

@@ -27,6 +27,7 @@ from relay.config.majula import MajulaSignaling
 from relay.http.message import Headers, Request, Response
 from relay.http.site import Route
 from relay.protocols.http.streaming import pending_connection_of, upgrade_to_websocket
+from relay.util.bounded_table import BoundedTable
 
 HEALTH_CACHE_S: Final = 1.0
 """How long the counts in the ``/api/health`` response are cached.
@@ -42,8 +43,8 @@ class SignalingApi:
         self._dispatcher = dispatcher
         self._access = admission
         self._wall = wall
-        self._last_seen: dict[tuple[str, str], tuple[str, float]] = {}
-        """Maps (realm, ID) to the node's name and last-seen time, oldest first."""
+        self._last_seen: BoundedTable[tuple[str, str], tuple[str, float]] = BoundedTable(0)
+        """Maps (realm, ID) to the node's name and last-seen time, oldest first. Each write sets the limit."""
         self._counted_at = 0.0
         self._total_count = 0
         self._online_count = 0
@@ -58,10 +59,8 @@ class SignalingApi:
         listener_context = pending_connection_of(request).listener_context
 
         def record_activity(realm: str, node: str, name: str) -> None:
-            self._last_seen.pop((realm, node), None)
-            self._last_seen[realm, node] = name, self._wall()
-            while len(self._last_seen) > listener_context.listener.majula_signaling.nodes_max:
-                del self._last_seen[next(iter(self._last_seen))]
+            self._last_seen.size_max = listener_context.listener.majula_signaling.nodes_max
+            self._last_seen.put_newest((realm, node), (name, self._wall()))
 
         return upgrade_to_websocket(
             request, Signaling(listener_context, partial(credentials_for_session, caller), record_activity)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 from relay.compat.majula.protocol import frames
 from relay.compat.majula.protocol.frames import Frame
 from relay.errors import RemoteProtocolError
+from relay.util.bounded_table import BoundedTable
 
 if TYPE_CHECKING:
     from relay.compat.majula.protocol.link import MajulaLinkProtocol
@@ -67,7 +68,7 @@ class _LinkStats:
     """
 
     def __init__(self) -> None:
-        self.probes: dict[str, float] = {}
+        self.probes: BoundedTable[str, float] = BoundedTable(PROBES_MAX)
         self.cost = 0
         self.mutual_from_s = inf
 
@@ -144,10 +145,7 @@ class Neighbours:
 
     def record_probe(self, link: MajulaLinkProtocol, text: str, now_s: float) -> None:
         """Record that a cost request with ``text`` is being sent."""
-        probes = self._stats[link].probes
-        probes[text] = now_s
-        if len(probes) > PROBES_MAX:
-            del probes[next(iter(probes))]
+        self._stats[link].probes[text] = now_s
 
     def update_cost(self, link: MajulaLinkProtocol, text: str, now_s: float) -> None:
         """Update a link's cost from a response.

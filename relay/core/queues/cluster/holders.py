@@ -31,6 +31,7 @@ from relay.core.queues.cluster.leader import RemoteSessionProxy
 from relay.core.queues.consumers import SessionConsumer
 from relay.core.queues.registry import rule_of
 from relay.core.rpc.pending_calls import error_of
+from relay.util.bounded_table import BoundedTable
 from relay.util.node_ids import NodeId
 from relay.wire import internode, kinds
 from relay.wire.internode import QueueRequest, node_of
@@ -92,7 +93,7 @@ class JobHolders:
         self._nodes = nodes
         self._requests = requests
         self._sessions = sessions
-        self._records: dict[NodeId, _NodeRecord] = {}
+        self._records: BoundedTable[NodeId, _NodeRecord] = BoundedTable(NODES_MAX)
         self._longest_lease_s = 0.0
         self._migrating_until_s = -math.inf
 
@@ -231,8 +232,6 @@ class JobHolders:
         self._record_of(node).lost_at_s = self._hub.clock.seconds()
 
     def _record_of(self, node: NodeId) -> _NodeRecord:
-        record = self._records.pop(node, None) or _NodeRecord()
-        self._records[node] = record
-        if len(self._records) > NODES_MAX:
-            del self._records[next(iter(self._records))]
+        record = self._records.get(node) or _NodeRecord()
+        self._records.put_newest(node, record)
         return record

@@ -153,7 +153,7 @@ class SameNodeTests(SynchronousTestCase):
         self.assertEqual(self.hub.budgets._backlogs._allowances, {})
 
     def test_number_of_allowances_is_bounded(self):
-        self.patch(backlogs, "ALLOWANCES_MAX", 1)
+        self.hub.budgets._backlogs._allowances.size_max = 1
         self.flood(self.eve)
         self.push(self.connect("ann"))
         self.assertEqual(len(self.hub.budgets._backlogs._allowances), 1)

@@ -184,7 +184,7 @@ class NameTests(BudgetCase):
         self.assertIn(NAMES, self.push(eve))
 
     def test_table_of_users_is_bounded(self):
-        self.patch(budgets, "STORING_USERS_MAX", 1)
+        self.budgets._storage.size_max = 1
         self.publish(self.ann)
         self.assertEqual(self.push(self.eve), "")
 

@@ -6,7 +6,6 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.admin.monitoring.trace_access import has_credential
 from relay.client.tunnels.options import Exposure
 from relay.errors import ConfigError, Denied
-from relay.nat.proxy import passwords
 from relay.nat.proxy.connectors import DynamicBackend
 from relay.nat.proxy.passwords import GUESSES_MAX, WINDOW_S, PasswordGuard
 from relay.nat.tunnels.endpoints import Ingress, TunnelEndpoint
@@ -141,7 +140,7 @@ class GuessingTests(ProtectedCase):
         self.assertEqual(status(self.get("/", RIGHT, address="2001:db8::2")), 429)
 
     def test_many_strangers_neither_grow_the_table_nor_lock_anybody_out(self):
-        self.patch(passwords, "GUESSERS_MAX", 3)
+        self.proxy.wrong_guesses._windows.size_max = 3
         for number in range(5):
             self.use_up_guesses(address=f"198.51.100.{number}")
         self.assertEqual(len(self.proxy.wrong_guesses), 3)

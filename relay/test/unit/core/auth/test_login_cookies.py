@@ -1,7 +1,6 @@
 """Tests that a login cookie ends with the credential from which it was derived."""
 
 from relay.config.auth import EVERYTHING
-from relay.core.auth import cookies
 from relay.core.identity import Identity
 from relay.core.permissions import Permissions
 from relay.dialects.challenge_auth import AuthChallenge, cra_signature
@@ -104,7 +103,7 @@ class CookieLimitTests(WampLoginCase):
         self.assertIsNone(self.come_back(self.ann))
 
     def test_oldest_cookie_makes_room_for_a_new_one(self):
-        self.patch(cookies, "COOKIES_MAX", 1)
+        self.cookies._identities.size_max = 1
         self.log_in("ticket", "bob", "right")
         self.assertIsNone(self.come_back(self.ann))
 

@@ -95,6 +95,7 @@ class PoolTests(SynchronousTestCase):
 
     def test_wrong_passwords_evict_only_each_other(self):
         self.patch(password_pool, "ATTEMPTS_MAX", 2)
+        self.pool = password_pool.PasswordCheckPool(None, None, 2)
         for password in "abcdb":
             self.check(FakeHash("a"), password)
         self.assertEqual(self.hashed, list("abcdb"))
