@@ -16,10 +16,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from struct import Struct
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
-from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
 from relay import errors
@@ -276,13 +275,4 @@ async def _serve(store: CheckpointStore, request: StoreRequest, answer: Answer) 
 
 
 async def _ask_first_worker(rpc: InternalRpc, request: StoreRequest) -> object:
-    answered: Deferred[Any] = Deferred(lambda _: rpc.abandon(number))
-
-    def done(response: object, error: errors.RelayError | None) -> None:
-        if error is None:
-            answered.callback(response)
-        else:
-            answered.errback(error)
-
-    number = rpc.request(0, RPC_METHOD, request, RESPONSE_TYPES[type(request)], done)
-    return await answered
+    return await rpc.call(0, RPC_METHOD, request, RESPONSE_TYPES[type(request)])

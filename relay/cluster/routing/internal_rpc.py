@@ -3,6 +3,7 @@
 ::
 
     request(process, method, content) ─▶ the handler in that process ─▶ answer ─▶ done(result, error)
+    call(process, method, content) ─▶ the same, with a Deferred instead of ``done``
     notify(process, method, content) ─▶ the handler in that process, whose answer is discarded
 
 These requests use the same links as the messages of clients, so requests and messages arrive in the order in which they
@@ -20,6 +21,7 @@ from functools import cache, partial
 from typing import Any, Final
 
 import msgspec
+from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from relay import errors
@@ -33,6 +35,7 @@ from relay.cluster.routing.codec import (
 )
 from relay.cluster.routing.exchange import MessageExchange
 from relay.errors import RelayError, RemoteProtocolError
+from relay.util.coroutines import AcyclicDeferred
 from relay.util.request_table import RequestTable, TrackedRequest
 
 log = Logger(namespace="relay.workers")
@@ -116,6 +119,26 @@ class InternalRpc:
         else:
             done(None, self._unavailable_error("not_done"))
         return number
+
+    def call(self, process: int, method: str, content: object, result_type: Any) -> Deferred[Any]:
+        """Send a request, and return a Deferred that fires with its result or fails with its ``RelayError``.
+
+        Cancelling the Deferred fails it with ``CancelledError``, so ``addTimeout`` works. The request may still be
+        executed, but its response is discarded.
+        """
+
+        def forget_request(_: Deferred[Any]) -> None:
+            self._pending.pop(number, None)
+
+        def done(result: Any, error: RelayError | None) -> None:
+            if error is None:
+                response.callback(result)
+            else:
+                response.errback(error)
+
+        response: Deferred[Any] = AcyclicDeferred(forget_request)
+        number = self.request(process, method, content, result_type, done)
+        return response
 
     def notify(self, process: int, method: str, content: object) -> None:
         """Send a request to another process without waiting for a response."""

@@ -14,6 +14,7 @@ from relay.cluster.routing.internal_rpc import Answer
 from relay.config import Config, Listener
 from relay.config.types import WHOLE_MAX
 from relay.core.stores import Stores
+from relay.errors import RelayError
 from relay.node.service import NodeService, NodeServices, ServiceClasses
 from relay.node.single_process import SingleProcess
 from relay.node.workers.connection_counts import ConnectionCountService
@@ -26,6 +27,7 @@ from relay.node.workers.remote_stores import RemoteLastValues, RemotePresenceSto
 from relay.node.workers.shared_state import PrimaryStateService, SecondaryStateService, SharedStateService
 from relay.node.workers.supervisor import WorkerSupervisor
 from relay.protocols.listener_context import ListenerContext
+from relay.util.coroutines import start_coroutine
 
 
 class _Worker(SingleProcess):
@@ -81,13 +83,16 @@ class _Worker(SingleProcess):
     def ask_others(self, node: NodeServices, question: str) -> Deferred[list[int]]:
         rpc = node[WorkerLinkService].rpc
 
-        def ask(worker: int) -> Deferred[int | None]:
-            answered: Deferred[int | None] = Deferred()
-            rpc.request(worker, question, None, int, lambda value, _: answered.callback(value))
-            return answered
+        async def ask(worker: int) -> int | None:
+            try:
+                value: int = await rpc.call(worker, question, None, int)
+            except RelayError:
+                return None  # The worker has exited meanwhile, or has not registered the question yet.
+            return value
 
         # A request to a worker that has exited would be buffered for its successor, and a stopping node starts none.
-        answers = [ask(worker) for worker in range(self.count) if worker != self.number and rpc.is_linked(worker)]
+        others = [worker for worker in range(self.count) if worker != self.number and rpc.is_linked(worker)]
+        answers = [start_coroutine(ask(worker)) for worker in others]
         gathered = gatherResults(answers, consumeErrors=True)
         return gathered.addCallback(lambda values: [value for value in values if value is not None])
 

@@ -80,15 +80,8 @@ class MetricsAggregator:
 
     def _request_report(self, worker: int) -> Deferred[Report | None]:
         """Ask a worker for the application's metrics. The result is None if it does not answer in time."""
-        rpc = self._links.rpc
-        pending: Deferred[Report | None] = Deferred()
-        number = rpc.request(worker, "application_metrics", None, Report, lambda report, _: pending.callback(report))
-
-        def forget_request(outcome: Any) -> Any:
-            rpc.abandon(number)  # After a timeout or a cancellation, the Deferred ignores the resulting callback.
-            return outcome
-
-        return pending.addTimeout(REPORT_WAIT_S, self._reactor).addBoth(forget_request).addErrback(_ignore_timeout)
+        pending = self._links.rpc.call(worker, "application_metrics", None, Report)
+        return pending.addTimeout(REPORT_WAIT_S, self._reactor).addErrback(_skip_worker)
 
     async def _collect_own(self) -> list[Metric]:
         pending = [self._request_from(worker) for worker in range(1, self._count)]
@@ -111,6 +104,7 @@ class MetricsAggregator:
         return [*families.values(), workers]
 
     def _request_from(self, worker: int) -> Deferred[list[Row] | None]:
+        # ``InternalRpc.call`` would discard a late reply, whose counters must still be recorded.
         pending: Deferred[list[Row] | None] = Deferred()
 
         def done(result: list[Row] | None, error: RelayError | None) -> None:
@@ -121,7 +115,7 @@ class MetricsAggregator:
                 pending.callback(result)
 
         self._links.rpc.request(worker, "metrics", None, list[Row], done)
-        return pending.addTimeout(WAIT_S, self._reactor).addErrback(_ignore_timeout)
+        return pending.addTimeout(WAIT_S, self._reactor).addErrback(_skip_worker)
 
     def _record_counters(self, worker: int, rows: list[Row]) -> None:
         [(_, _, started_at)] = next(samples for name, _, _, samples in rows if name == "process_start_time_seconds")
@@ -184,6 +178,6 @@ def _merge_samples(family: Metric, samples: list[tuple[str, dict[str, str], floa
         family.samples[index] = before._replace(value=total)
 
 
-def _ignore_timeout(failure: Failure) -> None:
-    """Skip a worker that timed out. Any other error, such as a cancellation, propagates."""
-    failure.trap(TimeoutError)
+def _skip_worker(failure: Failure) -> None:
+    """Skip a worker that timed out or failed to answer. Any other error, such as a cancellation, propagates."""
+    failure.trap(TimeoutError, RelayError)

@@ -198,13 +198,4 @@ class ProcedureServer:
         self._hub.local_providers[name].pull(caller, Message(kinds.PULL, name, body, codec, 0, 1), responder)
 
     def _check_channel(self, worker: int, number: int, action: str, channel: str) -> Deferred[None]:
-        checked: Deferred[None] = Deferred()  # If it is cancelled, it ignores the late answer.
-
-        def done(_: None, error: errors.RelayError | None) -> None:
-            if error is None:
-                checked.callback(None)
-            else:
-                checked.errback(error)
-
-        self._rpc.request(worker, "check channel", (number, action, channel), None, done)
-        return checked
+        return self._rpc.call(worker, "check channel", (number, action, channel), None)

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import msgspec
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import Clock
 from twisted.internet.testing import MemoryReactorClock
 from twisted.logger import capturedLogs
@@ -81,6 +81,34 @@ class WorkTests(SynchronousTestCase):
         self.request(1, "halve")
         self.cluster.settle()
         self.assertEqual(self.outcomes, [42, (Full, "not_done"), (NotFound, "not_done")])
+
+    def call(self, number: int) -> Deferred[int]:
+        return self.other.call(0, "double", number, int)
+
+    def test_call_returns_the_result(self) -> None:
+        self.cluster.settle()
+        response = self.call(21)
+        self.cluster.settle()
+        self.assertEqual(self.successResultOf(response), 42)
+
+    def test_call_fails_with_the_handlers_error(self) -> None:
+        self.failureResultOf(self.first.call(0, "double", -1, int), Full)
+
+    def test_cancelled_call_is_forgotten(self) -> None:
+        self.cluster.settle()
+        response = self.call(21)
+        response.cancel()
+        self.assertFalse(self.other._pending)
+        self.cluster.settle()
+        self.failureResultOf(response, CancelledError)
+
+    def test_call_to_a_lost_worker_may_cancel_the_next_one(self) -> None:
+        self.cluster.settle()
+        first = self.call(1)
+        second = self.call(2)
+        first.addErrback(lambda _: second.cancel())
+        self.other.process_lost(0)
+        self.failureResultOf(second, CancelledError)
 
     def test_early_requests_wait_for_link(self) -> None:
         self.patch(internal_rpc, "BUFFERED_RECORDS_MAX", 2)
