@@ -15,11 +15,12 @@ import jwt
 import msgspec
 
 from relay.backend.transport import HttpTransport, _is_text
-from relay.errors import BadBody, ConfigError, DeadlineExceeded, NotFound, RelayError
+from relay.errors import BadBody, ConfigError, DeadlineExceeded, RelayError
 from relay.wire._masked_repr import masked_repr
 from relay.wire.job_tracking import POLL_S, WAIT_S_MAX, JobHandle, JobStatus, StatusChanges, create_key, with_tracking
 from relay.wire.job_tracking import Cancellation as Cancellation
 from relay.wire.names import check_name, check_pattern
+from relay.wire.pinned_errors import is_unknown_operation
 from relay.wire.typed.stored_values import check_stored_value
 
 TOKEN_LIFETIME_S: Final = 600.0
@@ -338,8 +339,7 @@ class Backend:
             return self.request("job.status", handle=handle, version=version, wait_s=wait_s)
         except RelayError as error:
             # During an upgrade, some nodes behind the URL do not have the operation yet.
-            is_earlier_version = isinstance(error, NotFound) and "no such operation" in str(error)
-            if not error.temporary and not is_earlier_version:
+            if not error.temporary and not is_unknown_operation(error):
                 raise
             return None
 

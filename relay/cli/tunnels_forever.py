@@ -34,8 +34,8 @@ from relay.client.tunnels.options import Exposure, Forward, Receiving, TunnelsFi
 from relay.client.tunnels.service import reason_of
 from relay.client.tunnels.tunnels import Tunnel, Tunnels
 from relay.errors import ConfigError, ConnectionClosed, RelayError, Unavailable
-from relay.nat.tunnels.ownership import TAKEN_OVER
 from relay.util.backoff import equal_jitter
+from relay.wire.pinned_errors import is_tunnel_taken_over
 
 HEARTBEAT_S: Final = 3.0
 """The client notices within 2.5 of these intervals that its NAT has silently dropped the connection."""
@@ -139,7 +139,7 @@ class Entries:
                 await attempt(entry)
             except RelayError as error:
                 self._report_failure(entry, error)
-                delay_s = TAKEN_OVER_RETRY_S if str(error) == TAKEN_OVER else RETRY_S
+                delay_s = TAKEN_OVER_RETRY_S if is_tunnel_taken_over(error) else RETRY_S
             else:
                 return
             await asyncio.sleep(delay_s)

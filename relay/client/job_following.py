@@ -18,7 +18,7 @@ from relay.wire.job_tracking import (
     StatusChanges,
 )
 from relay.wire.message import Message
-from relay.wire.names import RESERVED
+from relay.wire.pinned_errors import is_reserved_name
 
 if TYPE_CHECKING:
     from relay.client.driver import Driver
@@ -90,7 +90,7 @@ class JobCalls:
                 lambda waiter, now: self._core.requests.ask(message, waiter, now, timeout_s=timeout_s, fate=fate)
             )
         except Denied as error:
-            if self._core.consumers.has_jobs_feature or RESERVED not in str(error):
+            if self._core.consumers.has_jobs_feature or not is_reserved_name(error):
                 raise
             # To an earlier version, the frame's name is that of a queue which nobody may manage.
             raise Unavailable("this node runs a version of relay before 0.7; finish the upgrade first") from error

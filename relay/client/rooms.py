@@ -22,6 +22,7 @@ from relay.client.subscriptions import Pushes
 from relay.wire import kinds, rooms
 from relay.wire.bodies import encode_body
 from relay.wire.message import Message
+from relay.wire.pinned_errors import is_not_seated
 from relay.wire.rooms import Input, JoinCriteria, Properties, RoomEvent, RoomListing, Seat, State, StateUpdate
 
 if TYPE_CHECKING:
@@ -405,7 +406,7 @@ class JoinedRoom:
             try:
                 reply = await self._owner.pull(procedure, request, timeout_s)
             except errors.NotFound as error:
-                was_unseated = str(error) == rooms._NOT_SEATED.format(room=self.name)
+                was_unseated = is_not_seated(error, self.name)
                 if was_unseated and self.reason:
                     raise errors.NotFound(f"{error}: the membership has ended ({self.reason})") from None
                 if not was_unseated or not self._has_outlived(session):

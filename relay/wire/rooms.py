@@ -40,9 +40,6 @@ EVENT: Final = "$room.event"
 LEFT: Final = "$room.left"
 PIECE: Final = "$room.piece"
 
-_NOT_SEATED: Final = "this session is not in {room}"
-"""The text by which clients tell that ``$room.ask`` has not reached the room. It must never change."""
-
 PIECE_HEAD: Final = Struct(">I?HH")
 """A piece's header: CRC-32 of the whole body, whether it is a state update, the piece's index, and the piece count."""
 UNFINISHED_MAX: Final = 8

@@ -26,9 +26,9 @@ from relay.admin.schema._jobs import (
 )
 from relay.admin.schema.queues import PURGE_RESULTS, MessagesChanged, OneQueue
 from relay.core.authorization import require
-from relay.core.queues.admin import UNKNOWN_COMMAND
 from relay.errors import BadBody, NotFound, Unsupported
 from relay.wire.job_tracking import HANDLE_REQUESTS, JobHandle, key_digest
+from relay.wire.pinned_errors import is_unknown_queue_command
 
 if TYPE_CHECKING:
     from relay.admin.dispatcher import AdminDispatcher, Caller
@@ -121,7 +121,7 @@ class JobOperations:
         try:
             return await run_queue_command(self._requester, self._queues, caller, queue, {"op": op, **arguments})
         except BadBody as error:
-            if not str(error).startswith(UNKNOWN_COMMAND):
+            if not is_unknown_queue_command(error):
                 raise
             raise Unsupported(
                 f"the node that leads queue {queue} runs an earlier version of relay; finish the upgrade first"

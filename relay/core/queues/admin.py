@@ -28,14 +28,13 @@ from relay.interfaces.records import REMOVED, REVIVED, QueueItem, QueueSettlemen
 from relay.wire import kinds
 from relay.wire.handshake import read, write
 from relay.wire.message import Message
+from relay.wire.pinned_errors import UNKNOWN_QUEUE_COMMAND
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.queues.registry import QueueRegistry
     from relay.core.sessions.session import Session
 
-UNKNOWN_COMMAND: Final = "op must be one of"
-"""How the error begins with which a leader rejects a command that its version does not have."""
 PEEK_DEFAULT: Final = 20
 NUMBER_MAX: Final = (1 << 63) - 1
 """The largest message number that a request may contain.
@@ -86,7 +85,7 @@ class QueueAdmin:
 
         op = self._ops.get(command.op)
         if op is None:
-            raise errors.BadBody(f"{UNKNOWN_COMMAND} {', '.join(self._ops)}")
+            raise errors.BadBody(f"{UNKNOWN_QUEUE_COMMAND} {', '.join(self._ops)}")
         if command.limit < 1 or command.after < 0 or any(offset < 1 for offset in command.offsets):
             raise errors.BadBody("limit and offsets must be 1 or more, after 0 or more")
         if max((command.after, *command.offsets)) > NUMBER_MAX:

@@ -31,6 +31,7 @@ from relay.util.node_ids import NodeId, NodeMask
 from relay.wire import internode, kinds, rooms
 from relay.wire.internode import ROOM, Target
 from relay.wire.message import Message
+from relay.wire.pinned_errors import NOT_SEATED
 from relay.wire.rooms import Input, JoinCriteria, Name, Properties, RoomEvent, RoomListing, Seat
 
 if TYPE_CHECKING:
@@ -408,7 +409,7 @@ class RoomProcedures:
         session = ctx.session
         location = self._gateway.locations.get(session, {}).get(room)
         if location is None:
-            raise errors.NotFound(rooms._NOT_SEATED.format(room=room))
+            raise errors.NotFound(NOT_SEATED.format(room=room))
         request = messages.MemberCall(room, session.id, name, msgspec.json.encode(value))
         return app.Reply(await self._send_to_room(session, location, request, bytes), kinds.JSON)
 

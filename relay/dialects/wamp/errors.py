@@ -16,7 +16,7 @@ from relay import errors
 from relay.dialects.payloads import require_json
 from relay.dialects.wamp.payload import NOTHING, Parts, to_json_value
 from relay.dialects.wamp.uris import is_uri
-from relay.wire import contracts, kinds
+from relay.wire import kinds, pinned_errors
 from relay.wire.message import Message
 
 ERROR: Final = "wamp.error."
@@ -145,11 +145,11 @@ def unpack(message: Message, escapes_uris: bool = False) -> tuple[str, Parts]:
                 return detail.error, (b"" if args in NOTHING else args, b"" if kwargs in NOTHING else kwargs)
 
     uri = uri_for(code)
-    if code == errors.Conflict.code and contracts.OTHER_POLICY in text:
+    if pinned_errors.is_policy_conflict(code, text):
         uri = OTHER_POLICY
-    elif code == errors.LimitExceeded.code and contracts.ALL_BUSY in text:
+    elif pinned_errors.are_all_providers_busy(code, text):
         uri = ALL_BUSY
-    elif code == errors.NoProvider.code and contracts.ALL_DECLINED in text:
+    elif pinned_errors.have_all_providers_declined(code, text):
         uri = NO_AVAILABLE_CALLEE
     if escapes_uris and code in (errors.Denied.code, errors.NoProvider.code) and _ESCAPE.search(text):
         text += ESCAPING_HINT

@@ -14,9 +14,9 @@ import msgspec
 from relay.errors import Conflict
 from relay.nat.tunnels.quotas import Key
 from relay.util.node_ids import NodeId
+from relay.wire.pinned_errors import TUNNEL_TAKEN_OVER
 from relay.wire.tunnels.messages import TunnelRequest
 
-TAKEN_OVER: Final = "another client of this user has taken the name"
 SETTINGS_DIFFER: Final = "the tunnels of {} differ in kind, address, balance or networks, or in their password"
 ALL_NETWORKS: Final = ("0.0.0.0/0", "::/0")
 
@@ -92,7 +92,7 @@ class Ownership:
 
         if request.balance == "alone":
             for replaced in earlier:
-                self.errors_by_label[replaced.label] = Conflict(TAKEN_OVER)
+                self.errors_by_label[replaced.label] = Conflict(TUNNEL_TAKEN_OVER)
             earlier = []
         elif earlier and not _can_share_endpoint(earlier[0], tunnel):
             raise Conflict(SETTINGS_DIFFER.format(request.name), temporary=True)

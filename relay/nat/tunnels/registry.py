@@ -19,13 +19,14 @@ from relay.core.authorization import allows_anything, authorize, session_may
 from relay.nat.tunnels.default_names import tunnel_name
 from relay.nat.tunnels.endpoints import AnyTunnel, Ingress, Tunnel, TunnelEndpoint
 from relay.nat.tunnels.mux_session import ServerMuxSession
-from relay.nat.tunnels.ownership import SETTINGS_DIFFER, TAKEN_OVER, shared_settings
+from relay.nat.tunnels.ownership import SETTINGS_DIFFER, shared_settings
 from relay.nat.tunnels.quotas import Account, Accounts
 from relay.nat.tunnels.remote_sessions import CarrierSession, RemoteSession
 from relay.nat.tunnels.tickets import create_ticket
 from relay.util.node_ids import NodeId
 from relay.wire import kinds
 from relay.wire.message import Message
+from relay.wire.pinned_errors import TUNNEL_TAKEN_OVER
 from relay.wire.tunnels.messages import PREFIX, FlowWindows, Lease, TunnelClosedNotice, TunnelGrant, TunnelRequest
 from relay.wire.tunnels.resumable_pipe import Soon
 
@@ -142,7 +143,7 @@ class TunnelRegistry:
             account.tunnels += 1
             endpoint.tunnels.append(tunnel)
             for old_tunnel in replaced:
-                self.close(old_tunnel, TAKEN_OVER)
+                self.close(old_tunnel, TUNNEL_TAKEN_OVER)
             endpoint.local_tunnels_changed()
         elif tunnel.request.hashed_password != request.hashed_password:
             raise errors.Conflict(f"tunnel {number} is already open, and its password cannot change; close it first")
@@ -356,9 +357,9 @@ class TunnelRegistry:
         if endpoint is not None:
             # The new tunnel may need the same port, which is not free until the next reactor iteration.
             for tunnel in list(endpoint.tunnels):
-                self.close(tunnel, TAKEN_OVER)
+                self.close(tunnel, TUNNEL_TAKEN_OVER)
             for remote_tunnel in endpoint.remote_tunnels:
-                remote_tunnel.evict(TAKEN_OVER)
+                remote_tunnel.evict(TUNNEL_TAKEN_OVER)
             raise errors.Unavailable(f"the former tunnel {request.name} is being closed; try again", temporary=True)
 
         # Start at a random port. The lowest free one may still get traffic meant for its previous user.

@@ -13,7 +13,6 @@ from twisted.internet.defer import Deferred
 
 from relay import errors
 from relay.core.queues._job_commands import JobCommand
-from relay.core.queues.admin import UNKNOWN_COMMAND
 from relay.core.queues.tracking.followers import LogPosition
 from relay.core.queues.tracking.forwarding import WAITING_LOAD_MAX, Forwarder, owners_of
 from relay.core.queues.tracking.idle_jobs import IdleJob, ParkedRequest
@@ -23,6 +22,7 @@ from relay.wire import kinds
 from relay.wire.handshake import read
 from relay.wire.job_tracking import WAIT_S_MAX, JobHandle, handle_digest
 from relay.wire.message import Message
+from relay.wire.pinned_errors import is_unknown_queue_command
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -107,7 +107,7 @@ class HandleRequests:
 
 def _explain(error: errors.RelayError, queue: str) -> errors.RelayError:
     """Return the error that a follower gets for one of the leader."""
-    if isinstance(error, errors.BadBody) and str(error).startswith(UNKNOWN_COMMAND):
+    if is_unknown_queue_command(error):
         return errors.Unavailable(
             f"the node that leads queue {queue} runs a version of relay before 0.7; finish the upgrade first"
         )

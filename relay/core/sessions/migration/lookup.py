@@ -35,7 +35,7 @@ from relay.core.sessions.migration.incoming import IncomingMigration
 from relay.core.sessions.migration.outgoing import POLL_S
 from relay.core.sessions.migration.pacing import TARGET_S
 from relay.util.node_ids import NodeMask
-from relay.wire import kinds
+from relay.wire import kinds, pinned_errors
 from relay.wire.internode import HOLDS, ORDER, SESSION, TAKE, Target
 from relay.wire.message import Message
 
@@ -63,19 +63,10 @@ caused the request. Such a request must not take the session from the client's n
 this period are therefore rejected with a temporary error. By the time a retry could succeed, the requesting node has
 noticed whether its connection to the client is gone.
 """
-NOT_HERE: Final = "the session is not here"
-OVERTAKEN: Final = "the session has gone on over a later connection"
 POSTPONED: Final = "the session has not arrived from its node yet; reconnect"
 TOO_BUSY: Final = "too many sessions are moving to this node; try again later"
 
-CHALLENGE: Final = "the session is connected; confirm that its client is still waiting at "
-
 Fetched = Callable[["Session | None"], object]
-
-
-def format_challenge(now_s: float) -> str:
-    """Build the error text that asks a node to repeat its takeover request."""
-    return f"{CHALLENGE}{now_s!r}"
 
 
 def is_confirmed(request: messages.TakeoverRequest, connection: Connection) -> bool:
@@ -375,10 +366,10 @@ class SessionLookup:
                 ms=self._waited_s() * 1000,
             )
             self._on_found(session)
-        elif isinstance(error, errors.Conflict) and str(error) == OVERTAKEN:
+        elif pinned_errors.is_session_overtaken(error):
             self._reject_stale_hello()
-        elif str(error).startswith(CHALLENGE):
-            self._challenges[self._node] = float(str(error).removeprefix(CHALLENGE))
+        elif (challenge := pinned_errors.parse_challenge(error)) is not None:
+            self._challenges[self._node] = challenge
             self._request_session()
         else:
             self._read_table(lambda: self._retry_if_possible(error))
@@ -387,7 +378,7 @@ class SessionLookup:
         if (error is not None and error.temporary) or self.locate() not in (0, self._node):
             self._excluded_mask = 0
             self._migrations.hub.wheel.call_later(POLL_S, self.proceed)
-        elif str(error) == NOT_HERE and not self._excluded_mask:
+        elif pinned_errors.is_session_not_here(error) and not self._excluded_mask:
             self._excluded_mask = self._node  # that node may have restarted while taking the session
             self.proceed()
         else:
@@ -412,4 +403,4 @@ class SessionLookup:
         if self._connection is None:
             self._done(None)
         elif self._connection.state == AUTHENTICATING:
-            self._connection.refuse(errors.Unavailable(OVERTAKEN))
+            self._connection.refuse(errors.Unavailable(pinned_errors.SESSION_OVERTAKEN))

@@ -22,13 +22,10 @@ from relay.core.sessions.migration.handover import ShutdownHandover
 from relay.core.sessions.migration.incoming import ARRIVE_S, IncomingMigration
 from relay.core.sessions.migration.locations import LocationAnnouncements
 from relay.core.sessions.migration.lookup import (
-    NOT_HERE,
-    OVERTAKEN,
     Fetched,
     Postponements,
     RecentResumes,
     SessionLookup,
-    format_challenge,
     is_confirmed,
 )
 from relay.core.sessions.migration.markers import UnstoredPublications
@@ -42,6 +39,7 @@ from relay.wire import internode, kinds
 from relay.wire.internode import DeliveryTally, Target
 from relay.wire.message import Message
 from relay.wire.names import is_pattern
+from relay.wire.pinned_errors import SESSION_NOT_HERE, SESSION_OVERTAKEN, format_challenge
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -187,7 +185,7 @@ class MigrationManager:
         session = self.find_local(request)
         if session is None:
             moved = request.session in self.departed
-            raise errors.NoReceiver(NOT_HERE, temporary=moved)
+            raise errors.NoReceiver(SESSION_NOT_HERE, temporary=moved)
 
         was_offered = self._handing_over is not None and session.id in self._handing_over.offered
         is_trusted = request.device is not None or (was_offered and not request.secret)
@@ -219,13 +217,13 @@ class MigrationManager:
     def _check_not_stale(self, session: Session, request: messages.TakeoverRequest) -> None:
         """Raise ``RelayError`` if the client may have reconnected since it caused ``request``."""
         if self.resumes.is_overtaken(session, request.waited_s) or session.has_acked_beyond(request.received):
-            raise errors.Conflict(OVERTAKEN)
+            raise errors.Conflict(SESSION_OVERTAKEN)
 
         connection = self.sessions.connections.get(session)
         if connection is None:
             return
         if request.given_up:
-            raise errors.Conflict(OVERTAKEN)  # the request may have been delayed, and is never repeated
+            raise errors.Conflict(SESSION_OVERTAKEN)  # the request may have been delayed, and is never repeated
         if request.confirms and not is_confirmed(request, connection):
             raise errors.Unavailable(format_challenge(self.hub.clock.seconds()))
 
