@@ -3,7 +3,8 @@
 A value is stored in the form in which it is shown, which masks secrets and leaves out excluded fields. A reader cannot
 make up for that: any client may have written what it reads, so it must validate as strictly as for a call. The writer
 therefore reads its own value back, and compares. Where the program could notice that, because that would run its
-code or the value is large, the losses are predicted from the class's declarations instead.
+code or the value is large, the losses are predicted from the class's declarations instead. Prediction cannot
+replace reading back: it misses an ambiguous union and a type that cannot be decoded, and suspects every serializer.
 
 The reader's annotation is not known here, so each object is read as its own class. The check never changes or fails a
 write, and logs neither values nor the keys of dictionaries.

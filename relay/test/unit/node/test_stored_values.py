@@ -191,6 +191,18 @@ class WarningTests(StoredValueCase):
         self.put(Price())
         self.assert_warned("gross: Extra inputs are not permitted")
 
+    def test_member_of_a_union_that_is_read_as_another(self):
+        """The declarations do not show this loss, so the check must read the value back."""
+
+        class Search(BaseModel):
+            words: str
+
+        class Request(BaseModel):
+            step: Paging | Search = Field(union_mode="left_to_right")
+
+        self.put(Request(step=Search(words="tea")))
+        self.assert_warned("Request.step changes from Search to Paging")
+
     def test_model_inside_containers(self):
         self.put({"ann": [(1, LOGIN)]})
         self.assert_warned(MASKED_LOGIN)
