@@ -12,6 +12,7 @@ Running:
     standard_streams                 ``sys.stdout`` and ``sys.stderr``, which lead to the log
     fd_limit                         the limit on open files
     garbage_collection               frees memory
+    forks                            undoes the node's changes in a forked child
 
 Ending:
     ending, watchdog                 end the process, even if its main thread is blocked

@@ -63,11 +63,25 @@ SESSION_BYTES: Final = 48 << 10
 """The growth that a new session explains. A crowd that connects must not cause a scan of all its sessions."""
 _OLDEST_GENERATION: Final = 2
 _NEVER: Final = 2**31 - 1
+_SCHEDULED_THRESHOLDS: Final = (*GC_THRESHOLDS[:2], _NEVER)
+_PYTHON_THRESHOLDS: Final = gc.get_threshold()
 
 
 def postpone_collections() -> None:
     """Avoid collections during start-up. They would take a fifth of the start-up time, and find almost no garbage."""
     gc.set_threshold(STARTUP_THRESHOLD)
+
+
+def restore_automatic_collections() -> None:
+    """Let Python schedule the collections again. A threshold that the application has chosen keeps its value."""
+    thresholds = list(gc.get_threshold())
+    for generation, scheduled in enumerate(_SCHEDULED_THRESHOLDS):
+        if thresholds[generation] in (scheduled, STARTUP_THRESHOLD):
+            thresholds[generation] = _PYTHON_THRESHOLDS[generation]
+    gc.set_threshold(*thresholds)
+
+    gc.callbacks[:] = [callback for callback in gc.callbacks if getattr(callback, "__module__", None) != __name__]
+    young_objects.limit = 0
 
 
 class CollectionScheduler:
@@ -104,7 +118,7 @@ class CollectionScheduler:
     def start(self) -> None:
         """Freeze the objects created during start-up, and start the periodic checks."""
         gc.freeze()
-        gc.set_threshold(*GC_THRESHOLDS[:2], _NEVER)
+        gc.set_threshold(*_SCHEDULED_THRESHOLDS)
         gc.callbacks.insert(0, self._observe_collection)  # A profiler's callback then includes this one's time.
         young_objects.limit = GC_THRESHOLDS[0]
         self._clock.callLater(CHECK_S, self._check)

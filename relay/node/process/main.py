@@ -43,6 +43,7 @@ from relay.node.process.directories import enter_working_directory
 from relay.node.process.early_signals import defer_signals
 from relay.node.process.ending import ProcessEnding
 from relay.node.process.fd_limit import raise_fd_limit
+from relay.node.process.forks import prepare_for_forks
 from relay.node.process.kept_sockets import KeptListener, close_kept
 from relay.node.process.logs import LogWriter, create_log_observer
 from relay.node.process.privileges import DaemonStartupTerminal, chown_files, unreadable_certificates
@@ -147,6 +148,7 @@ class Node(RelayService):
         make_steady(self.reactor)
         tune_malloc()
         shorten_switch_interval()
+        prepare_for_forks()
         raise_fd_limit(self.config.limits.connections_max if self.path is not None else 0)
         add_config_directory_to_path(self.path)
 

@@ -54,6 +54,11 @@ class LogStream(LoggingFile):
         super().write(lines + newline)
         return len(message)
 
+    def discard_unfinished_line(self) -> None:
+        """Forget the text that has not been logged yet."""
+        self._decoder.reset()
+        self._pending = ""
+
     def fileno(self) -> int:  # type: ignore[override]  # Twisted's always raises.
         """Return a descriptor for output that cannot pass through Python."""
         if self._original is None:
@@ -107,6 +112,13 @@ def complete_standard_streams(log_file: LogFile | None) -> None:
         stream = getattr(sys, name)
         if type(stream) is LoggingFile:
             setattr(sys, name, LogStream(stream, original, log_file))
+
+
+def discard_unfinished_lines() -> None:
+    """Keep a forked child from logging the lines that its parent has begun."""
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, LogStream):
+            stream.discard_unfinished_line()
 
 
 def _break_before_last_word(text: str) -> str:

@@ -57,8 +57,6 @@ class Watchdog:
         previous = signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
         if previous >= 0:
             self._reactor_descriptor = os.dup(previous)  # The reactor closes its own when it stops.
-        # The signals of a forked child, such as a process pool's, must not count as this process's.
-        os.register_at_fork(after_in_child=lambda: signal.set_wakeup_fd(-1))
 
     def arm(self) -> None:
         """Begin to call ``check``. This is safe in any thread or signal handler."""

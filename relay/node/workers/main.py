@@ -32,6 +32,7 @@ from relay.node.core import CoreService
 from relay.node.plugins import add_config_directory_to_path
 from relay.node.process.ending import ProcessEnding
 from relay.node.process.fd_limit import raise_fd_limit
+from relay.node.process.forks import prepare_for_forks
 from relay.node.process.logs import LogLevelFilter, LogWriter, create_log_observer
 from relay.node.process.reactor import choose_reactor, track_application_threads
 from relay.node.process.standard_streams import complete_standard_streams
@@ -206,6 +207,7 @@ def main() -> None:
     raise_fd_limit(0)
     tune_malloc()
     shorten_switch_interval()
+    prepare_for_forks()
     add_config_directory_to_path(message.path)
 
     worker = WorkerIdentity(

@@ -29,6 +29,7 @@ EXCEPTIONS = {
     "relay.cli.raft_locks_run": ({"os.killpg"}, "it tests IS_POSIX"),
     "relay.node.checks.preflight": ({"socket.SO_REUSEPORT"}, "reuse_port is refused"),
     "relay.node.process.early_signals": ({"signal.pthread_sigmask"}, "Windows has no signals to defer"),
+    "relay.node.process.forks": ({"signal.pthread_sigmask"}, "Windows cannot fork"),
     "relay.node.process.main": ({"os.geteuid"}, "twistd has no --uid on Windows"),
     "relay.node.process.privileges": ({"os.chown", "os.getuid"}, "twistd has no --uid on Windows"),
     "relay.node.process.reactor": ({"uvloop"}, "Windows has a reactor of its own"),
