@@ -184,6 +184,10 @@ class Node(RelayService):
     def _ending(self) -> ProcessEnding:
         return ProcessEnding(self._build(), self._writer, self.twistd)
 
+    @cached_property
+    def _watchdog_feeder(self) -> systemd_notify.WatchdogFeeder:
+        return systemd_notify.WatchdogFeeder(self.reactor, os.environ)
+
     def _worker_identity(self) -> WorkerIdentity | None:
         """Return the identity of the primary worker, or None if the node has a single process."""
         if self.config.workers == 1:
@@ -201,6 +205,7 @@ class Node(RelayService):
 
         announce_stop_deadline(self.config.timing.stop_max_s)
         self.reactor.addSystemEventTrigger("before", "shutdown", self._ending.before_stopping_services)
+        self.reactor.addSystemEventTrigger("before", "shutdown", self._watchdog_feeder.lengthen_period)
         self.reactor.callWhenRunning(self._install_signal_handlers)
         self.reactor.callWhenRunning(self._finish_startup)
 
@@ -268,6 +273,7 @@ class Node(RelayService):
             self.reactor.callLater(POLL_S, self._notify_when_ready, parts)
         else:
             systemd_notify.notify_service_manager(systemd_notify.READY)
+            self._watchdog_feeder.start()
 
     def _print_banner(self, parts: NodeServices) -> None:
         output = self._terminal or sys.__stdout__  # twistd has redirected sys.stdout to the log
@@ -290,6 +296,7 @@ class Node(RelayService):
     def _drain(self) -> None:
         """Stop accepting connections, disconnect the clients, then stop the reactor."""
         systemd_notify.notify_service_manager(systemd_notify.STOPPING)
+        self._watchdog_feeder.lengthen_period()
         state = self._restart_state
         if state is None:
             parts = self._build()
@@ -376,6 +383,7 @@ class Node(RelayService):
 
         self._restart_state = self._describe_state(launch, path, listeners.keep_sockets())
         systemd_notify.notify_service_manager(systemd_notify.RESTARTING)
+        self._watchdog_feeder.lengthen_period()
         self._launch = launch
         self._ending.restart(self._start_again)
 

@@ -225,6 +225,10 @@ class ProductionTests(SynchronousTestCase):
     def test_unit_signals_only_the_node(self) -> None:
         self.assertIn("KillMode=mixed", (SYSTEMD / "relay.service").read_text().splitlines())
 
+    def test_units_never_give_up(self) -> None:
+        for name in ("relay.service", "relay-expose.service"):
+            self.assertIn("StartLimitIntervalSec=0", (SYSTEMD / name).read_text().splitlines())
+
     def test_documented_socket_is_writable_under_unit(self) -> None:
         """The manual puts Unix sockets in the unit's runtime directory, because the rest of /run is read-only."""
         (directory,) = re.findall(r"^RuntimeDirectory=(.*)", (SYSTEMD / "relay.service").read_text(), re.MULTILINE)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import socket
 from functools import partial
+from itertools import dropwhile, islice
 from pathlib import Path
 
 from twisted.trial.unittest import SynchronousTestCase
@@ -77,6 +78,28 @@ class PassedSocketTests(SynchronousTestCase):
 
     def test_passed_socket_works_on_epoll(self) -> None:
         self.check("epoll")
+
+
+class WatchdogTests(SynchronousTestCase):
+    def test_watchdog_is_fed_and_allows_for_a_restart(self) -> None:
+        node = NodeProcess()
+        self.addCleanup(node.close)
+        manager = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        self.addCleanup(manager.close)
+        manager.bind(str(node.folder / "notify"))
+        manager.settimeout(60)
+        messages = iter(partial(manager.recv, 100), b"")
+        started = [b"READY=1", b"WATCHDOG_USEC=2000000", b"WATCHDOG=1"]
+
+        node.environment |= {"NOTIFY_SOCKET": manager.getsockname(), "WATCHDOG_USEC": "2000000"}
+        node.start()
+        self.assertEqual(list(islice(messages, 3)), started)
+
+        node.signal(signal.SIGUSR2)
+        restarting = dropwhile(lambda message: message != b"RELOADING=1", islice(messages, 200))
+        self.assertEqual(list(islice(restarting, 2)), [b"RELOADING=1", b"WATCHDOG_USEC=660000000"])
+        restarted = dropwhile(lambda message: message != b"READY=1", restarting)
+        self.assertEqual(list(islice(restarted, 3)), started)
 
 
 class LogTests(SynchronousTestCase):
