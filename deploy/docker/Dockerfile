@@ -6,6 +6,7 @@ ARG PYTHON_VERSION=3.13
 
 # This image has a C compiler for relay's extensions; the slim one does not.
 FROM python:${PYTHON_VERSION} AS build
+RUN apt-get update && apt-get install --yes --no-install-recommends tini
 # Optional dependencies from pyproject.toml, separated by commas.
 ARG EXTRAS=""
 COPY . /usr/src/relay
@@ -19,6 +20,8 @@ RUN --mount=from=build,source=/wheels,target=/wheels pip install --no-cache-dir 
     && useradd --uid 10001 --user-group --no-create-home --home-dir /var/lib/relay relay \
     && install -d -o relay -g relay /var/lib/relay \
     && install -d /etc/relay
+COPY --from=build /usr/bin/tini /usr/bin/tini
+COPY --from=build /usr/share/doc/tini/copyright /usr/share/doc/tini/copyright
 COPY --chmod=644 deploy/docker/relay.yaml /etc/relay/relay.yaml
 # Numeric, so that Kubernetes can verify runAsNonRoot.
 USER 10001:10001
@@ -31,5 +34,6 @@ EXPOSE 8080 8000 9080 7400
 HEALTHCHECK --interval=10s --start-period=60s \
     CMD ["env", "no_proxy=*", "python", "-c", \
          "import urllib.request; urllib.request.urlopen('http://127.0.0.1:8080/readyz', timeout=5)"]
-ENTRYPOINT ["relay"]
+# tini passes signals on, and reaps the orphans of the programs that handlers start. With -s, it need not be process 1.
+ENTRYPOINT ["tini", "-s", "--", "relay"]
 CMD ["run", "--config=/etc/relay/relay.yaml"]

@@ -201,7 +201,7 @@ class DockerTests(DeployCase):
     def test_image_starts_node_with_banner(self):
         text = (DOCKER / "Dockerfile").read_text()
         entry_point, (name, *options) = map(json.loads, re.findall(r"^(?:ENTRYPOINT|CMD) (.*)", text, re.MULTILINE))
-        self.assertEqual((entry_point, options), (["relay"], [f"--config={CONFIG_PATH}"]))
+        self.assertEqual((entry_point, options), (["tini", "-s", "--", "relay"], [f"--config={CONFIG_PATH}"]))
         self.assertIsNotNone(cli.get_command(None, name))
         exposed = set(map(int, re.search(r"^EXPOSE (.*)", text, re.MULTILINE)[1].split()))
         self.assertLessEqual(ports_of(self.checked((DOCKER / "relay.yaml").read_text(), self.secrets)), exposed)

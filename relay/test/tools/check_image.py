@@ -48,6 +48,10 @@ def innermost_child(pid):
     return innermost_child(int(children[0])) if children else pid
 
 
+def parent_of(pid):
+    return int(re.search(r"^PPid:(.*)", Path(f"/proc/{pid}/status").read_text(), re.MULTILINE)[1])
+
+
 class Container:
     """A container of the image. Its commands run with the image's user, directory, variables and volume."""
 
@@ -75,7 +79,9 @@ class Container:
                 check(self.is_healthy(), "the health check passes, although proxy variables are set")
                 node = innermost_child(process.pid)
                 yield node
-                os.kill(node, signal.SIGTERM)
+                init = parent_of(node)
+                check(Path(f"/proc/{init}/comm").read_text() == "tini\n", "the node runs under an init")
+                os.kill(init, signal.SIGTERM)
                 check(process.wait(WAIT_S) == 0, "the node exits with 0 after SIGTERM")
             finally:
                 if process.poll() is None:

@@ -42,11 +42,11 @@ spec:
       image: {{ printf "%s:%s" $repository (include "relay.imageTag" .) | quote }}
       imagePullPolicy: {{ .Values.image.pullPolicy }}
       {{- if and $clustered .Values.nodes }}
-      # Replaces the pod's ordinal by its node number.
+      # Replaces the pod's ordinal by its node number. Like the image's entry point, it runs tini, which images before 1.0 lack.
       command:
         - sh
         - -c
-        - RELAY_CLUSTER__NODE=`echo {{ include "relay.nodes" . }} | cut -d " " -f "$RELAY_CLUSTER__NODE"` exec relay "$@"
+        - RELAY_CLUSTER__NODE=`echo {{ include "relay.nodes" . }} | cut -d " " -f "$RELAY_CLUSTER__NODE"` exec `command -v tini && echo -s --` relay "$@"
         - relay
       {{- end }}
       args: [run, --config=/etc/relay/relay.yaml]
