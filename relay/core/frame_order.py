@@ -14,12 +14,16 @@ the session's writes to the other stores have finished.
 
 At most ``held_frames_max`` frames can wait. The connection is paused while any frame is waiting, or while
 ``history.under_way_max`` writes are in flight.
+
+Frames that have waited for a store, a hook or a login are released together. If they use up the session's turn
+(``relay.core.turns``), the rest wait here for the next one.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Container
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from twisted.logger import Logger
@@ -57,14 +61,16 @@ class SessionBacklog:
         in_flight: The number of writes in flight.
         store_name: The store that those writes go to, or "" if they go to more than one store.
         waiting: The waiting frames, each with its handler.
+        is_postponed: Whether the frames are waiting for the session's next turn.
     """
 
-    __slots__ = ("in_flight", "paused", "store_name", "waiting")
+    __slots__ = ("in_flight", "is_postponed", "paused", "store_name", "waiting")
 
     def __init__(self) -> None:
         self.in_flight = 0
         self.waiting: deque[tuple[Message, FrameHandler]] = deque()
         self.paused = False
+        self.is_postponed = False
         self.store_name = ""
 
 
@@ -117,7 +123,7 @@ class FrameSequencer:
         backlog = self.backlogs.get(session)
         if backlog is None:
             return False
-        return bool(backlog.waiting) or not self._can_start(backlog, session, message)
+        return bool(backlog.waiting) or backlog.is_postponed or not self._can_start(backlog, session, message)
 
     def handle_in_order(self, session: Session, message: Message, handler: FrameHandler) -> None:
         """Call ``handler(session, message)`` once the frame no longer has to wait for earlier ones.
@@ -129,7 +135,10 @@ class FrameSequencer:
             return
 
         backlog = self.backlogs[session]
-        if len(backlog.waiting) >= self._hub.config.limits.held_frames_max:
+        frames_max = self._hub.config.limits.held_frames_max
+        if backlog.is_postponed and len(backlog.waiting) >= frames_max:
+            self._handle_next(session, backlog)  # Taking turns must not cost a frame.
+        if len(backlog.waiting) >= frames_max:
             self._hub.send_error(
                 session,
                 message,
@@ -169,20 +178,45 @@ class FrameSequencer:
             return
 
         waiting = backlog.waiting
-        while waiting and session not in self._suspended_sessions and not session.ended:
-            message, handler = waiting[0]
-            if not self._can_start(backlog, session, message):
-                break
-            waiting.popleft()
-            try:
-                handler(session, message)
-            except Exception:  # noqa: BLE001 - a bug in one handler must not block the frames after it
-                log.failure("routing {kind} of {session!r}", kind=kinds.KINDS.get(message.kind), session=session)
-                self._hub.send_error(session, message, errors.InternalError())
+        while waiting and not backlog.is_postponed and self._handle_next(session, backlog):
+            if waiting:
+                self.end_turn_if_over(session)
 
-        if not waiting and not backlog.in_flight:
+        if not waiting and not backlog.in_flight and not backlog.is_postponed:
             self.backlogs.pop(session, None)
         self._update_pause(session, backlog)
+
+    def _handle_next(self, session: Session, backlog: SessionBacklog) -> bool:
+        """Handle the first waiting frame. Return False if it must wait for a store or a hook."""
+        message, handler = backlog.waiting[0]
+        if session in self._suspended_sessions or session.ended or not self._can_start(backlog, session, message):
+            return False
+        backlog.waiting.popleft()
+        try:
+            handler(session, message)
+        except Exception:  # noqa: BLE001 - a bug in one handler must not block the frames after it
+            log.failure("routing {kind} of {session!r}", kind=kinds.KINDS.get(message.kind), session=session)
+            self._hub.send_error(session, message, errors.InternalError())
+        return True
+
+    def end_turn_if_over(self, session: Session) -> None:
+        """Make the session's further frames wait for its next turn, if the time of this one is up."""
+        if not self._hub.turns.is_over(session) or session.ended:
+            return
+        backlog = self.backlogs.setdefault(session, SessionBacklog())
+        if not backlog.is_postponed:
+            backlog.is_postponed = True
+            self._hub.turns.wait(partial(self._take_turn, session, backlog))
+
+    def is_postponed(self, session: Session) -> bool:
+        """Return whether the session's frames are waiting for its next turn."""
+        backlog = self.backlogs.get(session)
+        return backlog is not None and backlog.is_postponed
+
+    def _take_turn(self, session: Session, backlog: SessionBacklog) -> bool:
+        backlog.is_postponed = False
+        self.drain(session)
+        return backlog.is_postponed
 
     def on_session_attached(self, session: Session) -> None:
         """Pause the session's new connection if its previous one was paused."""

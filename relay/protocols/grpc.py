@@ -65,6 +65,7 @@ class GrpcSession(StreamProtocol):
     def __init__(self, listener_context: ListenerContext, peer: Peer, dialect: BoundedDialect, token: str) -> None:
         super().__init__(listener_context, peer, dialect)
         self.token = token
+        self.enable_turns(is_divisible=False)
 
     def _receive_first(self, message: Message) -> None:
         if self.token and message.kind == kinds.HELLO:

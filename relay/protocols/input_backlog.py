@@ -1,9 +1,12 @@
 """Ends a connection's turn once its input has caused enough work, and handles the rest in later turns.
 
-The reactor limits how many bytes a connection gets in one iteration, but a few kilobytes of publications to a large
-channel can cause millions of deliveries. The decrypted input is therefore passed to the protocol in portions, and the
-deliveries are counted after each. A message reaches at most the sessions of its realm, so their number determines the
-size of the first portion. In a small realm, reads are never divided.
+A turn ends between two frames when its time is up (``relay.core.turns``). Each loop that is interrupted *postpones* a
+step, which continues it. Nothing more is decoded meanwhile, so it is as if the rest of the read had arrived later.
+
+That time misses the cost of sending, which comes at the end of the iteration, and a few kilobytes of publications to a
+large channel can cause millions of deliveries. The decrypted input is therefore passed to the protocol in portions, and
+the deliveries are counted after each. A message reaches at most the sessions of its realm, so their number determines
+the size of the first portion. In a small realm, reads are never divided.
 
 If a connection's input has caused few deliveries, its next read is handled whole, and counted again. It may turn to a
 large channel at any time, so that is done only as far as the realm's largest channel allows.
@@ -11,16 +14,16 @@ large channel at any time, so that is done only as far as the realm's largest ch
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from relay.util.scheduler import SLICE_S
 from relay.wire import kinds
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
-    from relay.core.sessions.flush_backlog import FlushBacklog
     from relay.core.sessions.session import Session
     from relay.protocols.peer import Peer
 
@@ -37,6 +40,12 @@ WHOLE_READ_LIMIT: Final = GROWTH_MAX * DELIVERIES_PER_TURN * MESSAGE_BYTES
 """The limit on a whole read's size times the size of the largest channel. A grown portion risks as much."""
 STALLED_WEIGHT: Final = 30
 """Holding a frame for a client that is not reading costs about as much as this many ordinary deliveries."""
+LATE_BYTES_MAX: Final = 4 << 20
+"""How much input may join a backlog. Only a transport that cannot pause gets that far, and then takes no turns."""
+
+T = TypeVar("T")
+Step = Callable[[], object]
+Handler = Callable[[bytes], None]
 
 
 def weigh_audience(session: Session, receivers: int) -> int:
@@ -50,7 +59,7 @@ def portion_bytes_for(session: Session) -> int:
     return max(PORTION_BYTES_MIN, messages * MESSAGE_BYTES)
 
 
-def count_deliveries(hub: Hub, handle: Callable[[bytes], None], data: bytes) -> int:
+def count_deliveries(hub: Hub, handle: Callable[[T], None], data: T) -> int:
     """Call ``handle`` with ``data``, and return the deliveries that it causes. Large events count as several."""
     metrics = hub.metrics
     delivered_before = metrics.delivered
@@ -63,89 +72,124 @@ def count_deliveries(hub: Hub, handle: Callable[[bytes], None], data: bytes) -> 
 class InputBacklog:
     """The input of one connection that has been read but not handled. The connection is paused while it waits.
 
+    Its steps come before its bytes.
+
     Args:
-        handle: Decodes and handles a portion.
+        peer: What to pause, or None if the transport would drop the input that arrives meanwhile.
+        run: Runs a step or a portion in the protocol.
         on_empty: Called when all input has been handled, with whether it had small audiences.
     """
 
     __slots__ = (
         "_data",
         "_deliveries",
-        "_flushes",
         "_handle",
         "_hub",
+        "_late_bytes",
         "_offset",
         "_on_empty",
         "_peer",
         "_portion_bytes",
+        "_postponed_count",
+        "_run",
+        "_steps",
     )
 
     def __init__(
-        self,
-        session: Session,
-        peer: Peer,
-        flushes: FlushBacklog,
-        handle: Callable[[bytes], None],
-        on_empty: Callable[[bool], None],
+        self, session: Session, peer: Peer | None, run: Callable[[Step], None], on_empty: Callable[[bool], None]
     ) -> None:
         self._hub = session.hub
         self._portion_bytes = portion_bytes_for(session)
         self._peer = peer
-        self._flushes = flushes
-        self._handle = handle
+        self._run = run
         self._on_empty = on_empty
+        self._steps: deque[Step] = deque()
+        self._postponed_count = 0  # The steps that the latest step or portion has left.
+        self._handle: Handler | None = None
         self._data = b""
         self._offset = 0
+        self._late_bytes = 0
         self._deliveries = 0
 
-    def start(self, data: bytes) -> None:
-        """Start handling ``data``, at once unless the node is behind with sending."""
+    def start(self, handle: Handler, data: bytes) -> None:
+        """Start passing ``data`` to ``handle``, at once unless the node is behind with sending."""
+        self._handle = handle
         self._data = data
-        if self._flushes.is_behind:
-            self._wait()
+        flushes = self._hub.flusher.backlog
+        if flushes is not None and flushes.is_behind:
+            self.wait()
         else:
             self._take_turn()
 
-    def append(self, data: bytes) -> None:
-        """Add data that the transport had already read when it was paused."""
-        self._data += data
+    def wait(self) -> None:
+        """Pause the connection until its next turn."""
+        if self._peer is not None:
+            self._peer.pause("turn")
+        self._hub.turns.wait(self._take_turn)
 
-    def handle_all(self) -> None:
-        """Handle the remaining input now, because the connection is closing."""
-        if self._offset < len(self._data):
+    def postpone(self, step: Step) -> None:
+        """Add the rest of an interrupted loop. It follows the rest of its inner loops, and precedes all other input."""
+        self._steps.insert(self._postponed_count, step)
+        self._postponed_count += 1
+
+    def append(self, handle: Handler, data: bytes, is_divisible: bool) -> None:
+        """Add data that has arrived in spite of the pause. Unless it is divisible, ``handle`` gets it whole."""
+        self._late_bytes += len(data)
+        if is_divisible:
+            self._handle = handle
+            self._data += data
+        else:
+            self._steps.append(partial(handle, data))
+            self._late_bytes += MESSAGE_BYTES  # Even an empty step takes memory.
+
+    def handle_excess(self, connection: object) -> None:
+        """Handle all input now if more than ``LATE_BYTES_MAX`` have been appended."""
+        if self._late_bytes <= LATE_BYTES_MAX:
+            return
+        while self._has_input():
+            self._hub.turns.extend(connection)
             self._handle_next(len(self._data))
+        self._data = b""
+        self._offset = self._late_bytes = 0
+
+    def _has_input(self) -> bool:
+        return bool(self._steps) or self._offset < len(self._data)
 
     def _handle_next(self, size: int) -> int:
-        portion = self._data[self._offset : self._offset + size]
-        self._offset += len(portion)
-        return count_deliveries(self._hub, self._handle, portion)
+        """Run the next step, or else handle ``size`` bytes. Return the deliveries that this causes."""
+        if self._steps:
+            step = self._steps.popleft()
+        else:
+            assert self._handle is not None
+            portion = self._data[self._offset : self._offset + size]
+            self._offset += len(portion)
+            step = partial(self._handle, portion)
+        self._postponed_count = 0
+        return count_deliveries(self._hub, self._run, step)
 
     def _take_turn(self) -> bool:
-        """Handle portions until the input or the turn ends, and return whether the turn was used up."""
+        """Handle steps and portions until the input or the turn ends, and return whether the turn was used up."""
         hub = self._hub
         deadline = hub.clock.seconds() + SLICE_S
         deliveries = 0
         size = self._portion_bytes
         is_used_up = False
-        while self._offset < len(self._data):
+        while self._has_input():
             if is_used_up:
-                self._wait()
+                self.wait()
                 return True
 
             caused = self._handle_next(size)
             deliveries += caused
             self._deliveries += caused
-            is_used_up = deliveries >= DELIVERIES_PER_TURN or hub.clock.seconds() > deadline
+            is_time_up = self._postponed_count > 0 or hub.clock.seconds() > deadline
+            is_used_up = is_time_up or deliveries >= DELIVERIES_PER_TURN
             if caused < size:  # Less than one delivery per byte means that the audiences are small.
                 size = min(2 * size, GROWTH_MAX * self._portion_bytes)
             else:
                 size = self._portion_bytes
 
         self._on_empty(self._deliveries < len(self._data))
-        self._peer.resume("turn")
+        if self._peer is not None:
+            self._peer.resume("turn")
         return is_used_up
-
-    def _wait(self) -> None:
-        self._peer.pause("turn")
-        # Queue up only after this iteration's flush, so that the next turn waits for the output of this one.
-        self._hub.flusher.at_turn_end(partial(self._flushes.wait_for_turn, self._take_turn))

@@ -50,6 +50,9 @@ class MqttStreamProtocol(DialectStreamProtocol):
             packet_end = data[: self._missing]
             data = data[self._missing :]
             self._receive_in_python(packet_end)
+            if self.is_interrupted:
+                self.postpone(self.dataReceived, data)
+                return
 
         if self._size_max and self.connection is not None:
             try:
@@ -60,10 +63,19 @@ class MqttStreamProtocol(DialectStreamProtocol):
             if consumed == len(data):
                 return
             data = data[consumed:]
+            if consumed and self.end_turn_if_over():
+                self.postpone(self.dataReceived, data)
+                return
         self._receive_in_python(data)
 
     def _receive_in_python(self, data: bytes) -> None:
         super().dataReceived(data)
+        if self.is_interrupted:
+            self.postpone(self._copy_framer_state)
+        else:
+            self._copy_framer_state()
+
+    def _copy_framer_state(self) -> None:
         can_use_fast_path = self._fast_path is not None and not self.peer.ended
         framer = self._framer
         self._missing = framer.missing if can_use_fast_path and framer.pieces else 0

@@ -278,7 +278,10 @@ class Peer(BufferedPeer):
         ``reason`` is the text to log. ``orderly`` is true if the client asked to close.
         """
         io = self._io
-        if io is None or self.ended:
+        if self.ended:
+            return
+        if io is None:
+            self.ended = reason  # The input that has outlived the transport ends here too.
             return
 
         if self._output is not None:
@@ -313,13 +316,17 @@ class Peer(BufferedPeer):
         if self._discarded_bytes > LINGER_BYTES_MAX and self._io is not None:
             self._io.abortConnection()
 
-    def transport_lost(self, reason: Failure) -> tuple[str, bool]:
-        """Release all resources after the transport is lost, and return the arguments for ``IConnection.lost``."""
+    def release_transport(self) -> None:
+        """Stop using the transport, which has been lost. Later output is discarded."""
         self.outbox.abandon()
-        if self._output is not None:
-            self._output.transport_lost()
         self._io = None
         self._pauses = NOT_PAUSED
+
+    def transport_lost(self, reason: Failure) -> tuple[str, bool]:
+        """Release all resources after the transport is lost, and return the arguments for ``IConnection.lost``."""
+        self.release_transport()
+        if self._output is not None:
+            self._output.transport_lost()
         if self._deadline is not None:
             self._deadline.cancel()
             self._deadline = None

@@ -12,7 +12,7 @@ connection is closed.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -23,6 +23,7 @@ from zope.interface import implementer
 
 from relay.core.fastpath import extension
 from relay.core.sessions.admission import ConnectionAdmission
+from relay.core.sessions.connection import Connection
 from relay.core.sessions.send_buffer import CONTROL
 from relay.dialects.relay_v1 import BinaryStream, JsonLines
 from relay.errors import FrameTooLarge, RelayError
@@ -30,6 +31,7 @@ from relay.protocols.input_backlog import (
     PORTION_BYTES_MIN,
     WHOLE_READ_LIMIT,
     InputBacklog,
+    Step,
     count_deliveries,
     portion_bytes_for,
     weigh_audience,
@@ -41,6 +43,8 @@ from relay.wire.size_limits import NODE_LIMIT
 
 if TYPE_CHECKING:
     from relay.core.fastpath.route_cache import FastPath
+    from relay.core.sessions.session import Session
+    from relay.core.turns import TurnTimer
     from relay.interfaces import IConnection
     from relay.protocols.listener_context import ListenerContext
     from relay.protocols.peer import Peer
@@ -50,6 +54,8 @@ log = Logger()
 
 _ANY_SIZE: Final = 2**30 - 1
 """Larger than any read, and small enough for CPython's fast comparison of integers."""
+_NO_SIZE: Final = -1
+"""Smaller than any read, so that none overtakes the backlog."""
 _PORTION_VALID_S: Final = 0.5
 """How long a connection relies on its portion size, which shrinks as its realm grows."""
 
@@ -62,11 +68,13 @@ class StreamProtocol:
         receive: Handles a decoded message. After the first message, this is ``IConnection.receive`` itself.
         fast_path: The C fast path. It is set after the first message, if the dialect supports it.
         direct_bytes_max: ``dataReceived`` must offer any larger input to ``receive_in_turns``.
+        turns: The node's timer, or None if this connection takes no turns.
     """
 
     __slots__ = (
         "_backlog",
         "_has_small_audiences",
+        "_is_divisible",
         "connection",
         "dialect",
         "direct_bytes_max",
@@ -75,6 +83,7 @@ class StreamProtocol:
         "peer",
         "receive",
         "transport",
+        "turns",
     )
 
     fast_path_dialects: tuple[type, ...] = (BinaryStream,)
@@ -91,10 +100,15 @@ class StreamProtocol:
         self.direct_bytes_max = _ANY_SIZE
         self._backlog: InputBacklog | None = None
         self._has_small_audiences = False
+        self._is_divisible = False
+        self.turns: TurnTimer | None = None
 
     def fail(self, error: RelayError) -> None:
         """Handle a protocol violation: let the core send the close reason, then ensure that the connection closes."""
         if self.peer.ended:
+            return
+        if self.is_interrupted:
+            self.postpone(self.fail, error)  # The frames before the violation are valid.
             return
         if self.connection is not None:
             self.connection.failed(error)
@@ -123,14 +137,51 @@ class StreamProtocol:
 
     # --- taking turns -----------------------------------------------------------------------------------------------
 
-    def enable_turns(self) -> None:
-        """Allow input to be divided at any byte and handled in turns; see ``relay.protocols.input_backlog``."""
-        self.direct_bytes_max = PORTION_BYTES_MIN
+    def enable_turns(self, is_divisible: bool = True) -> None:
+        """Allow input to be handled in turns; see ``relay.protocols.input_backlog``.
+
+        This is not for a client that shares a link with others, whose commands could overtake the waiting input.
+
+        Args:
+            is_divisible: Whether the input may also be divided at any byte.
+        """
+        gate = self.listener_context.gate
+        if isinstance(gate, ConnectionAdmission):
+            self.turns = gate.hub.turns
+        self._is_divisible = is_divisible
+        if is_divisible:
+            self.direct_bytes_max = PORTION_BYTES_MIN
+
+    def end_turn_if_over(self) -> bool:
+        """Return whether the turn's time is up. If it is, the caller must ``postpone`` the rest of its work.
+
+        Ask only after handling a frame. The fast path can use up a turn on a frame that it then leaves to Python.
+        """
+        if self.turns is None or not self.turns.is_over(self.connection):
+            return False
+        session = getattr(self.connection, "session", None)
+        if session is None:
+            return False
+        if self._backlog is None:
+            self._create_backlog(session).wait()
+        self.direct_bytes_max = _NO_SIZE
+        return True
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether an inner loop has ended the turn, so that its callers must ``postpone`` their rest too."""
+        return self.direct_bytes_max == _NO_SIZE
+
+    def postpone(self, function: Callable[..., object], *args: object) -> None:
+        """Call ``function`` in a later turn, after what this turn has already postponed."""
+        assert self._backlog is not None
+        self._backlog.postpone(partial(function, *args))
 
     def receive_in_turns(self, data: bytes, data_received: Callable[[bytes], None]) -> bool:
         """Pass ``data`` to ``data_received`` in portions. Return False if the caller should handle it whole instead."""
         if self._backlog is not None:
-            self._backlog.append(data)
+            self._backlog.append(data_received, data, self._is_divisible)
+            self._backlog.handle_excess(self.connection)
             return True
 
         session = getattr(self.connection, "session", None)
@@ -146,7 +197,8 @@ class StreamProtocol:
         if may_be_whole and not (flushes.size and flushes.is_behind):
             self.direct_bytes_max = _ANY_SIZE
             deliveries = count_deliveries(hub, data_received, data)
-            self.direct_bytes_max = PORTION_BYTES_MIN
+            if self._backlog is None:
+                self.direct_bytes_max = PORTION_BYTES_MIN
             self._has_small_audiences = deliveries < size
             return True
 
@@ -160,21 +212,43 @@ class StreamProtocol:
         if flushes is None:
             return False
 
-        handle = partial(self._receive_portion, data_received)
-        self._backlog = InputBacklog(session, self.peer, flushes, handle, self._remove_backlog)
-        self.direct_bytes_max = 0  # Further input must not overtake the backlog.
-        self._backlog.start(data)
+        self._create_backlog(session).start(data_received, data)
         return True
 
-    def finish_backlog(self) -> None:
-        """Handle the input that is still waiting for its turn, because the transport has closed."""
-        if self._backlog is not None:
-            self._backlog.handle_all()
+    def postpone_loss(self, connection_lost: Callable[[Failure], None], reason: Failure) -> bool:
+        """If frames are still waiting for their turn, call ``connection_lost`` again later, and return True.
 
-    def _receive_portion(self, data_received: Callable[[bytes], None], portion: bytes) -> None:
+        Handling them now would give a client that closes its connection a turn of any length.
+        """
+        if self.turns is None or self.peer.ended:
+            return False
+        is_core_waiting = isinstance(self.connection, Connection) and self.connection.is_waiting_for_turn
+        if self._backlog is None and not is_core_waiting:
+            return False
+
+        def try_again() -> bool:
+            connection_lost(reason)
+            return False
+
+        self.peer.release_transport()
+        self.turns.wait(try_again)
+        return True
+
+    def _create_backlog(self, session: Session) -> InputBacklog:
+        pausable = None if getattr(self.transport, "drops_while_paused", False) else self.peer
+        self._backlog = InputBacklog(session, pausable, self._run_step, self._remove_backlog)
+        self.direct_bytes_max = _NO_SIZE
+        return self._backlog
+
+    def _run_step(self, step: Step) -> None:
+        if self.peer.ended:
+            return
         self.direct_bytes_max = _ANY_SIZE
-        data_received(portion)
-        self.direct_bytes_max = 0
+        try:
+            step()
+        except Exception:  # noqa: BLE001 - a bug must not stop the other connections' turns
+            self.close_after_bug()
+        self.direct_bytes_max = _NO_SIZE
 
     def _forget_portion_size(self) -> None:
         self.direct_bytes_max = min(self.direct_bytes_max, PORTION_BYTES_MIN)
@@ -182,7 +256,7 @@ class StreamProtocol:
     def _remove_backlog(self, has_small_audiences: bool) -> None:
         self._backlog = None
         self._has_small_audiences = has_small_audiences
-        self.direct_bytes_max = PORTION_BYTES_MIN
+        self.direct_bytes_max = PORTION_BYTES_MIN if self._is_divisible else _ANY_SIZE
 
     # --- DialectScheduler -------------------------------------------------------------------------------------------
 
@@ -234,19 +308,33 @@ class StreamProtocol:
                 if consumed == len(data) or peer.ended:
                     return
                 data = data[consumed:]
-
-            for message in self.dialect.receive(data):
-                self.receive(message)
-                if peer.ended:
+                if consumed and self.end_turn_if_over():
+                    self.postpone(self.dataReceived, data)
                     return
-            if self.dialect.failed is not None and not self._send_help_if_typed(data):
-                self.fail(self.dialect.failed)
+
+            self.receive_messages(iter(self.dialect.receive(data)), data)
         except Exception:  # noqa: BLE001 - a bug must not reach the reactor
             self.close_after_bug()
 
+    def receive_messages(self, messages: Iterator[Message], data: bytes) -> None:
+        """Pass the messages that the dialect makes of ``data`` to the core, for as long as the turn lasts."""
+        peer = self.peer
+        turns = self.turns
+        for message in messages:
+            self.receive(message)
+            if peer.ended:
+                return
+            # This follows the message, because the dialect already counts one that it has yielded as received.
+            if turns is not None and turns.seconds() > turns.sample_at and self.end_turn_if_over():
+                self.postpone(self.receive_messages, messages, data)
+                return
+        if self.dialect.failed is not None and not self._send_help_if_typed(data):
+            self.fail(self.dialect.failed)
+
     def connectionLost(self, reason: Failure) -> None:
         """Notify the core and release all references."""
-        self.finish_backlog()
+        if self.postpone_loss(self.connectionLost, reason):
+            return
         self.listener_context.remove_connection(self.peer.address)
         text, clean = self.peer.transport_lost(reason)
         connection = self.connection

@@ -173,22 +173,32 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
     def event(self, opcode: int, payload: bytes) -> None:
         """Pass one event from the client to the ``WebSocket``."""
         connection = self.websocket
-        if connection is not None and not connection.peer.ended:
-            try:
-                connection.handle_events(((opcode, payload),))
-            except Exception:  # noqa: BLE001 - a bug must not reach the reactor
-                connection.close_after_bug()
+        if connection is None or connection.peer.ended:
+            return
+        if connection.is_interrupted:
+            connection.postpone(self.event, opcode, payload)
+            return
+        try:
+            connection.handle_events(((opcode, payload),))
+        except Exception:  # noqa: BLE001 - a bug must not reach the reactor
+            connection.close_after_bug()
 
-    def onFrameData(self, payload: bytes) -> Any:
-        """Let Autobahn inflate the next bytes of a frame. Return False to stop reading, as Autobahn does."""
-        if not self._is_streaming:
-            return super().onFrameData(payload)
-        for start in range(0, len(payload), INFLATE_STEP_BYTES):
-            if self.websocket is None or self.websocket.peer.ended:
-                return False
-            if super().onFrameData(payload[start : start + INFLATE_STEP_BYTES]) is False:
-                return False
-        return None
+    def processData(self) -> bool:  # noqa: N802 - autobahn's name
+        """Let Autobahn read the next part of a frame, unless the turn is over. Return whether to go on."""
+        connection = self.websocket
+        if connection is not None and connection.is_interrupted:
+            connection.postpone(self.consumeData)
+            return False
+        if connection is None or not self._is_streaming:
+            return bool(super().processData())
+
+        # Autobahn would inflate all that it has of the frame.
+        buffered: bytes = self.data
+        self.data = buffered[:INFLATE_STEP_BYTES]
+        has_more = super().processData()
+        self.data += buffered[INFLATE_STEP_BYTES:]
+        has_advanced = len(self.data) < len(buffered)
+        return (has_more or has_advanced) and not connection.peer.ended
 
     def onMessageFrameData(self, payload: bytes) -> None:
         """Pass on a piece of a message at once if the protocol reads pieces, and otherwise let Autobahn collect it."""
@@ -275,8 +285,8 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
 
     def connectionLost(self, reason: Failure) -> None:
         """Notify the ``WebSocket``, or stop counting the connection if its handshake never completed."""
-        if self.websocket is not None:
-            self.websocket.finish_backlog()
+        if self.websocket is not None and self.websocket.postpone_loss(self.connectionLost, reason):
+            return
         super().connectionLost(reason)
         # Autobahn's fired Deferreds refer to this object. Break the cycle so that it is freed without the GC.
         self.is_closed = self.is_open = self.transport = None

@@ -30,6 +30,7 @@ class PacketTransport:
     """The ``StreamTransport`` of one client. Datagrams that arrive while it is paused are dropped."""
 
     nodelay = True
+    drops_while_paused = True
 
     def __init__(self, port: CablePort, address: Address, protocol: IProtocol) -> None:
         self.protocol = protocol

@@ -104,14 +104,14 @@ static PyObject *prepare_mqtt(PyObject *module, PyObject *args)
 PyDoc_STRVAR(run_mqtt_doc,
              "run_mqtt(lane, connection, data, size_max)\n--\n\n"
              "Handle the plain PUBLISH and PUBACK packets at the start of data. Return the offset of the first packet\n"
-             "that Python must handle.");
+             "that Python must handle, or that follows the end of the connection's turn.");
 
 PyDoc_STRVAR(run_doc,
              "run(lane, connection, data, size_max, masked)\n--\n\n"
              "Handle the frames in data, or pass them to connection.receive. If masked is true, each is a WebSocket\n"
              "message from a client, in the encoding of the connection's peer. Return the offset of the first frame\n"
              "that is incomplete, invalid, larger than size_max or another type of WebSocket frame, or that follows\n"
-             "the closing of the peer.");
+             "the closing of the peer or the end of the connection's turn.");
 
 PyDoc_STRVAR(arrive_doc,
              "arrive(lane, link, batch, at, origins, targets, failed)\n--\n\n"

@@ -165,7 +165,10 @@ static Py_ssize_t read_packets(struct run *run, PyObject *peer, struct span data
         const size_t size = (size_t)(body.at - left.at) + body.size;
         if (size > size_max || (first != MQTT_AT_MOST_ONCE && first != MQTT_AT_LEAST_ONCE && first != MQTT_PUBACK))
             break;
-        if ((outcome = take_packet(run, peer, &series, first, body)) == TAKEN)
+        const int is_over = is_turn_over(run);
+        if (is_over)
+            outcome = is_over < 0 ? FAILED : LEFT;
+        else if ((outcome = take_packet(run, peer, &series, first, body)) == TAKEN)
             take_bytes(&left, size, &packet);
     }
     const bool failed = outcome == FAILED || settle(run) < 0;

@@ -254,6 +254,11 @@ static Py_ssize_t read_frames(struct run *run, PyObject *peer, struct span data,
 {
     size_t at = 0;
     while (data.size - at >= LENGTH_BYTES) {
+        const int is_over = is_turn_over(run);
+        if (is_over < 0)
+            return -1;
+        if (is_over)
+            break;
         const unsigned char *const head = data.at + at;
         size_t begin = LENGTH_BYTES, size = 0;
         if (scratch == NULL) {

@@ -170,10 +170,17 @@ class Connection(TimerEntry):
         frames = self._early_frames
         self._early_frames = None
         for message in frames or ():
+            if self.session is not None:
+                self._admission.router.sequencer.end_turn_if_over(self.session)
             if self.state != CLOSED:
                 self._admission.metrics.frames_in[message.kind] -= 1  # already counted on arrival
                 self._admission.metrics.bytes_in[message.kind] -= len(message.body)
                 self.receive(message)
+
+    @property
+    def is_waiting_for_turn(self) -> bool:
+        """Whether frames that have been received are waiting for the session's next turn."""
+        return self.session is not None and self._admission.router.sequencer.is_postponed(self.session)
 
     def failed(self, error: errors.RelayError) -> None:
         """Close the connection because the protocol adapter received malformed input."""

@@ -73,6 +73,8 @@ PUBLICATIONS: Final = (PUBLISH, PUBLISH | 0x02)
 NOTHING: Final[tuple[Message, ...]] = ()
 REASONS_FIT: Final = 2048
 """Reason strings are omitted for clients whose maximum packet size is below this, since they might not fit."""
+PACKETS_PER_PONG: Final = 2000
+"""A turn can end only after a message, and packets such as PINGREQ yield none. So long input also yields pongs."""
 
 
 class MqttProtocol(DialectProtocol):
@@ -125,8 +127,14 @@ class MqttProtocol(DialectProtocol):
         """Handle every packet that ``data`` completes, and yield the resulting messages."""
         framer = self.framer
         framer.feed(data)
+        packet_count = 0
         try:
             while self.state != CLOSED:
+                packet_count += 1
+                if packet_count > PACKETS_PER_PONG and self.state != WAITING:
+                    packet_count = 0
+                    yield Message(kinds.PONG)
+
                 bounds = framer.next(self.frame_bytes_max, self.limit_name)
                 if bounds is None:
                     return

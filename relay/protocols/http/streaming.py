@@ -146,6 +146,7 @@ class HttpStreamConnection(DialectStreamProtocol):
 
     def __init__(self, pending: PendingConnection, transport: Any, adapter: HttpStreamProtocol) -> None:
         super().__init__(pending.listener_context, HttpStreamPeer(pending, transport, adapter), adapter)
+        self.enable_turns(is_divisible=False)
 
     def connectionMade(self) -> None:
         head = self.peer.machine.head
@@ -158,7 +159,11 @@ class HttpStreamConnection(DialectStreamProtocol):
 
     def client_sent(self, data: bytes) -> None:
         """Handle data that the client sent in a request."""
-        if self.connection is not None and not self.peer.ended:
+        if self.connection is None or self.peer.ended:
+            return
+        if self.is_interrupted:
+            self.receive_in_turns(data, self.client_sent)
+        else:
             super().dataReceived(data)
 
     def dataReceived(self, data: bytes) -> None:

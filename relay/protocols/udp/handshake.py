@@ -167,4 +167,5 @@ def _connect_to_core(transport: UdpTransport, pending_connection: PendingConnect
     peer.apart = kinds.UNRELIABLE
     peer.fits = transport.link.frame_bytes_max
     transport.protocol = stream = StreamProtocol(pending_connection.listener_context, peer, dialect)
+    stream.enable_turns(is_divisible=False)
     stream.makeConnection(transport)

@@ -1,0 +1,69 @@
+"""Decides when a client has had its share of a reactor iteration.
+
+Most reads hold one cheap frame, so nothing is done when a turn begins. The timer works like a sampling profiler
+instead: once in each ``SLICE_S``, it notes whose frames are being handled. A turn is over when its owner is noted for
+the second time in one iteration, which is after one to two slices.
+
+Time comes from the node's clock, so on a simulated clock no turn ends, however slow the machine is.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from twisted.internet.base import ReactorBase
+
+from relay.util.scheduler import SLICE_S
+
+if TYPE_CHECKING:
+    from twisted.internet.interfaces import IReactorTime
+
+    from relay.core.sessions.flush_backlog import Turn
+    from relay.core.sessions.send_buffer import Flusher
+
+
+class TurnTimer:
+    """Ends the turns of one node's clients. Without a backlog in ``flusher``, no turn can wait, and so none ends.
+
+    Attributes:
+        sample_at: ``is_over`` is false until ``seconds()`` has passed this. Hot loops test that first, to save a call.
+        is_monotonic: Whether ``seconds`` is ``time.monotonic``, which the C fast path can read without calling Python.
+    """
+
+    __slots__ = ("_flusher", "_sampled", "is_monotonic", "sample_at", "seconds")
+
+    def __init__(self, clock: IReactorTime, flusher: Flusher) -> None:
+        self._flusher = flusher
+        self._sampled: set[object] = set()
+        self.is_monotonic = isinstance(clock, ReactorBase)
+        self.seconds: Callable[[], float] = time.monotonic if self.is_monotonic else clock.seconds
+        self.sample_at = math.inf if flusher.backlog is None else self.seconds() + SLICE_S
+
+    def is_over(self, owner: object) -> bool:
+        """Return whether the turn of ``owner``, a connection or a session, is over. Call this between two frames."""
+        now = self.seconds()
+        if now <= self.sample_at:
+            return False
+        if owner in self._sampled:
+            return True  # The sample stays due, so the next owner's turn is timed from its first frame.
+
+        if not self._sampled:
+            self._flusher.at_turn_end(self._sampled.clear)
+        self._sampled.add(owner)
+        self.sample_at = now + SLICE_S
+        return False
+
+    def extend(self, owner: object) -> None:
+        """Give ``owner`` another turn in this iteration."""
+        self._sampled.discard(owner)
+
+    def wait(self, turn: Turn) -> None:
+        """Call ``turn`` in a later iteration, after the turns that are already waiting."""
+        backlog = self._flusher.backlog
+        assert backlog is not None
+        # Queue up only after this iteration's flush, so that the next turn waits for the output of this one.
+        self._flusher.at_turn_end(partial(backlog.wait_for_turn, turn))
