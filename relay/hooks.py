@@ -135,7 +135,7 @@ class Hooks:
         self.after_message: Callable[[Session, Message], None] | None = self._combine_notifications(
             steps["after_message"], is_about_message=True
         )
-        self.session_started: Callable[[Session], None] | None = self._combine_notifications(steps["session_started"])
+        self.session_started = self._combine_session_starts(steps["session_started"])
         self.session_lost: Callable[[Session, str], None] | None = self._combine_notifications(steps["session_lost"])
         self.session_resumed: Callable[[Session], None] | None = self._combine_notifications(steps["session_resumed"])
         self._end_steps = [step for step in steps["session_ended"] if not step.sees_in_process]
@@ -394,6 +394,17 @@ class Hooks:
             for step in steps:
                 if not is_announced or step.sees_in_process:
                     self._start_notification(step, args, shared)
+
+        return notify
+
+    def _combine_session_starts(self, steps: list[PluginHook]) -> Callable[[Session], list[Deferred[Any]]] | None:
+        """Combine ``session_started`` hooks into a function that returns those that are still running."""
+        if not steps:
+            return None
+
+        def notify(session: Session) -> list[Deferred[Any]]:
+            results = [self._start_notification(step, (session,)) for step in steps]
+            return [result for result in results if result is not None]
 
         return notify
 

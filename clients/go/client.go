@@ -37,6 +37,7 @@ type Client struct {
 	changed     chan struct{} // closed to wake the goroutines in waitLocked
 	conn        *connection   // nil while disconnected
 	session     session
+	sender      sender
 	credentials credentials
 	outbox      outbox
 	requests    map[uint32]*outgoing
@@ -295,6 +296,8 @@ func (c *Client) dispatchLocked(f *wire.Frame) {
 		if i := c.interests[interestKey{f.Kind, f.Name}]; i != nil {
 			i.revokeLocked(errorFromFrame(f))
 		}
+	case wire.Bind:
+		c.bindNoticeLocked(f)
 	case wire.Refresh:
 		c.confirmLocked(f)
 		c.refreshLocked(f)

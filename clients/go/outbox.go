@@ -30,6 +30,7 @@ type outgoing struct {
 type outbox struct {
 	queue        []*outgoing // not sent yet
 	queueBytes   int
+	held         bool        // whether the application's frames must wait until the session's user is known
 	unacked      []*outgoing // sent in this session, but not acknowledged
 	unackedBytes int
 	written      int    // how many of unacked have been written to the current connection
@@ -59,11 +60,46 @@ func (b *outbox) withdraw(o *outgoing) {
 	}
 }
 
+// withdrawAll removes and returns the unsent frames that match.
+func (b *outbox) withdrawAll(matches func(*outgoing) bool) (withdrawn []*outgoing) {
+	for _, o := range b.queue {
+		if matches(o) {
+			withdrawn = append(withdrawn, o)
+			b.queueBytes -= o.size
+		}
+	}
+	b.queue = slices.DeleteFunc(b.queue, matches)
+	return withdrawn
+}
+
+// next removes and returns the next frame that may be sent, or nil if there is none.
+func (b *outbox) next() *outgoing {
+	if len(b.queue) == 0 {
+		return nil
+	}
+	index := 0
+	if b.held && !b.queue[0].bound {
+		// Responses overtake, because a plugin may call the client to find out who its user is.
+		index = slices.IndexFunc(b.queue, func(o *outgoing) bool {
+			return o.frame.Kind == wire.Reply || o.frame.Kind == wire.Error
+		})
+	}
+	if index < 0 {
+		return nil
+	}
+	o := b.queue[index]
+	if len(b.unacked) > 0 && b.unackedBytes+o.size > sendWindowBytes {
+		return nil
+	}
+	copy(b.queue[1:], b.queue[:index]) // This closes the gap from the front, which usually moves nothing.
+	shift(&b.queue)
+	b.queueBytes -= o.size
+	return o
+}
+
 // take appends the frames that must be resent, and then as many new ones as the window allows.
 func (b *outbox) take(batch []*wire.Frame) []*wire.Frame {
-	for len(b.queue) > 0 && (len(b.unacked) == 0 || b.unackedBytes+b.queue[0].size <= sendWindowBytes) {
-		o := shift(&b.queue)
-		b.queueBytes -= o.size
+	for o := b.next(); o != nil; o = b.next() {
 		if !o.deadline.IsZero() {
 			remaining := time.Until(o.deadline)
 			if o.frame.Kind == wire.Pull {

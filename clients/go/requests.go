@@ -107,11 +107,11 @@ func (c *Client) admitLocked(ctx context.Context, o *outgoing) error {
 		ctx, cancel = c.withTimeout(ctx)
 		defer cancel()
 	}
-	login := c.session.login
+	discards := c.sender.discards
 	if err := c.waitLocked(ctx, hasRoom); err != nil {
 		return interrupted(err, false)
 	}
-	if c.session.login != login {
+	if c.sender.discards != discards {
 		return userChanged()
 	}
 	return nil

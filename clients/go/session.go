@@ -52,13 +52,10 @@ type welcome struct {
 	expiry
 }
 
-type identity struct{ realm, user string }
-
 // session is the state that survives a resume.
 type session struct {
 	Session
 	generation     int      // increases with each new session
-	login          identity // the identity with which the session started
 	ids            []string // the IDs of this session and of recent ones
 	secret         string   // empty if the session cannot be resumed
 	renewsLeases   bool
@@ -71,9 +68,12 @@ type session struct {
 
 func (c *Client) helloLocked() *wire.Frame {
 	h := hello{
-		Version: "1.0", Client: "relay-go/1", Features: []string{"resume", "renew"},
+		Version: "1.0", Client: "relay-go/1", Features: []string{"resume", "renew", featureBind},
 		Realm: c.opts.realm, User: c.opts.user, Device: c.opts.device, Password: c.opts.password,
 		Token: c.credentials.token, HeartbeatMS: max(0, c.opts.heartbeat.Milliseconds()),
+	}
+	if c.sender.getsNotices {
+		h.Features = append(h.Features, featureAwaitBind)
 	}
 	if s := &c.session; s.secret != "" {
 		h.Resume = &resume{s.ID, s.secret, s.received}
@@ -108,8 +108,13 @@ func (c *Client) welcomeLocked(conn *connection, server server, f *wire.Frame) e
 	if !c.opts.ignoreAdvertised {
 		c.pool.learnAll(w.Addresses)
 	}
+	c.sender.getsNotices = slices.Contains(w.Features, featureBind)
 	if !w.Resumed {
 		c.startSessionLocked()
+		c.checkSenderLocked(&w)
+	} else if c.outbox.held && !slices.Contains(w.Features, featureAwaitBind) {
+		c.sender.current.user = w.User // The session has moved to a node that will send no notice.
+		c.confirmSenderLocked(false)
 	}
 	if c.opts.onConnect != nil {
 		current := s.Session
@@ -122,9 +127,6 @@ func (c *Client) welcomeLocked(conn *connection, server server, f *wire.Frame) e
 // startSessionLocked discards the state of the previous session, and restores the client's interests in the new one.
 func (c *Client) startSessionLocked() {
 	s := &c.session
-	login := identity{s.Realm, s.User}
-	isOtherUser := s.generation > 0 && login != s.login
-	s.login = login
 	s.generation++
 	s.received = 0
 	if s.ids = append(s.ids, s.ID); len(s.ids) > maxPastSessions {
@@ -143,17 +145,6 @@ func (c *Client) startSessionLocked() {
 		if o.sent || o.bound {
 			c.finishLocked(o, nil, interrupted(errSessionLost, o.sent && !o.unread))
 		}
-	}
-	if isOtherUser {
-		c.report(userChanged())
-		for _, o := range unsent {
-			if o.done != nil {
-				c.finishLocked(o, nil, userChanged())
-			} else {
-				c.outbox.lost++
-			}
-		}
-		unsent = nil
 	}
 	// Subscriptions go first, so that they receive what the application published while it was disconnected.
 	for _, i := range c.interests {

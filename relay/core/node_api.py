@@ -274,7 +274,13 @@ class NodeApi:
         """Bind a session to ``user``, replacing any earlier binding. An empty ``user`` unbinds it."""
         if session.ended:
             raise errors.NoReceiver("the session has ended")
-        self._sessions.bind(session, user)
+        previous_user = session.user
+        try:
+            self._sessions.bind(session, user)
+        finally:
+            # The user has also changed if joining its channels has failed afterwards.
+            if session.user != previous_user:
+                self._sessions.bind_notices.on_bound(session)
 
     def subscribe(self, session: Session, channel: str, role: str = "") -> None:
         """Subscribe a session to a channel or pattern."""

@@ -6,7 +6,7 @@ are ignored, so that newer peers can add fields. The bodies in ``relay.wire.cont
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -35,6 +35,11 @@ from relay.wire.message import Message
 Body = TypeVar("Body")
 
 _EMPTY_MSGPACK_MAP = b"\x80"
+
+BIND_FEATURE: Final = "bind"
+"""The feature with which the server reports that a plugin has changed the session's user."""
+AWAIT_BIND_FEATURE: Final = "await_bind"
+"""The feature with which it also reports the user after the plugins' ``session_started`` hooks."""
 
 
 class Resume(msgspec.Struct, frozen=True):
@@ -181,6 +186,19 @@ class BindOptions(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def __repr__(self) -> str:
         return masked_repr(self, "token")
+
+
+class BindNotice(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The body of a bind frame from the server, which names the session's user.
+
+    Attributes:
+        final: Whether the client should stop waiting for the plugins' ``session_started`` hooks.
+        unsure: Whether those hooks are still running, and so may yet change the user.
+    """
+
+    user: str
+    final: bool = False
+    unsure: bool = False
 
 
 class RefreshOptions(msgspec.Struct, frozen=True, omit_defaults=True):

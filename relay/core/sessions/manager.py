@@ -32,6 +32,7 @@ from relay.core.lifecycle_events import LifecycleEvent
 from relay.core.permissions import OWN_NAME
 from relay.core.realm import Realm
 from relay.core.realm_limits import check_session_count, count_clients
+from relay.core.sessions.bind_notices import BindNotices
 from relay.core.sessions.local_wills import LocalWills
 from relay.core.sessions.persistence import SessionPersistence
 from relay.core.sessions.resume_window import ResumeWindow
@@ -44,7 +45,7 @@ from relay.core.sessions.wills import Wills
 from relay.util.header_filter import forwarded_headers_of
 from relay.util.young_objects import young_objects
 from relay.wire import kinds
-from relay.wire.handshake import Hello, Login, Resume, SubscribeOptions, write
+from relay.wire.handshake import BIND_FEATURE, Hello, Login, Resume, SubscribeOptions, write
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -80,6 +81,7 @@ class SessionManager:
         self.tokens = TokenIndex(hub)
         self.rights = SessionRights(hub, router, self)
         self.role_changes = RoleChanges(hub, router, self)
+        self.bind_notices = BindNotices(hub)
         self.memberships = Memberships(hub, router.channels)
         self.detached_count = 0
         self.connections: dict[Session, Connection] = {}
@@ -140,6 +142,7 @@ class SessionManager:
             session.unacked = NO_RESUME_BUFFER
         session.filters = filters_of(hello)
         session.has_unique_device = isinstance(hello, Login)
+        session.wants_bind_notices = BIND_FEATURE in hello.features
 
         hub.sessions[session.id] = session
         _emit_event(hub, "session_started", session)
@@ -175,7 +178,8 @@ class SessionManager:
         if hub.realm_observer is not None:
             hub.realm_observer.session(session, True)
         if hub.hooks.session_started is not None:
-            hub.hooks.session_started(session)
+            running_hooks = hub.hooks.session_started(session)
+            self.bind_notices.on_started(session, hello, running_hooks)
         return session
 
     def find_continued(self, identity: Identity, peer: IPeer, hello: Hello) -> Session | None:
@@ -323,6 +327,7 @@ class SessionManager:
         session.received_bytes = 0
         session.send_control(write(kinds.WELCOME, msgspec.structs.replace(response, resumed=True)))
         session.resend()
+        self.bind_notices.on_resumed(session, hello)
         if session.http_headers != previous_headers:
             # The refresh hook may have been asked without cookies, because they are neither stored nor migrated.
             self.tokens.report_if_expiring(session)
