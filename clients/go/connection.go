@@ -167,6 +167,7 @@ func (c *Client) attempt(ctx context.Context, server server) (*connection, failu
 	if err := c.ensureToken(ctx); err != nil {
 		return nil, failure{err: err, final: isRefusal(err)}
 	}
+	caller := ctx
 	ctx, cancel := context.WithTimeout(ctx, c.opts.connectTimeout)
 	defer cancel()
 	conn := &connection{activity: &activity{start: time.Now()}, wake: make(chan struct{}, 1)}
@@ -175,8 +176,16 @@ func (c *Client) attempt(ctx context.Context, server server) (*connection, failu
 		return nil, failure{err: err}
 	}
 	stop := context.AfterFunc(ctx, conn.close)
-	response, err := c.greet(conn)
-	if !stop() {
+	c.mu.Lock()
+	hello, isFirst := c.helloLocked(), c.session.generation == 0
+	c.mu.Unlock()
+	err = conn.write(hello)
+	var response *wire.Frame
+	if stop() && err == nil {
+		givesUp := func() bool { return c.ctx.Err() != nil || (isFirst && caller.Err() != nil) }
+		response, err = conn.awaitWelcome(ctx, givesUp)
+	}
+	if response == nil && ctx.Err() != nil {
 		err = fmt.Errorf("no response to the handshake: %w", ctx.Err())
 	}
 	failed := failure{err: err}
@@ -184,7 +193,7 @@ func (c *Client) attempt(ctx context.Context, server server) (*connection, failu
 		c.mu.Lock()
 		if response.Kind == wire.Goodbye {
 			failed = c.goodbyeLocked(response)
-		} else {
+		} else if c.ctx.Err() == nil { // Otherwise, serve only says goodbye.
 			failed.err = c.welcomeLocked(conn, server, response)
 		}
 		c.mu.Unlock()
@@ -196,14 +205,27 @@ func (c *Client) attempt(ctx context.Context, server server) (*connection, failu
 	return conn, failure{}
 }
 
-// greet sends the hello, and returns the server's welcome or goodbye.
-func (c *Client) greet(conn *connection) (*wire.Frame, error) {
-	c.mu.Lock()
-	hello := c.helloLocked()
-	c.mu.Unlock()
-	if err := conn.write(hello); err != nil {
-		return nil, err
+// awaitWelcome returns the server's welcome or goodbye, or closes the connection if ctx is done first. If the
+// application gives up, it says goodbye, or else the session that the hello has opened would wait for a resume.
+func (conn *connection) awaitWelcome(ctx context.Context, givesUp func() bool) (*wire.Frame, error) {
+	closed := make(chan struct{})
+	stop := context.AfterFunc(ctx, func() {
+		defer close(closed)
+		defer conn.close()
+		if givesUp() {
+			defer time.AfterFunc(closeTimeout, conn.close).Stop()
+			conn.write(jsonFrame(wire.Goodbye, "", goodbye{Reason: reasonNormal, Name: "normal"}))
+		}
+	})
+	response, err := conn.readWelcome()
+	if !stop() {
+		<-closed
+		return nil, ctx.Err()
 	}
+	return response, err
+}
+
+func (conn *connection) readWelcome() (*wire.Frame, error) {
 	for {
 		f, err := conn.read()
 		switch {

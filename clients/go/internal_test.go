@@ -86,24 +86,18 @@ func (s scriptedServer) expect(kind wire.Kind) *wire.Frame {
 func TestStaleHistoryPage(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
-	client, conn := net.Pipe()
-	defer conn.Close()
-	conn.SetDeadline(time.Now().Add(time.Minute))
+	dialer, accept := scriptedDialer(t)
 	pages := make(chan *HistoryPage, 1)
 	go func() {
 		defer close(pages)
-		dial := func(context.Context, string, string) (net.Conn, error) { return client, nil }
-		if c, err := Connect(ctx, "tcp://server.invalid", Dialer(dial), OnError(nil)); err == nil {
+		if c, err := Connect(ctx, "tcp://server.invalid", dialer, OnError(nil)); err == nil {
 			defer c.Close()
 			page, _ := c.History(ctx, "news", HistoryQuery{})
 			pages <- page
 		}
 	}()
 
-	reader := bufio.NewReader(conn)
-	io.CopyN(io.Discard, reader, int64(len(wire.Preface)))
-	s := scriptedServer{&stream{raw: conn, conn: conn, reader: reader, limit: 1 << 20}, t}
-	s.expect(wire.Hello)
+	s := accept()
 	s.write(jsonFrame(wire.Welcome, "", map[string]string{"session": "s1", "secret": "x"}))
 	end := jsonFrame(wire.Reply, "", map[string]any{"epoch": "e", "stale": true})
 	end.Seq = s.expect(wire.History).Seq
@@ -111,6 +105,53 @@ func TestStaleHistoryPage(t *testing.T) {
 	if page := <-pages; page == nil || !page.Stale {
 		t.Errorf("got %+v, want a stale page", page)
 	}
+}
+
+// scriptedDialer returns an option that dials in memory, and a function that accepts a connection and reads its hello.
+func scriptedDialer(t *testing.T) (Option, func() scriptedServer) {
+	conns := make(chan net.Conn, 2)
+	dial := func(context.Context, string, string) (net.Conn, error) {
+		client, conn := net.Pipe()
+		conns <- conn
+		return client, nil
+	}
+	return Dialer(dial), func() scriptedServer {
+		conn := <-conns
+		t.Cleanup(func() { conn.Close() })
+		conn.SetDeadline(time.Now().Add(time.Minute))
+		reader := bufio.NewReader(conn)
+		io.CopyN(io.Discard, reader, int64(len(wire.Preface)))
+		s := scriptedServer{&stream{raw: conn, conn: conn, reader: reader, limit: 1 << 20}, t}
+		s.expect(wire.Hello)
+		s.write(&wire.Frame{Kind: wire.Pong}) // This returns when the client is waiting for the welcome.
+		return s
+	}
+}
+
+func TestCancelledConnectSaysGoodbye(t *testing.T) {
+	dialer, accept := scriptedDialer(t)
+	ctx, cancel := context.WithCancel(context.Background())
+	go Connect(ctx, "tcp://server.invalid", dialer, OnError(nil))
+	s := accept()
+	cancel()
+	s.expect(wire.Goodbye)
+}
+
+func TestCloseBeforeWelcomeSaysGoodbye(t *testing.T) {
+	dialer, accept := scriptedDialer(t)
+	closing := make(chan struct{})
+	go func() {
+		if c, err := Connect(context.Background(), "tcp://server.invalid", dialer, OnError(nil)); err == nil {
+			<-closing
+			c.Close()
+		}
+	}()
+	first := accept()
+	first.write(jsonFrame(wire.Welcome, "", map[string]string{"session": "s1", "secret": "x"}))
+	first.close()
+	second := accept()
+	close(closing)
+	second.expect(wire.Goodbye)
 }
 
 func TestUnknownAndInvalidFrames(t *testing.T) {
