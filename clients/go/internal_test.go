@@ -154,6 +154,32 @@ func TestCloseBeforeWelcomeSaysGoodbye(t *testing.T) {
 	second.expect(wire.Goodbye)
 }
 
+func TestGroupEventBeforeTheReplyIsKept(t *testing.T) {
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	dialer, accept := scriptedDialer(t)
+	events := make(chan *Message, 1)
+	go func() {
+		defer close(events)
+		if c, err := Connect(ctx, "tcp://server.invalid", dialer, OnError(nil)); err == nil {
+			defer c.Close()
+			if sub, err := c.SubscribeSync(ctx, "$group.g.news"); err == nil {
+				m, _ := sub.Next(ctx)
+				events <- m
+			}
+		}
+	}()
+
+	s := accept()
+	s.write(jsonFrame(wire.Welcome, "", map[string]string{"session": "s1", "secret": "x"}))
+	event := &wire.Frame{Kind: wire.Event, Name: "news"}
+	event.SetText(wire.FieldGroup, "$group.g.news")
+	s.write(event, &wire.Frame{Kind: wire.Reply, Seq: s.expect(wire.Subscribe).Seq})
+	if <-events == nil {
+		t.Error("the event was lost")
+	}
+}
+
 func TestUnknownAndInvalidFrames(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()

@@ -388,8 +388,9 @@ func (c *Client) eventLocked(f *wire.Frame) {
 		subs = append(subs, s)
 	}
 	for _, s := range subs {
-		// The server sends an event once per session, so it may be meant for another subscription only.
-		if s.active && (f.Flags&wire.FlagRetained == 0 || s.opts.Retained) {
+		// The server sends an event once per session, so it may be meant for another subscription only. But a group's
+		// event, which in a cluster can precede the reply, goes to nobody else.
+		if (s.active || f.Has(wire.FieldGroup)) && (f.Flags&wire.FlagRetained == 0 || s.opts.Retained) {
 			s.offerLocked(item{message: f}, len(f.Body))
 		}
 	}
