@@ -18,9 +18,9 @@ from relay.client.protocol.consumers import ConsumerState, build_ack, build_nack
 from relay.client.queue_leases import PROCESSING, UNATTENDED, WAITING, YIELDED, LeaseTracker
 from relay.client.queue_worker import QueueWorker, Worker, is_verdict
 from relay.client.runtime import Waiter
-from relay.client.subscriptions import Confirmable
+from relay.client.subscriptions import Confirmable, ConfirmableStream
 from relay.client.supervised_worker import SupervisedWorker
-from relay.errors import ConfigError, RelayError
+from relay.errors import ConfigError, NotFound, RelayError
 from relay.util.cycles import weak_proxy
 from relay.util.error_text import encodable
 from relay.wire import kinds
@@ -214,7 +214,7 @@ class Delivery(Event):
             await self.nack(reason=self._consumption._note_failure(error), wait=False)
 
 
-class Consumption(MessageIterator[Delivery], Confirmable):
+class Consumption(ConfirmableStream[Delivery]):
     """A consumer of one queue, as returned by ``Client.consume``.
 
     Await it to wait for the server's confirmation. If it has no handler, iterate over it to receive the messages. The
@@ -367,12 +367,27 @@ class Consumption(MessageIterator[Delivery], Confirmable):
 
         delivery.stage = PROCESSING  # Keep renewing the lease until the outcome is known.
         try:
-            await self._driver.wait(lambda waiter, now: consumers.settle(self.entry, generation, message, waiter, now))
+            await self._request_settlement(delivery, message)
         except BaseException:
             is_acknowledged = False
             raise
         finally:
             self.holdings.drop(delivery, is_acknowledged)
+
+    async def _request_settlement(self, delivery: Delivery, message: Message) -> None:
+        """Send an ack or nack. An ack whose session is lost first is sent only if the next one gets the same job."""
+
+        def send(waiter: Waiter, now: float) -> None:
+            self._driver.core.consumers.settle(self.entry, delivery.generation, message, waiter, now)
+
+        generation = self.entry.generation
+        try:
+            await self._driver.wait(send)
+        except NotFound:
+            if message.kind != kinds.ACK or self.entry.generation == generation:
+                raise
+            await self.holdings.await_redelivery(delivery)
+            await self._driver.wait(send)
 
     # --- for the application --------------------------------------------------------------------------------------
 
@@ -384,6 +399,7 @@ class Consumption(MessageIterator[Delivery], Confirmable):
         self._driver.core.consumers.leave(self.entry, waiter, now)
         self._release_buffered()
         self.end(None)
+        self._end_confirmation()
 
     def _abandon(self) -> None:
         self._driver.run(lambda now: self._leave(None, now))
@@ -436,9 +452,6 @@ class Consumption(MessageIterator[Delivery], Confirmable):
             if is_leased:
                 delivery.stage = YIELDED
                 return delivery
-
-    async def __aenter__(self) -> Self:
-        return await self.confirmed()
 
     async def __aexit__(self, *_: object) -> None:
         await self.stop()

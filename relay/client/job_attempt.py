@@ -225,8 +225,11 @@ class JobAttempt:
     def _send_report(self, now: float) -> None:
         progress = self._reported_progress = self._progress
         self._reported_at = now
-        report: dict[str, Any] = {"progress": msgspec.Raw(progress)} if progress else {}
-        if not self._may_renew(now):
+        report: dict[str, Any] = {}
+        # Until a new session has got this job again, the offset may be that of another job.
+        if progress and not self._is_in_new_session():
+            report["progress"] = msgspec.Raw(progress)
+        if not self._may_renew(now) or self._is_in_new_session():
             report["extend"] = False
         if self.policy.cancellable and self._is_in_new_session():
             report["locate"] = True

@@ -32,6 +32,7 @@ class MessageIterator(Generic[Item]):
     def __init__(self, driver: Driver) -> None:
         self._handle_of: Self | None = None
         self._is_handle_watched = False
+        self._ends_when_dropped = False
         self._driver = driver
         self._items: deque[Item] = deque()
         self._waiting: Waiter | None = None
@@ -56,9 +57,16 @@ class MessageIterator(Generic[Item]):
         return self._handle_of or self
 
     def _end_when_dropped(self) -> None:
+        self._ends_when_dropped = True
+        self._watch_handle()
+
+    def _watch_handle(self) -> None:
         if self._handle_of is not None and not self._is_handle_watched:
             self._is_handle_watched = True
-            self._driver.when_dropped(self, self._handle_of._abandon)
+            self._driver.when_dropped(self, self._handle_of._handle_dropped)
+
+    def _handle_dropped(self) -> None:
+        self._abandon()
 
     def _abandon(self) -> None:
         """Stop the messages, because the application can no longer read them. Subclasses override this."""

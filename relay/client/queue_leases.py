@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from relay.client.protocol.requests import SESSION_ENDED
 from relay.errors import NotFound, RelayError, Unsupported
 from relay.wire import handshake, kinds
 from relay.wire.message import Message
@@ -134,14 +135,22 @@ class LeaseTracker:
         if not core.consumers.renews:
             raise Unsupported("the server does not renew leases")
         if delivery.generation != self._consumption.entry.generation:
-            raise NotFound("the session that received this message has ended")
+            raise NotFound(SESSION_ENDED)
 
         started_at = self._driver.runtime.now()
         message = Message(kinds.RENEW, delivery.queue, fields={kinds.OFFSET: delivery.offset})
         reply = await self._driver.wait(lambda waiter, now: core.requests.ask(message, waiter, now, forced=True))
-        if handshake.read(reply, ExpiredLeases).missing:
+        # In a new session, the offset may be that of another message.
+        if handshake.read(reply, ExpiredLeases).missing or delivery.generation != self._consumption.entry.generation:
             raise NotFound(f"this consumer no longer holds message {delivery.offset}")
         delivery.until = started_at + self._lease_s
+
+    async def await_redelivery(self, delivery: Delivery) -> None:
+        """Wait for a round trip to the queue. If a new session has got ``delivery`` again, it has arrived by then."""
+        core = self._driver.core
+        if core.consumers.renews:
+            message = handshake.write(kinds.RENEW, {"offsets": [delivery.offset], "extend": False}, name=delivery.queue)
+            await self._driver.wait(lambda waiter, now: core.requests.ask(message, waiter, now, forced=True))
 
     # --- automatic renewal ------------------------------------------------------------------------------------------
 

@@ -208,7 +208,7 @@ class QueueCalls(JobCalls):
             consumption.entry = self._core.consumers.join(queue, consumption, fields, now)
 
         self._driver.run(join)
-        return consumption._create_handle() if handler is None else consumption
+        return consumption._create_handle()
 
     async def queue(
         self,

@@ -137,7 +137,8 @@ class Rooms:
         try:
             reply = await self.pull(rooms.JOIN, criteria)
             joined = seated(msgspec.json.decode(reply.body, type=Seat))
-            self.joined[joined.name] = joined
+            if not joined.reason:  # A membership that has ended while it rejoined must not displace a newer one.
+                self.joined[joined.name] = joined
             early = self._early_payloads
             self._early_payloads = deque(maxlen=EARLY_MAX)
         finally:
@@ -402,6 +403,9 @@ class JoinedRoom:
                 await self._held_requests.wait(number, deadline)
                 timeout_s = max(deadline - runtime.now(), LOOK_S)
 
+            if procedure == rooms.ASK and self.reason and self.name in self._owner.joined:
+                # The request names only the room, so it would be made from the newer seat.
+                raise errors.NotFound(f"this membership in {self.name} has ended ({self.reason}); use the newer one")
             session = self._latest_session_id()
             try:
                 reply = await self._owner.pull(procedure, request, timeout_s)

@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Any, Self
 from weakref import ref
 
 from relay.client.events import Call, Event
-from relay.client.message_iterator import MessageIterator
+from relay.client.message_iterator import Item, MessageIterator
 from relay.client.protocol.incoming_calls import LocalRoute
 from relay.client.runtime import OneShotEvent
 from relay.client.subscription_tokens import TokenRenewer
 from relay.client.unhandled_events import first_of
-from relay.errors import BadBody, Full, RelayError
+from relay.errors import BadBody, Full, NotFound, RelayError
 from relay.util.cycles import copy_error
 from relay.wire import handshake, kinds
 from relay.wire.bodies import decode_body, encode_body
@@ -79,7 +79,7 @@ class MessageStream(MessageIterator[Event]):
             self._ended = True
             self._error = error
             if self._items or self._events_in_progress or self._current is not None:
-                self._driver.unhandled.ended.add(self)
+                self._driver.unhandled.ended.add(self._original)
             self._wake()
             if error is not None and self._callback is not None:
                 self._driver.callbacks.report(f"{self!r} has ended", error)
@@ -155,7 +155,46 @@ class Confirmable:
         return self.confirmed().__await__()
 
 
-class Subscription(MessageStream, Confirmable):
+class ConfirmableStream(MessageIterator[Item], Confirmable):
+    """A subscription or consumer, whose handle the application gets before the server has confirmed it.
+
+    If the wait for the confirmation is cancelled, the application may still use the handle. So the stream is given up
+    only once the handle has been dropped too.
+    """
+
+    _is_wait_cancelled = False
+
+    async def confirmed(self) -> Self:
+        """Wait for the server's confirmation and return ``self``. Raises ``RelayError`` if it was rejected."""
+        try:
+            await self._confirmation.wait()
+        except RelayError:
+            raise
+        except BaseException:
+            self._is_wait_cancelled = True
+            self._watch_handle()
+            del self  # The traceback of a cancelled task must not keep the handle alive.
+            raise
+        self._is_wait_cancelled = False
+        return self
+
+    def _handle_dropped(self) -> None:
+        if self._is_wait_cancelled or self._ends_when_dropped:
+            self._abandon()
+
+    def _end_confirmation(self) -> None:
+        """Fail any wait for a confirmation that has not arrived, because the application has ended the stream."""
+        self._confirmation.fire(NotFound(f"{self!r} was ended before the server had confirmed it"))
+
+    async def __aenter__(self) -> Self:
+        try:
+            return await self.confirmed()
+        except BaseException:
+            self._abandon()  # ``__aexit__`` will not be called.
+            raise
+
+
+class Subscription(MessageStream, ConfirmableStream[Event]):
     """A subscription, as returned by ``Client.subscribe``.
 
     Await it to wait for the server's confirmation, and iterate over it to receive the events. As an async context
@@ -319,6 +358,7 @@ class Subscription(MessageStream, Confirmable):
         self._stop_renewing()
         MessageStream.end(self, error)
         self._driver.callbacks.call(on_end, error)
+        self._end_confirmation()
 
     def cancel(self) -> None:
         """Unsubscribe without waiting for the server's response."""
@@ -326,6 +366,7 @@ class Subscription(MessageStream, Confirmable):
         self._stop_renewing()
         self._end_own_reader()
         self._driver.run(lambda now: self._driver.core.subscriptions.leave(self.name, self._original, None, now))
+        self._end_confirmation()
 
     async def unsubscribe(self) -> None:
         """Unsubscribe and wait for the server's response. Iterators end after yielding their buffered events."""
@@ -334,9 +375,6 @@ class Subscription(MessageStream, Confirmable):
         await self._driver.wait(
             lambda waiter, now: self._driver.core.subscriptions.leave(self.name, self._original, waiter, now)
         )
-
-    async def __aenter__(self) -> Self:
-        return await self.confirmed()
 
     async def __aexit__(self, *_: object) -> None:
         await self.unsubscribe()

@@ -370,11 +370,12 @@ class ClientConnection:
 
     def finish(self, error: RelayError | None = None) -> None:
         """Send a goodbye and close permanently."""
-        if self.state == "ready":
-            goodbye = handshake.Goodbye(kinds.NORMAL, "normal")
-            self._effects.append(Send(handshake.write(kinds.GOODBYE, goodbye)))
+        # A hello may have opened a session already, which would wait for a resume if it got no goodbye.
+        goodbye = handshake.write(kinds.GOODBYE, handshake.Goodbye(kinds.NORMAL, "normal"))
+        self._effects.extend(Send(goodbye, attempt) for attempt in self._race.greeted)
         if self.state in ("greeting", "ready"):
-            self._effects.append(Hangup(self.attempt, abort=self.state != "ready"))
+            self._effects.append(Send(goodbye))
+            self._effects.append(Hangup(self.attempt, abort=False))
         self._close(error)
 
     # --- internals --------------------------------------------------------------------------------------------------

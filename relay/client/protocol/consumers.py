@@ -13,13 +13,14 @@ is immediately returned to the queue.
 from __future__ import annotations
 
 from typing import Any, Final
+from weakref import WeakSet
 
 import msgspec
 
 from relay.client.options import ClientOptions
 from relay.client.protocol.deadlines import Deadline, Deadlines
 from relay.client.protocol.effects import Deliver, Effect, Ended, Notice, Reject, Resolve
-from relay.client.protocol.requests import Request, Requests
+from relay.client.protocol.requests import SESSION_ENDED, Request, Requests, outcome_of
 from relay.errors import BadBody, ConfigError, ConnectionClosed, DeadlineExceeded, NotFound, RelayError, Unavailable
 from relay.util.cycles import copy_error
 from relay.wire import handshake, kinds
@@ -33,7 +34,7 @@ RENEWED_MAX: Final = 1000
 """The maximum number of offsets in one renew frame. The server has a limit too."""
 
 
-class ConsumerState(msgspec.Struct, eq=False):
+class ConsumerState(msgspec.Struct, eq=False, weakref=True):
     """The state of one consumer.
 
     ``listener`` is the object that receives the messages; this module only passes it on. ``pending`` is the deadline by
@@ -59,6 +60,8 @@ class Consumers:
         self._timeout_s = options.request_timeout_s
         self._effects = effects
         self._entries: dict[str, ConsumerState] = {}
+        self._settling: WeakSet[ConsumerState] = WeakSet()
+        """All consumers whose messages the application may still settle, including those that have stopped."""
         self.is_suspended = False
         self.outlasts_outages = False
         """Whether a new consumer counts as started while its queue is unavailable, and keeps trying."""
@@ -68,7 +71,9 @@ class Consumers:
         self.has_jobs_feature = False
 
     def welcomed(self, features: tuple[str, ...]) -> None:
-        """Record which features the server supports, at the start of a new session."""
+        """Begin a new generation, and record which features the server supports, at the start of a new session."""
+        for entry in self._settling:
+            entry.generation += 1
         self.renews = "renew" in features
         self.has_jobs_feature = JOBS_FEATURE in features
 
@@ -84,27 +89,24 @@ class Consumers:
             raise ConfigError(f"this client is already consuming queue {queue}")
 
         entry = self._entries[queue] = ConsumerState(queue, listener, fields)
+        self._settling.add(entry)
         entry.pending = self._deadlines.add(now + self._timeout_s, lambda now: self._expire(entry, now))
         self._send_consume(entry, now)
         return entry
 
     def leave(self, entry: ConsumerState, waiter: Any, now: float) -> None:
         """Stop consuming, and resolve ``waiter`` when the server confirms. Delivered messages can still be settled."""
-        if not self._remove(entry) or entry.is_paused:
-            if waiter is not None:
-                self._effects.append(Resolve(waiter, None))
-            return
+        is_unconfirmed = entry.pending is not None
+        server_knows = self._remove(entry) and not entry.is_paused
+        if is_unconfirmed and entry.request is not None and not entry.request.outgoing.sent:
+            self._requests.forget(entry.request)
+            entry.request = None
+            server_knows = False
 
-        def on_response(result: Message | RelayError, now: float) -> None:
-            if waiter is None:
-                return
-            if isinstance(result, RelayError) and not isinstance(result, NotFound):
-                self._effects.append(Reject(waiter, result))
-            else:
-                self._effects.append(Resolve(waiter, None))
-
-        message = Message(kinds.UNCONSUME, entry.queue)
-        self._requests.ask(message, waiter, now, fate="done", answer=on_response, forced=True)
+        if server_knows:
+            self._requests.leave(Message(kinds.UNCONSUME, entry.queue), waiter, now)
+        elif waiter is not None:
+            self._effects.append(Resolve(waiter, None))
 
     def over(self, queue: str, error: RelayError) -> None:
         """End a consumer because the server has ended it.
@@ -129,12 +131,12 @@ class Consumers:
         """Send an ack or nack. If ``generation`` belongs to an earlier session, reject ``waiter`` with ``NotFound``."""
         if generation != entry.generation:
             if waiter is not None:
-                self._effects.append(Reject(waiter, NotFound("the session that received this message has ended")))
+                self._effects.append(Reject(waiter, NotFound(SESSION_ENDED)))
         elif waiter is None:
             self._requests.tell(message, now, bound=True, forced=True)
         else:
             # Forced, so that it works while the client is closing.
-            self._requests.ask(message, waiter, now, forced=True)
+            self._requests.ask(message, waiter, now, fate="lapse", forced=True)
 
     def retry_later(self, nack: Message, fallback: Message, now: float) -> None:
         """Send a nack with a delay. If the queue refuses that, send ``fallback``, or the job would keep its credit."""
@@ -164,7 +166,6 @@ class Consumers:
     def renewed(self, now: float) -> None:
         """Restore all consumers in a new session."""
         for entry in self._entries.values():
-            entry.generation += 1
             entry.request = None
             self._send_consume(entry, now)
 
@@ -182,7 +183,7 @@ class Consumers:
             self._remove(entry)
             if is_unconfirmed:
                 text = "the client is closed" + (f": {error}" if error is not None else "")
-                self._effects.append(Reject(entry.listener, ConnectionClosed(text)))
+                self._effects.append(Reject(entry.listener, ConnectionClosed(text, outcome=outcome_of(entry.request))))
             else:
                 self._effects.append(Ended(entry.listener, error))
 
@@ -213,8 +214,7 @@ class Consumers:
                 self._send_consume(entry, now)
 
     def _send_unconsume(self, entry: ConsumerState, now: float) -> None:
-        message = Message(kinds.UNCONSUME, entry.queue)
-        self._requests.ask(message, None, now, fate="done", forced=True, answer=_ignore)
+        self._requests.leave(Message(kinds.UNCONSUME, entry.queue), None, now)
 
     def resume(self, entry: ConsumerState, now: float) -> None:
         if self._entries.get(entry.queue) is entry and self._requests.closed is None:
@@ -279,9 +279,8 @@ class Consumers:
         if self.outlasts_outages:
             self._confirm(entry, None)  # The request itself has no timeout.
             return
-        was_sent = entry.request is not None and entry.request.outgoing.sent
+        error = DeadlineExceeded("no answer in time", outcome=outcome_of(entry.request))
         self.leave(entry, None, now)
-        error = DeadlineExceeded("no answer in time", outcome="unknown" if was_sent else "not_done")
         self._effects.append(Reject(entry.listener, error))
 
 

@@ -139,6 +139,7 @@ class ClientCore:
         def on_response(result: Message | RelayError, now: float) -> None:
             if isinstance(result, Message):
                 self.link.credentials.accepted(_token_expiry(result, now), token)
+                self._restorer.replace_token(token)
                 if waiter is not None:
                     self._effects.append(Resolve(waiter, result))
             elif waiter is None:

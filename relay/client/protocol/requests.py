@@ -7,6 +7,7 @@ resumed:
     fail    If it was already sent, it fails with ConnectionClosed, and whether it took effect is unknown,
             unless the server's goodbye has shown that it was not handled.
             If it was not sent yet, it is sent in the new session.
+    lapse   Like fail, but if it was not sent yet, it fails with NotFound, because it refers to the old session.
     again   It is sent again, because it is idempotent.
     done    It succeeds, because the end of the session had the same effect as the request.
     drop    It is discarded, because it sets up session state that the requesting code will restore anyway.
@@ -30,6 +31,7 @@ from relay.errors import (
     ConnectionClosed,
     DeadlineExceeded,
     Full,
+    NotFound,
     Outcome,
     RelayError,
     Unauthenticated,
@@ -42,12 +44,13 @@ from relay.wire.binary import HEADER_BYTES, encode_frame
 from relay.wire.message import Message
 from relay.wire.names import NAME_BYTES_MAX
 
-Fate = Literal["fail", "again", "done", "drop"]
+Fate = Literal["fail", "lapse", "again", "done", "drop"]
 Answer = Callable[[Message | RelayError, float], None]
 
 SEQ_MAX: Final = 0xFFFF_FFFF
 ANSWERS: Final = frozenset((kinds.REPLY, kinds.ERROR, kinds.CANCEL))
 """The kinds of frame that get no trace context of their own, because they are part of their request's trace."""
+SESSION_ENDED: Final = "the session that received this message has ended"
 _OVERHEAD_BYTES: Final = 4 + 3 + 8  # The length prefix on streams, and a deadline field.
 
 
@@ -72,8 +75,10 @@ class Request(msgspec.Struct, eq=False):
     was_sent_before: bool = False
 
 
-def _outcome_of(request: Request) -> Outcome:
-    """Return the outcome of a request that ends without a response."""
+def outcome_of(request: Request | None) -> Outcome:
+    """Return the outcome of a request that ends without a response. None is one that has not been made yet."""
+    if request is None:
+        return "not_done"
     return "unknown" if request.outgoing.sent or request.was_sent_before else "not_done"
 
 
@@ -143,7 +148,7 @@ class Requests:
         Raises:
             RelayError: ``ConnectionClosed``, ``Full``, ``BadName`` or ``BadBody``, with the outcome ``not_done``.
         """
-        if self._has_finished_closing and waiter is not None and fate == "fail":
+        if self._has_finished_closing and waiter is not None and fate in ("fail", "lapse"):
             forced = False  # Neither a response nor a timeout would ever end the wait.
         if not forced:
             if self.closed is not None:
@@ -170,6 +175,31 @@ class Requests:
             raise
         return request
 
+    def leave(self, message: Message, waiter: Any, now: float, on_done: Callable[[], None] | None = None) -> None:
+        """Ask the server to end a subscription, registration or consumer, and call ``on_done`` at its response.
+
+        A timeout or cancellation ends only the wait of ``waiter``, which may be None. The request is sent regardless,
+        because the client has already forgotten what the server would otherwise keep.
+        """
+
+        def end_wait(error: RelayError | None) -> None:
+            nonlocal waiter
+            if waiter is not None:
+                self._effects.append(Resolve(waiter, None) if error is None else Reject(waiter, error))
+                waiter = None
+
+        def expire(now: float) -> None:
+            end_wait(DeadlineExceeded("no answer in time", outcome="unknown"))
+
+        def on_response(result: Message | RelayError, now: float) -> None:
+            deadline.cancel()
+            end_wait(None if isinstance(result, Message | NotFound) else result)
+            if on_done is not None:
+                on_done()
+
+        deadline = self._deadlines.add(now + self._options.request_timeout_s, expire)
+        self.ask(message, None, now, timeout_s=float("inf"), fate="done", answer=on_response, forced=True)
+
     def tell(self, message: Message, now: float, *, bound: bool = False, forced: bool = False) -> UnackedFrame:
         """Send ``message`` without expecting a response. Raises the same errors as :meth:`ask`.
 
@@ -194,7 +224,8 @@ class Requests:
         """Withdraw an internal request, and return True if it had not been sent."""
         was_sent = request.outgoing.sent
         self._outbound.withdraw(request.outgoing)
-        self._remove(request)
+        if self._pending.get(request.outgoing.message.seq) is request:  # Otherwise, it has ended with its session.
+            self._remove(request)
         return not was_sent
 
     def asked(self, seq: int) -> Message | None:
@@ -271,6 +302,9 @@ class Requests:
                 outcome: Outcome = "not_done" if is_unread else "unknown"
                 error = ConnectionClosed("the session ended before the answer came", outcome=outcome)
                 self._complete(request, error, now)
+            elif request.fate == "lapse":
+                self._remove(request)
+                self._complete(request, NotFound(SESSION_ENDED), now)
         return to_resend
 
     def again(self, requests: list[Request], now: float) -> None:
@@ -288,7 +322,7 @@ class Requests:
         for request in list(self._pending.values()):
             if not request.outgoing.bound:
                 self._remove(request)
-                self._complete(request, Unauthenticated(reason, outcome=_outcome_of(request)), now)
+                self._complete(request, Unauthenticated(reason, outcome=outcome_of(request)), now)
 
     def end(self) -> None:
         """Reject new requests because the client is closing. Pending ones can still complete."""
@@ -304,7 +338,7 @@ class Requests:
             if request.fate == "done":
                 self._complete(request, Message(kinds.REPLY), 0.0)
             elif request.waiter is not None:
-                outcome = _outcome_of(request)
+                outcome = outcome_of(request)
                 self._effects.append(Reject(request.waiter, ConnectionClosed(text, outcome=outcome)))
 
     def _next_seq(self) -> int:
@@ -354,4 +388,4 @@ class Requests:
         was_sent = request.outgoing.sent
         self._withdraw(request, now)
         text = "no answer in time" if was_sent else "not connected in time"
-        self._complete(request, DeadlineExceeded(text, outcome=_outcome_of(request)), now)
+        self._complete(request, DeadlineExceeded(text, outcome=outcome_of(request)), now)

@@ -47,6 +47,11 @@ class SessionRestorer:
 
         self._requests.ask(handshake.write(kinds.BIND, options), waiter, now, fate="again", answer=on_response)
 
+    def replace_token(self, token: str) -> None:
+        """Note that the server has accepted a new token, which supersedes that of the last ``bind``."""
+        if self._bind_options is not None and self._bind_options.token:
+            self._bind_options = handshake.BindOptions(token)
+
     def will(self, message: Message, waiter: Any, now: float, timeout_s: float | None) -> None:
         """Set the last will, or remove it if ``message`` has no name."""
 

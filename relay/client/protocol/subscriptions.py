@@ -10,10 +10,15 @@ one *entry*, which corresponds to one subscription on the server. An entry has t
 Whenever ``confirmed`` differs from ``wanted``, the entry sends a request. It has at most one request pending. In a new
 session, ``confirmed`` is reset, so the entry subscribes again. That request is retried for as long as the node is
 temporarily unavailable. The subscription ends only if the server rejects the request.
+
+A new subscription is *muted* while the events that arrive cannot be its own: until the server has answered an earlier
+``unsubscribe`` of the same name, or, if it starts with a replay, until its own reply. Other subscriptions are not,
+because in a cluster their first events can precede that reply.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final, Generic, Protocol, TypeVar
 
@@ -23,7 +28,7 @@ from relay._aliases import renamed_parameters
 from relay.client.options import ClientOptions
 from relay.client.protocol.deadlines import Deadline, Deadlines
 from relay.client.protocol.effects import Effect, Ended, Reject, Renewed, Resolve, TokenExpired
-from relay.client.protocol.requests import Request, Requests
+from relay.client.protocol.requests import Request, Requests, outcome_of
 from relay.errors import ConnectionClosed, DeadlineExceeded, Denied, Expired, NotFound, RelayError, Unavailable
 from relay.util.cycles import copy_error
 from relay.wire import handshake, kinds
@@ -66,6 +71,7 @@ class _Entry(msgspec.Struct, Generic[Options], eq=False):
     requested: Options | None = None
     awaiting_response: tuple[_Interest[Options], ...] = ()
     expired: bool = False  # Whether it is waiting for a listener's new token.
+    is_muted: bool = True  # A muted entry is not in the table of patterns.
     precedes_seats: bool = False  # Whether the latest request was sent before the client had rejoined its rooms.
 
 
@@ -159,6 +165,7 @@ class InterestRegistry(Generic[Options]):
         self._effects = effects
         self._entries: dict[str, _Entry[Options]] = {}
         self._patterns: PatternTable[_Entry[Options]] = PatternTable()
+        self._pending_leaves: Counter[str] = Counter()
         self._get_observer: Callable[[], InterestObserver[Options] | None] = get_observer
         self.seat_checks: list[Callable[[], bool]] = []
         """Functions that return whether a seat has yet to be reclaimed. A subscription may depend on that seat."""
@@ -176,7 +183,7 @@ class InterestRegistry(Generic[Options]):
         """
         if name.startswith(GROUP_PREFIX):
             entry = self._entries.get(name)
-            return [] if entry is None else list(entry.wanted)
+            return [] if entry is None or entry.is_muted else list(entry.wanted)
         return [listener for entry in self._patterns.match(name) for listener in entry.wanted]
 
     def matching(self, name: str) -> list[_Entry[Options]]:
@@ -212,11 +219,11 @@ class InterestRegistry(Generic[Options]):
         entry = self._entries.get(name)
         if entry is None:
             entry = self._entries[name] = _Entry(name)
-            self._patterns.add(name, entry)
 
         pending = self._deadlines.add(now + self._timeout_s, lambda now: self._expire(name, listener, now))
         entry.wanted[listener] = _Interest(listener, options, pending, renews)
         entry.expired = False
+        self._unmute_if_due(entry)
         self._sync(entry, now)
 
     def update(self, name: str, listener: Any, options: Options, now: float) -> None:
@@ -286,7 +293,8 @@ class InterestRegistry(Generic[Options]):
                 self._cancel_changes(interest)
                 if interest.pending is not None:
                     interest.pending.cancel()
-                    refusal = ConnectionClosed("the client is closed" + (f": {error}" if error is not None else ""))
+                    text = "the client is closed" + (f": {error}" if error is not None else "")
+                    refusal = ConnectionClosed(text, outcome=outcome_of(entry.request))
                     self._effects.append(Reject(interest.listener, refusal))
                 else:
                     self._effects.append(Ended(interest.listener, error))
@@ -358,6 +366,17 @@ class InterestRegistry(Generic[Options]):
         self._effects.append(TokenExpired(renewers[-1].listener, error))
         return True
 
+    def _unmute_if_due(self, entry: _Entry[Options]) -> None:
+        if not entry.is_muted:
+            return
+        options = next(iter(entry.wanted.values())).options
+        if entry.confirmed is None and isinstance(options, handshake.SubscribeOptions):
+            wants_replay = options.since is not None or options.last or options.since_time
+            if wants_replay or entry.name in self._pending_leaves:
+                return
+        entry.is_muted = False
+        self._patterns.add(entry.name, entry)
+
     def _sync(self, entry: _Entry[Options], now: float) -> None:
         if entry.request is not None or not entry.wanted or entry.expired:
             return
@@ -419,6 +438,7 @@ class InterestRegistry(Generic[Options]):
 
         if isinstance(result, Message):
             entry.confirmed = entry.requested
+            self._unmute_if_due(entry)
             observer = self._get_observer()
             if observer is not None:
                 observer.confirmed(entry.name, sent, result, now)
@@ -440,7 +460,7 @@ class InterestRegistry(Generic[Options]):
             for interest in interests:
                 if not self._finish_changes(interest, result):
                     self._refuse(entry, interest, result)
-            if not interests:
+            if not interests and all(interest.pending is None for interest in entry.wanted.values()):
                 entry.confirmed = entry.requested  # Removing an unneeded option failed; do not retry.
 
         if entry.wanted:
@@ -462,7 +482,8 @@ class InterestRegistry(Generic[Options]):
     def _release(self, entry: _Entry[Options], waiter: Any, now: float) -> None:
         """Remove an entry that has lost its last listener, and notify the server if necessary."""
         del self._entries[entry.name]
-        self._patterns.remove(entry.name, entry)
+        if not entry.is_muted:
+            self._patterns.remove(entry.name, entry)
         observer = self._get_observer()
         if observer is not None:
             observer.released(entry.name)
@@ -478,24 +499,22 @@ class InterestRegistry(Generic[Options]):
             self._effects.append(Resolve(waiter, None))
 
     def _send_release(self, name: str, waiter: Any, now: float) -> None:
-        def on_response(result: Message | RelayError, now: float) -> None:
-            if waiter is None:
-                return
-            if isinstance(result, RelayError) and not isinstance(result, NotFound):
-                self._effects.append(Reject(waiter, result))
-            else:
-                self._effects.append(Resolve(waiter, None))
+        def on_done() -> None:
+            self._pending_leaves[name] -= 1
+            if not self._pending_leaves[name]:
+                del self._pending_leaves[name]
+            if name in self._entries:
+                self._unmute_if_due(self._entries[name])
 
-        message = Message(self._leave_kind, name)
-        self._requests.ask(message, waiter, now, fate="done", answer=on_response, forced=True)
+        self._pending_leaves[name] += 1
+        self._requests.leave(Message(self._leave_kind, name), waiter, now, on_done)
 
     def _expire(self, name: str, listener: Any, now: float) -> None:
         entry = self._entries[name]
         interest = entry.wanted[listener]
-        was_sent = entry.request is not None and entry.request.outgoing.sent
         interest.pending = None
         self._remove_listener(entry, listener)
-        error = DeadlineExceeded("no answer in time", outcome="unknown" if was_sent else "not_done")
+        error = DeadlineExceeded("no answer in time", outcome=outcome_of(entry.request))
         self._effects.append(Reject(listener, error))
         if not entry.wanted:
             self._release(entry, None, now)

@@ -41,6 +41,23 @@ class ConsumerTests(SynchronousTestCase):
             (nack.name, nack.fields, msgspec.json.decode(nack.body)), ("other", {kinds.OFFSET: 2}, {"released": True})
         )
 
+    def acknowledge_in_new_session(self, entry):
+        self.bench.lose()
+        self.bench.reconnect()
+        self.consumers.settle(entry, 0, Message(kinds.ACK, "jobs"), "ack", self.bench.now)
+        return self.bench.result("ack")
+
+    def test_stopped_consumer_settles_nothing_in_a_new_session(self):
+        entry = self.consume()
+        self.consumers.leave(entry, None, self.bench.now)
+        self.assertIsInstance(self.acknowledge_in_new_session(entry), errors.NotFound)
+
+    def test_closing_client_settles_nothing_in_a_new_session(self):
+        entry = self.consume()
+        self.consumers.busy = 1
+        self.bench.core.close(self.bench.now)
+        self.assertIsInstance(self.acknowledge_in_new_session(entry), errors.NotFound)
+
     def test_queue_is_consumed_once_per_client(self):
         self.consume()
         self.assertRaises(errors.ConfigError, self.consumers.join, "jobs", "again", {}, self.bench.now)

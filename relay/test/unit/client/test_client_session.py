@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from twisted.trial import unittest
 
@@ -15,7 +15,7 @@ from relay.wire.message import Message
 # Steps of the property tests. A step is listed several times to make it more likely.
 WIRE_STEPS = ["client", "client", "server", "server", "up", "down", "break"]
 REQUEST_STEPS = ["ask"] * 4 + ["respond"] * 2 + ["resume", "new session", "wait", "abandon"]
-SUBSCRIPTION_STEPS = ["join", "join", "leave", "respond", "resume", "new session"]
+SUBSCRIPTION_STEPS = ["join", "join", "leave", "leave", "respond", "cut", "deadline", "resume", "new session"]
 
 
 class ResumeTests(unittest.TestCase):
@@ -413,55 +413,80 @@ class SubscriptionTests(unittest.TestCase):
         self.assertEqual([effect.listener for effect in bench.effects_of(effects.Ended)], ["on a"])
         self.assertIsInstance(bench.result("on b"), ConnectionClosed)
 
-    @settings(max_examples=60)
-    @given(st.data())
-    def test_any_order_of_joins_and_leaves_ends_right(self, data: st.DataObject) -> None:
-        """The server ends up with exactly the channels that have listeners, and each listener is answered once."""
-        bench = ClientHarness(backoff_s_max=0.1).start()  # no deadline passes meanwhile
+    def test_refusal_of_a_departed_listener_does_not_confirm_the_next(self) -> None:
+        bench = ClientHarness().start()
+        bench.join("a", "first")
+        bench.join("a", "second")
+        bench.leave("a", "first")
+        for _ in range(2):
+            bench.refuse(bench.last(kinds.SUBSCRIBE), Denied("no"))
+        self.assertIsInstance(bench.result("second"), Denied)
+
+    def test_new_listener_gets_only_the_events_after_the_previous_leave(self) -> None:
+        """In a cluster, those can precede its own reply."""
+        bench = ClientHarness().start()
+        bench.join("a", "old")
+        bench.leave("a", "old")
+        bench.join("a", "new")
+        bench.deliver(event("a", b"1"))
+        bench.reply(bench.last(kinds.UNSUBSCRIBE))
+        bench.deliver(event("a", b"2"))
+        self.assertEqual(bench.delivered(), [((), b"1"), (("new",), b"2")])
+
+    @settings(max_examples=100)
+    @example([("join", "a", False), ("cut", "a", False), ("leave", "a", False), ("deadline", "a", False)])
+    @given(st.lists(st.tuples(st.sampled_from(SUBSCRIPTION_STEPS), st.sampled_from("ab"), st.booleans()), max_size=30))
+    def test_any_order_of_joins_and_leaves_ends_right(self, steps: list[tuple[str, str, bool]]) -> None:
+        """The server ends up with exactly the channels that have listeners, and each wait is answered once."""
+        bench = ClientHarness(backoff_s_max=0.1, request_timeout_s=1).start()
         listeners_by_name: dict[str, set[int]] = {"a": set(), "b": set()}
+        leaves: list[int] = []
         server: set[str] = set()
         unanswered: list[Message] = []
-        listeners = 0
         answered = 0
 
         def serve() -> None:
             nonlocal answered
-            unanswered.extend(bench.sent[answered:])
+            unanswered.extend(message for message in bench.sent[answered:] if message.seq)
             answered = len(bench.sent)
 
-        for step in data.draw(st.lists(st.sampled_from(SUBSCRIPTION_STEPS), max_size=30)):
-            name = data.draw(st.sampled_from("ab"))
+        for number, (step, name, presence) in enumerate([*steps, ("resume", "", False)]):
             if step == "join":
-                listeners += 1
-                bench.join(name, listeners, presence=data.draw(st.booleans()))
-                listeners_by_name[name].add(listeners)
+                bench.join(name, number, presence=presence)
+                listeners_by_name[name].add(number)
             elif step == "leave" and listeners_by_name[name]:
-                bench.leave(name, listeners_by_name[name].pop())
+                bench.leave(name, listeners_by_name[name].pop(), number)
+                leaves.append(number)
+            elif step == "cut":
+                bench.lose()
+            elif step == "deadline":
+                bench.wait(1)
+            elif step == "respond" and bench.core.link.state == "ready":
+                self._answer(bench, unanswered, server)
             elif step in ("resume", "new session"):
                 bench.lose()
                 bench.retry()
                 if step == "resume":
                     # What was sent and not answered yet has arrived all the same.
-                    serve()
                     bench.accept(resumed=True, session=f"s{bench.sessions}", received=self._sent_frames(bench))
                 else:
-                    serve()
                     unanswered.clear()
                     server.clear()
                     bench.accept()
             serve()
-            if step == "respond":
-                for _ in range(data.draw(st.integers(0, 2))):
-                    self._answer(bench, unanswered, server)
-                    serve()
 
         while unanswered:
             self._answer(bench, unanswered, server)
             serve()
-        self.assertEqual(server, {name for name, active in listeners_by_name.items() if active})
-        for active in listeners_by_name.values():
-            for listener in active:
-                bench.result(listener)
+        wanted = {
+            name
+            for name, listeners in listeners_by_name.items()
+            for listener in listeners
+            if not isinstance(bench.result(listener), DeadlineExceeded)
+        }
+        self.assertEqual(server, wanted)
+        for waiter in leaves:
+            bench.result(waiter)
 
     def _sent_frames(self, bench: ClientHarness) -> int:
         ledger = bench.core.outbound.ledger
@@ -481,6 +506,16 @@ class SubscriptionTests(unittest.TestCase):
 
 
 class BindTests(unittest.TestCase):
+    def test_a_new_session_is_bound_with_the_refreshed_token(self) -> None:
+        bench = ClientHarness().start()
+        bench.core.bind(handshake.BindOptions(token="first"), "bound", bench.now)
+        bench.reply(bench.last(kinds.BIND), {"user": "ann"})
+        bench.core.refresh("second", "refreshed", bench.now)
+        bench.reply(bench.last(kinds.REFRESH), {})
+        bench.lose()
+        bench.reconnect()
+        self.assertEqual(handshake.read(bench.last(kinds.BIND), handshake.BindOptions).token, "second")
+
     def test_a_new_session_is_bound_again_first(self) -> None:
         bench = ClientHarness().start()
         bench.core.bind(handshake.BindOptions(user="ann"), "w", bench.now)
