@@ -91,6 +91,9 @@ class ConnectionDelegate(Protocol):
     def fresh(self, welcome: handshake.Welcome, now: float) -> None:
         """Restore the client's state in a new session. Frames sent by this method precede those already queued."""
 
+    def resumed(self, welcome: handshake.Welcome, now: float) -> None:
+        """Called when the session has been resumed."""
+
     def frame(self, message: Message, now: float) -> None:
         """Handle a session frame. May raise ``RemoteProtocolError``."""
 
@@ -179,7 +182,15 @@ class ClientConnection:
         if self._resume_key is not None and resume_buffer is not None:
             resume = handshake.Resume(*self._resume_key, resume_buffer.received)
 
-        supported = (("resume", options.resume), ("renew", True), (JOBS_FEATURE, True), ("operate", options.operates))
+        knows_previous_user = self.welcome is not None and handshake.BIND_FEATURE in self.welcome.features
+        supported = (
+            ("resume", options.resume),
+            ("renew", True),
+            (JOBS_FEATURE, True),
+            ("operate", options.operates),
+            (handshake.BIND_FEATURE, True),
+            (handshake.AWAIT_BIND_FEATURE, knows_previous_user),
+        )
         hello = handshake.Hello(
             realm=identity.realm,
             user=identity.user,
@@ -456,6 +467,7 @@ class ClientConnection:
             self.welcome = welcome
             self._resume_key = _ResumeKey(welcome.session, welcome.secret or self._resume_key.secret)
             outbound.resume(welcome.received, now)
+            self._delegate.resumed(welcome, now)
             return
 
         resumable = self._options.resume and "resume" in welcome.features and welcome.secret != ""

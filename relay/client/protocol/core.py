@@ -34,10 +34,10 @@ from relay.client.protocol.positions import Positions
 from relay.client.protocol.reconnect import Address, ReconnectPolicy
 from relay.client.protocol.requests import Requests, error_of
 from relay.client.protocol.send_queue import QUEUE_FULL, SendQueue
-from relay.client.protocol.session_restore import SessionRestorer
+from relay.client.protocol.session_restore import Discard, SessionRestorer
 from relay.client.protocol.subscriptions import registrations, subscriptions
 from relay.errors import BadBody, Full, RelayError, RemoteProtocolError, Unauthenticated, Unsupported
-from relay.util.cycles import weak_proxy
+from relay.util.cycles import weak_callback, weak_proxy
 from relay.wire import handshake, kinds
 from relay.wire.message import Message
 
@@ -96,6 +96,7 @@ class ClientCore:
             kinds.UNSUBSCRIBE: self._handle_unsubscribe,
             kinds.UNREGISTER: lambda message, now: self.registrations.over(message.name, error_of(message)),
             kinds.UNCONSUME: lambda message, now: self.consumers.over(message.name, error_of(message)),
+            kinds.BIND: self._restorer.handle_notice,
             kinds.REFRESH: self._handle_refresh_request,
         }
 
@@ -219,19 +220,24 @@ class ClientCore:
         self.positions.fresh(welcome.session, now)
         to_resend = self.requests.renewed(now)
         self.outbound.wait_for_user()
-        self._restorer.restore(welcome, now, self._handle_user)
+        has_unsent = bool(to_resend) or self.outbound.has_suspended_frames
+        self._restorer.restore(welcome, has_unsent, now, weak_callback(self._handle_user))
         self.subscriptions.renewed(now)
         if not self.closing:
             self.registrations.renewed(now)
             self.consumers.renewed(now)
         self.requests.again(to_resend, now)
 
-    def _handle_user(self, has_changed: bool, now: float) -> None:
+    def resumed(self, welcome: handshake.Welcome, now: float) -> None:
+        """Handle a resumed session, which may be on another node now."""
+        self._restorer.handle_resume(welcome, now)
+
+    def _handle_user(self, discard: Discard, now: float) -> None:
         """Send the messages that were queued for a new session, or discard them if it belongs to another user."""
-        if has_changed:
+        if discard is not Discard.NOTHING:
             reason = "the client has reconnected as another user, so the previous user's messages were discarded"
             self._effects.append(Notice("user", Unauthenticated(reason)))
-            self.requests.discard_unsent(reason, now)
+            self.requests.discard_unsent(reason, now, only_inherited=discard is Discard.INHERITED)
             for waiter, deadline in self._space_waiters.items():
                 deadline.cancel()
                 self._effects.append(Reject(waiter, Unauthenticated(reason)))

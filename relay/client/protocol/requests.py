@@ -295,6 +295,7 @@ class Requests:
                 self._remove(request)
                 self._complete(request, Message(kinds.REPLY), now)
             elif request.outgoing.sent and request.fate == "again":
+                request.outgoing.is_inherited = True
                 to_resend.append(request)
             elif request.outgoing.sent:
                 self._remove(request)
@@ -314,13 +315,14 @@ class Requests:
                 continue  # It belonged to the previous session's user.
             request.was_sent_before = True
             request.outgoing = self._build_frame(request.outgoing.message, bound=False)
+            request.outgoing.is_inherited = True
             self._outbound.offer(request.outgoing, now, forced=True)
 
-    def discard_unsent(self, reason: str, now: float) -> None:
+    def discard_unsent(self, reason: str, now: float, only_inherited: bool) -> None:
         """Discard the application's queued messages, and fail its pending requests with ``Unauthenticated``."""
-        self._outbound.discard_application_frames()
+        self._outbound.discard_application_frames(only_inherited)
         for request in list(self._pending.values()):
-            if not request.outgoing.bound:
+            if not request.outgoing.bound and (request.outgoing.is_inherited or not only_inherited):
                 self._remove(request)
                 self._complete(request, Unauthenticated(reason, outcome=outcome_of(request)), now)
 

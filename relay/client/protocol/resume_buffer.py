@@ -30,6 +30,7 @@ class UnackedFrame(msgspec.Struct, eq=False):
         bound: Whether it is meaningful only in the current session, as a reply or a subscribe request is.
         sent: Whether it has been written to a transport at least once.
         is_unread: Whether the server has said in its goodbye that it did not handle this frame.
+        is_inherited: Whether the application issued it before the current session began.
         dropped: Whether it has been withdrawn and must not be sent.
         until: The time after which it is no longer worth sending. This applies only if it expects no response.
     """
@@ -42,6 +43,7 @@ class UnackedFrame(msgspec.Struct, eq=False):
     dropped: bool = False
     until: float = float("inf")
     is_unread: bool = False
+    is_inherited: bool = False
 
 
 def _value_bytes(value: Any) -> int:

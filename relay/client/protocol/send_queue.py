@@ -25,6 +25,7 @@ from relay.wire.message import Message, for_ordered_stream, is_loose
 
 _COMPACT_FROM = 64  # The number of withdrawn frames tolerated before compacting the queue.
 _INF = float("inf")
+_RESPONSES: Final = (kinds.REPLY, kinds.ERROR)
 QUEUE_FULL: Final = "too many messages are waiting to be sent to the server (queue_frames_max, queue_bytes_max)"
 
 TooLarge = Callable[[UnackedFrame, FrameTooLarge, float], None]
@@ -86,6 +87,8 @@ class SendQueue:
         if not forced and (is_at_frame_limit or exceeds_byte_limit):
             raise Full(QUEUE_FULL)
         self._append(outgoing)
+        if not self._is_user_known and outgoing.message.kind in _RESPONSES:
+            self.flush(now)
 
     def _append(self, outgoing: UnackedFrame) -> None:
         self._queue.append(outgoing)
@@ -114,6 +117,8 @@ class SendQueue:
                 self.withdraw(outgoing)
                 continue
             if not self._is_user_known and not outgoing.bound:
+                if self._move_response_to_front():
+                    continue
                 return
             if not self._fits_window(outgoing):
                 self.blocked = True
@@ -123,6 +128,15 @@ class SendQueue:
             self.queued_frames -= 1
             self.queued_bytes -= outgoing.size
             self._transmit(outgoing, now)
+
+    def _move_response_to_front(self) -> bool:
+        """Let the first response overtake, if there is one. A plugin may call the client to learn who its user is."""
+        response = next((frame for frame in self._queue if frame.message.kind in _RESPONSES), None)
+        if response is None:
+            return False
+        self._queue.remove(response)
+        self._queue.appendleft(response)
+        return True
 
     def writable(self, yes: bool, now: float) -> None:
         """Pause or resume sending for the transport's flow control."""
@@ -190,6 +204,7 @@ class SendQueue:
         self.ledger = ledger
 
         for outgoing in self._queue:
+            outgoing.is_inherited = True
             if outgoing.bound:
                 outgoing.dropped = True
         self._suspended = deque(frame for frame in self._queue if not frame.dropped)
@@ -208,6 +223,11 @@ class SendQueue:
         self._suspended = deque()
         self._start_sending(find_stale_frames(self._queue, now), now)
 
+    @property
+    def has_suspended_frames(self) -> bool:
+        """Whether :meth:`renew` has set any frames aside."""
+        return bool(self._suspended)
+
     def wait_for_user(self) -> None:
         """Keep the application's frames in the queue until ``confirm_user`` is called."""
         self._is_user_known = False
@@ -216,12 +236,12 @@ class SendQueue:
         self._is_user_known = True
         self.flush(now)
 
-    def discard_application_frames(self) -> None:
+    def discard_application_frames(self, only_inherited: bool) -> None:
         """Drop the unsent frames, except those that the client itself needs for the current session."""
         for outgoing in self._suspended:
             outgoing.dropped = True
         for outgoing in list(self._queue):
-            if not outgoing.bound:
+            if not outgoing.bound and (outgoing.is_inherited or not only_inherited):
                 self.withdraw(outgoing)
 
     def _fits_window(self, outgoing: UnackedFrame) -> bool:

@@ -2,12 +2,16 @@
 
 The bound user is the user that the session acts as after a ``bind`` request. The last will is a message that the server
 publishes if the client disappears.
+
+The will and the unsent messages must not go out under another user's name. So they wait until the new session's user
+is known: until the repeated ``bind`` has been answered, and the server has reported which user its plugins assign.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from enum import Enum, auto
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -22,6 +26,45 @@ class _BindReply(msgspec.Struct, frozen=True):
     user: str = ""
 
 
+class Discard(Enum):
+    """Which of the unsent messages belong to another user than the new session."""
+
+    NOTHING = auto()
+    INHERITED = auto()
+    """Those from before the session began. A later one may be the call with which the application logs in."""
+    EVERYTHING = auto()
+
+
+class _Sender(NamedTuple):
+    """A session's identity. ``login`` is from the welcome or ``bind``, and ``user`` differs if a plugin has set it."""
+
+    realm: str
+    login: str
+    user: str
+
+
+class _PendingUser(msgspec.Struct):
+    """A new session whose user is not known yet. ``owner`` is whose the unsent messages are."""
+
+    owner: _Sender
+    has_inherited: bool
+    on_user: Callable[[Discard, float], None]
+    awaits_bind: bool
+    awaits_plugins: bool
+    is_unsure: bool = False
+
+    def choose_discard(self, sender: _Sender) -> Discard:
+        if sender.realm != self.owner.realm:
+            return Discard.EVERYTHING
+        if sender.user == self.owner.user:
+            return Discard.NOTHING
+        if sender.login != self.owner.login:
+            return Discard.EVERYTHING
+        # A guest that logs in with a call starts each session without a name, which is not another user's.
+        is_nameless = not sender.user and not self.is_unsure
+        return Discard.INHERITED if self.has_inherited and not is_nameless else Discard.NOTHING
+
+
 class SessionRestorer:
     """Remembers the most recent ``bind`` and ``will`` requests that the server accepted."""
 
@@ -30,9 +73,9 @@ class SessionRestorer:
         self._effects = effects
         self._bind_options: handshake.BindOptions | None = None
         self._will: Message | None = None
-        self._user: tuple[str, str] | None = None
-        """The realm and user for which the application is sending, or None before the first session."""
-        self._realm = ""
+        self._sender: _Sender | None = None
+        """The identity of the latest session, or None before the first."""
+        self._pending: _PendingUser | None = None
 
     def bind(self, options: handshake.BindOptions, waiter: Any, now: float) -> None:
         """Bind the session to another user, or unbind it."""
@@ -40,7 +83,7 @@ class SessionRestorer:
         def on_response(result: Message | RelayError, now: float) -> None:
             if isinstance(result, Message):
                 self._bind_options = options
-                self._user = (self._realm, handshake.read(result, _BindReply).user)
+                self._record_bind(result)
                 self._effects.append(Resolve(waiter, result))
             else:
                 self._effects.append(Reject(waiter, result))
@@ -70,35 +113,78 @@ class SessionRestorer:
             self._request(handshake.write(kinds.BIND, self._bind_options), "bind", now)
         self._restore_will(now)
 
-    def restore(self, welcome: handshake.Welcome, now: float, on_user: Callable[[bool, float], None]) -> None:
+    def restore(
+        self, welcome: handshake.Welcome, has_unsent: bool, now: float, on_user: Callable[[Discard, float], None]
+    ) -> None:
         """Restore the bound user in a new session, and then the will, unless it belongs to another user.
 
-        ``on_user(has_changed, now)`` is called as soon as the session's user is known.
+        ``on_user(discard, now)`` is called as soon as the session's user is known.
         """
-        self._realm = welcome.realm
-
-        def set_user(user: str, now: float) -> None:
-            has_changed = self._user not in (None, (welcome.realm, user))
-            self._user = (welcome.realm, user)
-            if has_changed:
-                self._will = None
-            # The old will must not overwrite a newer one that has been waiting for the bind.
-            if self._bind_options is None or not self._requests.is_pending(kinds.WILL):
-                self._restore_will(now)
-            on_user(has_changed, now)
+        # A session that was lost before its user was known has not taken over the messages.
+        owner = self._sender if self._pending is None else self._pending.owner
+        self._sender = _Sender(welcome.realm, welcome.user, welcome.user)
+        has_inherited = has_unsent or self._will is not None
+        pending = self._pending = _PendingUser(
+            owner or self._sender,
+            has_inherited,
+            on_user,
+            awaits_bind=self._bind_options is not None,
+            awaits_plugins=has_inherited and handshake.AWAIT_BIND_FEATURE in welcome.features,
+        )
 
         def on_response(result: Message | RelayError, now: float) -> None:
             if isinstance(result, RelayError):
                 self._effects.append(Notice("bind", result))
-                set_user(welcome.user, now)
             else:
-                set_user(handshake.read(result, _BindReply).user, now)
+                self._record_bind(result)
+            pending.awaits_bind = False
+            self._finish_if_known(now)
 
         if self._bind_options is None:
-            set_user(welcome.user, now)
+            self._finish_if_known(now, has_waited=False)
         else:
             message = handshake.write(kinds.BIND, self._bind_options)
             self._requests.ask(message, None, now, timeout_s=float("inf"), fate="drop", forced=True, answer=on_response)
+
+    def handle_notice(self, message: Message, now: float) -> None:
+        """Handle a ``bind`` frame, in which the server reports the session's user."""
+        self._apply_notice(handshake.read(message, handshake.BindNotice), now)
+
+    def handle_resume(self, welcome: handshake.Welcome, now: float) -> None:
+        """Stop waiting for a notice if the session has moved to a node that will send none."""
+        if self._pending is not None and handshake.AWAIT_BIND_FEATURE not in welcome.features:
+            self._apply_notice(handshake.BindNotice(welcome.user, final=True), now)
+
+    def _apply_notice(self, notice: handshake.BindNotice, now: float) -> None:
+        assert self._sender is not None
+        self._sender = self._sender._replace(user=notice.user)
+        pending = self._pending
+        if pending is not None and (notice.final or notice.user == pending.owner.user):
+            pending.awaits_plugins = False
+            pending.is_unsure = notice.unsure
+            self._finish_if_known(now)
+
+    def _record_bind(self, reply: Message) -> None:
+        assert self._sender is not None
+        user = handshake.read(reply, _BindReply).user
+        self._sender = self._sender._replace(login=user, user=user)
+        if self._pending is not None and user == self._pending.owner.user:
+            self._pending.awaits_plugins = False
+
+    def _finish_if_known(self, now: float, has_waited: bool = True) -> None:
+        pending = self._pending
+        assert pending is not None and self._sender is not None
+        if pending.awaits_bind or pending.awaits_plugins:
+            return
+
+        self._pending = None
+        discard = pending.choose_discard(self._sender)
+        if discard is not Discard.NOTHING:
+            self._will = None
+        # The old will must not overwrite a newer one that has been waiting in the queue.
+        if not has_waited or not self._requests.is_pending(kinds.WILL):
+            self._restore_will(now)
+        pending.on_user(discard, now)
 
     def _restore_will(self, now: float) -> None:
         if self._will is not None:

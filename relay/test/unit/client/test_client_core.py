@@ -90,7 +90,7 @@ class AttemptTests(unittest.TestCase):
         hello = bench.open()
         self.assertEqual(
             (hello.realm, hello.user, hello.device, hello.token, hello.password, hello.info, hello.features),
-            ("r", "u", "d", "t", "p", {"a": 1}, ("resume", "renew", "jobs")),
+            ("r", "u", "d", "t", "p", {"a": 1}, ("resume", "renew", "jobs", "bind")),
         )
 
     def test_addresses_of_the_welcome_are_tried_too(self) -> None:

@@ -4,6 +4,7 @@ from twisted.internet.defer import CancelledError, Deferred, ensureDeferred
 
 from relay import errors
 from relay.node.core import CoreService
+from relay.rooms import Room
 from relay.test.support.fixtures.outages import REQUEST_TIMEOUT_S, OutageCase
 
 
@@ -47,6 +48,7 @@ class GivingUp:
     def test_join_that_times_out_leaves_nothing(self):
         self.cut()
         self.assertRaises(errors.DeadlineExceeded, self.wait, self.join())
+        self.flushLoggedErrors(errors.DeadlineExceeded)
         self.pass_time(REQUEST_TIMEOUT_S + 1)
         self.reconnect()
         self.assertFalse(self.is_held())
@@ -153,6 +155,40 @@ class ClosingTests(ConnectedCase):
         self.failureResultOf(connecting, CancelledError)
         self.pass_time(0.1)
         self.assertEqual(self.hub.metrics.sessions_ended, 1)
+
+
+class Notes(Room):
+    pattern = "notes.*"
+
+    def asked(self, member, name, value):
+        return member.id
+
+
+class EndedSeatTests(OutageCase):
+    def setUp(self):
+        self.start(rooms={"classes": [f"{__name__}:Notes"]})
+        self.connect_client()
+        self.room = self.wait(self.client.rooms.create("notes.*"))
+        self.wait(self.connect().rooms.join(self.room.name))
+
+    def test_request_is_not_made_from_a_newer_seat(self):
+        self.wait(self.room.leave())
+        self.wait(self.client.rooms.join(self.room.name))
+        self.assertRaises(errors.NotFound, self.wait, self.room.ask("who"))
+
+    def test_seat_that_ends_while_it_is_regained_is_not_kept(self):
+        rooms = self.client.rooms
+        pull = rooms.pull
+
+        def end_and_pull(*arguments):
+            self.room.end("left")
+            return pull(*arguments)
+
+        self.patch(rooms, "pull", end_and_pull)
+        self.lose_session()
+        self.reconnect()
+        self.pass_time(1)
+        self.assertEqual(rooms.joined, {})
 
 
 class LostJobTests(ConnectedCase):
