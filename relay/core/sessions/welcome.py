@@ -68,7 +68,9 @@ def _intern_filters(numbers: frozenset[int]) -> frozenset[int]:
 
 def _features(session: Session, hello: Hello) -> tuple[str, ...]:
     """Return the features that both client and server support (``docs/reference/protocol.md`` section 5)."""
-    requested = tuple(name for name in ("renew", JOBS_FEATURE, OPERATE, BIND_FEATURE) if name in hello.features)
+    requested: tuple[str, ...] = tuple(
+        name for name in ("renew", JOBS_FEATURE, OPERATE, BIND_FEATURE) if name in hello.features
+    )
     if awaits_bind(session.hub, hello):
         requested += (AWAIT_BIND_FEATURE,)
     return requested if session.unacked is None else ("resume", *requested)
