@@ -128,6 +128,17 @@ class AsyncioClientTests(unittest.TestCase):
 
         return self.run_scenario(scenario)
 
+    def test_cancelled_subscribe_leaves_nothing(self) -> Deferred[None]:
+        async def scenario(shell: Any) -> None:
+            client = await shell.connect(shell.url(), user="ann")
+            with self.assertRaises(TimeoutError):
+                async with asyncio.timeout(0):
+                    await client.subscribe("news", print)
+            await client.presence("news")  # The event loop notices the dropped handle meanwhile.
+            assert (await client.presence("news")).count == 0
+
+        return self.run_scenario(scenario)
+
     def test_internally_cancelled_provider_still_replies(self) -> Deferred[None]:
         async def scenario(shell: Any) -> None:
             client = await shell.connect(shell.url(), user="ann")
