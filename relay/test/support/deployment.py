@@ -2,11 +2,11 @@
 
 import http.client
 import ssl
-import subprocess
 import sys
 from contextlib import closing
 from pathlib import Path
 
+from relay.test.support.servers import forking
 from relay.test.support.servers.node_process import inherited
 
 HELM = "kubernetes-helm=4.2.0"
@@ -16,9 +16,7 @@ RELAY = str(Path(sys.executable).with_name("relay"))
 
 def run_relay(*arguments):
     """Run the ``relay`` command, and return the completed process."""
-    return subprocess.run(
-        [RELAY, *arguments], env=inherited(), stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=120
-    )
+    return forking.run([RELAY, *arguments], env=inherited(), timeout=120)
 
 
 def status_of(port, path, headers=None, body=None, ca=""):

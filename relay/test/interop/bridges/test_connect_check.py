@@ -1,7 +1,6 @@
 """Tests for ``relay config check --connect`` with servers other than Redis."""
 
 import json
-import subprocess
 import tempfile
 from pathlib import Path
 
@@ -10,6 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.backend import Outbox
 from relay.test.support.deployment import RELAY
 from relay.test.support.fixtures.tls import Authority
+from relay.test.support.servers import forking
 from relay.test.support.servers.broker_process import MosquittoProcess
 from relay.test.support.servers.node_process import inherited
 from relay.test.support.servers.postgres_process import PostgresProcess
@@ -27,7 +27,7 @@ class CheckTestCase(SynchronousTestCase):
         file = self.folder / "relay.json"
         file.write_text(json.dumps({"data": str(self.folder / "data"), **config}))
         command = [RELAY, "config", "check", "--json", "--connect", str(file)]
-        completed = subprocess.run(command, env=inherited() | environment, capture_output=True, text=True, timeout=120)
+        completed = forking.run(command, env=inherited() | environment, timeout=120)
         report = json.loads(completed.stdout)
         self.assertEqual(completed.returncode, 2 if report["problems"] else 0)
         return report["problems"], report.get("notes", [])

@@ -28,6 +28,7 @@ from relay.test.support.fixtures.mqtt_socket import MqttSocket
 from relay.test.support.paths import DOCS, EXAMPLES
 from relay.test.support.polling import until, when_available
 from relay.test.support.requirements import require
+from relay.test.support.servers import forking
 from relay.test.support.servers.node_process import NodeProcess, inherited, mark_as_upgraded
 from relay.test.support.servers.redis_process import RedisProcess, linked
 from relay.test.support.servers.server_process import ServerProcess, is_listening
@@ -57,7 +58,7 @@ def api(node, operation, **body):
 
 def run_cli(*arguments):
     command = [sys.executable, "-m", "relay", *arguments]
-    return subprocess.run(command, capture_output=True, text=True, timeout=120, env=inherited())
+    return forking.run(command, timeout=120, env=inherited())
 
 
 async def receive_jobs(client, queues, count):
