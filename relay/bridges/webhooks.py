@@ -414,5 +414,5 @@ def _event_id(event: bytes) -> bytes:
     """Extract the ID that ``WebhookDispatcher.enqueue`` put at the start of an encoded event."""
     if not event.startswith(_EVENT_START):
         return event
-    start = len(_EVENT_START)
-    return event[start : event.index(b'"', start)]
+    event_id, _, _ = event.removeprefix(_EVENT_START).partition(b'"')
+    return event_id

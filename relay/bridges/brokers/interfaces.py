@@ -57,6 +57,12 @@ class BrokerRecord(msgspec.Struct, array_like=True):
     ack_handle: Any = None
 
 
+class UnreadableRecord(BrokerRecord):
+    """What could be read of a malformed message. A source treats it as a permanent failure, for ``reason``."""
+
+    reason: str = ""
+
+
 @attrs.frozen
 class RecordRejection:
     """The broker's rejection of a record.

@@ -13,10 +13,10 @@ from typing import Any, Final
 
 import attrs
 from paho.mqtt.client import Client, MQTTv5
-from paho.mqtt.enums import CallbackAPIVersion
+from paho.mqtt.enums import CallbackAPIVersion, MQTTErrorCode
 from paho.mqtt.matcher import MQTTMatcher
 from paho.mqtt.packettypes import PacketTypes
-from paho.mqtt.properties import Properties
+from paho.mqtt.properties import MQTTException, Properties
 from paho.mqtt.subscribeoptions import SubscribeOptions
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
@@ -33,9 +33,13 @@ from relay.bridges.brokers.interfaces import (
     IReader,
     IWriter,
     RecordRejection,
+    UnreadableRecord,
 )
 from relay.bridges.brokers.reconnect import ReceiveBuffer, log
 from relay.config.bridges import Route, Source
+from relay.dialects.mqtt import codec
+from relay.dialects.mqtt.codes import MqttProtocolError
+from relay.dialects.mqtt.packets import QOS_BITS, RETAIN
 from relay.util.stdlib_tls import create_tls_context
 
 SESSION_S: Final = 7 * 24 * 3600
@@ -85,13 +89,23 @@ class _Client(Client):
         self.on_unsubscribe = lambda _, __, packet_id, codes, properties: call_from_thread(
             answered, packet_id, codes[0]
         )
-        self.on_message = lambda _, __, message: call_from_thread(on_message, message)
+        self._pass_record = partial(call_from_thread, on_message)
+        self.on_message = lambda _, __, message: self._pass_record(_to_record(message))
+
+    def _handle_publish(self) -> MQTTErrorCode:
+        # paho refuses some properties that brokers forward, such as a text with U+FEFF. That would end the connection,
+        # and the broker would send the same message first on the next one.
+        try:
+            return super()._handle_publish()
+        except (MQTTException, UnicodeDecodeError):
+            self._pass_record(_read_refused_publish(self._in_packet["command"], bytes(self._in_packet["packet"])))
+            return MQTTErrorCode.MQTT_ERR_SUCCESS
 
 
 class _Connection:
     """One connection to an MQTT broker.
 
-    The callback ``on_message`` receives each incoming message.
+    The callback ``on_message`` receives each incoming message as a ``BrokerRecord``.
 
     Attributes:
         reason_codes: Maps packet IDs to the reason codes that the broker returned.
@@ -223,7 +237,7 @@ class Reader:
         self._receive_buffer = ReceiveBuffer(params.reactor, config.batch_max)
         self._unacknowledged: OrderedAcks[int] = OrderedAcks()
         name = params.shared_name if params.multi_node else params.own_name
-        self._connection = _Connection(params, name, self._receive_buffer.lost, self._on_message)
+        self._connection = _Connection(params, name, self._receive_buffer.lost, self._receive_buffer.add)
 
     async def open(self) -> None:
         connection = self._connection
@@ -295,20 +309,6 @@ class Reader:
                 topic=records[0].topic,
             )
         await self.done(records)
-
-    def _on_message(self, message: Any) -> None:
-        headers = dict(getattr(message.properties, "UserProperty", ()))
-        if hasattr(message.properties, "ContentType"):
-            headers[CONTENT_TYPE] = message.properties.ContentType
-        record = BrokerRecord(
-            message.topic,
-            message.payload,
-            headers=headers,
-            id=headers.get(ID, ""),
-            retained=message.retain,
-            ack_handle=message.mid if message.qos else 0,
-        )
-        self._receive_buffer.add(record)
 
 
 class FormerSession(Reader):
@@ -406,3 +406,41 @@ class Writer:
 
 def _to_rejection(code: Any) -> RecordRejection | None:
     return RecordRejection(str(code), code.value in PERMANENT_ERRORS) if code.is_failure else None
+
+
+def _to_record(message: Any) -> BrokerRecord:
+    headers = dict(getattr(message.properties, "UserProperty", ()))
+    if hasattr(message.properties, "ContentType"):
+        headers[CONTENT_TYPE] = message.properties.ContentType
+    return BrokerRecord(
+        message.topic,
+        message.payload,
+        headers=headers,
+        id=headers.get(ID, ""),
+        retained=message.retain,
+        ack_handle=message.mid if message.qos else 0,
+    )
+
+
+def _read_refused_publish(first_byte: int, body: bytes) -> BrokerRecord:
+    """Read a PUBLISH that paho has refused. The broker has framed it, so only its texts and properties can be wrong."""
+    reader = codec.Reader(body)
+    encoded_topic = reader.binary()
+    packet_id = reader.read_integer(size=2) if first_byte & QOS_BITS else 0
+    properties_reader = codec.Reader(body, reader.at)
+    reader.read_bytes(reader.length())
+    payload = reader.rest()
+    try:
+        topic = codec.text_of(encoded_topic)
+        properties = properties_reader.properties("P")
+    except MqttProtocolError as error:
+        reason = f"its topic or its properties cannot be read: {error}"
+        return UnreadableRecord(encoded_topic.decode(errors="replace"), payload, ack_handle=packet_id, reason=reason)
+
+    headers = dict(properties.get(codec.USER_PROPERTY, ()))
+    if codec.CONTENT_TYPE in properties:
+        headers[CONTENT_TYPE] = properties[codec.CONTENT_TYPE]
+    is_retained = bool(first_byte & RETAIN)
+    return BrokerRecord(
+        topic, payload, headers=headers, id=headers.get(ID, ""), retained=is_retained, ack_handle=packet_id
+    )

@@ -273,8 +273,12 @@ class NatsProtocol(Protocol):
 
 
 def encode_headers(headers: Mapping[str, str]) -> bytes:
-    """Encode message headers. Names and values must not contain line breaks."""
-    return "".join(["NATS/1.0\r\n", *[f"{name}: {value}\r\n" for name, value in headers.items()], "\r\n"]).encode()
+    """Encode message headers. Names must not contain line breaks.
+
+    A value with a line break is left out, because the server would read the rest of it as further headers.
+    """
+    lines = [f"{name}: {value}\r\n" for name, value in headers.items() if "\n" not in value and "\r" not in value]
+    return "".join(["NATS/1.0\r\n", *lines, "\r\n"]).encode()
 
 
 def _decode_headers(head: bytes) -> tuple[str, dict[str, str]]:

@@ -27,6 +27,7 @@ from relay.bridges.brokers.interfaces import (
     ConnectionParams,
     IReader,
     RecordRejection,
+    UnreadableRecord,
 )
 from relay.bridges.brokers.reconnect import ReconnectingService, log
 from relay.bridges.brokers.sink import dead_letter
@@ -154,6 +155,8 @@ class Source(ReconnectingService):
         return to_retry
 
     def _deliver_one(self, record: BrokerRecord, keyed: bool = True) -> Deferred[object]:
+        if isinstance(record, UnreadableRecord):
+            return fail(errors.BadBody(record.reason))
         try:
             stored = self._deliver(record, keyed) or succeed(None)
         except errors.RelayError as error:

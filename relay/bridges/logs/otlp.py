@@ -24,6 +24,10 @@ from relay.util.reactor_interface import IReactor
 SEVERITIES: Final = {"debug": 5, "info": 9, "warn": 13, "error": 17, "critical": 21}
 RETRYABLE: Final = (429, 502, 503, 504)
 RESPONSE_BYTES_MAX: Final = 65_536
+REQUEST_BYTES_MAX: Final = 1_000_000
+"""A larger batch takes several requests. This is just under nginx's default limit."""
+TEXT_CHARACTERS_MAX: Final = 65_536
+"""A longer message or traceback is truncated, so that any one record fits into a request."""
 
 
 class OtlpSink:
@@ -42,9 +46,19 @@ class OtlpSink:
         self._client = RegistryHttpClient(reactor, tls, section.timeout_s, RESPONSE_BYTES_MAX, proxy)
 
     async def send(self, batch: list[LogRecord]) -> None:
-        """Send the records in one request, and empty ``batch``. Raises ``Unavailable`` or ``BatchRejected``."""
+        """Send records, removing each from ``batch`` once it is sent. Raises ``Unavailable`` or ``BatchRejected``."""
+        while batch:
+            count = len(batch)
+            body = encode(self.resource, batch)
+            while len(body) > REQUEST_BYTES_MAX and count > 1:
+                count //= 2
+                body = encode(self.resource, batch[:count])
+            await self._post(body)
+            del batch[:count]
+
+    async def _post(self, body: bytes) -> None:
         try:
-            response = await self._client.send(b"POST", self._url, self._headers, encode(self.resource, batch))
+            response = await self._client.send(b"POST", self._url, self._headers, body)
         except FetchFailed as error:
             raise Unavailable(str(error)) from None
         if not 200 <= response.status < 300:
@@ -52,7 +66,6 @@ class OtlpSink:
             if response.status in RETRYABLE:
                 raise Unavailable(text)
             raise BatchRejected(text)
-        batch.clear()
 
     async def close(self) -> None:
         """Close the idle connection."""
@@ -94,4 +107,4 @@ def _any_value(value: object) -> dict[str, object]:
         return {"intValue": str(int(value))}
     if isinstance(value, float) and math.isfinite(value):
         return {"doubleValue": value}
-    return {"stringValue": str(value)}
+    return {"stringValue": str(value)[:TEXT_CHARACTERS_MAX]}

@@ -59,6 +59,8 @@ ROOT_KINDS: Final = frozenset((kinds.PUBLISH, kinds.PUSH, kinds.PULL))
 LABELS: Final = {**kinds.KINDS, kinds.PULL: "call"}
 RESPONSE_TIMEOUT_S: Final = 60.0
 """Timeout for an ``accept`` span whose message receives no response."""
+ERROR_CHARACTERS_MAX: Final = 2000
+"""An error's text may quote a whole body, and a collector refuses a batch that is too large."""
 TRACE_FIELDS: Final = (kinds.TRACEPARENT, kinds.TRACESTATE)
 
 Attributes = dict[str, str | int]
@@ -355,7 +357,7 @@ class SpanRecorder(MessageObserver):
             span.set_attribute(
                 "error.type", response.get(kinds.ERROR_NAME, "") or str(response.get(kinds.ERROR_CODE, 0))
             )
-            span.set_status(Status(StatusCode.ERROR, response.body.decode("utf-8", "replace")))
+            span.set_status(_error_status(response.body.decode("utf-8", "replace")))
         elif response.fields is not None and kinds.OFFSET in response.fields and kinds.EPOCH not in response.fields:
             # An offset without an epoch comes from a queue. A history would have called ``stored``.
             self._record_step(
@@ -413,7 +415,7 @@ class WebhookSpan:
         if status:
             self._span.set_attribute("http.response.status_code", status)
         if not 200 <= status <= 299:
-            self._span.set_status(Status(StatusCode.ERROR, reason or f"status {status}"))
+            self._span.set_status(_error_status(reason or f"status {status}"))
         self._span.end()
 
 
@@ -503,4 +505,10 @@ class TracedResponder:
 
 def _record_error(span: Span, error: RelayError) -> None:
     span.set_attribute("error.type", error.label)
-    span.set_status(Status(StatusCode.ERROR, str(error)))
+    span.set_status(_error_status(str(error)))
+
+
+def _error_status(text: str) -> Status:
+    # A lone surrogate would keep the whole batch from being encoded.
+    description = text[:ERROR_CHARACTERS_MAX].encode("utf-8", "backslashreplace").decode()
+    return Status(StatusCode.ERROR, description)

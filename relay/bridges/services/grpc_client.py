@@ -48,6 +48,11 @@ STREAM_ID_MAX: Final = 2**30
 """The stream ID after which a connection is not used for new calls. It is half of the protocol's maximum."""
 RETRY_S: Final = 0.01
 """Initial delay before retrying an unprocessed call. It doubles each time, within the call's timeout."""
+HEADERS_BYTES_MAX: Final = 2 << 20
+"""The largest headers that are decoded. Larger ones end the connection, and with it the calls of all other users.
+
+Servers ignore the much lower limit that h2 announces, and an error's text may quote a whole request.
+"""
 TEMPORARY: Final = (status.UNAVAILABLE, status.RESOURCE_EXHAUSTED)
 
 
@@ -88,6 +93,7 @@ class _Connection(Protocol):
         self._bytes_max = bytes_max
         self._h2 = H2Connection()
         self._h2.state_machine = _IgnoreGoaway()
+        self._h2.decoder.max_header_list_size = HEADERS_BYTES_MAX
         self._has_settings = False
         self._waiting: list[_Call] = []
         self._calls: dict[int, _Call] = {}

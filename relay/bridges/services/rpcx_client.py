@@ -137,6 +137,7 @@ class _Connection(Protocol):
         self._pending: dict[int, Deferred[bytes]] = {}
         self._unsent: dict[int, bytes] = {}
         self._buffer = bytearray()
+        self._skipping_bytes = 0
 
     def call(self, flags: int, serialization: int, parts: bytes) -> Deferred[bytes]:
         """Send a request. The Deferred fires with the response's payload."""
@@ -180,31 +181,48 @@ class _Connection(Protocol):
 
     def dataReceived(self, data: bytes) -> None:
         """Complete the calls whose responses have arrived."""
-        buffer = self._buffer
-        buffer += data
-        try:
-            while len(buffer) >= HEADER.size:
-                magic, _, flags, _, sequence, size = HEADER.unpack_from(buffer)
-                if magic != MAGIC:
-                    raise errors.RemoteProtocolError("the service does not speak rpcx")
-                if size > self._service.reply_bytes_max + ENVELOPE_BYTES_MAX:
-                    raise errors.RemoteProtocolError(self._too_large_message())
-                if len(buffer) < HEADER.size + size:
-                    break
-
-                parts = bytes(buffer[HEADER.size : HEADER.size + size])
-                del buffer[: HEADER.size + size]
-                if flags & RESPONSE and sequence in self._pending:
-                    self._complete(sequence, flags, _unpack_strings(parts))
-        except errors.RemoteProtocolError as error:
-            buffer.clear()
-            self._fail(str(error), str(error))
+        self._buffer += data
+        while self._read_response():
+            pass
         self._flush()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """Fail all outstanding calls."""
         self.transport = self.connecting = None
         self._fail(reason.getErrorMessage(), "the service has not answered")
+
+    def _read_response(self) -> bool:
+        """Handle the response at the start of the buffer, and return whether there may be another.
+
+        All callers share the connection, so a bad response fails only its own call if the next one can be found.
+        """
+        buffer = self._buffer
+        skipped = min(self._skipping_bytes, len(buffer))
+        self._skipping_bytes -= skipped
+        del buffer[:skipped]
+        if len(buffer) < HEADER.size:
+            return False
+
+        magic, _, flags, _, sequence, size = HEADER.unpack_from(buffer)
+        if magic != MAGIC:
+            buffer.clear()
+            reason = "the service does not speak rpcx"
+            self._fail(reason, reason)
+            return False
+        is_too_large = size > self._service.reply_bytes_max + ENVELOPE_BYTES_MAX
+        end = HEADER.size + size
+        if len(buffer) < end and not is_too_large:
+            return False
+
+        self._skipping_bytes = end
+        if flags & RESPONSE and sequence in self._pending:
+            try:
+                if is_too_large:
+                    raise errors.RemoteProtocolError(self._too_large_message())
+                self._complete(sequence, flags, _unpack_strings(bytes(buffer[HEADER.size : end])))
+            except errors.RemoteProtocolError as error:
+                self._pending.pop(sequence).errback(errors.ProviderLost(str(error)))
+        return True
 
     def _complete(self, sequence: int, flags: int, parts: list[bytes]) -> None:
         if len(parts) != 4 or flags & COMPRESSION:

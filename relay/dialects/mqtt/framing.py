@@ -6,13 +6,12 @@ from typing import Final
 
 from relay.dialects.mqtt import codec
 from relay.dialects.mqtt.codes import MALFORMED, TOO_LARGE, MqttProtocolError
-from relay.dialects.mqtt.packets import PUBLISH
+from relay.dialects.mqtt.packets import PUBLISH, QOS_BITS
 from relay.errors import LimitExceeded
 from relay.wire.size_limits import NODE_LIMIT, describe_excess
 
 PAYLOAD_LIMIT: Final = "mqtt.payload_bytes_max"
 
-_QOS_BITS: Final = 0x06
 _LENGTH_BYTES_MAX: Final = 4
 
 
@@ -164,7 +163,7 @@ class PacketFramer:
         if offset > len(data):
             return offset
         offset += int.from_bytes(data[start:offset])  # the topic
-        if first_byte & _QOS_BITS:
+        if first_byte & QOS_BITS:
             offset += 2  # the packet ID
         if not self._has_properties:
             return offset

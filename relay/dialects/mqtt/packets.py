@@ -32,6 +32,7 @@ DISCONNECT: Final = 0xE0
 AUTH: Final = 0xF0
 
 DUP: Final = 0x08
+QOS_BITS: Final = 0x06
 RETAIN: Final = 0x01
 
 # The flags of CONNECT (MQTT 5 section 3.1.2.3).

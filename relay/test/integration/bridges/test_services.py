@@ -271,6 +271,7 @@ class GrpcServiceTests(ProviderCase):
             "Check": lambda request, context: self.health,
             "Who": lambda request, context: dict(context.invocation_metadata())["relay-user"].encode(),
             "Fail": lambda request, context: context.abort(grpc.StatusCode.NOT_FOUND, "kein Kunde ö"),
+            "Quote": lambda request, context: context.abort(grpc.StatusCode.NOT_FOUND, request.decode()),
         }
         handlers = {name: grpc.unary_unary_rpc_method_handler(method) for name, method in methods.items()}
         self.server = grpc.server(ThreadPoolExecutor(8), options=[("grpc.max_concurrent_streams", 4)])
@@ -281,7 +282,7 @@ class GrpcServiceTests(ProviderCase):
         return f"127.0.0.1:{port}"
 
     async def start(self):
-        paths = [f"/t/{method}" for method in ("Echo", "Who", "Fail", "Hold", "None")]
+        paths = [f"/t/{method}" for method in ("Echo", "Who", "Fail", "Quote", "Hold", "None")]
         addresses = [self.closed_port(), self.grpc_server()]
         await self.start_provider(paths, addresses, protocol="grpc", health="/t/Check", reply_bytes_max=300_000)
         await self.wait_for_usable_instances(1)
@@ -313,6 +314,15 @@ class GrpcServiceTests(ProviderCase):
         not_found = await self.call("/t/Fail")
         self.assertEqual(unimplemented.app_code, 1012)
         self.assertEqual((not_found.app_code, str(not_found)), (1005, "kein Kunde ö"))
+
+    @stopping_provider
+    async def test_oversized_error_fails_only_its_call(self):
+        await self.start()
+        other = self.start_call("/t/Hold")
+        await self.until(lambda: self.holding)
+        self.assertIsInstance(await self.call("/t/Quote", b"x" * 100_000), errors.RelayError)
+        self.release.set()
+        self.assertEqual(await self.outcome_of(other), (b"late", kinds.PROTOBUF))
 
     @stopping_provider
     async def test_json_is_refused(self):

@@ -18,10 +18,13 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.client.aio import Client, connect
 from relay.client.events import Event
+from relay.dialects.mqtt import codec
 from relay.test.campaigns.broker_faults import routes_up
 from relay.test.interop.bridges import broker_edge_cases as edge
 from relay.test.interop.peers.broker_clients import OUTSIDES, Outside, Sent
 from relay.test.interop.peers.nats_accounts import new_keys, operator_settings
+from relay.test.support.fixtures.mqtt import V5, publish
+from relay.test.support.fixtures.mqtt_socket import MqttSocket
 from relay.test.support.polling import until
 from relay.test.support.servers.broker_process import BROKERS, BrokerProcess, NatsProcess
 from relay.test.support.servers.node_process import NodeProcess, running
@@ -295,6 +298,23 @@ async def check_both_directions(scenario: BridgeScenario) -> None:
     )
 
 
+async def check_unusual_properties(scenario: BridgeScenario) -> None:
+    """A message whose properties the client library refuses to decode holds up no later one."""
+    received: list[Event] = []
+    await scenario.client.subscribe("orders.unusual", received.append)
+    with_mark = {codec.USER_PROPERTY: [("note", "\ufeffpasted")]}
+    with MqttSocket(scenario.outside.port, "unusual", V5) as device:
+        for number, properties in enumerate((with_mark, {codec.PAYLOAD_FORMAT: 2}, {}), 1):
+            body = b'{"shop":"unusual","n":%d}' % number
+            device.request(publish("orders", body, 1, number, level=V5, properties=properties))
+
+    await until(lambda: len(received) == 2)
+    notes = [(event.value["n"], event.metadata.get("note")) for event in received]
+    scenario.case.assertEqual(notes, [(1, "\ufeffpasted"), (3, None)])
+    letter = (await scenario.taken("dead", b'"n":2}'))[-1]
+    scenario.case.assertIn("its properties cannot be read", letter.headers["relay-error"])
+
+
 BY_HEADER = {"name": "routed", "channel": "to.*", "topic": "{header.to}"}
 ROUND_TRIP_ROUTES: dict[str, list[dict[str, Any]]] = {
     "sources": [{"name": "from", "topic": "news.*", "channel": "from.{topic}", "own": True}],
@@ -355,7 +375,7 @@ class BrokerTests(SynchronousTestCase):
         sources = [{"name": "home-in", "topic": "home/#", "channel": "{topic}"}]
         scenario = BridgeScenario(self, "mqtt", sources=sources, sinks=[{"name": "home-out", "channel": "home.**"}])
         edge_cases = (edge.mqtt_fatal_message, edge.mqtt_changed_subscription, edge.mqtt_nodes_leave)
-        scenario.run(check_both_directions, edge_cases=edge_cases)
+        scenario.run(check_both_directions, check_unusual_properties, edge_cases=edge_cases)
 
     def test_bridge_covers_all_workers(self):
         with contextlib.closing(BROKERS["nats"]()) as broker:

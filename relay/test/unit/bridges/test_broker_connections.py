@@ -15,7 +15,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bridges.brokers import rabbitmq
 from relay.bridges.brokers.interfaces import ConnectionParams
-from relay.bridges.brokers.nats_protocol import NatsProtocol
+from relay.bridges.brokers.nats_protocol import NatsProtocol, encode_headers
 from relay.config.bridges import Bridge, Source
 
 
@@ -83,3 +83,7 @@ class NatsTests(SynchronousTestCase):
         clock, _, transport = self.close()
         clock.advance(1)
         self.assertTrue(transport.disconnected)
+
+    def test_value_from_a_message_cannot_add_a_header(self):
+        head = encode_headers({"shop": "a\r\nNats-Rollup: all", "colour": "red"})
+        self.assertEqual(head, b"NATS/1.0\r\ncolour: red\r\n\r\n")

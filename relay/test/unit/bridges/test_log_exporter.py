@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import os
 import socket
+from types import SimpleNamespace
 
 from google.protobuf.json_format import ParseDict
 from opentelemetry.proto.collector.logs.v1.logs_service_pb2 import ExportLogsServiceRequest
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
+from twisted.internet.testing import MemoryReactorClock
 from twisted.logger import LogLevel, capturedLogs, formatEvent
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
@@ -102,6 +104,29 @@ class ExporterTests(SynchronousTestCase):
         self.clock.advance(CLOSE_S)
         self.successResultOf(closing)
         self.assertTrue(self.sink.closed)
+
+
+class OtlpSizeTests(SynchronousTestCase):
+    def test_large_records_cost_no_other_record(self):
+        accepted = []
+
+        async def accept_up_to_a_mebibyte(client, method, url, headers, body):
+            if len(body) > 1 << 20:
+                return SimpleNamespace(status=413, body=b"")
+            accepted.extend(json.loads(body)["resourceLogs"][0]["scopeLogs"][0]["logRecords"])
+            return SimpleNamespace(status=200, body=b"")
+
+        self.patch(otlp.RegistryHttpClient, "send", accept_up_to_a_mebibyte)
+        clock = MemoryReactorClock()
+        exporter = LogExporter("otlp", otlp.OtlpSink(OtlpLogs(url="http://127.0.0.1:1/"), clock), 100, clock)
+        large = record("large")
+        large.entry["message"] = "x" * 2_000_000
+        for each in (record("first"), *[large] * 20, record("last")):
+            exporter.add(each)
+        exporter.flush()
+        sizes = [len(each["body"]["stringValue"]) for each in accepted]
+        self.assertEqual(sizes, [5, *[otlp.TEXT_CHARACTERS_MAX] * 20, 4])
+        self.assertEqual((exporter.sent, exporter.lost), (22, 0))
 
 
 class EncodingTests(SynchronousTestCase):

@@ -116,6 +116,18 @@ class RpcxTests(SynchronousTestCase):
         self.call()
         self.assertEqual((self.transport.disconnected, len(self.attempts)), (True, 2))
 
+    def test_bad_response_fails_no_other_call(self):
+        for bad in (response(1, bytes(100_000)), response(1, flags=0x84), response(1, metadata=b"\0\0\0\x09x")):
+            self.use()
+            first = self.call()
+            second = self.call()
+            self.accept()
+            data = bad + response(2, b"2")
+            for start in range(0, len(data), 4096):
+                self.protocol.dataReceived(data[start : start + 4096])
+            self.failureResultOf(first, errors.ProviderLost)
+            self.assertEqual(self.successResultOf(second), (b"2", kinds.JSON))
+
     def test_bad_responses_fail_the_call(self):
         for data, words in (
             (b"HTTP/1.1 400 Bad Request\r\n", "does not speak rpcx"),

@@ -8,7 +8,7 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.app import Application, Context
-from relay.bridges.otel.spans import RESPONSE_TIMEOUT_S, SpanRecorder
+from relay.bridges.otel.spans import ERROR_CHARACTERS_MAX, RESPONSE_TIMEOUT_S, SpanRecorder
 from relay.config import Handlers
 from relay.config.tracing import Tracing
 from relay.core.lifecycle_events import with_current_trace
@@ -126,6 +126,16 @@ class SpanTests(ApiCase):
         refused = self.memory.exporter.get_finished_spans()[-1]
         self.assertIn("no provider", refused.status.description or "")
         self.assertEqual((refused.attributes or {})["error.type"], "no_provider")
+
+    def test_large_error_is_shortened(self):
+        """A collector would refuse the whole batch, and tracing would pause."""
+        self.start_recording()
+        self.bob.send(kinds.REGISTER, "add")
+        self.ann.send(kinds.PULL, "add")
+        (call,) = self.bob.receive(kinds.PULL)
+        self.bob.send(kinds.ERROR, "", b"x" * 1_000_000, seq=call.seq)
+        failed = self.memory.exporter.get_finished_spans()[-1]
+        self.assertEqual(failed.status.description, "x" * ERROR_CHARACTERS_MAX)
 
     def test_handler_messages_are_child_spans(self):
         application = Application(self.core.node, Handlers(), self.core.clock, self.core.hub.metrics)
