@@ -151,8 +151,8 @@ async def _claim(keys: KeyValueClient, claim: Claim) -> Claimed | None:
     elif previous.serial > claim.serial:
         return None
 
-    has_lost_play = previous.host != NOBODY and checkpoint.interruption is None
-    stamp = Stamp(claim.host, claim.serial, previous.rollbacks + has_lost_play, previous.is_finished)
+    has_crashed = previous.host != NOBODY  # This counts for a finished match too, whose ``closed`` may be the cause.
+    stamp = Stamp(claim.host, claim.serial, previous.rollbacks + has_crashed, previous.is_finished)
     steps = Put(owner.key, _encode_stamp(stamp)), Put(HOSTS + claim.host, b"")
     result = await keys.execute(Txn(steps, tuple(conditions)))
     return Claimed(stamp, checkpoint) if result.succeeded else None

@@ -88,8 +88,11 @@ class RoomService(NodeService):
         self.manager.start()
 
     def problems(self) -> list[Problem]:
-        """Report the rooms that could not be saved or restored."""
-        return self.manager.problems.current()
+        """Report the rooms that could not be saved or restored, or are held after crashes."""
+        problems = self.manager.problems.current()
+        if self.manager.checkpoints is not None:
+            problems += self.manager.checkpoints.set_aside.problems()
+        return problems
 
     def drain(self) -> Deferred[None]:
         """Migrate the rooms to other nodes.

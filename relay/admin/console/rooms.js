@@ -13,7 +13,7 @@ import { nodeColumn, nodeName } from "./nodes.js";
 const access = (row) => (row.private ? "private" : "public") + (row.locked ? ", locked" : "");
 
 /** @param {RoomSummary} row */
-const occupancy = (row) => `${count(row.players)} of ${count(row.seats)}`;
+const occupancy = (row) => count(row.players) + (row.set_aside ? `, set aside (${row.set_aside})` : ` of ${count(row.seats)}`);
 
 /** @type {import("./list.js").Listed<RoomSummary>} */
 const KIND = {

@@ -16,6 +16,7 @@ from relay.wire.rooms import JoinCriteria, Properties
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
+    from relay.core.rooms.checkpoints.set_aside import StoredRoom
     from relay.core.rooms.manager import RoomManager
     from relay.core.rooms.runner import RoomRunner
 
@@ -45,27 +46,32 @@ class RoomOperations:
 
         realm = caller.realm or "default"
         runners = {runner.name: runner for runner in self._manager.host.runners.values() if runner.realm == realm}
+        checkpoints = self._manager.checkpoints
+        stored = {} if checkpoints is None else checkpoints.set_aside.describe(realm)
         matches = name_filter(request.pattern, request.search)
 
         def is_listed(name: str) -> bool:
             return matches(name) and is_allowed(caller.name_permissions, "call", "room", name)
 
         def count_players(name: str) -> int:
-            return len(runners[name].room.players)
+            return len(runners[name].room.players) if name in runners else stored[name].players
+
+        def summarize(name: str) -> schema.RoomSummary:
+            return self._summarize(runners[name]) if name in runners else _summarize_stored(name, stored[name])
 
         names, next_cursor = await select_page(
             self._hub.clock,
-            keys_to_scan(runners, request.pattern, caller.only_rows),
+            keys_to_scan(stored | runners, request.pattern, caller.only_rows),
             is_listed,
             request.after,
             request.limit,
             rank=count_players if request.order == "players" else None,
         )
-        return schema.ListRoomsResponse(rooms=tuple(self._summarize(runners[name]) for name in names), next=next_cursor)
+        return schema.ListRoomsResponse(rooms=tuple(map(summarize, names)), next=next_cursor)
 
-    def _reload(self, request: schema.ReloadRoomRequest, caller: Caller) -> schema.ReloadRoomResponse:
+    async def _reload(self, request: schema.ReloadRoomRequest, caller: Caller) -> schema.ReloadRoomResponse:
         require(caller.name_permissions, "call", "room", request.room)
-        problems = self._require_manager().host.reload(caller.realm or "default", request.room)
+        problems = await self._require_manager().reload(caller.realm or "default", request.room)
         return schema.ReloadRoomResponse(problems=tuple(problems))
 
     async def _call(self, request: schema.CallRoomRequest, caller: Caller) -> schema.CallRoomResponse:
@@ -121,3 +127,18 @@ class RoomOperations:
             created_at_ms=round((self._hub.unix_time() - age_s) * 1000),
             properties=dict(room.properties),
         )
+
+
+def _summarize_stored(name: str, room: StoredRoom) -> schema.RoomSummary:
+    return schema.RoomSummary(
+        room=name,
+        players=room.players,
+        seats=room.players,
+        spectators=room.spectators,
+        locked=room.is_locked,
+        private=room.is_private,
+        rate=0.0,
+        created_at_ms=round(room.created_at * 1000),
+        properties=dict(room.properties),
+        set_aside=room.cause,
+    )

@@ -54,7 +54,7 @@ class ListRoomsRequest(Request, frozen=True, kw_only=True):
 
 
 class RoomSummary(Reply, frozen=True, kw_only=True):
-    """A running room."""
+    """A room that is running, or that has been set aside and has no free seats."""
 
     room: Annotated[str, field(1, "name of the room")]
     players: Annotated[int, field(2, "players, including disconnected ones")]
@@ -65,6 +65,7 @@ class RoomSummary(Reply, frozen=True, kw_only=True):
     rate: Annotated[float, field(7, "steps per second")]
     created_at_ms: Annotated[int, field(8, "when the room was created, Unix time in ms")]
     properties: Annotated[dict[str, Any], field(9, "properties for matchmaking")]
+    set_aside: Annotated[str, field(10, "why it does not run: `crashes` or `unrestorable`; empty if it runs")] = ""
     node: Annotated[str, NODE] = ""
 
 
@@ -137,7 +138,7 @@ LIST_ROOMS: Final = Operation(
 )
 RELOAD_ROOM: Final = Operation(
     name="room.reload",
-    about="Test a migration: save and restore a room in place, and report what it lost.",
+    about="Save and restore a room in place to test a migration, or resume one that is set aside.",
     request=ReloadRoomRequest,
     reply=ReloadRoomResponse,
     permission="operate",

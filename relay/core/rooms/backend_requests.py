@@ -22,7 +22,9 @@ async def send_backend_request(nodes: RoomTransport, realm: str, request: Backen
 
     responses = await query_all_nodes(nodes, realm, FindRequest(JoinCriteria(request.room)), require_all=True)
     # If no node lists the room, this node's host can tell whether it is gone or is being recovered.
-    home = next((node for node, response in responses.items() if response.rooms), LOCAL)
+    running = [node for node, response in responses.items() if response.rooms]
+    keeping = [node for node, response in responses.items() if response.is_set_aside]
+    home = (running or keeping or [LOCAL])[0]
     return await nodes.request(home, realm, request, bytes, timeout_factor=2)
 
 

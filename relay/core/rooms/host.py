@@ -139,8 +139,9 @@ class RoomHost:
         """Return this node's rooms that match the request, and the node's load."""
         criteria = find.wish
         limits = self._environment.hub.config.rooms
+        is_set_aside = self._checkpoints is not None and (realm, criteria.room) in self._checkpoints.set_aside
         if criteria.room.rpartition(".")[0] + ".*" not in self._room_types.by_pattern:
-            return FindResponse([], None)
+            return FindResponse([], None, is_set_aside=is_set_aside)
 
         if criteria.room in self._room_types.by_pattern:
             runners = [runner for runner in self.runners.values() if runner.realm == realm and _matches(runner, find)]
@@ -153,7 +154,7 @@ class RoomHost:
         load = len(self.runners) if self.has_capacity() else None
         held_room = find_held_room(self.runners.values(), realm, find)
         active_rooms = [name for name in find.own_rooms if self._is_active((realm, name))]
-        return FindResponse(listings, load, self._find_chosen_room(realm, find), held_room, active_rooms)
+        return FindResponse(listings, load, self._find_chosen_room(realm, find), held_room, active_rooms, is_set_aside)
 
     def _is_active(self, key: Key) -> bool:
         runner = self.runners.get(key)
@@ -168,8 +169,17 @@ class RoomHost:
 
     async def answer(self, realm: str, request: HostRequest) -> object:
         """Handle a request to a room, forwarding it if the room has migrated. Raises ``RelayError``."""
-        if self._checkpoints is not None and self._room_types.is_checkpointed(request.room):
-            return await self._checkpoints.fence((realm, request.room), request, partial(self._answer, realm, request))
+        key = realm, request.room
+        checkpoints = self._checkpoints
+        # A room may have been set aside because its class has been removed, or has lost its checkpoints.
+        if checkpoints is not None and key in checkpoints.set_aside and key not in self.runners:
+            if isinstance(request, CloseRequest):
+                await checkpoints.close_set_aside(key)
+                return b"null"
+            if isinstance(request, BackendCall):
+                raise errors.Unavailable(f"{request.room} is set aside; see the node's problems", outcome="not_done")
+        if checkpoints is not None and self._room_types.is_checkpointed(request.room):
+            return await checkpoints.fence(key, request, partial(self._answer, realm, request))
         return await self._answer(realm, request)
 
     async def _answer(self, realm: str, request: HostRequest) -> object:

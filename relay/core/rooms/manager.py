@@ -144,11 +144,21 @@ class RoomManager:
 
     async def send_backend_request(self, realm: str, request: messages.BackendRequest) -> bytes:
         """Call or close a room on any node, and return the result as JSON. Raises ``RelayError``."""
-        self._room_types.of(request.room)  # For an unknown class, this error lists the patterns.
+        if self.checkpoints is None or (realm, request.room) not in self.checkpoints.set_aside:
+            self._room_types.of(request.room)  # For an unknown class, this error lists the patterns.
         if isinstance(request, messages.CloseRequest):
             # The caller may be one of the room's own callbacks, which must return before the final step begins.
             await deferLater(self._hub.clock, 0)
         return await shield(send_backend_request(self._nodes, realm, request), _log_unexpected_failure)
+
+    async def reload(self, realm: str, name: str) -> list[str]:
+        """Resume a room that this node holds, or reload a running one. Return the problems, or raise ``RelayError``."""
+        if self.checkpoints is None or (realm, name) not in self.checkpoints.set_aside.held:
+            return self.host.reload(realm, name)
+        await shield(self.checkpoints.resume((realm, name)), _log_unexpected_failure)
+        if (realm, name) in self.checkpoints.set_aside:
+            return ["the room cannot be restored; see the node's problems"]
+        return []
 
     async def answer(self, realm: str, request: messages.NodeRequest) -> object:
         """Dispatch a request to the matchmaker or the host, and return the response."""

@@ -92,6 +92,7 @@ class FindResponse(msgspec.Struct, frozen=True):
     ``chosen_room`` is the room that an earlier attempt of the join has reached, if it is on this node.
     ``held_room`` is one that holds a seat for the request's ``returning_user``.
     ``active_rooms`` are those of its ``own_rooms`` that are playing or closing on this node.
+    ``is_set_aside`` says that this node holds the named room after crashes, or has failed to restore it.
     """
 
     rooms: list[RoomListing]
@@ -99,6 +100,7 @@ class FindResponse(msgspec.Struct, frozen=True):
     chosen_room: str = ""
     held_room: str = ""
     active_rooms: list[str] = []
+    is_set_aside: bool = False
 
 
 class JoinRequest(RoomRequest, frozen=True, tag="Enter"):

@@ -19,5 +19,6 @@ The store's own leases would not do for the first rule, because any client of th
 
 ``requests`` defines what is stored, and ``relay.node.room_checkpoints`` stores it. ``store_client`` sends the requests.
 ``runner`` pauses a room, ``ownership`` saves and finishes it, ``keeper`` sends the heartbeats and recovers orphans, and
-``lookups`` tells a room that is being recovered from one that is gone.
+``lookups`` tells a room that is being recovered from one that is gone. ``crashes`` limits how often a room is
+recovered, and ``set_aside`` has the rooms that are not resumed.
 """

@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
 from relay import errors
+from relay.core.rooms.checkpoints.crashes import must_hold
 from relay.core.rooms.checkpoints.lookups import RoomLookups, paused_error
 from relay.core.rooms.checkpoints.ownership import WRITE_S, Ownership
 from relay.core.rooms.checkpoints.requests import (
     HEARTBEAT_S,
     HOST_ID_BYTES,
-    Action,
+    OWNED_S,
     Claim,
     Claimed,
     Heartbeat,
@@ -23,9 +25,9 @@ from relay.core.rooms.checkpoints.requests import (
     SendRequest,
     Stamp,
     Survey,
-    Write,
 )
 from relay.core.rooms.checkpoints.runner import CheckpointedRunner
+from relay.core.rooms.checkpoints.set_aside import SetAsideRooms
 from relay.core.rooms.checkpoints.store_client import StoreClient, lease_time
 from relay.core.rooms.messages import JoinRequest, RoomAccess
 from relay.core.rooms.room_types import RoomTypes
@@ -39,20 +41,8 @@ if TYPE_CHECKING:
 log = Logger(namespace="relay.rooms")
 
 CLAIMS_MAX: Final = 32
-RESTORE_AGAIN_S: Final = 30.0
-"""How long a host leaves a room that it could not restore to the others, which may run another release."""
-UNRESTORABLE_S_MAX: Final = 3600.0
-"""For how long a host reports a checkpoint that it cannot restore, before it deletes it."""
 STOP_RETRIES_S: Final = 3.0
 """For how long a stopping node retries what has failed."""
-
-
-class _FailedRestore(NamedTuple):
-    """A checkpoint that this host could not restore. ``saved_at`` tells it from later ones of the same room."""
-
-    saved_at: float
-    reported_s: float
-    retry_at: float
 
 
 class CheckpointKeeper:
@@ -77,11 +67,12 @@ class CheckpointKeeper:
         self._clock = environment.hub.clock
         self._store = StoreClient(send, self._clock, environment.random_id(HOST_ID_BYTES)[:HOST_ID_BYTES])
         self.lookups = RoomLookups(environment.hub, classes, self._store)
+        self.set_aside = SetAsideRooms(environment, self._store)
+        self._started_s = self._clock.seconds()
         self._ownerships: dict[RoomKey, Ownership] = {}
         self._dismissed: set[Ownership] = set()
         self._orphans: list[RoomKey] = []
         self._claiming: set[RoomKey] = set()
-        self._failed_restores: dict[RoomKey, _FailedRestore] = {}
         self._unsaved_joins: set[tuple[str, str]] = set()  # the names of rooms, with sessions
         self._is_stopping = False
         self._heartbeats = LoopingCall(self._poll)
@@ -101,6 +92,9 @@ class CheckpointKeeper:
         self._is_stopping = True
         for ownership in self._ownerships.values():
             self._release_for_stop(ownership)
+        held = list(self.set_aside.held)
+        for _ in range(min(len(held), CLAIMS_MAX)):
+            _run_in_background(self._release_held(held, self.set_aside.release_for_stop))
 
     def _release_for_stop(self, ownership: Ownership) -> None:
         ownership.gives_up_at = self._clock.seconds() + STOP_RETRIES_S
@@ -123,7 +117,7 @@ class CheckpointKeeper:
 
     def knows(self, room: RoomKey) -> bool:
         """Return whether this host owns a room of that name, or is claiming it."""
-        return room in self._ownerships or room in self._claiming
+        return room in self._ownerships or room in self._claiming or room in self.set_aside.held
 
     def keep(self, runner: CheckpointedRunner) -> None:
         """Begin to save a new room, or go on with the runner that a recovery or reload has created."""
@@ -221,6 +215,7 @@ class CheckpointKeeper:
     async def _send_heartbeat(self) -> None:
         # The survey says nothing about a room that is created or claimed while the heartbeat is under way.
         stored = {room: ownership for room, ownership in self._ownerships.items() if ownership.is_stored}
+        held = dict(self.set_aside.held)
         sent_at = lease_time(self._clock)
         try:
             survey: Survey = await self._store.request(Heartbeat(self._store.host))
@@ -237,18 +232,17 @@ class CheckpointKeeper:
             elif ownership.runner.closing or not ownership.runner.standing.is_leaving:  # A release ends by itself.
                 ownership.abandon()
 
+        self.set_aside.apply_survey(survey, held)
+
         # A host can own a room without knowing it, if the outcome of a write was unknown.
-        self._recover_orphans(survey.orphans | (survey.owned - stored.keys()))
+        self._recover_orphans(survey.orphans | (survey.owned - stored.keys() - held.keys()))
+        expire = partial(self.set_aside.release_to_close, interruption="expired")
+        await self._release_held(self.set_aside.list_expired(), expire)
 
     # --- recovery -----------------------------------------------------------------------------------------------------
 
     def _recover_orphans(self, orphans: set[RoomKey]) -> None:
-        now = self._clock.seconds()
-        # A failure is remembered beyond its retry, because the room is no orphan while another host tries it.
-        self._failed_restores = {
-            room: failed for room, failed in self._failed_restores.items() if now < failed.retry_at + UNRESTORABLE_S_MAX
-        }
-        postponed = {room for room, failed in self._failed_restores.items() if now < failed.retry_at}
+        postponed = self.set_aside.list_postponed()
 
         # Each host takes them in another order, so that few claims collide.
         self._orphans = sorted(orphans - postponed, key=lambda room: hash((self._store.host, room)))
@@ -261,28 +255,50 @@ class CheckpointKeeper:
             room = self._orphans.pop()
             if self.knows(room) or room in host.runners:
                 continue
-            self._claiming.add(room)
             try:
-                await self._recover(room)
+                with self._claiming_room(room):
+                    await self._recover(room)
             except errors.RelayError:
                 return  # The store has failed, and the next survey lists the room again.
-            finally:
-                self._claiming.discard(room)
+
+    @contextmanager
+    def _claiming_room(self, room: RoomKey) -> Iterator[None]:
+        """Keep this host from claiming a room a second time, which would count as a crash."""
+        if room in self._claiming or room in self._ownerships:
+            raise paused_error(room[1])
+        self._claiming.add(room)
+        try:
+            yield
+        finally:
+            self._claiming.remove(room)
+
+    async def _claim(self, room: RoomKey) -> Claimed | None:
+        claimed: Claimed | None = await self._store.request(Claim(room, self._store.host, next(self._store.serials)))
+        return claimed
 
     async def _recover(self, room: RoomKey) -> None:
         sent_at = lease_time(self._clock)
-        claimed: Claimed | None = await self._store.request(Claim(room, self._store.host, next(self._store.serials)))
+        claimed = await self._claim(room)
         if claimed is None:
             return
         if self._is_stopping:
-            await self._give_back(room, claimed, "release")
+            await self._store.give_back(room, claimed, "release")
             return
+        uptime_s = self._clock.seconds() - self._started_s
+        if must_hold(claimed, started_at=self._environment.hub.unix_time() - uptime_s):
+            await self.set_aside.hold(room, claimed)
+            return
+
+        began_at = self._clock.seconds()
         try:
             runner = self._restore(room, claimed)
         except errors.RelayError as error:
-            await self._set_aside(room, claimed, str(error))
+            # A stop interrupts a restoration that hangs. Without a release, the next claim counts that as a crash.
+            if self._clock.seconds() - began_at < OWNED_S:
+                await self.set_aside.postpone(room, claimed, str(error))
             return
 
+        self.set_aside.forget_failure(room)
         runner.standing.saved_until = lease_time(self._clock) + runner.room_type.checkpoint_s + WRITE_S
         self._own(runner, claimed.stamp).confirm(sent_at)
         self._host().run(runner)
@@ -290,7 +306,7 @@ class CheckpointKeeper:
             has_session = runner.send_heartbeat(occupant)
             if not has_session and runner.room_type.rejoin_by_user:  # A user can only regain a seat that is away.
                 runner.set_connected(occupant, connected=False)
-        if claimed.stamp.rollbacks > claimed.checkpoint.rollbacks:
+        if runner.standing.rollbacks > claimed.checkpoint.rollbacks:
             log.info("the room {room} has been recovered from its last checkpoint", room=runner.name)
 
     def _restore(self, room: RoomKey, claimed: Claimed) -> CheckpointedRunner:
@@ -306,31 +322,46 @@ class CheckpointKeeper:
             raise
         return runner
 
-    async def _set_aside(self, room: RoomKey, claimed: Claimed, reason: str) -> None:
-        """Leave a room that cannot be restored to another host or release, or delete it if that has taken too long."""
-        # Attempts are counted instead of the checkpoint's age, because nobody sees the problem during an outage.
-        saved_at = claimed.checkpoint.saved_at
-        earlier = self._failed_restores.get(room)
-        reported_s = 0.0
-        if earlier is not None and earlier.saved_at == saved_at:
-            reported_s = earlier.reported_s + RESTORE_AGAIN_S
-        now = self._clock.seconds()
-        self._failed_restores[room] = _FailedRestore(saved_at, reported_s, now + RESTORE_AGAIN_S)
+    # --- rooms that are set aside -------------------------------------------------------------------------------------
 
-        count = sum(now < failed.retry_at + RESTORE_AGAIN_S for failed in self._failed_restores.values())
-        self._environment.problems.report(
-            "a checkpoint waits for a release that can restore it", f"{room[1]} ({count} in all): {reason}"
-        )
-        if reported_s < UNRESTORABLE_S_MAX:
-            await self._give_back(room, claimed, "release")
-        else:
-            log.warn("deleting the room {room}, which cannot be restored: {reason}", room=room[1], reason=reason)
-            await self._give_back(room, claimed, "delete")
+    async def resume(self, room: RoomKey) -> None:
+        """Let a held room go on. Raises ``RelayError``."""
+        with self._claiming_room(room):
+            await self.set_aside.release_to_resume(room)
+            await self._recover_at_once(room)
 
-    async def _give_back(self, room: RoomKey, claimed: Claimed, action: Action) -> None:
-        claim = claimed.stamp
-        stamp = Stamp(claim.host, next(self._store.serials), claim.rollbacks, claim.is_finished)
-        await self._store.request(Write(room, action, stamp, claim.serial))
+    async def close_set_aside(self, room: RoomKey) -> None:
+        """End a held or unrestorable room for an operator. Raises ``RelayError``."""
+        with self._claiming_room(room):
+            if room in self.set_aside.held:
+                await self.set_aside.release_to_close(room, "operator")
+                await self._recover_at_once(room)
+                return
+
+            claimed = await self._claim(room)
+            if claimed is None:  # Another host is trying it.
+                raise paused_error(room[1])
+            if not self.set_aside.has_failed_to_restore(room, claimed):
+                self.set_aside.forget_failure(room)
+                await self._store.give_back(room, claimed, "release")
+                raise paused_error(room[1])
+            await self.set_aside.delete(room, claimed, "which an operator has closed, and which cannot be restored")
+
+    async def _recover_at_once(self, room: RoomKey) -> None:
+        if self._host().has_capacity():
+            with suppress(errors.RelayError):  # The operator's change is stored, and the next survey lists the room.
+                await self._recover(room)
+
+    async def _release_held(self, rooms: list[RoomKey], release: Callable[[RoomKey], Awaitable[None]]) -> None:
+        for room in rooms:
+            if room not in self.set_aside.held:
+                continue
+            try:
+                with self._claiming_room(room):
+                    await release(room)
+            except errors.RelayError as error:
+                log.warn("the room {room} remains set aside: {error}", room=room[1], error=str(error))
+                return
 
 
 def _run_in_background(work: Coroutine[Any, Any, None]) -> None:

@@ -32,6 +32,10 @@ class Checkpoint(msgspec.Struct, frozen=True):
         unaware: The IDs of the members that may not know of the latest rollback.
         interruption: None unless this is the final state.
         users: The users who can regain a seat without its key.
+        recent_crashes: Added to the rollbacks since this checkpoint, it gives the number of crashes in a row. It is
+            negative if an operator has forgiven some of those rollbacks.
+        needs_start_after: Only a process that has started after this Unix time may resume the room.
+        is_last_attempt: Whether the room was closed while it was held, and is deleted if it fails again.
     """
 
     format: int
@@ -43,13 +47,16 @@ class Checkpoint(msgspec.Struct, frozen=True):
     unaware: set[str]
     interruption: str | None
     users: list[str] = []
+    recent_crashes: int = 0
+    needs_start_after: float = 0.0
+    is_last_attempt: bool = False
 
     def __repr__(self) -> str:
         return f"<Checkpoint of {len(self.room)} bytes>"  # It contains the keys of the seats.
 
 
 class Stamp(msgspec.Struct, frozen=True):
-    """Says who owns a room. ``serial`` increases with each write of that host."""
+    """Says who owns a room. ``serial`` increases with each write of that host, and ``rollbacks`` with each crash."""
 
     host: str
     serial: int

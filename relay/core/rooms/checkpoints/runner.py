@@ -12,7 +12,8 @@ from twisted.internet.interfaces import IDelayedCall
 
 from relay import errors
 from relay.core.rooms import messages, migration
-from relay.core.rooms.checkpoints.requests import FORMAT, RESUMABLE_S, Checkpoint, Claimed
+from relay.core.rooms.checkpoints.crashes import STABLE_S, count_recent_crashes
+from relay.core.rooms.checkpoints.requests import FORMAT, OWNED_S, RESUMABLE_S, Checkpoint, Claimed
 from relay.core.rooms.checkpoints.store_client import lease_time
 from relay.core.rooms.messages import UNSEATED, MatchRequest, PrepareMigration
 from relay.core.rooms.returning_users import list_returnable_users
@@ -47,6 +48,8 @@ class Standing:
         saved_until: The ``lease_time`` at which its checkpoint is overdue.
         is_leaving: Whether it is being released, or has been lost. This is never undone.
         unaware: The IDs of the members that have confirmed no state since the latest rollback.
+        recent_crashes: The crashes in a row that preceded ``resumed_at``, which is a time of the reactor.
+        hung_at: When a callback last failed after blocking the process.
         due_at: The reactor's time for the next write or retry.
         timer: Wakes the ownership then.
     """
@@ -56,8 +59,19 @@ class Standing:
     is_leaving: bool = False
     rollbacks: int = 0
     unaware: set[str] = attrs.Factory(set)
+    recent_crashes: int = 0
+    resumed_at: float = -math.inf
+    hung_at: float = -math.inf
     due_at: float = -math.inf
     timer: IDelayedCall | None = None
+
+    def count_crashes(self, now: float) -> int:
+        """Return the number of crashes in a row, for a checkpoint."""
+        count = self.recent_crashes if now - self.resumed_at < STABLE_S else 0
+        # A supervisor's signal to stop interrupts a callback that hangs, and the room is then released in order.
+        if self.is_leaving and now - self.hung_at < STABLE_S:
+            count += 1
+        return count
 
     def save_soon(self) -> None:
         """Begin the next checkpoint as soon as the running one has been written."""
@@ -75,6 +89,7 @@ class CheckpointedRunner(RoomRunner):
         self.standing = Standing()
         self._held_events: list[tuple[str, Message]] = []
         self._running_callbacks = 0
+        self._is_last_attempt = False
         super().__init__(environment, kind, realm, name, ended)
 
     @property
@@ -108,6 +123,7 @@ class CheckpointedRunner(RoomRunner):
             unaware=set(self.standing.unaware),
             interruption=self.interruption if self.closing else None,
             users=list_returnable_users(self),
+            recent_crashes=self.standing.count_crashes(self.environment.hub.clock.seconds()),
         )
 
     def restore(self, claimed: Claimed) -> None:
@@ -125,9 +141,13 @@ class CheckpointedRunner(RoomRunner):
         self.started_at -= age_s  # The clients' estimates of the room's clock have run on.
         self._await_members()
 
-        self.standing.rollbacks = claimed.stamp.rollbacks
+        self.standing.recent_crashes = count_recent_crashes(claimed)
+        self.standing.resumed_at = self.environment.hub.clock.seconds()
+        self._is_last_attempt = checkpoint.is_last_attempt
+        has_final_state = checkpoint.interruption is not None  # No later crash has undone any play.
+        self.standing.rollbacks = checkpoint.rollbacks if has_final_state else claimed.stamp.rollbacks
         self.standing.unaware = checkpoint.unaware
-        if claimed.stamp.rollbacks > checkpoint.rollbacks:
+        if self.standing.rollbacks > checkpoint.rollbacks:
             self.standing.unaware = {occupant.member.id for occupant in self.occupants.values()}
 
         if checkpoint.interruption is not None:
@@ -149,9 +169,17 @@ class CheckpointedRunner(RoomRunner):
             self._await_members()
 
     def call(self, method: str, *argument: object, function: Callable[..., Any] | None = None) -> Any:
+        clock = self.environment.hub.clock
+        began_at = clock.seconds()
         self._running_callbacks += 1
         try:
             return super().call(method, *argument, function=function)
+        except errors.InternalError:
+            blocked_s = clock.seconds() - began_at
+            if blocked_s >= OWNED_S:
+                self.standing.hung_at = clock.seconds()
+                self.standing.resumed_at += blocked_s  # Time in which it hangs does not show that it is stable.
+            raise
         finally:
             self._running_callbacks -= 1
             self.send_events_if_playing()
@@ -255,6 +283,8 @@ class CheckpointedRunner(RoomRunner):
     def send_final_state(self) -> None:
         """Send the last events and the final snapshot."""
         self.send_events()
+        if self._is_last_attempt:
+            return  # The room's ``view`` may be what hangs.
         self.tick += 1
         self.notify("view", self.environment.hub.clock.seconds() - self.started_at, function=self._show_state)
         # After a partition, a member may be reachable before the room knows it, and would keep a state that was undone.

@@ -9,7 +9,16 @@ from twisted.internet.defer import CancelledError, Deferred, DeferredSemaphore
 from twisted.internet.interfaces import IReactorTime
 
 from relay import errors
-from relay.core.rooms.checkpoints.requests import SendRequest, StoreRequest
+from relay.core.rooms.checkpoints.requests import (
+    Action,
+    Checkpoint,
+    Claimed,
+    RoomKey,
+    SendRequest,
+    Stamp,
+    StoreRequest,
+    Write,
+)
 from relay.hosting.portable_deferred import PortableDeferred
 from relay.util.coroutines import start_coroutine
 from relay.util.monotonic_clock import suspended_s
@@ -60,6 +69,17 @@ class StoreClient:
             self._pending.discard(pending)
             if timer.active():
                 timer.cancel()
+
+    async def give_back(
+        self, room: RoomKey, claimed: Claimed, action: Action, checkpoint: Checkpoint | None = None
+    ) -> None:
+        """Release or delete a room that was claimed, but does not run. Raises ``RelayError``."""
+        claim = claimed.stamp
+        is_finished = claim.is_finished or (checkpoint is not None and checkpoint.interruption is not None)
+        stamp = Stamp(claim.host, next(self.serials), claim.rollbacks, is_finished)
+        is_owner = await self.request(Write(room, action, stamp, claim.serial, checkpoint))
+        if not is_owner:
+            raise errors.Unavailable(f"another node has taken over {room[1]}; try again", outcome="not_done")
 
     def close(self) -> None:
         """Fail the pending requests, and all later ones."""

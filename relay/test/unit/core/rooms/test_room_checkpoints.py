@@ -2,25 +2,32 @@
 
 import msgspec
 from pydantic import BaseModel, Field
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.logger import capturedLogs, formatEvent
 
 from relay import errors
+from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.handlers.rooms import RoomOperations
+from relay.admin.schema.catalog import OPERATIONS
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.kv.commands import Delete, Put, Txn
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.raft.types import Entry
+from relay.config.auth import EVERYTHING, Permit
+from relay.core.permissions import permissions_for
 from relay.core.rooms import runner
-from relay.core.rooms.checkpoints import keeper, ownership
-from relay.core.rooms.checkpoints.keeper import RESTORE_AGAIN_S, UNRESTORABLE_S_MAX
+from relay.core.rooms.checkpoints import ownership, set_aside
+from relay.core.rooms.checkpoints import runner as checkpointed_runner
+from relay.core.rooms.checkpoints.crashes import RECOVERIES_MAX
 from relay.core.rooms.checkpoints.ownership import FULL_SHOWN_S, WRITE_S
 from relay.core.rooms.checkpoints.requests import RESUMABLE_S, SILENT_S, Claim, Heartbeat, SeatLookup, Stamp, Write
+from relay.core.rooms.checkpoints.set_aside import RESTORE_AGAIN_S, UNRESTORABLE_S_MAX
 from relay.core.rooms.messages import BackendCall, CloseRequest, CommitMigration
 from relay.core.rooms.migration import serialize_room
 from relay.core.rooms.room_types import RoomType
 from relay.node.room_checkpoints import HOSTS, OWNERS, STATES, CheckpointStore
 from relay.rooms import Room, backend_method, checkpointed
-from relay.test.support.fixtures.rooms import LINK_S, RoomCase
+from relay.test.support.fixtures.rooms import LINK_S, Node, RoomCase
 from relay.wire import kinds
 
 EVERY_S = 10
@@ -490,7 +497,7 @@ class ReleaseTests(CheckpointCase):
         self.assertIn("properties", self.problems(self.spare))
 
     def test_checkpoint_that_nobody_can_restore_expires(self):
-        self.patch(keeper, "UNRESTORABLE_S_MAX", 2 * RESTORE_AGAIN_S)
+        self.patch(set_aside, "UNRESTORABLE_S_MAX", 2 * RESTORE_AGAIN_S)
         self.deploy_incompatible_release()
         self.wait(RESTORE_AGAIN_S)
         self.assertEqual(len(self.stored()), 1)
@@ -499,7 +506,7 @@ class ReleaseTests(CheckpointCase):
         self.assertEqual(self.stored(), [])
 
     def test_failures_of_an_earlier_checkpoint_do_not_count(self):
-        self.patch(keeper, "UNRESTORABLE_S_MAX", RESTORE_AGAIN_S)
+        self.patch(set_aside, "UNRESTORABLE_S_MAX", RESTORE_AGAIN_S)
         self.deploy_incompatible_release()
         gate = self.nodes[-1]
         gate.draining = False
@@ -685,3 +692,215 @@ class SpaceTests(CheckpointCase):
         self.assertRaises(errors.Unavailable, self.player("bob").join, ROOM, info="x" * 1000)
         self.wait(EVERY_S + 2)
         self.ann.ask("new")
+
+
+class SetAsideCase(CheckpointCase):
+    """The room has one host at a time, ``home``, which a supervisor replaces."""
+
+    def setUp(self):
+        super().setUp()
+        self.gate = self.nodes[-1]
+        self.spare.draining = True
+        self.ann.ask("kept")
+        self.restart()
+
+    def replace_home(self, room_class=Match):
+        self.kill(self.home)
+        number = self.home.links.node_id
+        self.home = self.nodes[number - 1] = Node(
+            self, number, [room_class], EVERYTHING, self.gate.core.hub.config.rooms
+        )
+        self.addCleanup(self.home.rooms.stop)
+        self.wait(1.2)
+
+    def connect_to_checkpoints(self, number, core):
+        core.rng.seed(f"{number} {self.clock.seconds()}")  # Each run of a node is another host.
+        return super().connect_to_checkpoints(number, core)
+
+    def restart(self, room_class=Match):
+        self.home.rooms.checkpoints.release_all()
+        self.wait(0.1)
+        self.replace_home(room_class)
+
+    def crash(self, times=1):
+        for _ in range(times):
+            # Deposing the host at once spares the test the wait.
+            deposition = Txn((Delete(HOSTS + self.home.rooms.checkpoints._store.host),))
+            ensureDeferred(self.keys.execute(deposition))
+            self.replace_home()
+
+    def operate(self, node, name, names=EVERYTHING, realm="default", **fields):
+        dispatcher = AdminDispatcher(self.clock)
+        RoomOperations(dispatcher, node.core.hub, node.rooms)
+        operation = OPERATIONS[name]
+        caller = Caller(name="operator", realm=realm, name_permissions=permissions_for(names, ""))
+        result = Deferred.fromCoroutine(
+            dispatcher.execute(operation, msgspec.convert(fields, operation.request), caller)
+        )
+        self.wait(0.3)
+        return result
+
+    def listed(self, node=None, **options):
+        page = self.successResultOf(self.operate(node or self.home, "room.list", **options))
+        return {row.room: row.set_aside for row in page.rooms}
+
+    def close(self):
+        self.successResultOf(self.operate(self.gate, "room.close", room=ROOM))
+
+    def hang(self, *arguments):
+        """Block the process until a stop interrupts the callback."""
+        self.clock.rightNow += SILENT_S
+        raise TimeoutError
+
+
+class CrashCountTests(SetAsideCase):
+    def test_room_is_recovered_three_times(self):
+        self.crash(RECOVERIES_MAX)
+        self.assertEqual(self.listed(), {ROOM: ""})
+
+    def test_orderly_restarts_do_not_count(self):
+        self.crash(RECOVERIES_MAX)
+        self.restart()
+        self.assertEqual(self.listed(), {ROOM: ""})
+
+    def test_crashes_are_forgotten_once_the_room_has_run_for_a_while(self):
+        self.patch(checkpointed_runner, "STABLE_S", EVERY_S - 1)
+        self.crash(RECOVERIES_MAX)
+        self.wait(EVERY_S)
+        self.crash(RECOVERIES_MAX)
+        self.assertEqual(self.listed(), {ROOM: ""})
+
+    def test_hang_that_a_stop_interrupts_counts(self):
+        self.crash(RECOVERIES_MAX)
+        self.home.rooms.host.runners["default", ROOM].notify("step", function=self.hang)
+        self.restart()
+        self.assertEqual(self.listed(), {ROOM: "crashes"})
+        self.flushLoggedErrors(TimeoutError)
+
+    def test_interrupted_restoration_counts(self):
+        self.crash(RECOVERIES_MAX)
+        self.patch(Match, "restore", self.hang)
+        self.restart()
+        self.wait(1)
+        self.assertEqual(self.listed(), {ROOM: "crashes"})
+        self.flushLoggedErrors(TimeoutError)
+
+    def test_crashes_in_closed_count_and_the_result_is_kept(self):
+        self.store_result = lambda result: Deferred()
+        self.ann.ask("win")
+        self.crash(RECOVERIES_MAX + 1)
+        self.assertEqual(self.listed(), {ROOM: "crashes"})
+        del self.store_result
+        self.close()
+        self.assertEqual(self.results, [("", ["kept", "win"])])
+
+
+class HeldRoomTests(SetAsideCase):
+    def setUp(self):
+        super().setUp()
+        self.crash(RECOVERIES_MAX + 1)
+
+    def test_no_host_runs_it(self):
+        self.spare.draining = False
+        self.wait(RECOVERY_S)
+        self.assertEqual(self.homes(), [])
+        self.assertEqual(self.listed(), {ROOM: "crashes"})
+
+    def test_problem_names_it_only_in_private(self):
+        (problem,) = self.home.rooms.checkpoints.set_aside.problems()
+        self.assertIn(ROOM, problem.message)
+        self.assertNotIn(ROOM, problem.public_message)
+
+    def test_only_permitted_callers_see_it(self):
+        self.assertEqual(self.listed(names=Permit(call=("game.other",))), {})
+        self.assertEqual(self.listed(realm="other"), {})
+
+    def test_its_name_stays_taken(self):
+        self.assertRaises(errors.Unavailable, self.player("bob").join, ROOM)
+
+    def test_other_rooms_play(self):
+        bob = self.player("bob")
+        bob.join()
+        bob.ask("move")
+        self.assertEqual(self.moves(bob), ["move"])
+
+    def test_reload_resumes_it(self):
+        self.successResultOf(self.operate(self.home, "room.reload", room=ROOM))
+        self.ann.ask("new")
+        self.assertEqual(self.moves(), ["kept", "new"])
+
+    def test_orderly_restart_resumes_it_until_the_next_crash(self):
+        self.restart()
+        self.assertEqual(self.listed(), {ROOM: ""})
+        self.crash()
+        self.assertEqual(self.listed(), {ROOM: "crashes"})
+
+    def test_crash_of_its_holder_does_not_resume_it(self):
+        self.crash()
+        self.assertEqual(self.listed(), {ROOM: "crashes"})
+
+    def test_rolling_restart_resumes_it_only_on_a_restarted_node(self):
+        self.spare.draining = False
+        self.home.rooms.checkpoints.release_all()
+        self.wait(1.2)
+        self.assertEqual(self.listed(self.spare), {ROOM: "crashes"})
+        self.replace_home()
+        self.spare.rooms.checkpoints.release_all()
+        self.wait(1.2)
+        self.assertEqual(self.listed(), {ROOM: ""})
+
+    def test_deposed_holder_stops_listing_it(self):
+        self.spare.draining = False
+        self.cut.add(self.home.links.node_id)
+        self.wait(RECOVERY_S)
+        self.cut.clear()
+        self.wait(1.2)
+        self.assertEqual(self.listed(), {})
+        self.assertEqual(self.listed(self.spare), {ROOM: "crashes"})
+
+    def test_close_calls_closed_but_neither_step_nor_view(self):
+        self.patch(Match, "step", self.hang)
+        self.patch(Match, "view", self.hang)
+        self.home.rooms._room_types.by_pattern["game.*"] = RoomType(Match)
+        self.close()
+        self.assertEqual(self.results, [("operator", ["kept"])])
+        self.assertEqual(self.events()[-1], ("closed", {"interruption": "operator"}))
+        self.assertEqual(self.stored(), [])
+
+    def test_crash_while_closing_deletes_it(self):
+        self.store_result = lambda result: Deferred()
+        self.close()
+        self.crash()
+        self.assertEqual(self.stored(), [])
+
+    def test_close_works_in_a_full_store(self):
+        self.set_limits(bytes_max=self.keys.usage()[2])
+        self.close()
+        self.assertEqual(self.stored(), [])
+
+    def test_it_expires(self):
+        self.patch(set_aside, "HELD_S_MAX", 2)
+        self.crash()
+        self.wait(4)
+        self.assertEqual(self.results, [("expired", ["kept"])])
+        self.assertEqual(self.stored(), [])
+
+
+class UnrestorableRoomTests(SetAsideCase):
+    def setUp(self):
+        super().setUp()
+        self.restart(IncompatibleMatch)
+        self.flushLoggedErrors(msgspec.ValidationError)
+
+    def test_it_is_listed(self):
+        self.assertEqual(self.listed(), {ROOM: "unrestorable"})
+
+    def test_close_deletes_it(self):
+        self.close()
+        self.assertEqual(self.stored(), [])
+        self.assertEqual(self.listed(), {})
+
+    def test_it_is_no_longer_listed_once_another_host_runs_it(self):
+        self.spare.draining = False
+        self.wait(2.2)
+        self.assertEqual(self.listed(), {})
