@@ -64,6 +64,7 @@ DATA_ENTRIES: Final = (
     "identity.key",
     "member",
     "node.id",
+    "plugin-jobs-*.running",
     "proxy",
     "registry",
     "relay-*.backup",

@@ -16,6 +16,7 @@ from twisted.internet.task import deferLater
 from relay import errors
 from relay.core.queues.cluster.leader import RemoteSessionProxy
 from relay.core.queues.consumers import Consumer, SessionConsumer
+from relay.core.queues.crashes.marks import split_mark
 from relay.core.queues.reads import read_item, read_items
 from relay.core.queues.window import SETTLING
 from relay.interfaces.records import QueueItem, is_end
@@ -130,7 +131,7 @@ def _contains(item: QueueItem, search: str, search_errors: bool) -> bool:
     body = stored.body.decode(errors="replace")
     texts = [body, stored.name, stored.get(kinds.FROM_USER, ""), item.ordering_key, item.reason]
     if search_errors:
-        texts.append(item.last_error)
+        texts.append(_last_error_of(item))
     return any(search in text.casefold() for text in texts)
 
 
@@ -149,6 +150,11 @@ def _describe_job(queue: Queue, item: QueueItem, state: str) -> dict[str, Any]:
         if entry is not None and entry.progress:
             description["progress"] = Raw(entry.progress)
     return description
+
+
+def _last_error_of(item: QueueItem) -> str:
+    _mark, last_error = split_mark(item.last_error)
+    return last_error
 
 
 def _senders_metadata(item: QueueItem) -> dict[str, str]:
@@ -173,7 +179,7 @@ def describe_item(item: QueueItem) -> dict[str, Any]:
         "expires_at": item.expires_ms,
         "ordering_key": item.ordering_key,
         "reason": item.reason,
-        "last_error": item.last_error,
+        "last_error": _last_error_of(item),
     }
     description.update({key: value for key, value in optional.items() if value})
 

@@ -40,10 +40,13 @@ class Consumer:
         "claimed",
         "credits",
         "excused",
+        "has_lost_node",
         "held",
         "held_bytes",
         "in_rotation",
         "is_dismissed",
+        "is_in_process",
+        "is_remote",
         "lease_s",
         "lost_connection",
         "queue",
@@ -71,6 +74,12 @@ class Consumer:
         """Whether the consumer's node is stopping or has sent it away. Losing it then is no failure of its jobs."""
         self.excused: Container[int] = ()
         """While the consumer's node is lost, the jobs whose attempts are refunded if they have to be taken back."""
+        self.is_in_process = False
+        """Whether the consumer is the application's code inside a node's process, which its jobs can therefore end."""
+        self.is_remote = False
+        """Whether an in-process consumer is in another process than its queue's leader."""
+        self.has_lost_node = False
+        """Whether an in-process consumer's process has crashed, hangs or is cut off."""
 
     def can_accept(self) -> bool:
         """Return whether the consumer can take another message now."""
@@ -80,6 +89,10 @@ class Consumer:
             and not self.stopped
             and self.is_reachable()
         )
+
+    def is_consuming(self) -> bool:
+        """Return whether the consumer wants new messages, however many it holds."""
+        return not self.stopped and self.is_reachable()
 
     def hold(self, entry: WindowEntry) -> None:
         """Record the delivery of a message."""
@@ -126,6 +139,8 @@ class SessionConsumer(Consumer):
         super().__init__(queue, credits, lease_s)
         self.session = session
         self.name = name
+        self.is_in_process = session.is_in_process
+        self.is_remote = session.id not in session.hub.sessions
         self.request: Message | None = None
         """The consume request whose reply is being delayed, or None.
 
@@ -140,6 +155,10 @@ class SessionConsumer(Consumer):
     def can_accept(self) -> bool:
         """Return whether the consumer can take another message. It cannot while its connection is congested."""
         return not self._congested and not self.is_suspended and Consumer.can_accept(self)
+
+    def is_consuming(self) -> bool:
+        """Return False also while the consumer's node is stopping, or the consumer is registering again."""
+        return not self.is_suspended and self.request is None and Consumer.is_consuming(self)
 
     def is_reachable(self) -> bool:
         """Return False while the session is disconnected and waiting to be resumed."""

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from relay.config.queues import QueueRule
     from relay.core.queues.cluster.holders import Takeover
     from relay.core.queues.consumers import Consumer
+    from relay.core.queues.crashes.guard import UnsentDelivery
     from relay.core.queues.overdue import OverdueScan
     from relay.core.queues.registry import QueueRegistry
     from relay.core.queues.shares import SenderShares
@@ -63,8 +64,10 @@ class Queue:
         "counts",
         "dead",
         "held_results",
+        "inherited_at_s",
         "is_awaiting_claims",
         "is_reading",
+        "last_inherited",
         "limiter",
         "name",
         "occupied_until_ms",
@@ -81,6 +84,7 @@ class Queue:
         "shutdowns",
         "survey_cursor",
         "takeover",
+        "unsent",
         "waiting",
         "window",
         "withheld",
@@ -112,6 +116,11 @@ class Queue:
 
         Maps each message number to that consumer.
         """
+        self.last_inherited = 0
+        """The highest message number when this process opened the queue or took it over, at ``inherited_at_s``."""
+        self.inherited_at_s = 0.0
+        self.unsent: dict[WindowEntry, UnsentDelivery] | None = None
+        """The leased messages that wait for a crash mark to be stored, in the order of their delivery."""
         self.putting = 0
         """The number of new messages that are being written to the store.
 
@@ -301,6 +310,11 @@ class Queue:
             self._prune_rotation()
         self.run()
 
+    def skip_turn(self) -> None:
+        """Take the consumer whose turn it is out of the rotation, until it joins again."""
+        assert self._rotation is not None
+        self._rotation.popleft().in_rotation = False
+
     def _prune_rotation(self) -> None:
         """Remove the stopped consumers once they are the majority. In an idle queue, their turn never comes."""
         rotation = self._rotation
@@ -345,6 +359,8 @@ class Queue:
                 return
 
     def _deliver_all(self) -> None:
+        if self.unsent:
+            self.registry.crash_guard.send_ready(self)
         window = self.window
         rotation = self._rotation
         if window is None or not rotation or self.paused or self.is_awaiting_claims or self.held_results is not None:
@@ -388,6 +404,9 @@ class Queue:
                 continue
             if freshness is not None and not freshness.check(self):
                 return
+            is_guarded = consumer.is_in_process or entry.crash_mark is not None
+            if is_guarded and not registry.crash_guard.admit(consumer, entry):
+                continue
             # This is the last check, because it counts the start.
             if self.limiter is not None and not self.limiter.try_start(self, counts[LEASED]):
                 return
@@ -410,7 +429,11 @@ class Queue:
         self.counts.delivered += 1
         if registry.followers.waiting or registry.followers.logs:
             registry.followers.notify(self, entry.number)
+        if not (consumer.is_in_process and registry.crash_guard.delay_delivery(consumer, entry)):
+            self.send(consumer, entry)
 
+    def send(self, consumer: Consumer, entry: WindowEntry) -> None:
+        """Pass a leased message to its consumer."""
         try:
             consumer.deliver(entry)
         except errors.RelayError as error:
@@ -426,7 +449,7 @@ class Queue:
 
         An expired lease is restarted too, provided that its message has not been redelivered.
         """
-        consumer.lost_connection = False
+        consumer.lost_connection = consumer.has_lost_node = False
         for number, entry in consumer.held.items():
             if entry is None:
                 self.registry.settlement_handler.extend(consumer, number)
@@ -496,7 +519,7 @@ class Queue:
         self.drop_alarm()
         if self.limiter is not None:
             self.limiter.cancel_timer()
-        self.window = self.consumers = self._rotation = None
+        self.window = self.consumers = self._rotation = self.unsent = None
         self.overdue_scan = None
 
     def _release_if_idle(self) -> None:

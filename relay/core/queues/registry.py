@@ -24,6 +24,7 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.config.queues import QueueRule
+from relay.core.queues.crashes.guard import CrashGuard
 from relay.core.queues.dead_letters import DeadLetters, Publish
 from relay.core.queues.expiry import ExpirySweep
 from relay.core.queues.loader import QueueLoader
@@ -97,6 +98,7 @@ class QueueRegistry:
         self.dead_letters = DeadLetters(hub, publish)
         self.loader = QueueLoader(self)
         self.settlement_handler = SettlementHandler(self)
+        self.crash_guard = CrashGuard(self)
         self.job_ends = JobEnds(self)
         self.followers = Followers(hub)
         self.freshness: Freshness | None = None
@@ -153,6 +155,8 @@ class QueueRegistry:
             queue.dead = state.dead
             queue.bytes = state.bytes
             queue.paused = state.paused
+            queue.last_inherited = state.last
+            queue.inherited_at_s = self.clock.seconds()
             queue.survey_cursor = 0 if state.waiting else None
             self._add(queue)
             queues.append(queue)

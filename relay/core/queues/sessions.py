@@ -162,6 +162,21 @@ class QueueSessions:
             if not consumer.lost_connection:
                 consumer.excused = {number for number, entry in consumer.held.items() if entry is not None}
 
+    def suspect_jobs(self, sessions: Sequence[Session]) -> None:
+        """Count the loss of a process as a crash of the jobs that its in-process ``sessions`` hold.
+
+        It also counts as a failure of a job that was alone there, unless that job's crashes are already being counted.
+        """
+        consumers = [
+            consumer for session in sessions for consumer in self.sessions.get(session, _NO_CONSUMERS).values()
+        ]
+        entries = [entry for consumer in consumers for entry in consumer.held.values() if entry is not None]
+        for consumer in consumers:
+            consumer.has_lost_node = True
+        if len(entries) != 1 or entries[0].crash_mark is not None:
+            for session in sessions:
+                self.excuse_jobs(session)
+
     def ended(self, session: Session) -> None:
         """Remove an ended session's consumers, and requeue their messages."""
         for consumer in self.sessions.pop(session, {}).values():

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from relay import errors
 from relay.core.queues.cluster.claims import reassign
+from relay.core.queues.crashes.marks import add_mark
 from relay.core.queues.tracking.reports import confirm_cancellation, finish_job
 from relay.core.queues.window import CANCELLED_MARK, DELAYED, LEASED, READY, RETRYING, SETTLING, WindowEntry
 from relay.interfaces.records import ACKED, DEAD, RETRY, QueueSettlement
@@ -183,6 +184,8 @@ class SettlementHandler:
             if consumer.lost_connection:
                 consumer.end_lease(entry)
                 self.take_back(entry, consumer, "its consumer's connection was lost")
+            elif entry in (queue.unsent or ()):
+                return  # The lease starts again when the message is sent.
             elif not consumer.is_reachable():
                 # Keep the lease while the session may still resume. The message is requeued if the session ends.
                 registry.wheel.add(entry, consumer.lease_s)
@@ -205,7 +208,13 @@ class SettlementHandler:
 
     def take_back(self, entry: WindowEntry, consumer: Consumer, reason: str) -> None:
         """Requeue the message of a consumer that is gone. That counts as a failure, unless its node is the cause."""
-        if consumer.is_dismissed and not entry.is_cancelled:
+        is_unsent = entry in (entry.queue.unsent or ())
+        if is_unsent:
+            consumer.drop(entry.number)  # It would never return this credit.
+        elif consumer.has_lost_node and not consumer.is_dismissed:
+            self._registry.crash_guard.count_crash(entry)
+
+        if (consumer.is_dismissed or is_unsent) and not entry.is_cancelled:
             entry.deliveries -= 1
             entry.consumer = None  # Otherwise it could restore its lease, and get the same attempt refunded again.
             reason = ""
@@ -236,6 +245,8 @@ class SettlementHandler:
         """
         queue = entry.queue
         rule = queue.rule
+        if queue.unsent:
+            queue.unsent.pop(entry, None)
         if entry.is_cancelled:
             self.wait_for_stop(entry)
             return
@@ -262,10 +273,13 @@ class SettlementHandler:
 
         # A reason can quote a sender's text, which must not pass for a cancellation.
         last_error = repr(reason) if reason == CANCELLED_MARK else reason[:REASON_CHARS_MAX]
+        entry.last_error = last_error or entry.last_error
+        if last_error or entry.crash_mark is not None:
+            last_error = add_mark(entry.crash_mark, entry.last_error)
         settlement = QueueSettlement(
             queue.realm, queue.name, entry.number, RETRY, entry.deliveries, entry.due_ms, last_error
         )
-        self._submit(settlement, entry, done)
+        self.submit(settlement, entry, done)
 
     def dead_letter(self, entry: WindowEntry, reason: str, done: Done | None = None) -> None:
         """Move a message to the dead letters."""
@@ -284,11 +298,12 @@ class SettlementHandler:
         is_unawaited_ack = action == ACKED and done is None
         may_wait = is_unawaited_ack and (unblocked is not None or self._registry.may_ack_wait_for_put(queue))
         settlement = QueueSettlement(queue.realm, queue.name, entry.number, action, entry.deliveries, 0, reason)
-        self._submit(settlement, entry, done, may_wait)
+        self.submit(settlement, entry, done, may_wait)
 
-    def _submit(
+    def submit(
         self, settlement: QueueSettlement, entry: WindowEntry, done: Done | None, may_wait: bool = False
     ) -> None:
+        """Add a settlement to the store's next batch, and call ``done`` with the result."""
         entry.queue.settling += 1
         settlement.context = (entry, done)
         self._registry.settle(settlement, may_wait)

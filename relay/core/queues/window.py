@@ -35,6 +35,7 @@ from collections import deque
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
+from relay.core.queues.crashes.marks import CrashMark, split_mark
 from relay.core.queues.skipped_delays import SkippedDelays
 from relay.interfaces.records import PRIORITIES, QueueItem
 from relay.util.timer_wheel import TimerEntry
@@ -73,12 +74,14 @@ class WindowEntry(TimerEntry):
     __slots__ = (
         "at_ms",
         "consumer",
+        "crash_mark",
         "deliveries",
         "due_ms",
         "expires_ms",
         "frame",
         "is_cancelled",
         "key",
+        "last_error",
         "may_be_tracked",
         "number",
         "priority",
@@ -114,6 +117,8 @@ class WindowEntry(TimerEntry):
         self.state = OUT
         self.consumer: Consumer | None = None
         self.is_cancelled = False
+        self.crash_mark: CrashMark | None = None
+        self.last_error = ""
         self.may_be_tracked = True  # A delivery decodes the frame, and then rules that out for most messages.
         self.progress = b""
 
@@ -131,7 +136,9 @@ class WindowEntry(TimerEntry):
             item.ordering_key,
             item.frame,
         )
-        entry.is_cancelled = item.last_error == CANCELLED_MARK
+        if item.last_error:
+            entry.is_cancelled = item.last_error == CANCELLED_MARK
+            entry.crash_mark, entry.last_error = split_mark(item.last_error)
         return entry
 
     def __lt__(self, other: WindowEntry) -> bool:

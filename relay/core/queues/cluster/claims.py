@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 from twisted.logger import Logger
 
 from relay import errors
+from relay.core.queues.crashes.marks import CrashMark
 from relay.core.queues.window import READY, RETRYING, WindowEntry
 from relay.interfaces.records import is_end
 
@@ -57,6 +58,8 @@ def restore_lease(entry: WindowEntry, consumer: Consumer) -> None:
     """Lease a claimed message that is now in memory to ``consumer``, as if this node had delivered it."""
     if entry.state in (READY, RETRYING) and entry.number in consumer.held:
         entry.consumer = consumer
+        if entry.crash_mark is not None:  # Its attempt has outlived the former leader.
+            entry.crash_mark = CrashMark(entry.crash_mark.crashes)
         if not entry.is_cancelled:  # The cancellation has stored the count with this delivery.
             entry.deliveries += 1
         entry.queue.registry.settlement_handler.extend(consumer, entry.number)

@@ -216,6 +216,10 @@ class JobHolders:
         """Record that ``node`` is shutting down, which ends its sessions and their leases."""
         self._record_of(node).has_departed = True
 
+    def has_departed(self, node: NodeId) -> bool:
+        """Return whether ``node`` has announced that it is shutting down."""
+        return node in self._records and self._records[node].has_departed
+
     def consumers_exported(self) -> None:
         """Note that consumers with jobs are on their way to another node, where a roll call may miss them."""
         self._migrating_until_s = self._hub.clock.seconds() + MIGRATION_S

@@ -108,6 +108,11 @@ class RemoteSessionProxy:
         self.ended = False
         self.end_timer: TimerEntry | None = None
 
+    @property
+    def is_in_process(self) -> bool:
+        """Whether the client may be a plugin of its node."""
+        return not self.is_external
+
     def send(self, message: Message, ahead: bool = False) -> None:
         """Send ``message`` to the real session, through its node."""
         self.nodes.tell(self.node, self.id, message)
@@ -230,15 +235,20 @@ class QueueLeader:
 
     def lost(self, node: NodeId) -> None:
         """Handle the loss of a node or its link. Its session proxies end unless they are used again in time."""
-        for proxy in list(self._proxies.values()):
-            if proxy.node == node and proxy.end_timer is None:
-                proxy.peer = None
-                # A plugin's job may itself have killed the process, and must not go on to kill others for ever.
-                if proxy.is_external:
-                    self._queues.hosted.excuse_jobs(_as_session(proxy))
-                self._update_state(proxy, internode.CUT)
-                end = partial(self._update_state, proxy, internode.ENDED)
-                proxy.end_timer = self._hub.wheel.call_later(self._grace_s(_as_session(proxy)), end)
+        registry = self._queues.registry
+        assert registry.holders is not None
+        if not registry.holders.has_departed(node):
+            registry.crash_guard.evidence.note_crash()
+
+        proxies = [proxy for proxy in self._proxies.values() if proxy.node == node and proxy.end_timer is None]
+        self._queues.hosted.suspect_jobs([_as_session(proxy) for proxy in proxies if proxy.is_in_process])
+        for proxy in proxies:
+            proxy.peer = None
+            if proxy.is_external:
+                self._queues.hosted.excuse_jobs(_as_session(proxy))
+            self._update_state(proxy, internode.CUT)
+            end = partial(self._update_state, proxy, internode.ENDED)
+            proxy.end_timer = self._hub.wheel.call_later(self._grace_s(_as_session(proxy)), end)
 
     def _grace_s(self, session: Any) -> float:
         """Return how long to keep an unreachable session. Its jobs cannot be cancelled until it has ended."""
