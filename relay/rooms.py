@@ -282,15 +282,16 @@ class Grid:
     def __init__(self, things: Mapping[Any, Any], radius: float) -> None:
         self._things = things  # the reference also stops another object from reusing its id()
         self._radius = radius
+        width = self._width = radius or 1  # Cells of any width will do for finding what is exactly at a point.
         self._cells: defaultdict[tuple[float, float], list[tuple[float, float, Any]]] = defaultdict(list)
         for key, thing in things.items():
             x, y = (thing["x"], thing["y"]) if isinstance(thing, dict) else (thing.x, thing.y)
-            self._cells[x // radius, y // radius].append((x, y, key))
+            self._cells[x // width, y // width].append((x, y, key))
 
     def around(self, x: float, y: float) -> dict[Any, Any]:
         """Return the entries within ``radius`` of the point (x, y)."""
-        column = x // self._radius
-        row = y // self._radius
+        column = x // self._width
+        row = y // self._width
         radius_squared = self._radius**2
 
         nearby: dict[Any, Any] = {}

@@ -6,7 +6,7 @@ import copy
 import math
 from typing import Any
 
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -50,7 +50,8 @@ class PureTests(SynchronousTestCase):
         self.assertEqual((apply_delta(old, delta, gone), old, bool(delta or gone)), (new, before, old != new))
 
     @settings(max_examples=50, database=None)
-    @given(st.lists(st.tuples(st.integers(-30, 30), st.integers(-30, 30)), min_size=1), st.integers(1, 20))
+    @given(st.lists(st.tuples(st.integers(-30, 30), st.integers(-30, 30)), min_size=1), st.integers(0, 20))
+    @example([(3, 4), (3, 4), (3, 5)], 0)
     def test_grid_matches_brute_force_search(self, places, radius):
         things = {number: {"x": x, "y": y} for number, (x, y) in enumerate(places)}
         wanted = {number for number, place in enumerate(places) if math.dist(place, places[0]) <= radius}
