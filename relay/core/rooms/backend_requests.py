@@ -5,7 +5,6 @@ from __future__ import annotations
 from functools import partial
 
 from relay import errors
-from relay.core.rooms.matchmaking import query_all_nodes
 from relay.core.rooms.messages import BackendCall, BackendRequest, CloseRequest, FindRequest
 from relay.core.rooms.runner import RoomRunner
 from relay.core.rooms.transport import LOCAL, RoomTransport
@@ -20,7 +19,7 @@ async def send_backend_request(nodes: RoomTransport, realm: str, request: Backen
     if not nodes.all_nodes_support(internode.ROOM_CALLS):
         raise errors.Unsupported("calling or closing a room needs relay 0.8 or later on all nodes")
 
-    responses = await query_all_nodes(nodes, realm, FindRequest(JoinCriteria(request.room)), require_all=True)
+    responses = await nodes.search.locate(realm, FindRequest(JoinCriteria(request.room)))
     # If no node lists the room, this node's host can tell whether it is gone or is being recovered.
     running = [node for node, response in responses.items() if response.rooms]
     keeping = [node for node, response in responses.items() if response.is_set_aside]

@@ -21,7 +21,6 @@ from relay import app, errors
 from relay.core.authorization import authorize_async, is_allowed, session_may
 from relay.core.channel_access import grant_of, is_admitted, login_allows
 from relay.core.rooms import messages
-from relay.core.rooms.matchmaking import query_all_nodes
 from relay.core.rooms.returning_users import has_verified_user
 from relay.core.rooms.room_types import RoomTypes
 from relay.core.rooms.transport import LOCAL, RoomTransport
@@ -29,6 +28,7 @@ from relay.hosting.portable_deferred import PortableDeferred
 from relay.util.coroutines import start_coroutine
 from relay.util.node_ids import NodeId, NodeMask
 from relay.wire import internode, kinds, rooms
+from relay.wire.bodies import check_nesting
 from relay.wire.internode import ROOM, Target
 from relay.wire.message import Message
 from relay.wire.pinned_errors import NOT_SEATED
@@ -49,6 +49,8 @@ MATCH_TIMEOUT_FACTOR: Final = 3
 
 It allows for the request to the matchmaker, and for the two requests that the matchmaker sends to other nodes.
 """
+INFO_DEPTH_MAX: Final = 900
+"""A room is saved and restored with its members' ``info``, within Python's recursion limit of 1,000."""
 JOIN_RETRIES_MAX: Final = 2
 JOIN_RETRY_DELAY_S: Final = 0.25
 """The time for all nodes to notice that a node has left, before a join that it interrupted is retried."""
@@ -366,7 +368,10 @@ class RoomProcedures:
             is_user_verified=has_verified_user(session.identity),
         )
         try:
+            check_nesting(wish.info, INFO_DEPTH_MAX)
             msgspec.msgpack.encode(wish)
+        except (msgspec.DecodeError, RecursionError):
+            raise errors.BadBody(f"info is nested more than {INFO_DEPTH_MAX} levels deep; flatten it") from None
         except OverflowError:
             raise errors.BadBody("integers in properties and info must fit in 64 bits") from None
 
@@ -396,7 +401,7 @@ class RoomProcedures:
         if await self._check(ctx, room) != room:
             raise errors.BadName(f"listing rooms requires a pattern, such as {self._room_types.of(room).pattern}")
         find = messages.FindRequest(JoinCriteria(room, properties=properties or {}))
-        responses = await query_all_nodes(self._nodes, ctx.session.realm.name, find, require_all=False)
+        responses = await self._nodes.search.ask_all(ctx.session.realm.name, find)
         by_name = {listing.room: listing for response in responses.values() for listing in response.rooms}
         return sorted(by_name.values(), key=lambda listing: (-listing.players, listing.room))[
             : self._hub.config.rooms.listed_max
@@ -438,9 +443,8 @@ class RoomProcedures:
 
         while True:
             nodes_before = set(self._nodes.node_ids_by_mask().values())
-            matchmaker = self._nodes.matchmaker_for(realm, pattern)
             try:
-                return await self._nodes.request(matchmaker, realm, match, Seat, MATCH_TIMEOUT_FACTOR)
+                return await self._ask_matchmaker(realm, pattern, match)
             except errors.NoReceiver:
                 if not retries_left:
                     raise
@@ -452,6 +456,24 @@ class RoomProcedures:
 
             retries_left -= 1
             match = msgspec.structs.replace(match, is_retry=True)
+
+    async def _ask_matchmaker(self, realm: str, pattern: str, match: messages.MatchRequest) -> Seat:
+        """Send a join to the class's matchmaker, or to a substitute if that is frozen.
+
+        The matchmaker is probed first. Once it has the join, it would complete it on waking, and take a second seat.
+        """
+        search = self._nodes.search
+        matchmaker = self._nodes.matchmaker_for(realm, pattern)
+        if match.wish.room == pattern:
+            if not await search.is_responsive(matchmaker, realm, is_patient=True):
+                matchmaker = self._nodes.matchmaker_for(realm, pattern, excluded=search.silent_nodes)
+        elif match.wish.join and not await search.is_responsive(matchmaker, realm, is_patient=False):
+            # Any node can lead a session to an existing room, but only the matchmaker may give a name away.
+            responses = await search.locate(realm, messages.FindRequest(JoinCriteria(match.wish.room)))
+            if any(response.rooms for response in responses.values()):
+                matchmaker = LOCAL
+                match = msgspec.structs.replace(match, wish=msgspec.structs.replace(match.wish, create=False))
+        return await self._nodes.request(matchmaker, realm, match, Seat, MATCH_TIMEOUT_FACTOR)
 
     async def _check(self, ctx: app.Context, room: str) -> str:
         """Check the request's size and the caller's permission, and return the pattern of the room's class."""

@@ -26,7 +26,7 @@ from relay.core.rooms.backend_requests import answer_backend_request
 from relay.core.rooms.checkpoints.keeper import CheckpointKeeper
 from relay.core.rooms.checkpoints.runner import CheckpointedRunner
 from relay.core.rooms.differences import compare_rooms
-from relay.core.rooms.matchmaking import ADMISSION_TIMEOUT_FACTOR, query_all_nodes
+from relay.core.rooms.matchmaking import ADMISSION_TIMEOUT_FACTOR
 from relay.core.rooms.messages import (
     BackendCall,
     CloseRequest,
@@ -272,7 +272,7 @@ class RoomHost:
             node_loads = loads.get(runner.room_type.pattern)
             if node_loads is None:
                 find = FindRequest(JoinCriteria(key[1]))
-                responses = await query_all_nodes(self._environment.nodes, key[0], find, require_all=False)
+                responses = await self._environment.nodes.search.ask_all(key[0], find)
                 node_loads = {
                     node: response.load
                     for node, response in responses.items()

@@ -15,14 +15,12 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
-from twisted.internet.defer import DeferredList, DeferredLock
+from twisted.internet.defer import DeferredLock
 from twisted.internet.task import deferLater
-from twisted.python.failure import Failure
 
 from relay import errors
 from relay.core.rooms.messages import FindRequest, FindResponse, JoinRequest, JoinResponse, MatchRequest, RoomAccess
 from relay.core.rooms.transport import RoomTransport
-from relay.util.coroutines import start_coroutine
 from relay.util.node_ids import NodeMask
 from relay.wire.rooms import Seat
 
@@ -41,28 +39,6 @@ class Placement(NamedTuple):
     response: JoinResponse
     is_new: bool
     is_held: bool = False
-
-
-async def query_all_nodes(
-    nodes: RoomTransport, realm: str, find: FindRequest, require_all: bool
-) -> dict[int, FindResponse]:
-    """Send ``find`` to all nodes, and return their responses by node.
-
-    Nodes that do not respond are normally left out. If ``require_all`` is true, a connected node that times out causes
-    an error instead, because it may be running the requested room.
-    """
-    requests = {
-        node: start_coroutine(nodes.request(node, realm, find, FindResponse)) for node in nodes.node_ids_by_mask()
-    }
-    responses = {}
-    for node, (_, answer) in zip(requests, await DeferredList(requests.values(), consumeErrors=True), strict=True):
-        if not isinstance(answer, Failure):
-            responses[node] = answer
-        elif not isinstance(answer.value, errors.RelayError) or (
-            require_all and answer.type is errors.DeadlineExceeded
-        ):
-            answer.raiseException()
-    return responses
 
 
 def least_loaded(responses: dict[int, FindResponse]) -> list[int]:
@@ -142,7 +118,8 @@ class Matchmaker:
         is_named = not criteria.room.endswith("*")
         join_id = match.join_id if match.is_retry else ""
         find = FindRequest(criteria, match.session, join_id, match.returning_user, own_rooms)
-        responses = await query_all_nodes(self._nodes, realm, find, require_all=is_named)
+        search = self._nodes.search.locate if is_named else self._nodes.search.ask_all
+        responses = await search(realm, find)
         for node, response in responses.items():
             if response.chosen_room and not tried_rooms:
                 return await self._request_seat(node, realm, JoinRequest(response.chosen_room, match, may_reserve=True))

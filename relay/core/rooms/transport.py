@@ -6,7 +6,7 @@ A node is identified by its node bit: a bitmask in which only that node's bit is
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Container, Coroutine
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
@@ -18,6 +18,7 @@ from twisted.python.failure import Failure
 from relay import errors
 from relay.core.hub import error_message
 from relay.core.rooms.messages import NodeRequest
+from relay.core.rooms.search import RoomSearch
 from relay.core.rpc.pending_calls import error_of
 from relay.util.coroutines import start_coroutine
 from relay.util.node_ids import NodeMask
@@ -56,6 +57,7 @@ class RoomTransport:
     def __init__(self, hub: Hub, parts: RoomComponents) -> None:
         self._hub = hub
         self._components = parts
+        self.search = RoomSearch(self, hub.clock)
 
     def node_ids_by_mask(self) -> dict[int, int]:
         """Return a mapping from node bit to node number, for this node and each reachable node that supports rooms."""
@@ -72,11 +74,12 @@ class RoomTransport:
         remote_nodes = self._hub.remote_nodes
         return remote_nodes is None or all(feature in peer.knows for peer in remote_nodes.describe_peers() if peer.bit)
 
-    def matchmaker_for(self, realm: str, pattern: str) -> NodeMask:
+    def matchmaker_for(self, realm: str, pattern: str, excluded: Container[NodeMask] = ()) -> NodeMask:
         """Choose a room class's matchmaking node by rendezvous hashing. Nodes that see the same cluster agree on it."""
         key = f"{realm} {pattern}"
         node_ids = self.node_ids_by_mask()
-        return min(node_ids, key=lambda node: blake2b(f"{node_ids[node]} {key}".encode(), digest_size=8).digest())
+        candidates = [node for node in node_ids if node not in excluded]
+        return min(candidates, key=lambda node: blake2b(f"{node_ids[node]} {key}".encode(), digest_size=8).digest())
 
     def to_room(self, node: NodeMask, session: Session, room: str, message: Message) -> None:
         """Send a message from ``session`` to a room on ``node``."""

@@ -22,6 +22,7 @@ from relay.core.rooms.checkpoints.crashes import RECOVERIES_MAX
 from relay.core.rooms.checkpoints.ownership import FULL_SHOWN_S, WRITE_S
 from relay.core.rooms.checkpoints.requests import RESUMABLE_S, SILENT_S, Claim, Heartbeat, SeatLookup, Stamp, Write
 from relay.core.rooms.checkpoints.set_aside import RESTORE_AGAIN_S, UNRESTORABLE_S_MAX
+from relay.core.rooms.gateway import INFO_DEPTH_MAX
 from relay.core.rooms.messages import BackendCall, CloseRequest, CommitMigration
 from relay.core.rooms.migration import serialize_room
 from relay.core.rooms.room_types import RoomType
@@ -640,6 +641,16 @@ class SpaceTests(CheckpointCase):
         self.wait(EVERY_S + 1)
         self.assertEqual(self.results, [("unsaved", ["x" * 1000])])
         self.assertEqual(self.events(), [("closed", {"interruption": "unsaved"})])
+
+    def test_deepest_info_is_saved_and_restored(self):
+        self.player("bob").join(ROOM, info=msgspec.json.decode("[" * INFO_DEPTH_MAX + "]" * INFO_DEPTH_MAX))
+        self.home.rooms.checkpoints.release_all()
+        self.wait(2)
+        self.assertEqual(self.homes(), [self.spare.links.node_id])
+
+    def test_deeper_info_is_refused(self):
+        info = [msgspec.json.decode("[" * INFO_DEPTH_MAX + "]" * INFO_DEPTH_MAX)]
+        self.assertRaises(errors.BadBody, self.player("bob").join, ROOM, info=info)
 
     def test_info_of_the_members_is_limited(self):
         for number in range(4):
