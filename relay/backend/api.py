@@ -121,7 +121,7 @@ class CreatedRoom(msgspec.Struct, frozen=True):
 
 
 class RoomSummary(msgspec.Struct, frozen=True):
-    """A running game room.
+    """A game room.
 
     Attributes:
         room: The room's name.
@@ -131,6 +131,7 @@ class RoomSummary(msgspec.Struct, frozen=True):
         locked: Whether the room admits no more players.
         private: Whether joining needs the room's code.
         properties: The properties for matchmaking.
+        set_aside: Why the room does not run, which is ``crashes`` or ``unrestorable``, or "" if it runs.
     """
 
     room: str
@@ -140,6 +141,7 @@ class RoomSummary(msgspec.Struct, frozen=True):
     locked: bool
     private: bool
     properties: dict[str, Any]
+    set_aside: str = ""
 
 
 class Backend:

@@ -86,6 +86,8 @@ class RoomService(NodeService):
         for text in self._model_warnings:
             log.warn("{text}", text=text)
         self.manager.start()
+        if self.manager.checkpoints is not None:
+            self.manager.hang_watch.start()
 
     def problems(self) -> list[Problem]:
         """Report the rooms that could not be saved or restored, or are held after crashes."""
@@ -105,6 +107,7 @@ class RoomService(NodeService):
         """Stop the room manager."""
         super().stopService()
         self.manager.stop()
+        self.manager.hang_watch.stop()
 
     async def _drain(self) -> None:
         checkpoints = self.manager.checkpoints

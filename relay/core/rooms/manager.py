@@ -88,6 +88,7 @@ class RoomManager:
         self._next: IDelayedCall | None = None
         self.problems = RoomProblems(hub.clock)
         environment = RoomEnvironment(hub, node, nodes, operations, random_id, RoomChecker(hub), self.problems)
+        self.hang_watch = environment.hang_watch
         for room_type in classes.by_pattern.values():
             environment.entry_for(room_type.room_class, "admit")  # This refuses @use_asyncio without an event loop.
 

@@ -15,6 +15,7 @@ from relay.core.rooms import messages, migration
 from relay.core.rooms.checkpoints.crashes import STABLE_S, count_recent_crashes
 from relay.core.rooms.checkpoints.requests import FORMAT, OWNED_S, RESUMABLE_S, Checkpoint, Claimed
 from relay.core.rooms.checkpoints.store_client import lease_time
+from relay.core.rooms.hang_watch import Callback
 from relay.core.rooms.messages import UNSEATED, MatchRequest, PrepareMigration
 from relay.core.rooms.returning_users import list_returnable_users
 from relay.core.rooms.room_types import RoomType
@@ -171,6 +172,9 @@ class CheckpointedRunner(RoomRunner):
     def call(self, method: str, *argument: object, function: Callable[..., Any] | None = None) -> Any:
         clock = self.environment.hub.clock
         began_at = clock.seconds()
+        watch = self.environment.hang_watch
+        outer_callback = watch.running
+        watch.running = outer_callback or Callback(self.name, method)
         self._running_callbacks += 1
         try:
             return super().call(method, *argument, function=function)
@@ -181,6 +185,7 @@ class CheckpointedRunner(RoomRunner):
                 self.standing.resumed_at += blocked_s  # Time in which it hangs does not show that it is stable.
             raise
         finally:
+            watch.running = outer_callback
             self._running_callbacks -= 1
             self.send_events_if_playing()
 

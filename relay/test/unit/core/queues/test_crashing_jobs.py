@@ -224,7 +224,7 @@ class IsolationTests(SingleNodeCase):
 class SharedQueueTests(QueueClusterCase):
     def setUp(self):
         self.cluster = Cluster(3, RULE)
-        self.put(self.connect(1), b"kills", b"healthy")
+        self.put(self.connect(1), b"job", b"job")
 
     def start_plugin(self, node):
         plugin = start_plugin(self.cluster.nodes[node].core)
@@ -232,25 +232,26 @@ class SharedQueueTests(QueueClusterCase):
         return plugin
 
     def crash(self, node):
-        self.start_plugin(node)
+        self.last_running = received(self.start_plugin(node))
         self.cluster.kill(node)
         self.cluster.run(1)
         self.cluster.begin(node)
 
-    def assert_only_the_first_job_is_dead(self):
-        self.assertEqual(self.deliveries(self.start_plugin(3)), [(2, b"healthy", 1)])
+    def assert_only_the_isolated_job_is_dead(self):
+        (healthy,) = {1, 2}.difference(self.last_running)
+        self.assertEqual(self.deliveries(self.start_plugin(3)), [(healthy, b"job", 1)])
         self.assertEqual([item.reason for item in stored_jobs(self.cluster.store, dead=True)], [DEAD_REASON])
 
     def test_job_that_kills_other_processes(self):
         for _ in range(CRASHES_MAX + 1):
             self.crash(2)
-        self.assert_only_the_first_job_is_dead()
+        self.assert_only_the_isolated_job_is_dead()
 
     def test_job_that_kills_each_leader(self):
         for leader, successor in [(1, 2), (2, 3), (3, 1), (1, 2)]:
             self.crash(leader)
             self.cluster.lead(successor)
-        self.assert_only_the_first_job_is_dead()
+        self.assert_only_the_isolated_job_is_dead()
 
     def test_claimed_attempt_is_no_crash(self):
         self.crash(2)
