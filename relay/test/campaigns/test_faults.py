@@ -7,7 +7,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.campaigns.faults.campaign import Campaign
 from relay.test.campaigns.faults.command import create_parser
-from relay.test.campaigns.faults.deployment import Workers
+from relay.test.campaigns.faults.deployment import SingleNode, Workers
 
 
 class SampleTests(SynchronousTestCase):
@@ -43,6 +43,12 @@ class SampleTests(SynchronousTestCase):
         counts = self.run_campaign("workers", "--how=match-kill-worker", "--grace=80")["matches"]
 
         self.assertGreater(counts["rollbacks"], 0, "no fault had an effect")
+
+    def test_job_that_kills_its_node_becomes_a_dead_letter(self):
+        self.patch(SingleNode, "workloads", ())
+        counts = self.run_campaign("single", "--how=poison-job")["poison"]
+
+        self.assertEqual(counts["ended_processes"], 4)
 
     def test_crash_of_all_workers_publishes_each_will_once(self):
         self.patch(Workers, "workloads", ("wills",))  # The others would wait for leases to expire.

@@ -18,7 +18,7 @@ from typing import Any, Final
 import attrs
 
 from relay.errors import RelayError
-from relay.test.campaigns.faults import rollouts
+from relay.test.campaigns.faults import poison_plugin, rollouts
 from relay.test.campaigns.faults.catalog import DEPLOYMENTS, FAULTS, WORKLOADS, Fault
 from relay.test.campaigns.faults.clients import WAIT_S, cancel
 from relay.test.campaigns.faults.deployment import Deployment
@@ -140,6 +140,9 @@ class Campaign:
         if need == "matches":
             has_them = has_plugin(self.options.nodes_python, "relay.node.room_checkpoints")
             return None if has_them else "the installation of --python lacks checkpoints"
+        if need == "poison":
+            has_it = has_plugin(self.options.nodes_python, poison_plugin.__name__)
+            return None if has_it else "the installation of --python sets nothing aside"
         if need != "network":
             return missing(need)
         return "--no-namespaces" if self.options.no_namespaces else missing("namespaces")
@@ -159,6 +162,8 @@ class Campaign:
         if "matches" in needs and "node" in deployment.parts and not self._why_missing("matches"):
             has_other_faults = any("matches" not in FAULTS[name].needs for name in self.options.how)
             names = [*names, "matches"] if has_other_faults else ["matches"]
+        if "poison-job" in self.options.how and not self._why_missing("poison"):
+            names.append("poison")
         self.workloads = {name: WORKLOADS[name](deployment) for name in names}
         deployment.workload_settings = await self._for_all(lambda workload: workload.prepare())
         deployment.start()

@@ -20,6 +20,7 @@ from relay.test.campaigns.faults import (
     match_faults,
     member_faults,
     network_faults,
+    poison,
     process_faults,
     redis_faults,
     rollouts,
@@ -87,6 +88,7 @@ WORKLOADS: Final = {
     "rollouts": rollouts.Rollouts,
     "long_jobs": long_jobs.LongJobs,
     "matches": Matches,
+    "poison": poison.PoisonedQueues,
     "limits": LimitedQueues,
 }
 
@@ -99,7 +101,7 @@ class Fault:
         run: Injects the fault, and repairs it.
         target: The part that a deployment must have.
         needs: The facilities without which it is skipped, with spaces: network, strace, mount, plugin, rollout,
-            limits or matches.
+            limits, matches or poison.
         prepare: Runs before the round's clients start.
     """
 
@@ -136,6 +138,8 @@ _FAULTS: Final = (
     Fault("match-full", match_faults.fill_keys, "node", "matches"),
     Fault("match-roll-term", partial(match_faults.roll, signal_number=signal.SIGTERM), "node", "matches"),
     Fault("match-roll-restart", partial(match_faults.roll, signal_number=signal.SIGUSR2), "node", "matches"),
+    Fault("poison-job", poison.run_fatal_job, "node", "poison"),
+    Fault("poison-match", poison.run_hanging_match, "node", "matches poison"),
     Fault("kill-all", process_faults.kill_all, "peers"),
     Fault("stop-long", process_faults.pause_long, "peers"),
     Fault("stop-all", process_faults.pause_all, "peers"),

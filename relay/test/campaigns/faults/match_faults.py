@@ -29,7 +29,7 @@ OUTAGE_S: Final = 12.0
 
 async def kill_host(scene: Scene) -> None:
     """Kill a node with matches. If it is the only one, the time counts from when it is ready again."""
-    host = await _start_matches(scene, has_crash=True)
+    host = await start_matches(scene, has_crash=True)
     scene.strike(host.kill)
     if "peers" in scene.deployment.parts:
         await _check_resumption(scene, scene.began_s)
@@ -40,7 +40,7 @@ async def kill_host(scene: Scene) -> None:
 
 
 async def kill_gate(scene: Scene) -> None:
-    await _start_matches(scene, has_crash=False)
+    await start_matches(scene, has_crash=False)
     gates = (node for node in scene.deployment.nodes.values() if node.config()["rooms"].get("rooms_max") == 0)
     gate = next(gates, None)
     if gate is None:  # An earlier fault has replaced it, or reset its settings.
@@ -51,13 +51,13 @@ async def kill_gate(scene: Scene) -> None:
 
 
 async def kill_worker(scene: Scene) -> None:
-    host = await _start_matches(scene, has_crash=True)
+    host = await start_matches(scene, has_crash=True)
     scene.strike(partial(os.kill, host.pids()[1], signal.SIGKILL))
     await _check_resumption(scene, scene.began_s)
 
 
 async def kill_redis(scene: Scene) -> None:
-    await _start_matches(scene, has_crash=True)  # A host that reconnects late loses its rooms.
+    await start_matches(scene, has_crash=True)  # A host that reconnects late loses its rooms.
     server = scene.victim("redis")
     scene.deployment.epochs_may_change = True
     scene.strike(server.kill)
@@ -68,7 +68,7 @@ async def kill_redis(scene: Scene) -> None:
 
 async def pause_host(scene: Scene) -> None:
     """Suspend the last process of a node with matches. Its own players' moves are waiting when it continues."""
-    host = await _start_matches(scene, has_crash=True)
+    host = await start_matches(scene, has_crash=True)
     with paused(scene, host.pids()[-1:]):
         await asyncio.sleep(OUTAGE_S)
     await _wait_for_moves(scene, time.monotonic())
@@ -76,7 +76,7 @@ async def pause_host(scene: Scene) -> None:
 
 async def cut_host(scene: Scene) -> None:
     """Cut off a node with matches, while players keep moving on both sides."""
-    host = await _start_matches(scene, has_crash=True)
+    host = await start_matches(scene, has_crash=True)
     with scene.network_fault(partial(scene.deployment.cut, host)):
         await asyncio.sleep(OUTAGE_S)
     await _wait_for_moves(scene, time.monotonic())
@@ -84,7 +84,7 @@ async def cut_host(scene: Scene) -> None:
 
 async def fill_keys(scene: Scene) -> None:
     """Keep the checkpoints' group full for several intervals, and then kill a host, which shows what was unsaved."""
-    host = await _start_matches(scene, has_crash=True, is_full=True)
+    host = await start_matches(scene, has_crash=True, is_full=True)
     matches = scene.workloads["matches"]
     client = await matches.connect(0, CLIENT)
     filling = matches.spawn(_keep_full(client))
@@ -111,7 +111,7 @@ async def _keep_full(client: Client) -> None:
 
 async def roll(scene: Scene, signal_number: int) -> None:
     """Give each node in turn the other release, whose state has another type."""
-    await _start_matches(scene, has_crash=False)
+    await start_matches(scene, has_crash=False)
     for node in scene.deployment.nodes.values():
         settings = node.config()["rooms"]
         node.change["rooms"] = settings | {"classes": [each for each in RELEASES if each not in settings["classes"]]}
@@ -120,7 +120,7 @@ async def roll(scene: Scene, signal_number: int) -> None:
         await _wait_for_moves(scene, time.monotonic())
 
 
-async def _start_matches(scene: Scene, **kind: bool) -> FaultNode:
+async def start_matches(scene: Scene, **kind: bool) -> FaultNode:
     """Play beyond the first interval, and return a node that hosts a long match: the leader, if that is one."""
     matches = scene.workloads["matches"]
     await matches.start_playing(**kind)

@@ -52,6 +52,14 @@ class FirstRelease(Room):
             self.close()
         return receipt
 
+    def step(self, tick, now):
+        """Hang for ever once the file in the property ``hangs`` exists."""
+        if os.path.exists(self.properties.get("hangs", "")):
+            with open(self.properties["hangs"], "a") as hangs:
+                print(os.getpid(), file=hangs)
+            while True:
+                time.sleep(1)
+
     def view(self, member):
         return {"match": self.state.match, "count": len(self.state.moves)}
 

@@ -104,7 +104,11 @@ class FaultNode(ServerProcess):
             "log": {"level": "info"},
             **RULES,
         }
-        for settings in (*self.deployment.workload_settings, self.deployment.settings_for(self), self.change):
+        plugins = []
+        for settings in self.deployment.workload_settings:
+            base = merged(base, settings)
+            plugins += settings.get("handlers", {}).get("plugins", ())
+        for settings in ({"handlers": {"plugins": plugins}}, self.deployment.settings_for(self), self.change):
             base = merged(base, settings)
         return base
 

@@ -17,7 +17,6 @@ import msgspec
 from relay.errors import RelayError
 from relay.test.campaigns.faults.clients import cancel
 from relay.test.campaigns.faults.deployment import Deployment
-from relay.test.campaigns.faults.holders import HOLDER_PLUGIN
 from relay.test.campaigns.faults.node import FaultNode
 from relay.test.campaigns.faults.rollout_plugin import JOB_S, PLUGIN_QUEUE, STEP, STEP_S, Record, record
 from relay.test.campaigns.faults.workload import SHOWN_MAX, SITES, Workload
@@ -64,9 +63,8 @@ class Rollouts(Workload):
     async def prepare(self) -> dict[str, Any]:
         self._path.touch()
         settings = {"directory": str(self._path.parent), "node": {"env": "FAULT_NODE"}}
-        holders = [HOLDER_PLUGIN] if "holders" in self.deployment.workloads else []  # This list replaces theirs.
         return {
-            "handlers": {"plugins": [*holders, f"{PLUGIN_MODULE}:RolloutPlugin"]},
+            "handlers": {"plugins": [f"{PLUGIN_MODULE}:RolloutPlugin"]},
             "plugin_settings": {"rollout": settings},
             "timing": {"stop_max_s": STOP_MAX_S},
         }

@@ -37,6 +37,7 @@ RULES: Final = {
         *({"pattern": f"{prefix}.*", **QUEUE_RULE} for prefix in ("jobs", "parked", "tasks")),
         {"pattern": "chores.*", **QUEUE_RULE, "lease_s": JOB_LEASE_S, "ttl_s": 0},
         {"pattern": "outlasting.*", "deliveries_max": 1},
+        {"pattern": "poison.*", "deliveries_max": 2, "absence_s": 1},
         {"pattern": SMALL_QUEUE, **QUEUE_RULE, "bytes_max": SMALL_QUEUE_BYTES},
     ],
     "auth": {
