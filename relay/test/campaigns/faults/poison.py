@@ -132,7 +132,8 @@ async def _kill_hung_processes(deployment: Deployment, room: str, hangs: Path) -
 
 
 async def _operate(client: Client, operation: str, **fields: Any) -> Any:
-    return await patiently(partial(client.call, f"$admin.{operation}", fields))
+    reply = await patiently(partial(client.call, f"$admin.{operation}", fields))
+    return reply.value
 
 
 def _read_pids(path: Path) -> list[int]:
