@@ -181,7 +181,7 @@ class Callbacks:
 
     def warn(self, text: str) -> None:
         """Log a warning, with the standard library unless the runtime has a log of its own."""
-        warn = getattr(self._runtime, "warn", logging.getLogger("relay.client").warning)
+        warn = getattr(self._runtime, "_warn", logging.getLogger("relay.client").warning)
         warn(text)
 
     def log_error(self, what: str, error: BaseException) -> None:
