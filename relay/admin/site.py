@@ -30,11 +30,16 @@ CONSOLE: Final = tuple(
     )
 )
 """The console's JavaScript modules."""
+CLIENT_CORE: Final = tuple(
+    sorted(file.name for file in (_PACKAGE / "client/browser").iterdir() if file.name.startswith("relay-core-"))
+)
+"""The internal modules that relay.js imports."""
 STATIC: Final[dict[str, tuple[str, str]]] = {
     "": ("admin/static/index.html", "text/html; charset=utf-8"),
     "relay.js": ("client/browser/relay.js", "text/javascript; charset=utf-8"),
     "relay-form.js": ("client/browser/relay-form.js", "text/javascript; charset=utf-8"),
     "relay-positions.js": ("client/browser/relay-positions.js", "text/javascript; charset=utf-8"),
+    **{name: (f"client/browser/{name}", "text/javascript; charset=utf-8") for name in CLIENT_CORE},
     "relay.d.ts": ("client/browser/relay.d.ts", "text/plain; charset=utf-8"),
     "relay-queues.js": ("client/browser/relay-queues.js", "text/javascript; charset=utf-8"),
     "relay-queues.d.ts": ("client/browser/relay-queues.d.ts", "text/plain; charset=utf-8"),
@@ -56,7 +61,10 @@ STATIC: Final[dict[str, tuple[str, str]]] = {
 }
 """Maps each URL path to a file in the package and its content type."""
 REPLACEABLE: Final = ("relay-jobs.js", "relay-jobs.d.ts")
-"""The paths that yield to a file in ``http.files``. List each new path here, since applications may already use it."""
+"""The paths that yield to a file in ``http.files``. List each new path here, since applications may already use it.
+
+``CLIENT_CORE`` is left out, because relay.js works only with the modules of its own version.
+"""
 
 # The groups of files in ``STATIC``. Each is named after its directory, and can be disabled per listener.
 BROWSER_CLIENT: Final = "client/browser"
@@ -92,7 +100,7 @@ def shrink_script(script: bytes) -> bytes:
 def read_static_file(name: str, websocket: str, has_site_login: bool = False) -> bytes:
     """Read a static file from the package, substituting the listener's WebSocket path and the way to sign in."""
     content = (_PACKAGE / name).read_bytes()
-    if name.startswith(CONSOLE_PAGES) and name.endswith(".js"):
+    if name.startswith((CONSOLE_PAGES, BROWSER_CLIENT)) and name.endswith(".js"):
         content = shrink_script(content)
     if has_site_login:
         content = content.replace(SITE_LOGIN, SITE_LOGIN.replace(b"false", b"true"))

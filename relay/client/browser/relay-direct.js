@@ -639,6 +639,7 @@ export class Directs extends Map {
       );
     }
 
+    call.signal.throwIfAborted(); // The invitation, or its session, has ended while `accept` was deciding.
     const direct = this.begin(ring, false);
     call.signal.addEventListener("abort", () => direct._end("another client took the call"), { once: true });
     await handler(direct);

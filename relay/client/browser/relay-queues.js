@@ -9,13 +9,11 @@
 // If a handler throws, its message is redelivered later. A resumed session keeps its unsettled messages. A new session
 // restores its consumers and receives those messages again. See relay-queues.d.ts for the API and docs/reference/protocol.md
 // section 9 for the protocol.
-//
-// Applications copy this file, or proxy it by name, so it must not import any further module.
 
+import { Interest } from "./relay-core-interests.js";
 import { RequestError, bodyOf, describeThrown, encodeMessage, fieldsOf, incoming, resultOf } from "./relay-form.js";
 
 const CREDITS = 8;
-const AGAIN_MS = 1000;
 const REASON_MAX = 200;
 const HELD_MAX_MS = 3_600_000;
 const DONE_MAX = 1000;
@@ -140,8 +138,14 @@ class Attempt {
   }
 
   async reportIfDue() {
-    const { client, options } = this.consumer;
+    const { client, options, generation } = this.consumer;
     if (this.delivery.settled || client.state === "closed") return;
+    // In a new session, the job may have gone to this consumer's successor, whose progress a report would replace.
+    const successor = this.consumer.hasEnded && this.consumer.table.get(this.delivery.queue);
+    if (successor && successor.held.has(this.delivery.offset)) {
+      if (options.cancellable) this.interrupt("lease lost");
+      return;
+    }
     const needsRepeating = (this.progress || options.cancellable) && performance.now() - this.reportedAt >= REPORT_MS;
     const isDue = this.progress !== this.reportedProgress || needsRepeating;
     // A server without the feature "jobs" would take any report for a renewal.
@@ -151,7 +155,8 @@ class Attempt {
         await this.report();
       } catch (error) {
         // The next report makes up for one that has met an outage.
-        if (!error.temporary) client._complain({ kind: "renew", name: this.delivery.queue }, error);
+        const isOutage = error.temporary || generation !== this.consumer.generation;
+        if (!isOutage) client._complain({ kind: "renew", name: this.delivery.queue }, error);
       }
     }
     if (!this.hasEnded) this.scheduleReport();
@@ -275,21 +280,32 @@ class Delivery {
   }
 }
 
-class Consumer {
-  constructor(client, queue, handler, options, stop, running) {
+class Consumer extends Interest {
+  constructor(table, queue, handler, options, running) {
+    super(table, queue, { credits: options.credits, lease_ms: options.leaseMs });
     this.running = running;
-    this.stop = stop;
-    this.client = client;
     this.queue = queue;
     this.handler = handler;
     this.options = options;
-    this.generation = 0;
-    this.stopped = false;
     this.held = new Map(); // offset -> unsettled Delivery
     this.done = new Map(); // "offset/accepted_at" -> the body of an ack that the server may have missed.
     this.abandoned = new Set(); // The deliveries whose handlers ignore their time limit.
     this.leaseMs = Infinity;
     this.timer = undefined;
+  }
+
+  /** This goes on counting after `stop`, since a handler that is still running can outlive its session too. */
+  get generation() {
+    return this.client._generation;
+  }
+
+  async stop() {
+    if (!this.hasEnded) await this.withTimeout(this.leave());
+  }
+
+  fail(error, message) {
+    this.rest();
+    super.fail(error, message);
   }
 
   /** Returns true if a message duplicates one that is in progress or finished, after dealing with it. */
@@ -329,7 +345,7 @@ class Consumer {
     this.abandoned.add(delivery);
     try {
       if (!delivery.settled) await delivery._settle({ kind: "nack", body: { reason: "time limit" } }, false);
-      if (this.abandoned.size < ABANDONED_MAX || this.stopped) return;
+      if (this.abandoned.size < ABANDONED_MAX || this.hasEnded) return;
       await this.stop();
       throw new RequestError(`${ABANDONED_MAX} handlers ignore their time limit; restart the worker`, 33, false, "unknown");
     } catch (error) {
@@ -376,28 +392,6 @@ class Consumer {
       this.watch(leaseMs);
     }, Math.min(leaseMs / 3, TIMER_MS_MAX));
     this.timer.unref?.(); // Do not keep Node.js running for this timer.
-  }
-
-  ask() {
-    const { credits, leaseMs } = this.options;
-    return this.client._request({ kind: "consume", name: this.queue, credits, lease_ms: leaseMs });
-  }
-
-  /** Restores the consumer in a new session, retrying after temporary errors. */
-  async renew() {
-    this.generation += 1;
-    const { generation } = this;
-    try {
-      await this.ask();
-    } catch (error) {
-      if (this.stopped || generation !== this.generation || this.client.state === "closed") return;
-      if (error.temporary) {
-        setTimeout(() => generation === this.generation && !this.stopped && this.renew(), AGAIN_MS);
-      } else {
-        this.client.consumerEnded(this.queue);
-        this.client._complain({ kind: "consume", name: this.queue }, error);
-      }
-    }
   }
 
   async take(message) {
@@ -486,20 +480,12 @@ class Consumer {
 export class Queues {
   constructor(client) {
     this.client = client;
-    this.consumers = new Map(); // queue -> Consumer
+    this.consumers = client._consumers; // queue -> Consumer
     this._waitingCount = 0; // The jobs that are being labelled, or are waiting behind one that is.
     this._lastTurn = Promise.resolve();
-    this._stopping = new Set(); // The consumers whose `stop` the server has not confirmed.
     this._running = new Set(); // The deliveries whose handlers are running, also for consumers that have stopped.
     client._closingFrames = () => this._closingFrames();
     client.deliveries = (message) => this._deliver(message);
-    client.consumerEnded = (queue) => {
-      const consumer = this.consumers.get(queue);
-      if (!consumer) return;
-      consumer.stopped = true;
-      consumer.rest();
-      this.consumers.delete(queue);
-    };
     client.addEventListener("closed", ({ detail }) => {
       for (const consumer of this.consumers.values()) consumer.rest();
       const isOrderly = detail?.name === "normal";
@@ -508,9 +494,6 @@ export class Queues {
       for (const delivery of this._running) {
         if (delivery._consumer.options.cancellable && !delivery.settled) delivery._attempt.interrupt(reason);
       }
-    });
-    client.addEventListener("reset", () => {
-      for (const consumer of this.consumers.values()) consumer.renew();
     });
   }
 
@@ -545,23 +528,22 @@ export class Queues {
     if (track && explicit) {
       throw new RequestError("track sends the return value with the acknowledgement, so it excludes explicit", 2, false, "not_done");
     }
-    if (this.consumers.has(queue)) throw new RequestError(`this client is already consuming queue ${queue}`, 36, false, "not_done");
-    const options = { credits, leaseMs, explicit, timeLimitMs, track, cancellable };
-    const consumer = new Consumer(this.client, queue, handler, options, () => this._stop(consumer), this._running);
-    this.consumers.set(queue, consumer);
-    try {
-      await consumer.ask();
-    } catch (error) {
-      this.consumers.delete(queue);
-      throw error;
+    this.client._checkNotClosed();
+    const table = this.client._consumers; // A framework such as Vue may have wrapped `this.consumers` in a proxy.
+    // The consumer of an earlier instance is replaced, as after a hot reload.
+    if (table.get(queue)?.running === this._running) {
+      throw new RequestError(`this client is already consuming queue ${queue}`, 36, false, "not_done");
     }
-    return { stop: consumer.stop };
+    const options = { credits, leaseMs, explicit, timeLimitMs, track, cancellable };
+    const consumer = new Consumer(table, queue, handler, options, this._running);
+    await consumer.establish();
+    return { stop: () => consumer.stop() };
   }
 
   /** Returns the frames with which a closing client gives its jobs back, without counting them as failures. */
   _closingFrames() {
     // The server cannot tell which deliveries are still on their way.
-    const stops = [...this._stopping, ...this.consumers.values()].map(({ queue, held }) => (
+    const stops = [...this.consumers.leaving.values(), ...this.consumers.values()].map(({ queue, held }) => (
       { kind: "unconsume", name: queue, body: { keep: [...held.keys()] } }
     ));
     if (!this.client._releasesJobs) return stops; // A running job may be the reason for closing.
@@ -570,14 +552,6 @@ export class Queues {
       .filter((each) => !each._attempt?.controller.signal.aborted) // A job that is past its time limit has failed.
       .map(({ queue, offset }) => ({ kind: "nack", name: queue, offset, body: { released: true, shutdown: true } }));
     return [...stops, ...releases.reverse()]; // Each goes to the front of its queue.
-  }
-
-  async _stop(consumer) {
-    if (consumer.stopped) return;
-    consumer.stopped = true;
-    this.consumers.delete(consumer.queue);
-    this._stopping.add(consumer);
-    await this.client._request({ kind: "unconsume", name: consumer.queue }).finally(() => this._stopping.delete(consumer));
   }
 
   /** Inspects or manages a queue: `info`, `peek`, `dead`, `requeue`, `remove`, `purge`, `pause` or `resume`. */

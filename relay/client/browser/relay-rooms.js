@@ -259,6 +259,7 @@ export class Rooms {
   constructor(client) {
     Object.assign(this, { client, joined: new Map(), _early: [], _asking: 0, _abandoned: "" });
     for (const what of ["state", "event", "left"]) client.onPush(`$room.${what}`, ({ value }) => this._handOn(what, value));
+    client.addEventListener("reset", () => (this._early = [])); // Another room may have the same name by now.
     client._isRejoiningRooms = () => [...this.joined.values()].some((joined) => joined._session !== client.session);
   }
 
@@ -292,7 +293,8 @@ export class Rooms {
   async _seat(wish, seated) {
     this._asking += 1;
     const joined = seated(await this.client.call("$room.join", wish).finally(() => (this._asking -= 1)));
-    this.joined.set(joined.name, joined);
+    // If the program has left during a rejoin, the next state frees the seat.
+    if (!joined.reason) this.joined.set(joined.name, joined);
     for (const [what, said] of this._early.splice(0)) this._handOn(what, said);
     return joined;
   }
@@ -306,7 +308,8 @@ export class Rooms {
     } else if (what === "state" && member !== this._abandoned) {
       // This belongs to an abandoned join, so free the seat. If that fails, the next snapshot retries.
       this._abandoned = member;
-      this.client.call("$room.leave", { room, member }).catch(() => (this._abandoned = ""));
+      const finish = () => (this._abandoned = "");
+      this.client.call("$room.leave", { room, member }).then(finish, finish);
     }
   }
 }

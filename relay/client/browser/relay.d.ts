@@ -258,6 +258,37 @@ export class RelayError extends Error {
   readonly data?: Value;
 }
 
+/** Names for the values of `RelayError.code`. The codes of an application's own errors begin at `APPLICATION`. */
+export const ErrorCode: {
+  readonly INTERNAL: 1;
+  readonly CONFIGURATION: 2;
+  readonly PROTOCOL: 10;
+  readonly TOO_LARGE: 11;
+  readonly UNSUPPORTED: 12;
+  readonly BAD_NAME: 13;
+  readonly BAD_BODY: 14;
+  readonly FILTER: 15;
+  readonly UNAUTHENTICATED: 20;
+  readonly DENIED: 21;
+  readonly EXPIRED: 22;
+  readonly AUTH_UNAVAILABLE: 23;
+  readonly REFUSED: 24;
+  readonly NO_RECEIVER: 30;
+  readonly NO_PROVIDER: 31;
+  readonly PROVIDER_LOST: 32;
+  readonly DEADLINE: 33;
+  readonly CANCELLED: 34;
+  readonly NOT_FOUND: 35;
+  readonly CONFLICT: 36;
+  readonly GONE: 37;
+  readonly RATE: 40;
+  readonly LIMIT: 41;
+  readonly FULL: 42;
+  readonly UNAVAILABLE: 43;
+  readonly CONNECTION_CLOSED: 44;
+  readonly APPLICATION: 1000;
+};
+
 /** Throw this from a token function to close the client, or end the subscription, instead of being called again. */
 export class SignedOut extends RelayError {
   constructor(message?: string);
@@ -364,9 +395,13 @@ export class Client extends EventTarget {
   call<Result = Value, T = Value>(name: string, value?: T, options?: CallOptions): Promise<Result>;
   /** An alias of `call`, after the protocol's name for it. */
   pull<Result = Value, T = Value>(name: string, value?: T, options?: CallOptions): Promise<Result>;
-  /** Provides a procedure. The handler's result is the reply, and an error that it throws is sent to the caller. */
+  /**
+   * Provides a procedure. The handler's result is the reply, and an error that it throws is sent to the caller. `onEnd`
+   * is called if the server ends the registration, or refuses it in a new session.
+   */
   register<T = Value, Result = Value>(name: string, handler: (value: T, call: Call<T>) => Result | Promise<Result>,
-    options?: { policy?: Policy; weight?: number; labels?: string[] }): Promise<{ unregister(): Promise<void> }>;
+    options?: { policy?: Policy; weight?: number; labels?: string[]; onEnd?(error: RelayError): void }):
+    Promise<{ unregister(): Promise<void> }>;
   /** Sets the handler for pushes named `name`. Pushes without a handler are dispatched as `push` events. */
   onPush<T = Value>(name: string, handler: (event: Incoming<T>) => void | Promise<void>): void;
   /** Resolves with the members of a channel, or only their count. */
@@ -384,7 +419,7 @@ export class Client extends EventTarget {
    * repeated in each new session.
    */
   bind(to: { token: string } | { user: string } | Record<string, never>): Promise<{ user: string }>;
-  /** Sends the server a new token before the old one expires. */
+  /** Sends the server a new token before the old one expires. New sessions use it too, unless `token` is a function. */
   refresh(token: string): Promise<{ expires_in_ms: number | null }>;
   /**
    * Ends the session. Pending requests are rejected. For a planned stop, pass `releaseJobs`: running jobs then do not

@@ -194,7 +194,7 @@ class WheelTests(SynchronousTestCase):
             with urllib.request.urlopen(node.page + path, timeout=10) as answer:
                 self.assertEqual(answer.headers["content-type"], content_type)
                 content = (ROOT / "relay" / file).read_bytes()
-                if path.startswith("console/") and path.endswith(".js"):
+                if path.startswith(("console/", "relay")) and path.endswith(".js"):
                     content = shrink_script(content)
                 self.assertEqual(answer.read(), content, path)
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import os
+import re
 import shutil
 import subprocess
 import tempfile
@@ -12,6 +14,7 @@ from twisted.internet import reactor
 from twisted.internet.utils import getProcessOutputAndValue
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 
+from relay import errors
 from relay.admin.site import BROWSER_CLIENT, STATIC
 from relay.config import ChannelHistory, ChannelRule, Timing
 from relay.test.support.paths import JS, PACKAGE
@@ -27,6 +30,21 @@ class ModuleLocationTests(SynchronousTestCase):
         static = PACKAGE / "admin" / "static"
         for path in [PACKAGE / name for name, _ in STATIC.values() if name.startswith(BROWSER_CLIENT)]:
             self.assertEqual((static / path.name).read_bytes(), path.read_bytes(), path.name)
+
+
+class ErrorCodeTests(SynchronousTestCase):
+    def setUp(self):
+        classes = [each for each in vars(errors).values() if isinstance(each, type) and "code" in vars(each)]
+        self.expected = {each.label.upper(): each.code for each in classes}
+
+    def test_names_are_those_of_the_node(self):
+        script = f'import {{ ErrorCode }} from "{BROWSER_MODULE.as_uri()}"; console.log(JSON.stringify(ErrorCode));'
+        output = subprocess.check_output([require("node"), "--input-type=module", "--eval", script], timeout=WAIT_S)
+        self.assertEqual(json.loads(output), self.expected)
+
+    def test_names_are_declared(self):
+        declared = re.findall(r"readonly ([A-Z_]+): (\d+);", BROWSER_MODULE.with_name("relay.d.ts").read_text("utf-8"))
+        self.assertEqual({name: int(code) for name, code in declared}, self.expected)
 
 
 class NoWebRtcTests(SynchronousTestCase):
@@ -75,6 +93,9 @@ class BrowserModuleTests(TestCase):
     async def test_listeners_share_subscriptions_and_sessions_are_restored(self) -> None:
         """The client behaves as the Python client does for ``skipOwn``, explicit acks and shared channels."""
         await self.run_script("sessions.mjs", channels=(ChannelRule(pattern="kept.**", history=ChannelHistory()),))
+
+    async def test_node_holds_what_the_program_wants(self) -> None:
+        await self.run_script("interests.mjs", channels=(ChannelRule(pattern="kept.**", history=ChannelHistory()),))
 
     async def test_finished_work_leaves_nothing_behind(self) -> None:
         await self.run_script("repetitions.mjs", channels=(ChannelRule(pattern="kept.**", history=ChannelHistory()),))

@@ -1,6 +1,7 @@
 // node invitations.mjs MODULES WS_URL: checks who gets an invitation, and with which servers. Prints "ok" or the failure.
 
 import assert from "node:assert/strict";
+import { reset } from "./module_tools.mjs";
 
 const [modules, url] = process.argv.slice(2);
 const { connect } = await import(`${modules}/relay.js`);
@@ -68,6 +69,20 @@ async function laterAttemptAsksForTheServersAgain() {
   assert.deepEqual(servers, []);
 }
 
+async function invitationOfALostSessionStartsNoConversation() {
+  const callee = await clientOf("max");
+  const taken = [];
+  const decide = await new Promise((resolve) => {
+    const ready = callee.onDirect((direct) => taken.push(direct), { accept: () => new Promise(resolve) });
+    ready.then(() => assert.rejects(ann.direct("max")));
+  });
+  await reset(callee);
+  decide(true);
+  await new Promise(setImmediate);
+  assert.equal(taken.length, 0);
+}
+
+await invitationOfALostSessionStartsNoConversation();
 await falsyVerdictAdmitsWithOneWarning();
 await fileDoesNotDisturbAnApplication();
 await applicationKeepsAnInvitationThatMentionsAFile();

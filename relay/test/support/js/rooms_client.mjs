@@ -15,13 +15,15 @@ async function joinRoom(options) {
     session: "first",
     options: { requestTimeoutMs: 60_000, pendingMax: 3 },
     onPush: (name, handler) => handlers.set(name, handler),
+    addEventListener: (name, listener) => handlers.set(name, listener),
     push: async () => {},
     call: async () => {
       handlers.get("$room.state")({ value: { ...seat, tick: 0, time: 0, state: { turn: 1 } } });
       return seat;
     },
   };
-  return { client, room: await new Rooms(client).join(seat.room, options) };
+  const rooms = new Rooms(client);
+  return { client, handlers, rooms, room: await rooms.join(seat.room, options) };
 }
 
 /** Returns the reason for leaving that a new session reports if rejoining fails with this error code. */
@@ -80,6 +82,40 @@ test("leaving during a reconnect frees the seat", async () => {
   const { room, received } = await joinBeforeNewSession();
   await room.leave();
   assert.deepEqual(received, ["$room.leave"]);
+});
+
+test("a seat that is regained after leaving has timed out is freed", async () => {
+  const { client, handlers, room } = await joinRoom();
+  const confirmRejoin = await new Promise((resolve) => {
+    client.call = () => new Promise(resolve);
+    client.session = "second";
+  });
+  client.options.requestTimeoutMs = 0;
+  await assert.rejects(room.leave(), /not regained in time/);
+  confirmRejoin();
+
+  const procedures = [];
+  client.call = async (procedure) => procedures.push(procedure);
+  await new Promise(setImmediate);
+  handlers.get("$room.state")({ value: { room: "game.a", member: "m", tick: 1, time: 1, state: {} } });
+  assert.deepEqual(procedures, ["$room.leave"]);
+});
+
+test("the updates for a lost session's join do not reach a later one", async () => {
+  const { client, handlers, rooms, room } = await joinRoom();
+  await room.leave();
+  const { call } = client;
+  client.call = async () => {
+    handlers.get("$room.state")({ value: { room: "game.a", member: "", tick: 9, time: 9, state: { turn: 9 } } });
+    handlers.get("reset")();
+    throw new Error("the session was lost");
+  };
+  await assert.rejects(rooms.join("game.a"), /lost/);
+
+  client.call = call;
+  const later = await rooms.join("game.a");
+  await later.leave();
+  assert.deepEqual(later.state, { turn: 1 });
 });
 
 test("a move after the end of the membership says why it fails", async () => {

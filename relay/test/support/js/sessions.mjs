@@ -2,25 +2,11 @@
 // restores. Prints "ok", or the checks that fail.
 
 import assert from "node:assert/strict";
-import { once, until } from "./module_tools.mjs";
+import { once, reset, runChecks, sentBy, until } from "./module_tools.mjs";
 
 const [modules, url] = process.argv.slice(2);
 const { connect } = await import(`${modules}/relay.js`);
 const { Queues } = await import(`${modules}/relay-queues.js`);
-
-/** Replaces the client's session with a new one. */
-async function reset(client) {
-  client.welcome.secret = undefined;
-  client.socket.close();
-  await once(client, "reset");
-}
-
-/** Returns a list that collects the frames that the client sends. */
-function sentBy(client) {
-  const frames = [];
-  client.onframe = (direction, text) => direction === "out" && frames.push(JSON.parse(text));
-  return frames;
-}
 
 const checks = {
   async "events skipped by skipOwn are not recovered for a later listener"(ann, bob) {
@@ -153,10 +139,4 @@ const checks = {
   },
 };
 
-const failures = [];
-for (const [name, check] of Object.entries(checks)) {
-  const clients = [await connect(url, { user: "ann", backoffMinMs: 1 }), await connect(url, { user: "bob" })];
-  await check(...clients).catch((error) => failures.push(`${name}: ${error.stack}`));
-  for (const client of clients) client.close();
-}
-console.log(failures.join("\n") || "ok");
+await runChecks(checks, connect, url);

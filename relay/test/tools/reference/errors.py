@@ -24,7 +24,8 @@ Every error has a numeric code, a message for people, and two fields that tell y
   only if the request is idempotent; see [delivery guarantees](../guides/reconnection.md).
 
 The table gives their usual values; an individual error can differ. In Python, the classes are in `relay.errors` and
-derive from `RelayError`. JavaScript has one `RelayError` class. The HTTP API returns
+derive from `RelayError`. JavaScript has one `RelayError` class, whose `code` you can compare with the name in capitals,
+as in `ErrorCode.NOT_FOUND`. The HTTP API returns
 [problem details](../guides/http-api.md#errors) with the status shown.
 """
 APPLICATIONS: Final = f"""\

@@ -10,10 +10,11 @@ from prometheus_client.parser import text_string_to_metric_families as plain_tex
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.metrics import MetricsEndpoint
-from relay.admin.site import BROWSER_CLIENT, CONSOLE_PAGES, DEMO, STATIC, build_site
+from relay.admin.site import BROWSER_CLIENT, CLIENT_CORE, CONSOLE_PAGES, DEMO, STATIC, build_site
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.http import HttpConversation, ParsedResponse
 
+CLIENT_BYTES_MAX = 29_500
 ALL_PAGES = (BROWSER_CLIENT, DEMO, CONSOLE_PAGES)
 CONSOLE_BYTES_MAX = 100_000
 
@@ -57,6 +58,11 @@ class SiteTests(SynchronousTestCase):
         self.assertEqual(compressed.headers[b"vary"], b"Accept-Encoding")
         self.assertEqual(self.get("/relay.js", Accept_Encoding="gzip", If_None_Match=tag).status, 304)
         self.assertEqual(self.get("/relay.js", If_None_Match=tag).status, 200)
+
+    def test_browser_client_is_small_as_it_is_served(self):
+        paths = ("relay.js", "relay-form.js", "relay-positions.js", *CLIENT_CORE)
+        size = sum(len(self.get(f"/{path}", Accept_Encoding="gzip").body) for path in paths)
+        self.assertLess(size, CLIENT_BYTES_MAX)
 
     def test_console_is_small_as_it_is_served(self):
         paths = [path for path, (name, _) in STATIC.items() if name.startswith(CONSOLE_PAGES)]

@@ -1,0 +1,360 @@
+// The client's subscriptions to channels and patterns, and their listeners.
+
+import { ErrorCode, SessionLost, isSignedOut, refusal } from "./relay-core-errors.js";
+import { fetchToken } from "./relay-core-identity.js";
+import { Interest, InterestTable } from "./relay-core-interests.js";
+import { incoming, matches } from "./relay-form.js";
+import { isPartial } from "./relay-positions.js";
+
+const TOKEN_EARLY_MS = 30_000; // A subscription token is renewed this long before it expires.
+const TOKEN_RETRY_MS = 2000;
+const QUICK_RETRY_MS = 250; // A cluster elects a leader in less time than this.
+
+/** Returns the key that identifies a presence member. */
+const keyOf = (member) => member.id ?? member.session;
+
+const hasSameInfo = (one, other) => JSON.stringify([one.role, one.info]) === JSON.stringify([other.role, other.info]);
+
+const hasTags = (message, tags) => Object.entries(tags).every(([key, value]) => message.tags?.[key] === value);
+
+const hasWildcard = (pattern) => pattern.split(".").some((each) => each === "*" || each === "**");
+
+/**
+ * Merges the options of several listeners: presence if any wants it, the most recent role, info and token, tags if all
+ * agree, and the highest rate.
+ */
+function mergeOptions(listeners) {
+  const all = [...listeners].map((listener) => listener.options);
+  const merged = { presence: all.some(({ presence }) => presence) };
+  if (merged.presence) merged.updates = true;
+  for (const { role, info, token } of all) {
+    if (role) merged.role = role;
+    if (info !== undefined) merged.info = info;
+    if (token) merged.token = token;
+  }
+  const [{ tags }] = all;
+  if (tags && all.every((each) => JSON.stringify(each.tags) === JSON.stringify(tags))) merged.tags = tags;
+  if (all.every(({ maxRate }) => maxRate)) {
+    merged.max_rate = Math.max(...all.map(({ maxRate }) => maxRate));
+    merged.latest = all.every(({ latest }) => latest);
+  }
+  if (all.every(({ skipOwn }) => skipOwn)) merged.skip_own = true;
+  return merged;
+}
+
+/** One subscription on the node, which all of the program's listeners for its channel or pattern share. */
+class Subscription extends Interest {
+  constructor(table, pattern, hasReplay) {
+    super(table, pattern);
+    this.hasReplay = hasReplay;
+    this.listeners = new Set();
+    this.options = {}; // The body of the next join, except that its token may be a function.
+    this.acceptedOptions = {};
+    this.updateCount = 0; // The number of changes to `options` that the node has yet to decide on.
+    this.token = undefined; // The token function's latest result.
+    this.tokenError = undefined; // Its latest failure.
+    this.isInterrupted = false; // The node has ended the subscription because its token expired.
+    this.precedesSeats = false; // The latest rejoin began while the client was regaining its seats in rooms.
+    this.members = undefined;
+    this.hasAllMembers = false;
+    this.userState = undefined;
+  }
+
+  /**
+   * Whether events are for these listeners. Before the first reply they are not, if they may be left over from an
+   * earlier subscription, or would come again in the replay. Otherwise they are: a cluster delays its reply, and a
+   * program may publish without waiting for it.
+   */
+  get isReceiving() {
+    return this.isEstablished || !(this.hasReplay || this.table.leaving.has(this.name));
+  }
+
+  /** Adds a listener, and resolves with the body of the reply. `replay` has the options that ask for earlier events. */
+  async addListener(listener, replay) {
+    this.listeners.add(listener);
+    this.options = { ...mergeOptions(this.listeners), ...replay };
+    try {
+      return await this.updateRetryingToken();
+    } catch (error) {
+      const hasChanged = this.detach(listener, this.acceptedOptions.token);
+      if (!this.listeners.size) this.giveUp(error);
+      else if (hasChanged && error?.outcome === "unknown") this.update().catch((failure) => this.report(failure));
+      throw error;
+    }
+  }
+
+  async removeListener(listener) {
+    // The remaining listeners may have relied on this one's token.
+    if (!this.detach(listener, this.options.token)) return;
+    await this.withTimeout(this.listeners.size ? this.update() : this.leave());
+  }
+
+  /** Forgets a listener, and returns whether that changes what the node should send. */
+  detach(listener, fallbackToken) {
+    if (this.hasEnded || !this.listeners.has(listener)) return false;
+    const before = mergeOptions(this.listeners);
+    this.listeners.delete(listener);
+    if (!this.listeners.size) return true;
+    const after = mergeOptions(this.listeners);
+    this.options = { token: fallbackToken, ...after };
+    return JSON.stringify(after) !== JSON.stringify(before);
+  }
+
+  /** Changes the options of one listener. If the node rejects them, the previous ones remain. */
+  async changeListener(listener, changes) {
+    if (this.hasEnded || !this.listeners.has(listener)) {
+      throw refusal(ErrorCode.NOT_FOUND, `the subscription to ${this.name} has ended`);
+    }
+    const use = (options) => {
+      listener.options = options;
+      const { token, retained } = this.options;
+      this.options = { token, retained, ...mergeOptions(this.listeners) };
+    };
+    listener.acceptedOptions ??= listener.options;
+    const options = { ...listener.options, ...changes };
+    // The last listener's options win. A new set leaves a delivery that is in progress undisturbed.
+    const others = [...this.listeners].filter((other) => other !== listener);
+    this.listeners = new Set([...others, listener]);
+    use(options);
+    try {
+      await this.update({ reusesToken: true });
+      listener.acceptedOptions = options;
+    } catch (error) {
+      if (!error.temporary && listener.options === options && this.listeners.has(listener)) use(listener.acceptedOptions);
+      throw error;
+    }
+  }
+
+  /** Updates the subscription for a new listener. A token function that fails is retried for `connectTimeoutMs`. */
+  async updateRetryingToken() {
+    const { token } = this.options; // A retry must not succeed with the token of a later listener.
+    const deadline = performance.now() + this.client.options.connectTimeoutMs;
+    for (;;) {
+      try {
+        return await this.withTimeout(this.update());
+      } catch (error) {
+        const isOwnFailure = this.tokenError === error && this.options.token === token;
+        const canRetry = isOwnFailure && !isSignedOut(error) && this.isWanted;
+        if (!canRetry || performance.now() + TOKEN_RETRY_MS >= deadline) throw error;
+        this.report(error);
+      }
+      await new Promise((resolve) => setTimeout(resolve, TOKEN_RETRY_MS));
+    }
+  }
+
+  /** Sends the listeners' options to the node, and again if the session is lost first. */
+  async update({ reusesToken = false } = {}) {
+    this.updateCount += 1;
+    try {
+      for (;;) {
+        try {
+          return await this.subscribe(() => this.options, reusesToken && this.isActive);
+        } catch (error) {
+          if (!(error instanceof SessionLost)) throw error;
+        }
+      }
+    } finally {
+      this.updateCount -= 1;
+    }
+  }
+
+  /** Gets a token if necessary, joins with the result of `getOptions()`, and resolves with the body of the reply. */
+  async subscribe(getOptions, reusesToken) {
+    const { positions } = this.client;
+    const { since, last, since_time, retained, token: source } = getOptions();
+    const hasTokenFunction = typeof source === "function";
+    const fetches = hasTokenFunction && this.isWanted && !(reusesToken && this.token);
+    try {
+      if (fetches) this.token = await fetchToken(source, this.client.options);
+    } catch (error) {
+      this.tokenError = error;
+      throw error;
+    }
+    // One request at a time: the node cancels a subscribe that is still reading the history when the next arrives.
+    while (this.pending) await this.pending;
+    if (this.hasEnded) return {};
+
+    // Another listener may have joined in the meantime, and this request must not undo its options.
+    const options = { ...getOptions(), since, last, since_time, retained, token: source };
+    const token = hasTokenFunction ? this.token : source;
+    const body = positions.options(this.name, { ...options, token }, !this.isActive);
+    const onReply = (reply) => {
+      if (this.hasEnded) return;
+      this.acceptedOptions = options;
+      this.isInterrupted = false;
+      const leftMs = reply.body?.expires_in_ms;
+      if (fetches && leftMs !== undefined) this.schedule(Math.max(leftMs - TOKEN_EARLY_MS, leftMs / 2, TOKEN_RETRY_MS));
+      positions.confirmed(this.name, body, reply.body);
+      this.table.storePresence(this, reply.body ?? {}, body.presence);
+    };
+    const reply = await this.join({ body }, { onReply });
+    return reply.body ?? {};
+  }
+
+  repeatJoin() {
+    this.precedesSeats = this.client._isRejoiningRooms();
+    // The refusal of an undecided change must not end the subscription. Only a new token cannot wait for its turn.
+    const withoutChanges = () => ({ ...this.acceptedOptions, token: this.options.token });
+    return this.subscribe(() => (this.updateCount ? withoutChanges() : this.options), false);
+  }
+
+  rejoinFailed(error) {
+    const hasToken = this.tokenError !== error;
+    if (hasToken && error.code === ErrorCode.UNAVAILABLE && error.temporary) {
+      this.schedule(QUICK_RETRY_MS);
+    } else if (hasToken && error.code === ErrorCode.DENIED && this.precedesSeats) {
+      this.rejoinAfterSeats();
+    } else if (hasToken ? !error.temporary && !this.isActive : isSignedOut(error)) {
+      this.fail(error);
+    } else {
+      this.schedule(TOKEN_RETRY_MS);
+      this.report(error);
+    }
+  }
+
+  /** The permission to subscribe may depend on a seat in a room. */
+  rejoinAfterSeats() {
+    if (this.client._isRejoiningRooms()) this.schedule(QUICK_RETRY_MS, () => this.rejoinAfterSeats());
+    else this.rejoin();
+  }
+
+  /** Ends the subscription, unless its token has merely expired and can be replaced. */
+  revoked(error, message) {
+    if (error.code !== ErrorCode.EXPIRED || typeof this.options.token !== "function") {
+      this.fail(error, message);
+      return;
+    }
+    this.isInterrupted = true;
+    this.client.positions.interrupt(this.name);
+    this.rejoin();
+  }
+
+  end() {
+    super.end();
+    this.client.positions.released(this.name);
+  }
+
+  endCallbacks() {
+    return [...this.listeners].map(({ onEnd }) => onEnd);
+  }
+}
+
+/** The table of subscriptions, which passes events and changes of presence to their listeners. */
+export class Subscriptions extends InterestTable {
+  constructor(client) {
+    super(client, "subscribe", "unsubscribe");
+  }
+
+  /** Adds a listener, and resolves with the program's handle for it. */
+  async subscribe(pattern, callback, { since, last, sinceTime, retained, ...others }) {
+    this.client._checkNotClosed();
+    const replay = { since: since === 0 ? { offset: 0, epoch: "" } : since, last, retained };
+    if (sinceTime) replay.since_time = Number(sinceTime); // This accepts a Date too.
+    const hasReplay = Boolean(replay.since || last || sinceTime);
+    if (!this.has(pattern)) {
+      this.set(pattern, new Subscription(this, pattern, hasReplay));
+    } else if (hasReplay || retained) {
+      throw refusal(ErrorCode.CONFLICT, `already subscribed to ${pattern}; use history() to read its history`);
+    }
+
+    const subscription = this.get(pattern);
+    const { onJoined, onLeft, onUpdated, onOccupied, onVacated, onEnd, ...options } = others;
+    const listener = { callback, onJoined, onLeft, onUpdated, onOccupied, onVacated, onEnd, options };
+    const body = await subscription.addListener(listener, replay);
+    const change = (changes) => subscription.withTimeout(subscription.changeListener(listener, changes));
+    return {
+      get members() {
+        return [...(subscription.members?.values() ?? [])];
+      },
+      user: pattern.startsWith("$user.") ? body : undefined,
+      recovered: body.recovered,
+      since: body.offset === undefined ? undefined : { offset: body.offset, epoch: body.epoch },
+      setInfo: (info) => change({ info }),
+      _change: change,
+      unsubscribe: () => subscription.removeListener(listener),
+    };
+  }
+
+  /** Returns whether any subscription receives the channel's events or, if `needsAll` is true, all of them. */
+  covers(channel, needsAll = false) {
+    for (const [pattern, { options, isReceiving, isInterrupted }] of this) {
+      if (!isReceiving || !matches(pattern, channel)) continue;
+      if (!needsAll || !(isInterrupted || isPartial(options))) return true;
+    }
+    return false;
+  }
+
+  /**
+   * Calls the matching callbacks and returns their pending promises. Dispatches `unclaimed` if no subscription matches,
+   * as happens when the node created the subscription.
+   */
+  deliver(message) {
+    const { client } = this;
+    const event = incoming(message);
+    const promises = [];
+    let isClaimed = false;
+    const report = (error) => {
+      console.error(error);
+      client._complain(message, error);
+    };
+    for (const [pattern, subscription] of this) {
+      if (message.group ? pattern !== message.group : !matches(pattern, event.name)) continue;
+      isClaimed = true;
+      if (!subscription.isReceiving) continue;
+      for (const { callback, options } of subscription.listeners) {
+        if (options.tags && !hasTags(message, options.tags)) continue;
+        if (options.skipOwn && client.positions.sessions.includes(message.from_session)) continue;
+        try {
+          const result = callback?.(event);
+          if (typeof result?.then === "function") promises.push(Promise.resolve(result).catch(report));
+        } catch (error) {
+          report(error); // One failing callback must not affect the others.
+        }
+      }
+    }
+    if (!isClaimed) client.dispatchEvent(new CustomEvent("unclaimed", { detail: event }));
+    return promises;
+  }
+
+  /** Applies a `joined`, `updated` or `left` frame to the channel's members, and passes it to the named callback. */
+  changeMember(callbackName, { kind, name, body: member }) {
+    const members = this.get(name)?.members;
+    if (kind === "left") members?.delete(keyOf(member));
+    else if (kind === "joined" || members?.has(keyOf(member))) members?.set(keyOf(member), member);
+    this.notify(callbackName, name, member);
+  }
+
+  /** Calls a presence callback of the channel's listeners, with `details` and then the channel's name. */
+  notify(callbackName, channel, ...details) {
+    for (const [pattern, { isReceiving, listeners }] of this) {
+      if (!isReceiving || !matches(pattern, channel)) continue;
+      for (const listener of listeners) listener[callbackName]?.(...details, channel);
+    }
+  }
+
+  /** Stores the presence from a reply to subscribe. In a new session, it reports the differences as events. */
+  storePresence(subscription, body, hasMembers) {
+    const { name, members: before, hasAllMembers: hadAllMembers, userState } = subscription;
+    if (name.startsWith("$user.")) {
+      subscription.userState = body;
+      if (userState && userState.online !== body.online) this.notify(body.online ? "onOccupied" : "onVacated", name);
+      return;
+    }
+    if (!hasMembers) {
+      subscription.members = undefined;
+      return;
+    }
+
+    const list = body.presence ?? [];
+    const members = new Map(list.map((member) => [keyOf(member), member]));
+    subscription.members = members;
+    subscription.hasAllMembers = (body.count ?? 0) === list.length;
+    if (!before || !hadAllMembers || !subscription.hasAllMembers || hasWildcard(name)) return;
+    // Joins come first, so that a user with a new ID never appears absent.
+    for (const [key, member] of members) if (!before.has(key)) this.notify("onJoined", name, member);
+    for (const [key, member] of before) if (!members.has(key)) this.notify("onLeft", name, member);
+    for (const [key, member] of members) {
+      if (before.has(key) && !hasSameInfo(before.get(key), member)) this.notify("onUpdated", name, member);
+    }
+  }
+}

@@ -1,0 +1,115 @@
+// Keeps one user's unsent messages from going out under another's name.
+//
+// A new session's user may not be known at its welcome: the client may repeat a bind, and a plugin may assign a name.
+// Frames that act in a user's name are held until it is. docs/reference/delivery.md says which are then discarded.
+
+import { ErrorCode, refusal } from "./relay-core-errors.js";
+import { ANSWERS } from "./relay-form.js";
+
+const USER_KINDS = new Set(["publish", "push", "pull", "will", "queue"]);
+
+const actsForUser = (frame) => USER_KINDS.has(frame.message.kind);
+
+export class Sender {
+  constructor(client) {
+    this.client = client;
+    this.user = ""; // The session's user. Unlike `client.user`, it follows the names that plugins assign.
+    this.owner = null; // {realm, user, login}: whose the unsent messages are, and what `client.user` was then.
+    this.isHolding = false;
+    this.held = [];
+    this.inherited = new Set(); // The held frames that act for the user of an earlier session.
+    this.awaitsBind = false;
+    this.awaitsPlugin = false;
+    this.isUnsure = false; // A plugin has taken too long, and may still assign a name.
+  }
+
+  /** Starts holding frames for a new session, and returns those that were held for the previous one. */
+  beginSession() {
+    this.user = this.client.user;
+    this.isHolding = true;
+    this.awaitsBind = false;
+    this.isUnsure = false;
+    return this.held.splice(0);
+  }
+
+  /** Notes that everything from the earlier sessions has been queued. */
+  finishRestoring() {
+    this.inherited = new Set(this.held.filter(actsForUser));
+    this.awaitsPlugin = this.inherited.size > 0;
+    this.handleWelcome();
+  }
+
+  /** Stops waiting for a plugin, unless the node has promised to report its decision. */
+  handleWelcome() {
+    if (!this.client.welcome.features?.includes("await_bind")) this.awaitsPlugin = false;
+    this.update();
+  }
+
+  /** Holds a frame if it must wait, and returns whether it does. Later frames wait too, to keep their order. */
+  hold(frame) {
+    if (!this.isHolding || !(this.held.length || actsForUser(frame))) return false;
+    // A plugin may need the client's answer before it assigns a name.
+    if (ANSWERS.has(frame.message.kind)) return false;
+    this.held.push(frame);
+    return true;
+  }
+
+  /** Handles the reply to the client's own bind. */
+  handleBind(user) {
+    this.client.welcome.user = user;
+    this.user = this.client.user;
+    this.update();
+  }
+
+  finishBind() {
+    this.awaitsBind = false;
+    this.update();
+  }
+
+  /** Handles the node's notice of the name that its plugins have given to the session. */
+  handleNotice({ user = "", final, unsure = false }) {
+    this.user = user;
+    this.isUnsure = unsure;
+    if (final || user === this.owner.user) this.awaitsPlugin = false;
+    this.update();
+  }
+
+  /** Once the session's user is known, sends or discards the held frames, and makes that user the owner. */
+  update() {
+    const { client } = this;
+    if (this.awaitsBind || this.awaitsPlugin || client.state === "closed") return;
+    const foreign = this.isHolding ? this.findForeignFrames() : null;
+    this.owner = { realm: client.welcome.realm, user: this.user, login: client.user };
+    this.isHolding = false;
+    this.inherited = new Set();
+
+    for (const frame of this.held.splice(0)) {
+      const { seq } = frame.message;
+      const isGivenUp = seq && !client.requests.has(seq);
+      if (!isGivenUp && !foreign?.has(frame)) client._enqueue(frame);
+    }
+    if (foreign) this.discard(foreign);
+  }
+
+  /** Returns the held frames that belong to another user, or null if the user counts as unchanged. */
+  findForeignFrames() {
+    const { client, owner } = this;
+    if (!owner) return null;
+    const isSameRealm = owner.realm === client.welcome.realm;
+    if (isSameRealm && owner.user === this.user) return null;
+    if (!isSameRealm || owner.login !== client.user) return new Set(this.held.filter(actsForUser));
+
+    // Only a plugin's name differs. What the program has sent since the welcome may be its call to log in again.
+    const isNameless = !this.user && !this.isUnsure;
+    return isNameless || !this.inherited.size ? null : this.inherited;
+  }
+
+  discard(frames) {
+    const { client } = this;
+    const text = "the client has reconnected as another user, so the previous user's messages were discarded";
+    const error = refusal(ErrorCode.UNAUTHENTICATED, text);
+    client._identity.will.clear();
+    for (const { message } of frames) client.requests.abort(message.seq, error);
+    client._complain({ kind: "welcome" }, error);
+  }
+}

@@ -1,0 +1,205 @@
+// node interests.mjs MODULES WS_URL: joins, leaves and closing at awkward moments. Prints "ok", or the checks that fail.
+
+import assert from "node:assert/strict";
+import { once, reset, runChecks, sentBy, until } from "./module_tools.mjs";
+
+const [modules, url] = process.argv.slice(2);
+const { Client, ErrorCode, connect } = await import(`${modules}/relay.js`);
+const { Queues } = await import(`${modules}/relay-queues.js`);
+
+function ignore() {}
+
+/** Makes the connection lose whatever the client sends. */
+function mute(client) {
+  client.socket.send = ignore;
+}
+
+async function resume(client) {
+  client.socket.close();
+  await once(client, "resumed");
+}
+
+/** Resolves when the node has handled everything that the client has sent. */
+function roundTrip(client) {
+  return client.presence("nobody");
+}
+
+/** Resolves with the result of `action()`, which runs when the client has lost its connection. */
+function whileAway(client, action) {
+  return once(client, "away").then(action);
+}
+
+/** Lets the requests that `start()` returns time out, and then resumes the session. */
+async function timeOut(client, start) {
+  mute(client);
+  client.options.requestTimeoutMs = 0;
+  await Promise.all(start().map((request) => assert.rejects(request, { code: ErrorCode.DEADLINE })));
+  client.options.requestTimeoutMs = 30_000;
+  await resume(client);
+  await roundTrip(client);
+}
+
+function joinAll(client, name) {
+  return [client.subscribe(name), client.register(name, () => name), new Queues(client).consume(name, ignore)];
+}
+
+/** Resolves with the numbers of subscribers, providers and consumers that the node has for a name. */
+async function countHolders(observer, name) {
+  const { count } = await observer.presence(name);
+  const providers = await observer.register(name, ignore).then((each) => each.unregister().then(() => 0), () => 1);
+  const { consumers } = await new Queues(observer).command(name, "info");
+  return [count, providers, consumers];
+}
+
+const checks = {
+  async "unanswered joins move to a new session"(ann, bob) {
+    mute(ann);
+    await Promise.all([...joinAll(ann, "moved"), ann.setWill("moved", 1), reset(ann)]);
+    assert.deepEqual(await countHolders(bob, "moved"), [1, 1, 1]);
+    assert.equal(await bob.call("moved"), "moved");
+  },
+
+  async "joins that time out are undone"(ann, bob) {
+    await timeOut(ann, () => joinAll(ann, "undone"));
+    assert.deepEqual(await countHolders(bob, "undone"), [0, 0, 0]);
+  },
+
+  async "leaves that time out are still sent"(ann, bob) {
+    const [subscription, registration, consumer] = await Promise.all(joinAll(ann, "left"));
+    await timeOut(ann, () => [subscription.unsubscribe(), registration.unregister(), consumer.stop()]);
+    assert.deepEqual(await countHolders(bob, "left"), [0, 0, 0]);
+  },
+
+  async "leaves succeed if their session is lost"(ann) {
+    const [subscription, registration, consumer] = await Promise.all(joinAll(ann, "lost"));
+    mute(ann);
+    const leaves = [subscription.unsubscribe(), registration.unregister(), consumer.stop()];
+    const frames = sentBy(ann);
+    await Promise.all([...leaves, reset(ann)]);
+    assert.deepEqual(frames.map(({ kind }) => kind), ["hello"]);
+  },
+
+  async "a leave is sent although too many requests are pending"(ann, bob) {
+    const subscription = await ann.subscribe("crowded");
+    Object.assign(ann.options, { pendingMax: 0, keptMax: 0 });
+    await subscription.unsubscribe();
+    assert.equal((await bob.presence("crowded")).count, 0);
+  },
+
+  async "a bind that is accepted after its timeout is kept"(ann) {
+    await timeOut(ann, () => [ann.bind({})]);
+    assert.equal(ann.user, "");
+    await reset(ann);
+    await roundTrip(ann);
+    assert.equal(ann.user, "");
+  },
+
+  async "a message stays ahead of a later bind in a new session"(ann, bob) {
+    const sent = whileAway(ann, () => Promise.all([ann.publish("kept.ahead", 1, { ack: false }), ann.bind({})]));
+    await Promise.all([sent, reset(ann)]);
+    assert.deepEqual((await bob.history("kept.ahead")).events.map(({ from }) => from.user), ["ann"]);
+  },
+
+  async "a publication is not repeated under the name of a later bind"(ann) {
+    const { onmessage } = ann.socket;
+    ann.socket.onmessage = (event) => JSON.parse(event.data).offset || onmessage(event);
+    const failure = assert.rejects(ann.publish("kept.renamed", 1, { idempotencyKey: "a" }), { outcome: "unknown" });
+    await ann.bind({});
+    await Promise.all([failure, reset(ann)]);
+  },
+
+  async "a subscription before the first welcome gets its history"(ann) {
+    await ann.publish("kept.early", 1);
+    const early = new Client(url);
+    const values = [];
+    await Promise.all([early.subscribe("kept.early", ({ value }) => values.push(value), { since: 0 }), early.connect()]);
+    await until("the history arrives", () => values.length).finally(() => early.close());
+  },
+
+  async "a new listener gets nothing of its predecessor"(ann, bob) {
+    const old = await ann.subscribe("replaced");
+    ann.socket.onmessage = null;
+    await bob.publish("replaced", "old");
+    const values = [];
+    await Promise.all([old.unsubscribe(), ann.subscribe("replaced", ({ value }) => values.push(value)), resume(ann)]);
+    await ann.publish("replaced", "new");
+    assert.deepEqual(values, ["new"]);
+  },
+
+  async "a replay is not preceded by the events of a pattern"(ann, bob) {
+    await bob.publish("kept.replay.a", 1);
+    await ann.subscribe("kept.replay.*");
+    ann.socket.onmessage = null;
+    await bob.publish("kept.replay.a", 2);
+    const values = [];
+    await Promise.all([ann.subscribe("kept.replay.a", ({ value }) => values.push(value), { since: 0 }), resume(ann)]);
+    await until("the replay arrives", () => values.length >= 2);
+    assert.deepEqual(values, [1, 2]);
+  },
+
+  async "a change that a new session refuses does not end the subscription"(ann) {
+    const values = [];
+    const subscription = await ann.subscribe("changed", ({ value }) => values.push(value));
+    mute(ann);
+    await Promise.all([assert.rejects(subscription.setInfo("x".repeat(5000)), { code: ErrorCode.LIMIT }), reset(ann)]);
+    await ann.publish("changed", 1);
+    assert.deepEqual(values, [1]);
+  },
+
+  async "neither an old handle nor a second attempt ends a registration"(ann, bob) {
+    const old = await ann.register("twice", () => "old");
+    await old.unregister();
+    await ann.register("twice", () => "new");
+    await assert.rejects(old.unregister(), { code: ErrorCode.NOT_FOUND });
+    await assert.rejects(ann.register("twice", ignore), { code: ErrorCode.CONFLICT });
+    assert.equal(await bob.call("twice"), "new");
+  },
+
+  async "a refused registration ends if it has onEnd, and otherwise waits for the next session"(ann) {
+    const codes = [];
+    await ann.register("ends", ignore, { onEnd: ({ code }) => codes.push(code) });
+    await ann.register("waits", ignore);
+    // The lost session still holds both names.
+    const [{ message }] = await Promise.all([once(ann, "trouble"), reset(ann)]);
+    assert.deepEqual([codes, message.name], [[ErrorCode.CONFLICT], "waits"]);
+    const frames = sentBy(ann);
+    await reset(ann);
+    assert.deepEqual(frames.filter(({ kind }) => kind === "register").map(({ name }) => name), ["waits"]);
+  },
+
+  async "a stopped consumer's job is not settled in the next session"(ann) {
+    const queues = new Queues(ann);
+    const jobs = [];
+    const consumer = await queues.consume("outlived", (job) => jobs.push(job), { explicit: true });
+    await Promise.all([queues.enqueue("outlived", 1), queues.enqueue("outlived", 2)]);
+    await until("both jobs arrive", () => jobs.length === 2);
+    await consumer.stop();
+    const frames = sentBy(ann);
+    await Promise.all([assert.rejects(whileAway(ann, () => jobs[0].ack()), { code: ErrorCode.NOT_FOUND }), reset(ann)]);
+    await assert.rejects(jobs[1].ack(), { code: ErrorCode.NOT_FOUND });
+    assert.ok(!frames.some(({ kind }) => kind === "ack"));
+  },
+
+  async "closing says which requests were never sent"(ann) {
+    mute(ann);
+    const sent = ann.publish("closing", 1);
+    ann.socket.close();
+    await once(ann, "away");
+    const unsent = ann.publish("closing", 2);
+    ann.close();
+    await assert.rejects(sent, { message: "the client is closed", outcome: "unknown" });
+    await assert.rejects(unsent, { message: "the client is closed", outcome: "not_done" });
+    await assert.rejects(ann.connect(), /create a new one/);
+  },
+
+  async "closing before the welcome ends the session"(ann) {
+    let hasLeft = false;
+    await ann.subscribe("$user.hasty", null, { onVacated: () => (hasLeft = true) });
+    const hasty = new Client(url, { user: "hasty" });
+    hasty.onframe = (direction) => direction === "in" && hasty.close();
+    await assert.rejects(hasty.connect(), /the client is closed/);
+    await until("the user is offline", () => hasLeft);
+  },
+};
+
+await runChecks(checks, connect, url);
