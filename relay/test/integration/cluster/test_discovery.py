@@ -23,7 +23,6 @@ from relay.cluster.routing.multihop.codec import HUB
 from relay.cluster.routing.multihop.router import MultiHopRouter
 from relay.config.addresses import format_host_port, host_and_port, multicast_group
 from relay.interfaces import IRegistry
-from relay.test.support.fixtures import reactor
 from relay.test.support.fixtures.reactor import ReactorTestCase
 from relay.test.support.polling import until_twisted
 
@@ -120,7 +119,6 @@ class DiscoveryTests(ReactorTestCase):
     def setUp(self) -> None:
         super().setUp()
         self.patch(mesh_module, "POLL_INTERVAL_S", POLL_INTERVAL_S)
-        self.patch(reactor, "LIMIT_S", 120.0)
         self.away_s = 0.0  # advanced by hand, so that a slow handshake cannot expire a peer
         self.patch(peer_finder, "AbsenceTracker", lambda now_s, forget_s: AbsenceTracker(lambda: self.away_s, forget_s))
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from twisted.internet.epollreactor import EPollReactor
 from twisted.internet.protocol import Factory, Protocol
+from twisted.internet.task import Clock
 
 from relay.cluster.links import transport as transport_module
 from relay.cluster.links.frames import BULK, URGENT
@@ -16,8 +17,6 @@ from relay.cluster.links.transport import LinkOptions, TcpTransport
 from relay.test.support.fixtures.links import accept_any_hello, framed, handshake_side, hello_factory
 from relay.test.support.fixtures.reactor import ReactorTestCase
 from relay.test.support.polling import until_twisted
-
-POLL_INTERVAL_S = 0.02
 
 
 class Acceptor(Protocol):
@@ -46,7 +45,7 @@ class UvLinkClosureTests(ReactorTestCase):
 
     def setUp(self) -> None:
         super().setUp()
-        self.patch(transport_module, "POLL_INTERVAL_S", POLL_INTERVAL_S)
+        self.poll_clock = Clock()
 
     async def start_with_paused_link(self) -> tuple[TcpTransport, list[Acceptor]]:
         """Start a node whose only link is paused, because the peer does not read."""
@@ -61,10 +60,11 @@ class UvLinkClosureTests(ReactorTestCase):
             lambda *_: None,
             lambda: 0.0,
             token_bytes,
-            LinkOptions(stalled_polls_max=20),
+            LinkOptions(),
         )
         self.addCleanup(node.stop)
         node.add(2, f"tcp:127.0.0.1:{port.getHost().port}")
+        node._poller.clock = self.poll_clock
         node.start()
         dialer = node.dialers[2]
         await until_twisted(self.reactor, lambda: dialer.link is not None and dialer.link.is_up)
@@ -96,6 +96,7 @@ class UvLinkClosureTests(ReactorTestCase):
             assert first is not None and first.transport is not None
             first.ended = True
             first.transport.loseConnection()
+            self.poll_clock.pump([transport_module.POLL_INTERVAL_S] * node.options.stalled_polls_max)
             await until_twisted(self.reactor, lambda: node.dialers[2].established_count == 2)
             self.assertTrue(first.disconnected)
 

@@ -22,6 +22,7 @@ from relay.errors import AuthUnavailable, ConfigError, Unauthenticated
 from relay.interfaces import IAuthenticator
 from relay.test.support.fakes_app import FakeAgent, FakePeer, ThreadlessReactor
 from relay.test.support.fixtures.token import jwk, key_set, sign
+from relay.test.support.polling import until_twisted
 from relay.util.http_agent import PersistentAgent
 from relay.util.http_fetch import FetchFailed, FetchResponse, fetch
 from relay.wire._http_hooks import REASON_CHARACTERS_MAX
@@ -302,15 +303,15 @@ class RealServerTests(TestCase):
         login: Any = self.authentication(http=(CallOut(url=url),)).identify(Hello(), FakePeer())
         await self.assertFailure(Deferred.fromCoroutine(login), AuthUnavailable)
 
-    async def fetch_path(self, path: str, timeout_s: float = 5.0) -> FetchResponse:
+    async def fetch_path(self, path: str, clock: Clock | None = None) -> FetchResponse:
         return await fetch(
             self.agent,
-            self.reactor,
+            clock or self.reactor,
             b"GET",
             self.url(path),
             headers={},
             body=None,
-            timeout_s=timeout_s,
+            timeout_s=60,
             bytes_max=10_000,
         )
 
@@ -331,7 +332,10 @@ class RealServerTests(TestCase):
         await self.wait_for_disconnect(0)
 
     async def test_timeout_closes_connection(self) -> None:
-        waiting = Deferred.fromCoroutine(self.fetch_path("/hang", timeout_s=0.05))
+        clock = Clock()
+        waiting = Deferred.fromCoroutine(self.fetch_path("/hang", clock))
+        await until_twisted(self.reactor, lambda: self.issuer.hanging)
+        clock.advance(60)
         await self.assertFailure(waiting, FetchFailed)
         await self.wait_for_disconnect(0)
 
