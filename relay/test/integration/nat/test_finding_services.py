@@ -8,6 +8,7 @@ from unittest import mock
 from relay import errors
 from relay.client import connect
 from relay.client.direct.manager import ConversationManager
+from relay.client.direct.services import reach_service
 from relay.client.files.receiving import Receiver
 from relay.client.files.sending import send
 from relay.client.options import ClientOptions, DirectSettings
@@ -205,6 +206,27 @@ class SilentProviderTests(ServiceScene):
         reader, _ = await self.visit(port)
         await until(lambda: self.visits)
         self.assertIn(f"still waiting: {self.owner}:ssh has not answered", self.visits[0].error)
+        thaw()
+        self.assertEqual(await reader.read(1), b"1")
+
+    @asyncio_test
+    async def test_provider_that_was_only_slow_is_invited_again(self):
+        sessions = []
+        is_replacing = asyncio.Event()
+
+        async def observe(*arguments, skipped):
+            if skipped:
+                is_replacing.set()
+            sessions.append(await reach_service(*arguments, skipped=skipped))
+            return sessions[-1]
+
+        self.patch(forward_peer, "reach_service", observe)
+        paused = await self.provider()
+        port = await (await self.forwards()).forward(self.ssh, port=0)
+        thaw = self.freeze(paused)
+        reader, _ = await self.visit(port)
+        await is_replacing.wait()
+        sessions[0].direct.abort()
         thaw()
         self.assertEqual(await reader.read(1), b"1")
 

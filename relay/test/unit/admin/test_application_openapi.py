@@ -98,6 +98,9 @@ class DocumentTests(DescriptionCase):
             schema = schema_in(operation["responses"]["200"]) | {"additionalProperties": False}
             self.assertTrue(self.fits(reply, schema), (name, reply))
 
+    def test_reply_that_always_has_a_body_requires_it(self):
+        self.assertFalse(self.fits({}, schema_in(self.operation("shop.place")["responses"]["200"])))
+
     def test_each_example_is_accepted_by_its_handler(self):
         for name in ARGUMENTS.keys() - {"shop.motto", "shop.reverse"}:
             example = self.operation(name)["requestBody"]["content"]["application/json"]["example"]

@@ -80,6 +80,16 @@ class CommandTests(OnAsyncio, CoordinationCase):
         leader = json.loads(self.output.getvalue())["leader"]
         self.assertEqual((leader["value"], tuple(leader["token"])), ("ann", lock.token))
 
+    def test_watched_election_shows_a_later_leader(self):
+        async def lead():
+            async with self.client.election("job").campaign("ann"):
+                await self.sleep(1000)
+
+        self.start(show_election(self.other, {"name": "job", "watch": True, "as_json": False, "group": "default"}))
+        self.until(lambda: "job has no leader" in self.output.getvalue())
+        self.start(lead())
+        self.until(lambda: "ann" in self.output.getvalue())
+
     def watch(self, client, count, as_json=False):
         options = {"prefix": "", "revision": 0, "count": count, "as_json": as_json, "group": "default"}
         watching = self.start(raft_run._watch(client, options))

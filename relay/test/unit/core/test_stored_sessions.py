@@ -238,6 +238,18 @@ class RestartTests(SynchronousTestCase):
         again.client()
         self.assertEqual([message.kind for message in eve.receive()], [kinds.JOINED])
 
+    def test_return_of_a_device_does_not_announce_a_user_who_is_online(self) -> None:
+        node = Node(self.disk)
+        phone = node.client()
+        node.exchange(phone, "subscribe 1 a")
+        phone.lose()
+        node.core.pass_time(31)
+        eve = node.core.connect("eve")
+        eve.send(kinds.SUBSCRIBE, "$user.ann")
+        node.core.connect("ann")
+        node.client()
+        self.assertEqual(len(eve.receive(kinds.OCCUPIED)), 1)
+
     def test_nothing_is_sent_before_it_is_stored(self) -> None:
         node = Node(self.disk)
         ann, bob = node.client(), node.client("pad", "bob")

@@ -11,6 +11,7 @@ from relay.client.api import Client
 from relay.client.options import ClientOptions
 from relay.interfaces import ICountingNode
 from relay.node.cluster.service import ClusterNodeService
+from relay.node.core import CoreService
 from relay.node.in_process import service
 from relay.protocols import in_process
 from relay.test.support.fixtures.in_process import STEP_S, Gate, InProcessCase, ThreadedLoopClock
@@ -119,6 +120,16 @@ class UsageTests(InProcessCase):
         self.start()
         for permissions in ({"pubish": ["a"]}, {"publish": "a"}, {"publish": ["a.**.b"]}, "all"):
             self.assertRaises(errors.ConfigError, self.connect, permissions=permissions)
+
+    def test_client_with_limited_permissions_has_no_budget(self):
+        """That stays so after a handler has bound it to a user, which compiles its permissions again."""
+        self.start(user_budget={})
+        client = self.connect(user="billing", permissions={"publish": ["news"]})
+        session = self.session_of(client)
+        self.assertIsNone(session.budget_owner)
+        self.service.parts[CoreService].sessions.bind(session, "ann")
+        self.assertIsNone(session.budget_owner)
+        self.assertIsNotNone(self.session_of(self.connect_outside()).budget_owner)
 
     def test_empty_realm_is_refused(self):
         self.start()

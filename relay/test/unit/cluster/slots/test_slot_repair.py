@@ -14,7 +14,7 @@ from relay.cluster.raft.types import MSG_APP, Message
 from relay.cluster.slots import supervision
 from relay.errors import Conflict, Unavailable
 from relay.interfaces.records import QueuePut
-from relay.interfaces.slot_commands import Command, appends_of, encode
+from relay.interfaces.slot_commands import Command, _ResetEpochs, appends_of, encode
 from relay.store.sqlite import file
 from relay.store.sqlite.replica.snapshots import HEADER
 from relay.store.sqlite.schema import TABLES
@@ -174,7 +174,7 @@ class RepairTests(SynchronousTestCase):
         self.assert_rebuilt(self.victim, "divergence")
         self.assertNotEqual(cluster.read(self.leader, "c").epoch, epoch)
 
-    def fork_and_rebuild(self):
+    def fork(self):
         cluster = self.cluster
         other = self.victim % 3 + 1
         cluster.groups.run(3)
@@ -198,6 +198,9 @@ class RepairTests(SynchronousTestCase):
 
         for node in (self.leader, other):
             cluster.groups.restore_link(self.victim, node)
+
+    def fork_and_rebuild(self):
+        self.fork()
         self.assert_rebuilt(self.victim, "divergence")
 
     def test_a_fork_starts_a_new_epoch_on_every_node(self):
@@ -207,6 +210,25 @@ class RepairTests(SynchronousTestCase):
         ((epoch, purge_count),) = {(page.epoch, page.forgotten) for page in pages}
         self.assertNotEqual(epoch, before.epoch)
         self.assertNotEqual(purge_count, before.forgotten)
+
+    def test_a_forked_node_is_not_repaired_before_the_new_epoch_has_begun(self):
+        """Its request is the only trace of the loss, so it must keep asking while the proposals are lost."""
+
+        def lose_resets(send, operation, done):
+            if isinstance(operation, _ResetEpochs):
+                done(None, Unavailable("the leader has changed"))
+            else:
+                send(operation, done)
+
+        epoch = self.cluster.read(self.leader, "c").epoch
+        proposers = [self.cluster.slot(node, "c").proposer for node in self.cluster.nodes]
+        patches = [self.patch(proposer, "send", partial(lose_resets, proposer.send)) for proposer in proposers]
+        self.fork()
+        self.cluster.groups.run(10)
+        for patch in patches:
+            patch.restore()
+        self.assert_rebuilt(self.victim, "divergence")
+        self.assertNotEqual(self.cluster.read(self.victim, "c").epoch, epoch)
 
     def test_a_forked_file_is_kept(self):
         self.fork_and_rebuild()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from relay.cluster.slots.sessions import SlotSessions
 from relay.core.sessions.migration.incoming import IncomingMigration
+from relay.core.sessions.will_confirmations import WAIT_S_MAX
 from relay.dialects.wamp.codes import CALL, RESULT
 from relay.errors import Unavailable
 from relay.store.sqlite.replica.sessions import ReplicaSessions
@@ -14,6 +15,7 @@ from relay.test.support.fixtures.mqtt import CONNACK, SUBACK, MqttNode, Publishe
 from relay.test.support.fixtures.session_store import FakeSessionStore
 from relay.test.support.fixtures.wamp import WampNode
 from relay.wire import kinds
+from relay.wire.handshake import Welcome, read
 
 PUBREC = 0x50
 PUBREL = 0x62
@@ -299,6 +301,30 @@ class WillTests(StoredSessionCase):
         ann = self.start_connecting()
         self.assertEqual(self.exchange(ann), [])
         self.assertEqual(self.exchange(ann, b"\xe0\x00"), [(CONNACK, 0, 0)])
+
+    def test_connection_that_is_closed_without_a_goodbye_gets_its_connack(self):
+        self.stall_writes()
+        ann = self.start_connecting()
+        self.assertEqual(self.exchange(ann), [])
+        [session] = self.all.cores[1].hub.sessions.values()
+        session.peer.close(kinds.NORMAL)
+        self.assertEqual(ann.receive(), [(CONNACK, 0, 0)])
+
+    def test_migration_waits_for_the_reply_to_a_will(self):
+        eve = FakeClient(self.all.cores[1])
+        eve.send(kinds.HELLO, "", {"user": "eve", "features": ["resume"]}, seq=0)
+        [frame] = self.all.until(lambda: eve.receive(kinds.WELCOME))
+        welcome = read(frame, Welcome)
+        self.stall_writes()
+        seq = eve.send(kinds.WILL, "status", b"gone")
+
+        moved = FakeClient(self.all.cores[3])
+        resume = {"session": welcome.session, "secret": welcome.secret, "received": 0}
+        moved.send(kinds.HELLO, "", {"user": "eve", "features": ["resume"], "resume": resume}, seq=0)
+        self.all.run(WAIT_S_MAX * 0.8)
+        self.assertEqual(moved.inbox, [])
+        self.all.run(WAIT_S_MAX)
+        self.assertEqual([reply.seq for reply in moved.receive(kinds.REPLY)], [seq])
 
     def test_connection_is_lost_while_it_waits(self):
         self.stall_writes()
