@@ -21,6 +21,7 @@ from relay.util.scheduler import SLICE_S
 from relay.wire import kinds, websocket
 from relay.wire.binary import encode_stream
 from relay.wire.handshake import Hello, write
+from relay.wire.message import Message
 from relay.wire.names import PatternTable
 
 HELLO = write(kinds.HELLO, Hello(user="publisher"))
@@ -242,6 +243,21 @@ class WampTests(WebSocketTests):
 
     def encode(self, channels):
         return b"".join(self.frame(self.PUBLISH, 1, {}, channel, ["hi"]) for channel in channels)
+
+
+class SlowReceiverTests(SlowFramesCase):
+    def test_fast_path_does_not_gather_a_long_batch_for_receivers_that_python_serves(self):
+        batched_receiver = self.listen("relay").connect()
+        batched_receiver.feed(binary_stream(HELLO, Message(kinds.SUBSCRIBE, "room.0")))
+        self.cost_s = 0
+        deliveries = []
+        self.subscriber.peer.send = lambda *frame: deliveries.append(self.clock.spend(SLICE_S))
+
+        self.listener.connect().feed(binary_stream(HELLO))
+        self.listener.transports[-1].feed(encode_stream(publication("room.0")) * 60)
+        self.assertLess(len(deliveries), 20)
+        self.clock.advance(0)
+        self.assertEqual(len(deliveries), 60)
 
 
 class ReleasedFramesTests(SlowFramesCase):
