@@ -8,3 +8,12 @@ user_budget:                            # so that one user cannot block the othe
   inbox_ttl_s: 7d                       # how long a user's push waits in an inbox before it is deleted
   calls_max: 100                        # unanswered calls to connected services; plugins have a limit of their own
   sessions_max: 50                      # to exempt a service from all this, give it the permission unmetered: ["**"]
+  patterns_max: 64                      # subscriptions with wildcards or groups, in all of a user's sessions together
+
+limits:                                 # for each session, also a service's; a user can take sessions_max times as much
+  subscriptions_max: 300
+  subscription_bytes_max: 256KiB        # their options together, such as the info for presence
+  registrations_max: 200                # procedures
+  routes_max: 500                       # routing keys that those procedures have bound
+  pending_bytes_max: 1MiB               # unanswered calls; if you raise frame_bytes_max, raise this too
+  will_bytes_max: 8KiB

@@ -81,13 +81,24 @@ channels:
   - {{pattern: lobby, history: {{}}}}   # keep recent messages for later subscribers
 """
 
-BUDGET_SECTION: Final = """\
+_BUDGET_OF_VERSION_1: Final = """\
 user_budget:                        # so that one user cannot block the others; API keys and plugins have no budget
   bytes_per_hour_max: 4MiB          # stored in histories, inboxes, queues and retained messages
   names_per_hour_max: 100           # different channels, inboxes and queues that they are stored in
   inbox_ttl_s: 7d                   # how long a user's push waits in an inbox before it is deleted
   calls_max: 100                    # unanswered calls to connected services; plugins have a limit of their own
   sessions_max: 50                  # to exempt a service from all this, give it the permission unmetered: ["**"]
+"""
+
+_BUDGET_AND_LIMITS: Final = """\
+user_budget:                        # so that one user cannot block the others; API keys and plugins have no budget
+  bytes_per_hour_max: 4MiB          # stored in histories, inboxes, queues and retained messages
+  inbox_ttl_s: 7d                   # how long a user's push waits in an inbox before it is deleted
+  patterns_max: 64                  # subscriptions with wildcards or groups, in all of a user's sessions together
+  sessions_max: 50                  # to exempt a service from all this, give it the permission unmetered: ["**"]
+
+limits: {subscriptions_max: 300, subscription_bytes_max: 256KiB, will_bytes_max: 8KiB,    # for each session,
+         registrations_max: 200, routes_max: 500, pending_bytes_max: 1MiB}                # also a service's
 """
 
 _CLUSTER: Final = """\
@@ -192,6 +203,11 @@ def node_sections(node: Node, version: int = 0, files: str = "") -> str:
         stream_port=node.stream_port,
         stream_settings="" if version else f"{_VERBATIM_URIS}\n",
     )
+
+
+def budget_sections(version: int) -> str:
+    """Return the sections that limit one user. The files for earlier versions of the defaults stay as they were."""
+    return _BUDGET_AND_LIMITS if version >= 2 else _BUDGET_OF_VERSION_1
 
 
 def access_sections(secret: str, keys: ApiKeys, read_only_channel: str = "") -> str:

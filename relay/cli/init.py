@@ -90,7 +90,7 @@ def init(file: str, redis_url: str | None, hosts: tuple[str, ...], node_count: i
         generator.access_sections(secret, keys),
     ]
     if version:
-        sections.append(generator.BUDGET_SECTION)
+        sections.append(generator.budget_sections(version))
     if redis is not None:
         sections.append(_redis_sections(path, redis))
     if peers:

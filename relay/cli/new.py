@@ -90,7 +90,7 @@ def _write_configuration(path: Path, version: int, keys: ApiKeys) -> None:
         generator.header(path.name, version),
         generator.node_sections(Node(), version, files="./public"),
         generator.access_sections(init.reference_to(secret_file), keys, read_only_channel="chat"),
-        generator.BUDGET_SECTION,
+        generator.budget_sections(version),
         PLUGIN_SECTION,
     ]
     with path.open("x", encoding="utf-8") as file:

@@ -58,6 +58,10 @@ class Mqtt(Section, frozen=True, kw_only=True):
         Annotated[int, Meta(ge=0, le=U16)], Meta(description="topic aliases that a client may use; 0: none")
     ] = 100
     levels_max: Annotated[Positive, Meta(description="levels of a topic or filter")] = 64
+    packet_items_max: Annotated[
+        int,
+        Meta(ge=0, description="filters and user properties in one packet; more close the connection. 0: no limit"),
+    ] = 0
     procedures: Annotated[
         tuple[Name, ...],
         Meta(

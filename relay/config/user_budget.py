@@ -35,3 +35,7 @@ class UserBudget(Section, frozen=True, kw_only=True):
         Positive, Meta(description="size of those calls' bodies; one call is always allowed, however large")
     ] = 1_048_576
     sessions_max: Annotated[Positive, Meta(description="a user's sessions, connected or not")] = 50
+    patterns_max: Annotated[
+        int,
+        Meta(ge=0, description="pattern and group subscriptions of all of a user's sessions in a process; 0: no limit"),
+    ] = 0

@@ -24,6 +24,19 @@ def count_clients(sessions: Collection[Session], limit: int = 0) -> int:
     return sum(not session.holds_only_wills for session in sessions)
 
 
+def describe_stored_sessions(sessions: Collection[Session], remote_count: int) -> str:
+    """Return what the refusal of a login adds about the user's sessions that outlive their clients, or ""."""
+    stored_count = sum(
+        session.peer is None and session.persistent is not None and not session.holds_only_wills for session in sessions
+    )
+    remedy = "reuse their client IDs, or have an operator end them"
+    if stored_count:
+        return f"; stored sessions without a client take {stored_count} of the places, so {remedy}"
+    if remote_count:
+        return f"; other nodes or workers have {remote_count} of them, and if those are stored sessions, {remedy}"
+    return ""
+
+
 def check_session_count(hub: Hub, realm: Realm) -> None:
     """Raise ``LimitExceeded`` if the realm may not start another session."""
     limit = hub.config.limits.realm_sessions_max

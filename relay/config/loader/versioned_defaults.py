@@ -82,6 +82,12 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
         "handlers.costly_body_bytes_max": 16_384,
         "listeners.*.mqtt.payload_bytes_max": "auto",
         "standby_listeners.*.mqtt.payload_bytes_max": "auto",
+        "listeners.*.mqtt.packet_items_max": 1000,
+        "standby_listeners.*.mqtt.packet_items_max": 1000,
+        "listeners.*.wamp.testaments_max": 10,
+        "standby_listeners.*.wamp.testaments_max": 10,
+        "listeners.*.wamp.testament_bytes_max": 16_384,
+        "standby_listeners.*.wamp.testament_bytes_max": 16_384,
     },
 }
 """A row never turns on an optional section, such as ``cluster``. It applies only if that section is present."""

@@ -15,7 +15,7 @@ from relay.core.budgets.backlogs import BacklogAllowances, paused_outbox
 from relay.core.budgets.calls import OpenCalls
 from relay.core.budgets.refusals import RefusalCounts
 from relay.core.budgets.storage import RECOVERY_S, StorageUsage
-from relay.core.realm_limits import count_clients
+from relay.core.realm_limits import count_clients, describe_stored_sessions
 from relay.util.addresses import client_network
 from relay.util.bounded_table import BoundedTable
 from relay.wire import kinds
@@ -23,7 +23,7 @@ from relay.wire.binary import encode_frame
 from relay.wire.internode import MeteredSender
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from relay.config import ChannelRule
     from relay.core.hub import Hub
@@ -82,11 +82,12 @@ class UserBudgets:
         if owner is None or settings is None:
             return
         local_max = settings.sessions_max - other_sessions
-        if count_clients(self._sessions.get(owner, ()), local_max) >= local_max:
+        sessions = self._sessions.get(owner, ())
+        if count_clients(sessions, local_max) >= local_max:
             self._record_refusal(owner)
             raise errors.LimitExceeded(
                 f"{owner} may have {settings.sessions_max} sessions (user_budget.sessions_max); "
-                "try again when one has ended"
+                f"try again when one has ended{describe_stored_sessions(sessions, other_sessions)}"
             )
 
     def assign(self, session: Session) -> None:
@@ -132,6 +133,19 @@ class UserBudgets:
             self._storage.popitem(last=False)
 
     # --- requests -----------------------------------------------------------------------------------------------------
+
+    def check_pattern_count(self, session: Session, count_patterns: Callable[[Session], int]) -> None:
+        """Raise ``LimitExceeded`` unless the session's user may subscribe to another pattern or group."""
+        settings = self._hub.config.user_budget
+        owner = session.budget_owner
+        if owner is None or settings is None or not settings.patterns_max:
+            return
+        if sum(map(count_patterns, self._sessions.get(owner, ()))) >= settings.patterns_max:
+            self._record_refusal(owner)
+            raise errors.LimitExceeded(
+                f"the sessions of {owner} may together subscribe to {settings.patterns_max} patterns and groups "
+                "(user_budget.patterns_max); unsubscribe from one, or subscribe to channels by name"
+            )
 
     def charge_publication(
         self, session: Session, rule: ChannelRule, request: Message, event: Message, is_will: bool

@@ -31,7 +31,7 @@ from relay.core.channels.presence_grace import away_s_for
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.core.permissions import OWN_NAME
 from relay.core.realm import Realm
-from relay.core.realm_limits import check_session_count, count_clients
+from relay.core.realm_limits import check_session_count, count_clients, describe_stored_sessions
 from relay.core.sessions.bind_notices import BindNotices
 from relay.core.sessions.local_wills import LocalWills
 from relay.core.sessions.persistence import SessionPersistence
@@ -213,8 +213,9 @@ class SessionManager:
                 raise errors.Conflict(f"device {device} of {user} is connected already")
             self.close(same_device, kinds.REPLACED, "the same device connected again")
         elif user and session_count >= sessions_max:
+            stored = describe_stored_sessions(realm.users.get(user, ()), remote_sessions)
             raise errors.LimitExceeded(
-                f"user {user} has {session_count} sessions, the limit (limits.sessions_per_user_max)"
+                f"user {user} has {session_count} sessions, the limit (limits.sessions_per_user_max){stored}"
             )
 
     def server_subscriptions(self, session: Session) -> dict[str, str]:

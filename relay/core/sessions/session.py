@@ -146,6 +146,7 @@ class Session:
         "device",
         "ended",
         "expiry_timer",
+        "extra_prefixes",
         "filters",
         "grants",
         "has_unique_device",
@@ -236,6 +237,8 @@ class Session:
         """The reason for each subscription that the login alone does not admit, or None if there are none."""
         self.registrations: dict[str, Registration] = {}
         self.subscribed_patterns = 0
+        self.extra_prefixes = 0
+        """The prefixes of the subscriptions beyond the first of each. For a WAMP client, each is a pattern."""
         """The number of ``subscriptions`` that are patterns. ``registered_patterns`` counts the same for registrations.
         """
         self.registered_patterns = 0

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from relay.dialects.mqtt.codes import BAD_ALIAS, MALFORMED, PROTOCOL, MqttProtocolError
+from relay.dialects.mqtt.codes import BAD_ALIAS, MALFORMED, PROTOCOL, TOO_LARGE, MqttProtocolError
 
 LENGTH_MAX: Final = 268_435_455
 TEXT_BYTES_MAX: Final = 65_535
@@ -51,14 +51,27 @@ NONE: Final[Properties] = {}
 
 
 class Reader:
-    """Reads fields from ``data[at:end]``. Every method raises ``MqttProtocolError`` for truncated input."""
+    """Reads fields from ``data[at:end]``. Every method raises ``MqttProtocolError`` for truncated input.
 
-    __slots__ = ("at", "data", "end")
+    Args:
+        items_max: The most filters and user properties that the packet may have, or 0 for no limit.
+    """
 
-    def __init__(self, data: bytes, at: int = 0, end: int | None = None) -> None:
+    __slots__ = ("_item_count", "_items_max", "at", "data", "end")
+
+    def __init__(self, data: bytes, at: int = 0, end: int | None = None, items_max: int = 0) -> None:
         self.data = data
         self.at = at
         self.end = len(data) if end is None else end
+        self._items_max = items_max
+        self._item_count = 0
+
+    def count_item(self) -> None:
+        """Count a filter or a user property. A packet is handled in one piece, and has space for 200,000 of them."""
+        self._item_count += 1
+        if 0 < self._items_max < self._item_count:
+            text = f"a packet may have {self._items_max} filters and user properties (mqtt.packet_items_max)"
+            raise MqttProtocolError(TOO_LARGE, text)
 
     def read_bytes(self, size: int) -> bytes:
         """Read ``size`` bytes."""
@@ -121,6 +134,7 @@ class Reader:
 
             value = read(inner)
             if identifier == USER_PROPERTY:
+                self.count_item()
                 values.setdefault(USER_PROPERTY, []).append(value)
             elif identifier in values:
                 raise MqttProtocolError(PROTOCOL, f"property {identifier} is repeated")

@@ -283,6 +283,7 @@ def _read_subscribe(first: int, body: Reader, level: int) -> Subscribe:
     properties = body.properties("S") if level == V5 else NONE
     requests = []
     while body.at < body.end:
+        body.count_item()
         text = _read_filter(body)
         options = body.read_integer(size=1)
         qos = options & 3
@@ -306,6 +307,7 @@ def _read_unsubscribe(first: int, body: Reader, level: int) -> Unsubscribe:
         body.properties("U")
     filters = []
     while body.at < body.end:
+        body.count_item()
         filters.append(_read_filter(body))
     if not filters:
         raise MqttProtocolError(PROTOCOL, "UNSUBSCRIBE without a filter")

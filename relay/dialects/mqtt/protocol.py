@@ -153,7 +153,7 @@ class MqttProtocol(DialectProtocol):
                             self._outbound.acknowledged(first_byte, packet_id)
                             continue
 
-                body = Reader(framer.data, start, end)
+                body = Reader(framer.data, start, end, self._options.packet_items_max)
                 if self.state == WAITING:
                     if first_byte != CONNECT:
                         raise MqttProtocolError(None, "CONNECT expected")

@@ -38,6 +38,12 @@ def subscriptions(client):
         other.start_all(frame("subscribe", f"room.{session}.{number}") for number in range(10))
 
 
+def patterns(client):
+    sessions = [client.open_another() for _ in range(10)]
+    for number, session in enumerate(sessions):
+        session.start_all(frame("subscribe", f"room.{number}.{each}.*") for each in range(10))
+
+
 def calls_to_a_service(client):
     client.start_all([frame("pull", "service.slow", deadline_ms=LONG_MS)] * Limits().pending_pulls_max)
 
@@ -103,6 +109,7 @@ class UserHolding(NamedTuple):
 
 USER_HOLDINGS = (
     UserHolding(subscriptions, "UserBudget.sessions_max", "limits.channels_max"),
+    UserHolding(patterns, "UserBudget.patterns_max", ""),
     UserHolding(calls_to_a_service, "UserBudget.calls_max", "limits.pending_pulls_max"),
     UserHolding(large_calls_to_a_service, "UserBudget.call_bytes_max", "no_provider"),
     UserHolding(pushes_to_a_service, "", "no_provider"),
@@ -115,13 +122,19 @@ USER_HOLDINGS = (
 )
 
 
-def generate_settings(directory):
-    """Run ``relay new``, and return its settings, apart from the ports, paths and keys that the test's nodes have."""
+def generate_settings(directory, ports=()):
+    """Run ``relay new``, and return its settings, apart from the paths and keys that the test's nodes have.
+
+    The listeners are included only if there are ``ports`` for them.
+    """
     result = CliRunner().invoke(new, [str(directory)], catch_exceptions=False)
     assert result.exit_code == 0, result.output
     settings = yaml.safe_load((directory / "relay.yaml").read_text())
-    for section in ("data", "listeners", "api"):
-        del settings[section]
+    del settings["data"], settings["api"]
+    listeners = settings.pop("listeners")
+    if ports:
+        addresses = [{"address": f"tcp:{port}:interface=127.0.0.1"} for port in ports]
+        settings["listeners"] = [listener | address for listener, address in zip(listeners, addresses, strict=True)]
     settings["auth"]["jwt"][0]["secret"] = SECRET
     return settings
 
@@ -136,7 +149,7 @@ class NewSite(Nodes):
             settings["handlers"]["plugins"].append(PLUGIN)
             settings["channels"].append(DURABLE_ROOMS)
             if not has_budget:
-                del settings["user_budget"]
+                del settings["user_budget"], settings["limits"]
             node.config = merged(merged(node.config, settings), LOWERED_LIMITS)
 
     def start(self):
@@ -167,6 +180,7 @@ class NewSite(Nodes):
     def _refusals_of_clients(self, name):
         requests = (
             frame("subscribe", f"room.{name}"),
+            frame("subscribe", f"room.{name}.*"),
             frame("publish", "lobby", "hello"),
             frame("publish", f"room.kept.{name}", "hello"),
             frame("push", "note", "x" * 1000, user="bob", level=1),

@@ -1,6 +1,7 @@
 """What ``user_budget`` charges, to whom, and when it recovers."""
 
 import re
+from functools import partial
 
 import attrs
 from msgspec import structs
@@ -16,6 +17,8 @@ from relay.test.support.fixtures.budgets import BudgetCase, with_budget
 from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.fixtures.queue import QueueCore
 from relay.wire import kinds
+from relay.wire.handshake import SubscribeOptions
+from relay.wire.names import GROUP_PREFIX
 
 BYTES = "user_budget.bytes_per_hour_max"
 NAMES = "user_budget.names_per_hour_max"
@@ -377,3 +380,49 @@ class MigrationTests(RaceTestCase):
         self.patch(tokens, "watch", lambda session: owners.append((session.peer, session.budget_owner)))
         self.ann.migrate_to(2)
         self.assertEqual(owners[0], (None, budgets.BudgetOwner("default", "ann")))
+
+
+class PatternTests(BudgetCase):
+    """Eve's first session has both of her patterns."""
+
+    def setUp(self):
+        self.start(patterns_max=2)
+        self.subscribe(self.eve, "a.*")
+        self.subscribe(self.eve, "b.*")
+        self.second = self.connect("eve")
+
+    def subscribe(self, client, name):
+        return self.request(client, kinds.SUBSCRIBE, name)
+
+    def test_pattern_of_another_session_is_refused(self):
+        self.assertIn("user_budget.patterns_max", self.subscribe(self.second, "a.*"))
+
+    def test_channel_is_not_refused(self):
+        self.assertEqual(self.subscribe(self.second, "a.b"), "")
+
+    def test_subscription_can_be_renewed(self):
+        self.assertEqual(self.subscribe(self.eve, "a.*"), "")
+
+    def test_other_user_is_not_refused(self):
+        self.assertEqual(self.subscribe(self.ann, "a.*"), "")
+
+    def test_service_is_exempt(self):
+        self.assertEqual([self.subscribe(self.service, f"{number}.*") for number in range(3)], [""] * 3)
+
+    def test_group_takes_the_place_of_a_pattern(self):
+        self.request(self.eve, kinds.UNSUBSCRIBE, "a.*")
+        self.assertEqual(self.subscribe(self.second, f"{GROUP_PREFIX}one.a"), "")
+        self.assertIn("user_budget.patterns_max", self.subscribe(self.second, f"{GROUP_PREFIX}two.a"))
+
+    def test_each_prefix_counts_until_it_is_removed(self):
+        channels = self.core.router.channels
+        session = self.ann.connection.session
+        subscribe = partial(channels.subscribe, session, "a.**", SubscribeOptions())
+        for removed_prefix in ("a.y", None, None):
+            subscribe(prefix="a.x")
+            subscribe(prefix="a.y")
+            self.assertRaises(LimitExceeded, subscribe, prefix="a.z")
+            if removed_prefix:
+                channels.revoke(session, "a.**", LimitExceeded("revoked"), removed_prefix)
+            else:
+                channels.leave(session, "a.**")

@@ -3,6 +3,7 @@
 from msgspec import structs
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.config import Config, Limits
 from relay.config.auth import EVERYTHING
 from relay.core.identity import Identity
 from relay.core.permissions import backend_permissions
@@ -10,12 +11,13 @@ from relay.dialects.mqtt import codes as mqtt_codes
 from relay.dialects.wamp.codes import CALL, PUBLISH, PUBLISHED, RESULT
 from relay.test.support.fixtures.budgets import with_budget
 from relay.test.support.fixtures.centrifuge import CentrifugeNode
-from relay.test.support.fixtures.core import Core
+from relay.test.support.fixtures.core import Core, FakeClient
 from relay.test.support.fixtures.fastpath import PUSH, SAFE, FastPathCase
 from relay.test.support.fixtures.mqtt import PUBACK, V5, MqttNode
 from relay.test.support.fixtures.session_store import FakeSessionStore
 from relay.test.support.fixtures.wamp import WampNode
 from relay.wire import kinds
+from relay.wire.handshake import Hello, write
 from relay.wire.message import Message
 
 CONFIG = with_budget(names_per_hour_max=1, calls_max=1, sessions_max=2)
@@ -61,6 +63,24 @@ class MqttTests(SynchronousTestCase):
             self.node.connected(client_id, clean=False, user="eve", password=b"secret").subscribe("news", options=1)
         self.node = MqttNode(disk, core=Core(CONFIG))
         self.assertNotEqual(self.connack_code("three", user="eve", password=b"secret"), 0)
+
+    def refusal_beside_two_sessions(self, config, are_connected):
+        self.node = MqttNode(FakeSessionStore(), core=Core(config))
+        for client_id in ("one", "two"):
+            client = self.node.connected(client_id, clean=False, user="eve", password=b"secret")
+            if not are_connected:
+                client.lose()
+        page = FakeClient(self.node.core)
+        page.connection.receive(write(kinds.HELLO, Hello(user="eve")))
+        return page.goodbye().text
+
+    def test_refusal_names_the_stored_sessions(self):
+        for config in (CONFIG, Config(limits=Limits(sessions_per_user_max=2))):
+            refusal = self.refusal_beside_two_sessions(config, are_connected=False)
+            self.assertIn("stored sessions without a client take 2 of the places", refusal)
+
+    def test_refusal_does_not_call_connected_sessions_stored(self):
+        self.assertNotIn("stored", self.refusal_beside_two_sessions(CONFIG, are_connected=True))
 
     def test_offline_sessions_count_and_can_be_continued(self):
         for client_id in ("one", "two"):
