@@ -154,10 +154,12 @@ class RoomManager:
 
     async def reload(self, realm: str, name: str) -> list[str]:
         """Resume a room that this node holds, or reload a running one. Return the problems, or raise ``RelayError``."""
-        if self.checkpoints is None or (realm, name) not in self.checkpoints.set_aside.held:
+        room = realm, name
+        if self.checkpoints is None or room not in self.checkpoints.set_aside or room in self.host.runners:
             return self.host.reload(realm, name)
-        await shield(self.checkpoints.resume((realm, name)), _log_unexpected_failure)
-        if (realm, name) in self.checkpoints.set_aside:
+        if room in self.checkpoints.set_aside.held:
+            await shield(self.checkpoints.resume(room), _log_unexpected_failure)
+        if room in self.checkpoints.set_aside:
             return ["the room cannot be restored; see the node's problems"]
         return []
 

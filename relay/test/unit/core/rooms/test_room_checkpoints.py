@@ -906,6 +906,10 @@ class UnrestorableRoomTests(SetAsideCase):
     def test_it_is_listed(self):
         self.assertEqual(self.listed(), {ROOM: "unrestorable"})
 
+    def test_reload_says_why_it_cannot_resume(self):
+        reply = self.successResultOf(self.operate(self.home, "room.reload", room=ROOM))
+        self.assertIn("cannot be restored", reply.problems[0])
+
     def test_close_deletes_it(self):
         self.close()
         self.assertEqual(self.stored(), [])
