@@ -187,7 +187,7 @@ class Subscription extends Interest {
       positions.confirmed(this.name, body, reply.body);
       this.table.storePresence(this, reply.body ?? {}, body.presence);
     };
-    const reply = await this.join({ body }, { onReply });
+    const reply = await this.join({ body }, onReply);
     return reply.body ?? {};
   }
 

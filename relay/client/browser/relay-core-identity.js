@@ -1,6 +1,6 @@
 // The session's bound user, token and last will, and the renewal of its token.
 
-import { SessionLost, isSignedOut } from "./relay-core-errors.js";
+import { isSignedOut } from "./relay-core-errors.js";
 import { Interest, InterestTable } from "./relay-core-interests.js";
 import { TIMER_MS_MAX } from "./relay-core-requests.js";
 
@@ -33,7 +33,7 @@ class Setting extends Interest {
       onAccepted(reply);
     };
     try {
-      const reply = await this.withTimeout(this.join(this.fields, { onReply }));
+      const reply = await this.withTimeout(this.join(this.fields, onReply));
       return reply.body;
     } catch (error) {
       this.end();
@@ -56,10 +56,12 @@ class Binding extends Setting {
       sender.handleBind(reply.body?.user);
       sender.finishBind();
     };
-    const onError = (error) => {
-      if (!(error instanceof SessionLost)) sender.finishBind();
-    };
-    return this.join(this.fields, { onReply, onError });
+    return this.join(this.fields, onReply);
+  }
+
+  rejoinFailed(error) {
+    super.rejoinFailed(error);
+    this.client._sender.finishBind();
   }
 }
 
@@ -77,7 +79,7 @@ export class Identity {
     const { client } = this;
     const earlierRequests = [...client.requests.values()];
     return new Binding(this.binding, "", { body }).apply((reply) => {
-      const previousUser = client.user;
+      const previousUser = client._sender.user;
       client._sender.handleBind(reply.body?.user);
       if (client.user === previousUser) return;
       // A new session would repeat these under the new name.
@@ -97,12 +99,12 @@ export class Identity {
 
   /** Puts a token that the node has accepted in the place of the one that it replaces. */
   keepToken(token) {
-    const { options, user } = this.client;
+    const { options } = this.client;
     const binding = this.binding.get("");
     const isBoundByToken = binding?.isActive && binding.fields.body?.token;
     if (isBoundByToken) binding.fields = { body: { token } };
 
-    const isLoginsToken = !isBoundByToken || user === this.loginUser;
+    const isLoginsToken = !isBoundByToken || this.client._sender.login === this.loginUser;
     if (isLoginsToken && options.token && typeof options.token === "string") options.token = token;
   }
 

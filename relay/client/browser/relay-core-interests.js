@@ -31,8 +31,8 @@ export class InterestTable extends Map {
   /** Handles the node's notice that it has ended an interest. */
   revoke(message) {
     const interest = this.get(message.name);
-    // Before the first reply, the notice is about an earlier interest with the same name.
-    if (!interest?.isEstablished) return;
+    // The notice may be about a predecessor. If there is none, it has overtaken a reply that a cluster has delayed.
+    if (!interest || (!interest.isEstablished && this.leaving.has(message.name))) return;
     interest.isActive = false;
     interest.revoked(errorOf(message), message);
   }
@@ -49,11 +49,15 @@ export class Interest {
     this.table = table;
     this.name = name;
     this.fields = fields;
-    this.isEstablished = false; // The node has accepted it in some session.
+    this.acceptedCount = 0; // The number of its joins that the node has accepted, in any session.
     this.isActive = false; // The node has accepted it in this session.
     this.hasEnded = false;
     this.pending = null; // A promise that resolves when the join in flight has its response.
     this.rejoinTimer = undefined;
+  }
+
+  get isEstablished() {
+    return this.acceptedCount > 0;
   }
 
   get isWanted() {
@@ -62,7 +66,9 @@ export class Interest {
 
   /** Joins for the first time, and resolves when the node has accepted that. */
   async establish() {
-    this.table.get(this.name)?.end();
+    const previous = this.table.get(this.name);
+    previous?.end();
+    this.isActive = Boolean(previous?.isActive); // If the node refuses the replacement, it still holds the name.
     this.table.set(this.name, this);
     try {
       await this.withTimeout(this.join());
@@ -73,17 +79,16 @@ export class Interest {
   }
 
   /** Sends a join, and resolves with the reply. */
-  join(fields = this.fields, { onReply, onError } = {}) {
+  join(fields = this.fields, onReply) {
     const request = this.client._request({ kind: this.table.kind, name: this.name, ...fields }, {
       timeoutMs: Infinity,
       isForced: this.isEstablished, // Each interest has only one join in flight.
       survives: () => !this.isEstablished && !this.hasEnded,
       onReply: (reply) => {
-        this.isEstablished = true;
+        this.acceptedCount += 1;
         this.isActive = true;
         onReply?.(reply);
       },
-      onError,
     });
     const finish = () => {
       if (this.pending === pending) this.pending = null;
@@ -127,10 +132,19 @@ export class Interest {
     if (this.table.get(this.name) === this) this.table.delete(this.name);
   }
 
-  /** Returns a promise that settles as `operation` does, or is rejected after `requestTimeoutMs`. */
+  /**
+   * Returns a promise that settles as `operation` does, or is rejected after `requestTimeoutMs`. The operation may be
+   * waiting behind many other joins, so it gets more time for as long as the node keeps accepting those.
+   */
   withTimeout(operation) {
     return new Promise((resolve, reject) => {
-      const timer = startTimeout(this.client.options.requestTimeoutMs, reject);
+      let timer;
+      const wait = () => {
+        const { acceptedCount } = this;
+        const onTimeout = (error) => (acceptedCount === this.acceptedCount ? reject(error) : wait());
+        timer = startTimeout(this.client.options.requestTimeoutMs, onTimeout);
+      };
+      wait();
       operation.then(resolve, reject).then(() => clearTimeout(timer));
     });
   }

@@ -13,8 +13,10 @@ const actsForUser = (frame) => USER_KINDS.has(frame.message.kind);
 export class Sender {
   constructor(client) {
     this.client = client;
-    this.user = ""; // The session's user. Unlike `client.user`, it follows the names that plugins assign.
-    this.owner = null; // {realm, user, login}: whose the unsent messages are, and what `client.user` was then.
+    // `client.user` can stand in for neither of these: a resume sets it to whatever the node has by then.
+    this.login = ""; // The user from the session's first welcome, or from the client's own bind.
+    this.user = ""; // The session's user, which also follows the names that plugins assign.
+    this.owner = null; // {realm, user, login}: whose the unsent messages are.
     this.isHolding = false;
     this.held = [];
     this.inherited = new Set(); // The held frames that act for the user of an earlier session.
@@ -25,7 +27,7 @@ export class Sender {
 
   /** Starts holding frames for a new session, and returns those that were held for the previous one. */
   beginSession() {
-    this.user = this.client.user;
+    this.user = this.login = this.client.user;
     this.isHolding = true;
     this.awaitsBind = false;
     this.isUnsure = false;
@@ -41,8 +43,9 @@ export class Sender {
 
   /** Stops waiting for a plugin, unless the node has promised to report its decision. */
   handleWelcome() {
-    if (!this.client.welcome.features?.includes("await_bind")) this.awaitsPlugin = false;
-    this.update();
+    const { features, user } = this.client.welcome;
+    if (this.awaitsPlugin && !features?.includes("await_bind")) this.handleNotice({ user, final: true });
+    else this.update();
   }
 
   /** Holds a frame if it must wait, and returns whether it does. Later frames wait too, to keep their order. */
@@ -57,8 +60,8 @@ export class Sender {
   /** Handles the reply to the client's own bind. */
   handleBind(user) {
     this.client.welcome.user = user;
-    this.user = this.client.user;
-    this.update();
+    this.login = this.client.user;
+    this.handleNotice({ user: this.login });
   }
 
   finishBind() {
@@ -66,11 +69,11 @@ export class Sender {
     this.update();
   }
 
-  /** Handles the node's notice of the name that its plugins have given to the session. */
+  /** Handles the node's report of the session's user. Unless that is `final`, a plugin may still change it. */
   handleNotice({ user = "", final, unsure = false }) {
     this.user = user;
     this.isUnsure = unsure;
-    if (final || user === this.owner.user) this.awaitsPlugin = false;
+    if (final || user === this.owner?.user) this.awaitsPlugin = false;
     this.update();
   }
 
@@ -79,7 +82,7 @@ export class Sender {
     const { client } = this;
     if (this.awaitsBind || this.awaitsPlugin || client.state === "closed") return;
     const foreign = this.isHolding ? this.findForeignFrames() : null;
-    this.owner = { realm: client.welcome.realm, user: this.user, login: client.user };
+    this.owner = { realm: client.welcome.realm, user: this.user, login: this.login };
     this.isHolding = false;
     this.inherited = new Set();
 
@@ -97,7 +100,7 @@ export class Sender {
     if (!owner) return null;
     const isSameRealm = owner.realm === client.welcome.realm;
     if (isSameRealm && owner.user === this.user) return null;
-    if (!isSameRealm || owner.login !== client.user) return new Set(this.held.filter(actsForUser));
+    if (!isSameRealm || owner.login !== this.login) return new Set(this.held.filter(actsForUser));
 
     // Only a plugin's name differs. What the program has sent since the welcome may be its call to log in again.
     const isNameless = !this.user && !this.isUnsure;

@@ -140,12 +140,6 @@ class Attempt {
   async reportIfDue() {
     const { client, options, generation } = this.consumer;
     if (this.delivery.settled || client.state === "closed") return;
-    // In a new session, the job may have gone to this consumer's successor, whose progress a report would replace.
-    const successor = this.consumer.hasEnded && this.consumer.table.get(this.delivery.queue);
-    if (successor && successor.held.has(this.delivery.offset)) {
-      if (options.cancellable) this.interrupt("lease lost");
-      return;
-    }
     const needsRepeating = (this.progress || options.cancellable) && performance.now() - this.reportedAt >= REPORT_MS;
     const isDue = this.progress !== this.reportedProgress || needsRepeating;
     // A server without the feature "jobs" would take any report for a renewal.
@@ -167,9 +161,11 @@ class Attempt {
     const generation = delivery._generation;
     this.reportedProgress = this.progress;
     this.reportedAt = performance.now();
-    const body = { progress: this.progress && JSON.parse(this.progress) };
-    if (!consumer.mayRenew(delivery)) body.extend = false;
-    if (consumer.options.cancellable && generation !== consumer.generation) body.locate = true;
+    // Until a new session has got this job again, the offset may be that of another job, or of another attempt.
+    const isInNewSession = generation !== consumer.generation;
+    const body = isInNewSession ? {} : { progress: this.progress && JSON.parse(this.progress) };
+    if (isInNewSession || !consumer.mayRenew(delivery)) body.extend = false;
+    if (isInNewSession && consumer.options.cancellable) body.locate = true;
     const reply = await consumer.client._request({ kind: "renew", name: delivery.queue, offset: delivery.offset, body });
     if (!consumer.options.cancellable || delivery.settled || this.hasEnded) return;
 

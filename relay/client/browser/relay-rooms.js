@@ -137,7 +137,12 @@ class Joined {
     const number = this._requestCount++;
     const madeAt = performance.now();
     let session;
-    const send = (options) => {
+    const send = async (options) => {
+      // The request names only the room, so it would be made from the newer seat.
+      if (procedure === "$room.ask" && this.reason && (this._owner.joined.get(this.name) ?? this) !== this) {
+        const text = `this membership in ${this.name} has ended (${this.reason}); use the newer one`;
+        throw new RequestError(text, NOT_FOUND, false, "not_done");
+      }
       session = client.session;
       return client.call(procedure, request, options);
     };

@@ -1,6 +1,7 @@
 // node interests.mjs MODULES WS_URL: joins, leaves and closing at awkward moments. Prints "ok", or the checks that fail.
 
 import assert from "node:assert/strict";
+import { mock } from "node:test";
 import { once, reset, runChecks, sentBy, until } from "./module_tools.mjs";
 
 const [modules, url] = process.argv.slice(2);
@@ -12,6 +13,11 @@ function ignore() {}
 /** Makes the connection lose whatever the client sends. */
 function mute(client) {
   client.socket.send = ignore;
+}
+
+function loseRepliesToPublications({ socket }) {
+  const { onmessage } = socket;
+  socket.onmessage = (event) => JSON.parse(event.data).offset || onmessage(event);
 }
 
 async function resume(client) {
@@ -101,11 +107,83 @@ const checks = {
   },
 
   async "a publication is not repeated under the name of a later bind"(ann) {
-    const { onmessage } = ann.socket;
-    ann.socket.onmessage = (event) => JSON.parse(event.data).offset || onmessage(event);
+    loseRepliesToPublications(ann);
     const failure = assert.rejects(ann.publish("kept.renamed", 1, { idempotencyKey: "a" }), { outcome: "unknown" });
     await ann.bind({});
     await Promise.all([failure, reset(ann)]);
+  },
+
+  async "a publication is not repeated under the name of a bind that a resume confirms"(ann, bob) {
+    ann.socket.onmessage = null;
+    const failure = assert.rejects(ann.publish("kept.resumed", 1, { idempotencyKey: "a" }), { outcome: "unknown" });
+    const bound = ann.bind({});
+    await bob.subscribe("resumed", () => ann.socket.close());
+    await Promise.all([ann.publish("resumed", 1, { ack: false }), once(ann, "away")]);
+    ann.addEventListener("resumed", () => loseRepliesToPublications(ann));
+    await bound;
+    await Promise.all([failure, reset(ann)]);
+  },
+
+  async "messages do not wait for a bind that cannot be repeated"(ann) {
+    await ann.bind({});
+    const kinds = [];
+    ann.addEventListener("trouble", ({ detail }) => kinds.push(detail.message.kind));
+    ann.options.trace = () => assert.fail("no tracer");
+    await reset(ann);
+    ann.options.trace = undefined;
+    await until("both problems are reported", () => kinds.length === 2);
+    assert.deepEqual(kinds, ["bind", "welcome"]);
+    await ann.publish("unbound", 1);
+  },
+
+  async "changes that wait for their turn do not time out while the node answers"(ann) {
+    const subscription = await ann.subscribe("busy");
+    ann.options.requestTimeoutMs = 1000;
+    clearTimeout(ann.heartbeat); // The mock cannot clear a real timer.
+    mock.timers.enable({ apis: ["setTimeout"] });
+    ann.onframe = (direction) => direction === "in" && mock.timers.tick(500);
+    const changes = Array.from({ length: 10 }, (_, number) => subscription.setInfo(number));
+    await Promise.all(changes).finally(() => {
+      ann.onframe = null;
+      mock.timers.reset();
+    });
+  },
+
+  async "a revocation that overtakes the reply ends a registration, unless it is for a predecessor"(ann, bob) {
+    const ended = [];
+    const registerAndRevoke = (name) => {
+      const registered = ann.register(name, () => name, { onEnd: () => ended.push(name) });
+      ann.socket.onmessage({ data: JSON.stringify({ kind: "unregister", name, error: ErrorCode.DENIED }) });
+      return registered;
+    };
+    const old = await ann.register("successor", ignore);
+    await Promise.all([old.unregister(), registerAndRevoke("successor"), registerAndRevoke("overtaken")]);
+    assert.deepEqual(ended, ["overtaken"]);
+    assert.equal(await bob.call("successor"), "successor");
+  },
+
+  async "a consumer whose replacement is refused does not stay on the node"(ann, bob) {
+    await new Queues(ann).consume("reloaded", ignore);
+    await assert.rejects(new Queues(ann).consume("reloaded", ignore, { credits: -1 }), { outcome: "not_done" });
+    await roundTrip(ann);
+    assert.deepEqual(await countHolders(bob, "reloaded"), [0, 0, 0]);
+  },
+
+  async "a lost session's job neither reports progress nor extends a lease in the next"(ann) {
+    const queues = new Queues(ann);
+    let job;
+    const work = (delivery) => {
+      job = delivery;
+      return once(ann, "closed");
+    };
+    await queues.consume("reported", work, { track: true });
+    await queues.enqueue("reported", 1, { track: true });
+    await until("the job arrives", () => job);
+    await reset(ann); // The lost session still holds the job.
+    const frames = sentBy(ann);
+    job.progress(1);
+    await until("the report is sent", () => frames.length);
+    assert.deepEqual(frames[0].body, { extend: false });
   },
 
   async "a subscription before the first welcome gets its history"(ann) {

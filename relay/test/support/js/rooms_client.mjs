@@ -124,6 +124,14 @@ test("a move after the end of the membership says why it fails", async () => {
   await assert.rejects(room.ask("move", 1), { code: NOT_FOUND, message: /has ended \(closed\)/ });
 });
 
+test("a move of an ended membership is not made from a newer seat", async (context) => {
+  const { rooms, room } = await joinRoom();
+  await room.leave();
+  const newer = await rooms.join("game.a");
+  context.after(() => newer.leave());
+  await assert.rejects(room.ask("move", 1), { code: NOT_FOUND, message: /use the newer one/ });
+});
+
 test("a move that may have reached the room is not repeated", async () => {
   for (const error of [{ code: 44, outcome: "unknown" }, { code: NOT_FOUND, message: "no such card" }]) {
     const { client, room, received } = await joinBeforeNewSession();
