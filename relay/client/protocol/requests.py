@@ -237,6 +237,10 @@ class Requests:
         """Return whether a request of this kind is waiting for its response."""
         return any(request.outgoing.message.kind == kind for request in self._pending.values())
 
+    def list_pending(self, *frame_kinds: int) -> list[Request]:
+        """Return the requests of these kinds that are waiting for their responses."""
+        return [request for request in self._pending.values() if request.outgoing.message.kind in frame_kinds]
+
     def replied(self, message: Message, now: float) -> None:
         """Handle a reply or error frame that has a ``seq``."""
         request = self._pending.get(message.seq)

@@ -79,9 +79,14 @@ class SessionRestorer:
 
     def bind(self, options: handshake.BindOptions, waiter: Any, now: float) -> None:
         """Bind the session to another user, or unbind it."""
+        earlier_requests = self._requests.list_pending(kinds.PUBLISH, kinds.PUSH)
 
         def on_response(result: Message | RelayError, now: float) -> None:
             if isinstance(result, Message):
+                assert self._sender is not None
+                if handshake.read(result, _BindReply).user != self._sender.user:
+                    for request in earlier_requests:
+                        request.fate = "fail"  # A new session would repeat it under the new name.
                 self._bind_options = options
                 self._record_bind(result)
                 self._effects.append(Resolve(waiter, result))

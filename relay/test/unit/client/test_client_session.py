@@ -516,6 +516,16 @@ class BindTests(unittest.TestCase):
         bench.reconnect()
         self.assertEqual(handshake.read(bench.last(kinds.BIND), handshake.BindOptions).token, "second")
 
+    def test_a_publication_is_not_repeated_under_the_name_of_a_later_bind(self) -> None:
+        bench = ClientHarness().start()
+        bench.core.requests.ask(Message(kinds.PUBLISH, "c"), "published", bench.now, fate="again")
+        bench.core.bind(handshake.BindOptions(user="carol"), "bound", bench.now)
+        bench.reply(bench.last(kinds.BIND), {"user": "carol"})
+        bench.lose()
+        bench.reconnect()
+        bench.reply(bench.last(kinds.BIND), {"user": "carol"})
+        self.assertEqual(bench.sent_kinds(), ["hello", "bind"])
+
     def test_a_new_session_is_bound_again_first(self) -> None:
         bench = ClientHarness().start()
         bench.core.bind(handshake.BindOptions(user="ann"), "w", bench.now)
