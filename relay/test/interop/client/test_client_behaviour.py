@@ -139,6 +139,91 @@ class IdentityTests(SynchronousTestCase):
         self.assertEqual(senders, {"carol"})
 
 
+class AssignedUserTests(SynchronousTestCase):
+    """A plugin names a guest's first session ``ann``. That session is lost while the value 1 is unsent."""
+
+    async def assign(self, app, user):
+        await app.observer.call("naming.assign", {"device": app.name, "user": user})
+
+    async def log_in(self, app):
+        await self.assign(app, "ann")
+        await app.connect(token=sign(""))
+        await app.run("subscribe", name=app.name)
+
+    async def hold_hook(self, app, wait_s=3600):
+        await app.observer.call("naming.limit_wait", wait_s)
+        await app.observer.call("naming.hold", app.name)
+
+    async def return_as(self, app, user):
+        await app.go_offline()
+        await app.run("publish", name=app.name, value=1, no_ack=True)
+        await app.end_session()
+        await self.assign(app, user)
+        app.go_online()
+        await app.until(lambda: app.events["connected"][-1])
+        await app.run("publish", name=app.name, value=2, no_ack=True)
+
+    async def assert_published(self, app, user, values):
+        await app.run("publish", name=app.name, value=3)
+        self.assertEqual(await app.published(), [(user, value) for value in values])
+        is_discarded = 1 not in values
+        await app.until(lambda: (errors.Unauthenticated.code in app.events["notice"]) == is_discarded)
+
+    @in_clients(*ALL, variants=("ann", "bob", ""))
+    async def test_only_the_same_user_or_nobody_sends_the_message(self, app, user):
+        await self.log_in(app)
+        await app.go_offline()
+        app.go_online()  # The welcome of a resumed session has the assigned name, which must not count as the login.
+        await self.return_as(app, user)
+        await self.assert_published(app, user, [2, 3] if user == "bob" else [1, 2, 3])
+
+    @in_clients(*ALL, variants=("ann", "bob"))
+    async def test_messages_wait_for_a_slow_hook(self, app, user):
+        await self.log_in(app)
+        await self.hold_hook(app)
+        await self.return_as(app, user)
+        await app.observer.call("naming.release", app.name)
+        await self.assert_published(app, user, [2, 3] if user == "bob" else [1, 2, 3])
+
+    @in_clients(*ALL)
+    async def test_message_is_discarded_if_the_hook_takes_too_long(self, app):
+        await self.log_in(app)
+        await self.hold_hook(app, wait_s=0.1)
+        await self.return_as(app, "ann")
+        await self.assert_published(app, "", [2, 3])
+
+    @in_clients("python", "javascript")
+    async def test_client_that_binds_does_not_wait_for_the_hook(self, app):
+        await self.log_in(app)
+        await app.run("bind", value=sign("carol"))
+        await self.hold_hook(app)
+        await self.return_as(app, "")
+        await self.assert_published(app, "carol", [1, 2, 3])
+
+
+class RefreshTests(SynchronousTestCase):
+    async def assert_next_session_uses_refreshed_token(self, app, user):
+        await app.run("refresh", value=sign(user, jti="refreshed"))
+        await app.go_offline()
+        await app.end_session()
+        app.go_online()
+        await app.run("publish", name=app.name, value=1)
+        reply = await app.observer.call("$admin.session.show", {"session": await app.run("session")})
+        session = reply.value["session"]
+        self.assertEqual((session["user"], session["token"]), (user, "refreshed"))
+
+    @in_clients(*ALL)
+    async def test_token_replaces_that_of_the_login(self, app):
+        await app.connect(token=sign(app.name))
+        await self.assert_next_session_uses_refreshed_token(app, app.name)
+
+    @in_clients("python", "javascript")
+    async def test_token_replaces_that_of_a_bind(self, app):
+        await app.connect(token=sign(app.name))
+        await app.run("bind", value=sign("carol"))
+        await self.assert_next_session_uses_refreshed_token(app, "carol")
+
+
 class ConsumerTests(SynchronousTestCase):
     @in_clients(*ALL, variants=("close", "stop"))
     async def test_jobs_in_flight_return_uncounted(self, app, command):

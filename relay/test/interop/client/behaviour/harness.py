@@ -28,13 +28,13 @@ ACTIONS = ("publish", "subscribe", "presence", "call", "register", "push", "cons
 
 @functools.cache
 def node():
-    issuer = {"algorithms": ["HS256"], "secret": SECRET, "leeway_s": 0}
+    issuer = {"algorithms": ["HS256"], "secret": SECRET, "leeway_s": 0, "guest_permissions": {"publish": ["**"]}}
     process = NodeProcess(
         {
             "auth": {"jwt": [issuer], "expiry_warning_s": 3},
             "channels": [{"pattern": "**", "history": {}}],
             "queues": [{"pattern": "**", "deliveries_max": 1}],
-            "handlers": {"plugins": [f"{__package__}.plugin:Plugin"]},
+            "handlers": {"plugins": [f"{__package__}.plugin:Plugin", f"{__package__}.naming:Plugin"]},
         }
     )
     atexit.register(process.close)
@@ -56,7 +56,8 @@ def unique_name():
 
 
 async def connect_observer():
-    return await connect(node().tcp, token=sign("observer"))
+    permissions = {action: ["**"] for action in ACTIONS} | {"call": ["**", "$admin.**"]}
+    return await connect(node().tcp, token=sign("observer", permissions=permissions))
 
 
 class TokenEndpoint:
@@ -152,9 +153,11 @@ class Application:
             raise errors.from_wire(error.get("code", 1), error["text"], temporary=False, outcome=error.get("outcome"))
         return response.get("result")
 
-    def connect(self, timeout_ms=CONNECT_TIMEOUT_MS):
+    def connect(self, timeout_ms=CONNECT_TIMEOUT_MS, token=None):
+        """Log in with ``token``, or by default with those of the endpoint."""
+        login = {"token_url": self.login.url} if token is None else {"token": token}
         url = f"ws://127.0.0.1:{self.network.port}/ws"
-        return self.run("connect", url=url, token_url=self.login.url, timeout_ms=timeout_ms)
+        return self.run("connect", url=url, device=self.name, timeout_ms=timeout_ms, **login)
 
     def subscribe_with_tokens(self):
         return self.run("subscribe", name=self.name, token_url=self.channel_tokens.url)
@@ -172,6 +175,10 @@ class Application:
         for link in list(self.network.links):
             link.reset()
         await self.until(lambda: not self.events["connected"][-1])
+
+    async def end_session(self):
+        """End the session on the node, as the end of its resume window would."""
+        await self.observer.call("$admin.session.end", {"device": self.name})
 
     def go_online(self):
         self.network.down = False
