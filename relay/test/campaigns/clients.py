@@ -72,7 +72,7 @@ async def run(options):
     ) as search:
         failures = await search.run(create_cases(options))
         for client in options.clients:
-            counts = (f"{search.verdicts[client, verdict]} {verdict}" for verdict in ("passed", "failed", "void"))
+            counts = (f"{search.verdicts[client, verdict]} {verdict}" for verdict in ("passed", "failed"))
             print(f"{client}: {', '.join(counts)}")
 
         examples = summarize(failures)

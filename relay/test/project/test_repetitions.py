@@ -6,7 +6,6 @@ Each test warms up, counts the process's objects, repeats its work, lets everyth
 import asyncio
 import gc
 import logging
-import re
 import time
 from functools import partial
 
@@ -23,10 +22,10 @@ from relay.node.in_process.component_callbacks import LIFECYCLE_METHODS
 from relay.node.in_process.components import RESTART_S, ComponentService
 from relay.node.singletons.service import SingletonService
 from relay.test.support import entry_points
+from relay.test.support.client_operations import find_in_python
 from relay.test.support.entry_points import Behaviour, EntryPointCase
 from relay.test.support.fixtures.in_process import InProcessCase, ThreadedLoopClock
 from relay.test.support.fixtures.tunnel import WAIT_S, TunnelNode
-from relay.test.support.paths import ROOT
 from relay.test.support.repetitions import operations, sockets
 from relay.test.support.repetitions.census import Census
 from relay.test.support.repetitions.exemptions import BOUNDED_CACHES, is_exempt
@@ -282,18 +281,9 @@ class SocketTests(RepetitionMixin, SynchronousTestCase):
         self.assertEqual([cycle for cycle in in_node if not is_exempt(cycle)], [])
 
 
-def documented_methods():
-    """Yield the client's public methods. Their reference page is generated from the code."""
-    page = (ROOT / "docs/reference/python-client.md").read_text("utf-8")
-    for section in re.split(r"^### `", page, flags=re.MULTILINE)[1:]:
-        cls = section.partition("`")[0].rpartition(".")[2]
-        for name in re.findall(r"^(?:#### `\w+\.|- `(?:async )?(?=\w+\())(\w+)", section, re.MULTILINE):
-            yield f"{cls}.{name}"
-
-
 class CompletenessTests(SynchronousTestCase):
     def test_every_documented_operation_is_repeated(self):
-        methods = set(documented_methods())
+        methods = set(find_in_python())
         self.assertLessEqual({"Client.publish", "Subscription.confirmed"}, methods)
         self.assertEqual(sorted(methods - operations.COVERED), [], "add them to relay/test/support/repetitions")
 

@@ -86,6 +86,9 @@ func describe(err error) object {
 	if !errors.As(err, &failed) {
 		errors.As(err, &failed.Code)
 	}
+	if err == relay.ErrClosed {
+		failed.Code = relay.ErrConnectionClosed
+	}
 	outcome := "unknown"
 	if failed.NotDone {
 		outcome = "not_done"

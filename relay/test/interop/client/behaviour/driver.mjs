@@ -5,6 +5,7 @@ import { createInterface } from "node:readline";
 const [modules] = process.argv.slice(2);
 const { Client, RelayError, SignedOut } = await import(`${modules}/relay.js`);
 const { Queues } = await import(`${modules}/relay-queues.js`);
+const { Rooms } = await import(`${modules}/relay-rooms.js`);
 
 const write = (line) => console.log(JSON.stringify(line));
 process.on("unhandledRejection", (error) => write({ unhandled: String(error?.stack ?? error) }));
@@ -52,11 +53,12 @@ async function fail(client, failure) {
   }
 }
 
-/** One client, with its subscriptions, registrations and consumers by handle. Handle 0 is the latest of each. */
+/** One client, and what it has joined, by handle. Handle 0 is the latest subscription or consumer. */
 class Application {
   subscriptions = {};
   registrations = {};
   consumers = {};
+  seats = {};
   calls = {};
   questions = [];
 
@@ -102,6 +104,7 @@ class Application {
       token: this.tokenOf(request),
       device: request.device,
       connectTimeoutMs: request.timeout_ms,
+      attemptTimeoutMs: request.keep_trying && request.timeout_ms,
       requestTimeoutMs: request.request_timeout_ms,
       heartbeatMs: request.heartbeat_ms,
       backoffMaxMs: 300,
@@ -203,12 +206,22 @@ class Application {
   async consume({ id, name, waits }) {
     const work = async (job) => JOB_ENDINGS[await this.ask(id, "job", job.value)](job);
     const handler = waits ? work : (job) => this.emit(id, "job", job.value);
-    this.consumers[id] = this.consumers[0] = await this.queues.consume(name, handler);
     this.reportDenial({ id, name }, ["consume", "unconsume"]);
+    this.consumers[id] = this.consumers[0] = await this.queues.consume(name, handler);
   }
 
   stop({ handle = 0 }) {
     return this.consumers[handle].stop();
+  }
+
+  async join_room({ id, name, method, value }) {
+    this.rooms ??= new Rooms(this.client);
+    const options = { info: value, onLeft: (reason) => this.emit(id, "ended", reason) };
+    this.seats[id] = await this.rooms[method === "join_or_create" ? "joinOrCreate" : method](name, options);
+  }
+
+  leave_room({ handle }) {
+    return this.seats[handle].leave();
   }
 
   close({ value }) {

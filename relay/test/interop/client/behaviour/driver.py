@@ -76,7 +76,7 @@ class TwistedLoop:
 
 
 class Application:
-    """One client, with its subscriptions, registrations and consumers by handle. Handle 0 is the latest of each."""
+    """One client, and what it has joined, by handle. Handle 0 is the latest subscription or consumer."""
 
     def __init__(self, name):
         self.name = name
@@ -84,6 +84,7 @@ class Application:
         self.subscriptions = {}
         self.registrations = {}
         self.consumers = {}
+        self.rooms = {}
         self.tasks = {}
         self.questions = {}
         self.question_numbers = itertools.count(1)
@@ -304,6 +305,14 @@ class Command:
 
     async def stop(self, handle=0):
         await self.app.consumers[handle].stop()
+
+    async def join_room(self, name, method, value):
+        """Take a seat with a method of ``client.rooms`` and the info ``value``. Emits ``ended``. Go has no rooms."""
+        join = getattr(self.client.rooms, method)
+        self.app.rooms[self.number] = await join(name, info=value, on_left=partial(self.emit, "ended"))
+
+    async def leave_room(self, handle):
+        await self.app.rooms[handle].leave()
 
     async def close(self, value=""):
         """Close the client. ``value`` can be ``release``, or ``drain``, which makes a difference only in Go."""

@@ -29,23 +29,14 @@ class Examination:
         self._began_at = player.program.tick()
 
     async def find_problems(self):
-        """Return the details of each kind of problem, or None if the sequence proves nothing."""
+        """Return the details of each kind of problem."""
         problems = await self._compare_with_node()
         program = self._program
         if program.is_closed and not program.sent("close") and not program.connection.is_aborted:
-            if self._has_got_expired_token():
-                return None
             return {"the client closes by itself": (program.connection, program.connection.values("closed"))}
         for promise in PROMISES:
             problems.update(promise(self._player))
         return problems
-
-    def _has_got_expired_token(self):
-        """Return whether the login's last token expired before it was used, which closes a client by design."""
-        questions = [event for event in self._program.connection.events if event.kind == "token"]
-        if not questions or questions[-1] not in self._player.issuer.short_tokens:
-            return False
-        return not any(event.tick > questions[-1].answered_at for event in self._program.events("session"))
 
     async def _compare_with_node(self):
         # 1. Handlers are still running, so the node must still have their jobs, and no calls but theirs.
@@ -117,11 +108,11 @@ class Examination:
             yield f"{pending[0].op} never settles", pending
             return
 
-        workers = await self._deployment.list_queue("workers", self._queue) if program.sent("consume") else []
+        is_consuming = program.sent("consume") and await self._deployment.is_consuming(self._session, self._queue)
         on_node = {
             "subscribe": set(shown["channels"]),
             "provide": set(shown["procedures"]),
-            "consume": {self._queue for worker in workers if worker["worker"] == self._session},
+            "consume": {self._queue} if is_consuming else set(),
         }
         for op, names in on_node.items():
             wanted = {handle.name for handle in program.held(op)}
@@ -134,8 +125,20 @@ class Examination:
 
         for difference in self._compare_identity(shown["session"]):
             yield difference
-        async for difference in self._compare_info():
-            yield difference
+        for compare in (self._compare_info, self._compare_seats):
+            async for difference in compare():
+                yield difference
+
+    async def _compare_seats(self):
+        joins = self._program.sent("join_room")
+        if not joins:
+            return
+        present = set(await self._deployment.list_players(joins[0].name))
+        wanted = {join.value for join in self._program.held("join_room")}
+        if present - wanted:
+            yield "only the node holds: join_room", present - wanted
+        if wanted - present:
+            yield "only the program holds: join_room", wanted - present
 
     def _describe_end(self, op, names):
         """Say how the program gave up a name, which tells the causes of stray holdings apart."""
@@ -169,10 +172,14 @@ class Examination:
         program = self._program
         channel = f"{self._player.name}.log"
         possible = set()
-        for handle in program.held("subscribe"):
-            if handle.name == channel:
-                changes = [each for each in program.sent("set_info") if each.arguments["handle"] == handle.tick]
-                possible |= program.possible_values([handle, *changes])
+        handles = [handle for handle in program.held("subscribe") if handle.name == channel]
+        if handles and program.language in ("asyncio", "twisted"):
+            # Python sends nothing when one of several listeners leaves, so that listener's info remains.
+            others = [each for each in program.sent("subscribe") if each.name == channel and each not in handles]
+            handles += [each for each in others if each.left_at > handles[0].tick]
+        for handle in handles:
+            changes = [each for each in program.sent("set_info") if each.arguments["handle"] == handle.tick]
+            possible |= program.possible_values([handle, *changes])
         if possible:
             for member in await self._deployment.members(channel):
                 if member.session == self._session and member.info not in possible:

@@ -2,11 +2,13 @@
 
 import asyncio
 import contextlib
+import shutil
 from collections import defaultdict
 
 from relay import errors
 from relay.client import ClientOptions, connect
 from relay.test.interop.client.behaviour.harness import ACTIONS, SECRET, sign
+from relay.test.interop.client.model import table
 from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess, twistd_command
 
@@ -19,6 +21,7 @@ SETTINGS = {
     "timing": {"resume_window_s": FOREVER_S, "handshake_timeout_s": 120},
     "history": {"reads_per_session_max": 1000, "idempotency_window_s": FOREVER_S},
     "channels": [{"pattern": "round_trip"}, {"pattern": "**", "history": {"kind": "durable"}}],
+    "rooms": {"classes": ["table:Table"], "nodes_timeout_s": 30, "lost_s": 60},
     "queues": [{"pattern": "**", "backoff_s_min": 0, "deliveries_max": 1000, "idempotency_s": FOREVER_S}],
 }
 
@@ -44,8 +47,9 @@ class Deployment:
             self.nodes = [NodeProcess(SETTINGS)]
         else:
             self.nodes = list(ClusterProcesses(node_count, **SETTINGS).nodes.values())
-        if python is not None:
-            for node in self.nodes:
+        for node in self.nodes:
+            shutil.copy(table.__file__, node.folder)
+            if python is not None:
                 node.inside = lambda _, node=node: twistd_command(node.file, python)
         self.replies = defaultdict(asyncio.Event)
 
@@ -104,6 +108,26 @@ class Deployment:
     async def members(self, channel):
         presence = await retried(lambda: self.observer.presence(channel))
         return presence.members
+
+    async def list_players(self, room):
+        """Return the ``info`` of a room's connected players."""
+        try:
+            reply = await self.operate("room.call", room=room, method="list_present")
+        except errors.NotFound:
+            return []
+        return reply["result"]
+
+    async def close_room(self, room):
+        with contextlib.suppress(errors.NotFound):
+            await self.operate("room.close", room=room)
+
+    async def is_consuming(self, session, queue):
+        workers = [each for each in await self.list_queue("workers", queue) if each["worker"] == session]
+        if not workers or not workers[0]["running"]:
+            return bool(workers)
+        # A consumer that has stopped is listed until its jobs end, but no longer counted.
+        info = await retried(lambda: self.observer.queue(queue, "info"))
+        return info["consumers"] > 0
 
     async def list_queue(self, subject, queue):
         """Return a queue's ``jobs`` or ``workers``."""

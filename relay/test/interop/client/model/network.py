@@ -52,6 +52,10 @@ class Network(Balancer):
         link.to_near.allow(self._allowance)
         return link
 
+    async def stop(self):
+        self.down = True  # A connection that is accepted at the last moment would otherwise hang in ``dial``.
+        await super().stop()
+
     def cut(self, tells_node=True):
         """Reset the connections, which loses what they hold. New ones hang."""
         self.is_healthy = False

@@ -1,4 +1,4 @@
-"""Performs the steps of one sequence. Each method after ``take_step`` is a step, and ``steps`` has the notation."""
+"""Performs the steps of one sequence. Each public method after ``take_step`` is a step."""
 
 import asyncio
 import time
@@ -33,10 +33,11 @@ class IncomingCall:
 
 
 class Player:
-    """One sequence in one client. All of its names begin with ``name``, which is also its device.
+    """One sequence in one client. All of its names contain ``name``, which is also its device.
 
     Attributes:
         taken: When each kind of step was first taken, by its word without ``&``.
+        performed: The words of the steps that have sent the driver a command.
         fed: The values that the observer has published, by channel.
         jobs: The offsets of the jobs that the observer has stored, by value.
         told_of_close: The sessions that the client could reach when the program closed it.
@@ -47,9 +48,10 @@ class Player:
         self.name = name
         self.sequence = sequence
         self.program = Program(driver, name, self._on_question)
-        self.issuer = Issuer(self.program, "short-tokens" in sequence)
         self.network = Network(node.web for node in deployment.nodes)
+        self.issuer = Issuer(self.program, self.network, "short-tokens" in sequence)
         self.taken = {}
+        self.performed = {"connect"}
         self.fed = defaultdict(list)
         self.jobs = {}
         self.incoming_calls = []
@@ -92,6 +94,8 @@ class Player:
         await self._ping()
         await self.network.stop()
         await self.deployment.operate("session.end", device=self.name)
+        if self.program.sent("join_room"):
+            await self.deployment.close_room(f"table.{self.name}")
         self.program.detach()
 
     async def list_sessions(self, **filters):
@@ -117,7 +121,12 @@ class Player:
             heartbeat_ms=HASTY_MS if "watchful" in self.sequence else 0,
             **options,
         )
-        await (self._wait_for_held_welcome() if "early" in self.sequence else self.recover())
+        if "early" in self.sequence:
+            await self._wait_for_held_welcome()
+            return
+        await self.recover()
+        if self.issuer.is_short_lived and login is None:
+            await self.demand_token()  # The first token is a lasting one.
 
     def _on_question(self, question):
         if question.kind == "token":
@@ -183,16 +192,21 @@ class Player:
 
     async def take_step(self, word):
         name, arguments, waits = steps.parse(word)
+        began_at = self.program.tick()
         self.program.transcript.append((word, f"(at {time.time() % 1000:.2f})"))
-        self.taken.setdefault(word.removesuffix("&"), self.program.tick())
-        step = getattr(self, name)
-        if name not in steps.OPERATION_NAMES:
-            await step(*arguments)
-            return
+        self.taken.setdefault(word.removesuffix("&"), began_at)
 
+        if name in steps.OPERATION_NAMES:
+            await self._operate(name, arguments, waits)
+        else:
+            await getattr(self, name)(*arguments)
+        if any(each.tick > began_at and each.op != "ping" for each in self.program.requests.values()):
+            self.performed.add(word.removesuffix("&"))
+
+    async def _operate(self, name, arguments, waits):
         if not self._has_client:
             await self.recover()
-        request = step(*arguments) if self._has_client else None
+        request = getattr(self, name)(*arguments) if self._has_client else None
         if request is None or not waits:
             return
         if name == "call":
@@ -230,6 +244,14 @@ class Player:
 
     def stop(self, which=""):
         return self._leave("consume", which)
+
+    def join_room(self, method="join_or_create"):
+        if self.program.language == "go":
+            return None
+        return self.program.send("join_room", name=f"table.{self.name}", method=method, value=self.program.tick())
+
+    def leave_room(self, which=""):
+        return self._leave("join_room", which)
 
     def publish(self, no_ack=""):
         return self.program.send("publish", name=f"{self.name}.own", value=self.program.tick(), no_ack=bool(no_ack))

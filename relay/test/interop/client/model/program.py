@@ -10,7 +10,7 @@ import itertools
 import math
 from dataclasses import dataclass, field
 
-LEAVES = {"subscribe": "unsubscribe", "provide": "unregister", "consume": "stop"}
+LEAVES = {"subscribe": "unsubscribe", "provide": "unregister", "consume": "stop", "join_room": "leave_room"}
 """The command that undoes each kind of join."""
 
 
@@ -153,9 +153,6 @@ class Program:
 
     def sent(self, *ops):
         return [request for request in self.requests.values() if request.op in ops]
-
-    def completed_commands(self):
-        return [request.op for request in self.requests.values() if request.has_succeeded]
 
     def pending(self):
         return [request for request in self.requests.values() if request.is_pending]

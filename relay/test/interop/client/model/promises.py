@@ -7,6 +7,8 @@ from relay.test.interop.client.model.program import LEAVES
 
 REPLAYS_FROM_START = ("since", "last", "since_time")
 CALLS = ("call", "call_stream")
+RESTORED = ("subscribe", "provide", "consume")
+"""The joins that, like their leaves, do not fail with a lost session."""
 
 
 def channel_of(subscription):
@@ -21,8 +23,11 @@ def may_change_user(player, before=math.inf):
     return has_taken(player, before, "switch_user", "bind", "bind:back")
 
 
-def has_had_short_token(player, name):
-    return any(question.request.name == name for question in player.issuer.short_tokens)
+def may_expire(player, request):
+    """Return whether a subscription token may have expired on its way, or without a function that replaces it."""
+    count = sum(question.request.op == "subscribe" for question in player.issuer.short_tokens)
+    replaces_first = request.has_succeeded and request.arguments.get("asks_token")
+    return count > (1 if replaces_first else 0)
 
 
 def check_answers(player):
@@ -93,7 +98,7 @@ def possible_refusals(player, request, tick):
             possible.append(errors.Denied)
         if has_taken(player, tick, "subscribe:token") and may_change_user(player, tick):
             possible += [errors.Denied, errors.Unauthenticated]  # The subscription's token names its user.
-        if has_had_short_token(player, f"{player.name}.log"):
+        if may_expire(player, request):
             possible.append(errors.Expired)
     return possible
 
@@ -112,18 +117,26 @@ def possible_errors(player, request):
     if player.deployment.is_cluster or has_taken(player, tick, "restart"):
         possible += [errors.Unavailable, errors.NoProvider, errors.ProviderLost]
 
-    if request.op in LEAVES:
+    if request.op == "join_room":
+        possible += [errors.NotFound, errors.Conflict, errors.Gone]  # The model does not follow which rooms exist.
+    if request.op in RESTORED:
         rivals = [other for other in program.sent(request.op) if other is not request and other.name == request.name]
         if any(may_hold_name(program, other, request) for other in rivals):
             possible += [errors.Conflict, errors.ConfigError]
-    elif request.op not in LEAVES.values():
-        # Joins and leaves outlive a session. Other requests end with it.
+    elif request.op not in map(LEAVES.get, RESTORED):
         if any(event.tick > request.tick for event in program.events("session")[1:]):
             possible.append(errors.ConnectionClosed)
         if may_change_user(player, tick):
             possible += [errors.Unauthenticated, errors.Denied]
     if request.op == "set_info" and (program.requests[request.arguments["handle"]].has_ended or program.is_closed):
-        possible += [errors.NotFound, errors.ConnectionClosed]
+        possible += [errors.NotFound, errors.ConnectionClosed, errors.Cancelled]
+    if request.op in ("subscribe", "set_info", "unsubscribe") and possible_refusals(player, request, tick):
+        possible.append(errors.Cancelled)  # The node has ended the subscription while it was reading the history.
+    if request.op == "unregister" and program.language == "javascript":
+        registration = program.requests[request.arguments["handle"]]
+        is_replaced = program.sent("provide")[-1] is not registration
+        if registration.left_at < request.tick or registration.values("ended") or is_replaced:
+            possible.append(errors.NotFound)  # The other clients ignore a leave of something that has ended.
     return possible
 
 
@@ -146,18 +159,27 @@ def check_errors(player):
 
     for end in program.events("ended"):
         join = end.request
-        if join.has_succeeded and end.tick < min(join.left_at, program.closed_at):
-            if end.value not in [error.code for error in possible_refusals(player, join, end.tick)]:
-                yield f"{join.op} ends without a reason: error {end.value}", join
+        possible = [error.code for error in possible_refusals(player, join, end.tick)]
+        if has_taken(player, end.tick, "restart") or may_change_user(player, end.tick):
+            possible += ["lost", "expired", "closed"]  # A room is kept only in memory, and a seat only for its user.
+        if join.has_succeeded and end.tick < min(join.left_at, program.closed_at) and end.value not in possible:
+            yield f"{join.op} ends without a reason: error {end.value}", join
 
 
 def check_closed_client(player):
-    """After ``close`` has returned, a request fails with the outcome ``not_done``."""
+    """Closing fails a request with the outcome ``not_done`` if it comes too late, or was never sent."""
     program = player.program
     closed_at = min((close.settled_at for close in program.sent("close")), default=math.inf)
     for request in program.sent(*LEAVES, *CALLS, "publish", "bind", "refresh", "set_will"):
         if request.tick > closed_at and not (request.is_pending or request.is_not_done or request.is_aborted):
             yield f"a closed client does not refuse {request.op}", request
+
+    changes = program.events("connected")
+    if changes and not changes[-1].value:
+        for request in program.sent(*CALLS, "publish"):
+            was_closed = request.error is not None and request.error["code"] == errors.ConnectionClosed.code
+            if request.tick > changes[-1].tick and was_closed and not request.is_not_done:
+                yield "closing gives an unsent request an unknown outcome", request
 
 
 PROMISES = (check_answers, check_events, check_handlers, check_errors, check_closed_client)

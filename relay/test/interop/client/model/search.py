@@ -41,14 +41,14 @@ class Search:
     """Runs cases against one deployment.
 
     Attributes:
-        verdicts: The number of sequences by client and verdict: ``passed``, ``failed`` or ``void``.
-        commands: How often each client has completed each of its driver's commands.
+        verdicts: The number of sequences by client and verdict: ``passed`` or ``failed``.
+        performed: The pairs of a client and a step that has made it do something.
     """
 
     def __init__(self, deployment, drivers, patience_s, concurrency):
         self.patience_s = patience_s
         self.verdicts = Counter()
-        self.commands = Counter()
+        self.performed = set()
         self._deployment = deployment
         self._drivers = drivers
         self._concurrency = concurrency
@@ -73,11 +73,11 @@ class Search:
             await player.play()
             problems = await Examination(player, self.patience_s).find_problems()
             lines = list(player.program.transcript)
-            self.commands.update((case.language, op) for op in player.program.completed_commands())
+            self.performed.update((case.language, word) for word in player.performed)
             await player.clean_up()
 
         if not problems:
-            self.verdicts[case.language, "void" if problems is None else "passed"] += 1
+            self.verdicts[case.language, "passed"] += 1
             return []
         self.verdicts[case.language, "failed"] += 1
         transcript = TOKEN.sub("...", "\n".join(" ".join(map(str, line)) for line in lines))

@@ -16,11 +16,15 @@ SETTINGS = {
 }
 """The words that apply to a whole sequence, and their probabilities."""
 
+WEIGHTS = {"channels": 3, "procedures": 2, "queues": 2, "rooms": 1, "requests": 1, "identity": 2}
+"""The subjects, and how often each is drawn."""
+
 OPERATIONS = {
     "channels": """subscribe subscribe:since subscribe:last subscribe:since_time subscribe:retained subscribe:pattern
         subscribe:token unsubscribe unsubscribe unsubscribe:newest unsubscribe:ended set_info set_info:ended""",
     "procedures": "register register register unregister unregister:ended",
     "queues": "consume consume consume consume stop stop stop:ended",
+    "rooms": "join_room join_room join_room:join join_room:create leave_room leave_room leave_room:ended",
     "requests": "publish publish:no_ack call call call:stream",
     "identity": "bind bind:back refresh refresh refresh:narrow will will will:none publish publish:no_ack",
 }
@@ -31,6 +35,7 @@ EVENTS = {
     "channels": "feed feed feed feed evict expire abort",
     "procedures": "ask ask ask ask:stream ask:stream hang_up answer answer:raise abort",
     "queues": "enqueue enqueue enqueue enqueue work work:raise work:ack work:nack work:release work:renew abort",
+    "rooms": "abort",
     "requests": "reply abort abort",
     "identity": "switch_user demand_token expire abort",
 }
@@ -56,7 +61,7 @@ def draw(seed, restart_share):
     """Return the sequence of a seed. It keeps to a few subjects, so that its steps meet each other."""
     rng = random.Random(seed)
     settings = [name for name, share in SETTINGS.items() if rng.random() < share]
-    subjects = rng.sample(list(OPERATIONS), rng.choice((1, 1, 2, 2, 3)))
+    subjects = sorted(set(rng.choices(list(WEIGHTS), WEIGHTS.values(), k=rng.randint(1, 3))))
     operations = [word for subject in subjects for word in OPERATIONS[subject].split()]
     events = [word for subject in subjects for word in EVENTS[subject].split()]
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from relay.test.interop.client.behaviour.harness import sign
 from relay.test.interop.client.model.deployment import FOREVER_S
 
-SHORT_LIFETIME_S = 2
+SHORT_LIFETIME_S = 3
 
 
 class Login(NamedTuple):
@@ -28,13 +28,14 @@ class Issuer:
         is_down: Whether token functions hang.
     """
 
-    def __init__(self, program, is_short_lived):
+    def __init__(self, program, network, is_short_lived):
         self.user = f"{program.name}-ann"
         self.login_users = {}
         self.short_tokens = {}
         self.is_short_lived = is_short_lived
         self.is_down = False
         self._program = program
+        self._network = network
 
     def issue(self, user, **claims):
         """Return a ``Login`` and its token."""
@@ -49,7 +50,10 @@ class Issuer:
         if self.is_down:
             return
         claims = {}
-        if self.is_short_lived:
+        # A new login token that expires during one attempt to connect closes the client by design. Attempts can hang
+        # for any time here, so only a live session gets a short login token.
+        is_live = self._program.is_connected and self._network.is_healthy
+        if self.is_short_lived and (is_live or question.request.op != "connect"):
             claims["exp"] = self.short_tokens[question] = math.ceil(time.time()) + SHORT_LIFETIME_S
         if question.request.op == "connect":
             _, token = self.issue_for_login(**claims)

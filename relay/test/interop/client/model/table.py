@@ -1,0 +1,19 @@
+"""The model's game room. The nodes load a copy of this file, because an earlier release does not have it."""
+
+from relay.rooms import Room, backend_method
+
+
+class Table(Room):
+    pattern = "table.*"
+    seats = 100
+    rate = 0.9  # From one step a second, clients probe a silent link, and would end the model's faults early.
+    hold_s = 3000
+    empty_s = 3000
+
+    def step(self, tick, now):
+        self.state = {"tick": tick}
+
+    @backend_method
+    def list_present(self):
+        """Return the ``info`` of each player who is connected."""
+        return [player.info for player in self.players.values() if not player.away]
