@@ -88,6 +88,8 @@ func describe(err error) object {
 	}
 	if err == relay.ErrClosed {
 		failed.Code = relay.ErrConnectionClosed
+	} else if failed.Code == 0 && errors.Is(err, context.Canceled) {
+		failed.Code = relay.ErrCancelled
 	}
 	outcome := "unknown"
 	if failed.NotDone {

@@ -21,6 +21,16 @@ const JOB_ENDINGS = {
   renew: (job) => job.renew(),
 };
 
+/** Adds the event `close` after a failed handshake, which the standard requires and Node.js 20 leaves out. */
+class StandardWebSocket extends WebSocket {
+  constructor(...parameters) {
+    super(...parameters);
+    const emitClose = () => setImmediate(() => this.dispatchEvent(new Event("close")));
+    this.addEventListener("error", emitClose);
+    this.addEventListener("open", () => this.removeEventListener("error", emitClose));
+  }
+}
+
 async function fetchToken(url) {
   const response = await fetch(url);
   if (response.status === 401) throw new SignedOut();
@@ -101,6 +111,7 @@ class Application {
   async connect(request) {
     const client = new Client({
       url: request.url,
+      WebSocket: StandardWebSocket,
       token: this.tokenOf(request),
       device: request.device,
       connectTimeoutMs: request.timeout_ms,

@@ -117,6 +117,8 @@ def possible_errors(player, request):
     if player.deployment.is_cluster or has_taken(player, tick, "restart"):
         possible += [errors.Unavailable, errors.NoProvider, errors.ProviderLost]
 
+    if request.op in ("bind", "refresh") and any(event.tick > request.tick for event in program.events("connected")):
+        possible.append(errors.Unavailable)  # The node checks a token only while the session has a connection.
     if request.op == "join_room":
         possible += [errors.NotFound, errors.Conflict, errors.Gone]  # The model does not follow which rooms exist.
     if request.op in RESTORED:
@@ -162,6 +164,8 @@ def check_errors(player):
         possible = [error.code for error in possible_refusals(player, join, end.tick)]
         if has_taken(player, end.tick, "restart") or may_change_user(player, end.tick):
             possible += ["lost", "expired", "closed"]  # A room is kept only in memory, and a seat only for its user.
+        if len(program.sent("join_room")) > 1:
+            possible.append("replaced")
         if join.has_succeeded and end.tick < min(join.left_at, program.closed_at) and end.value not in possible:
             yield f"{join.op} ends without a reason: error {end.value}", join
 
