@@ -45,17 +45,18 @@ class Environment(dict):
         return self[name] if name in self else default
 
 def record_callers(function):
-    def call(*arguments):
+    def call(*arguments, **options):
         frame = sys._getframe()
         while frame.f_code.co_name != "<module>":
             frame = frame.f_back
         callers.add(frame.f_globals["__name__"])
-        return function(*arguments)
+        return function(*arguments, **options)
     return call
 
 server = runpy.run_path(sys.argv[1])
 os.environ = Environment(os.environ)
 os.getpid, os.getcwd, os.urandom = map(record_callers, (os.getpid, os.getcwd, os.urandom))
+os.register_at_fork = record_callers(os.register_at_fork)
 random.Random.seed = record_callers(random.Random.seed)
 server["Template"]()
 print(json.dumps({
@@ -166,7 +167,7 @@ class TemplateTests(SynchronousTestCase):
         self.assertIn("RELAY_PURE", variables)
         self.assertEqual([name for name in variables if not name.startswith(fork_server.EARLY_VARIABLES)], [])
 
-    def test_relay_keeps_no_pid_directory_or_random_value(self):
+    def test_relay_keeps_no_pid_directory_random_value_or_fork_hook(self):
         callers = {name for name in inspect_template()["callers"] if name.startswith("relay.")}
         callers.discard("relay.node.process.stdlib_logging")  # It creates a log record only to list the attributes.
         self.assertEqual(callers, set())

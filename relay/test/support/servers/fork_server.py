@@ -108,30 +108,16 @@ class Template:
     def __init__(self):
         self._inheritance = describe_inheritance()
         self._variables = _early_variables(os.environ)
-        self._fork_hooks = []
-        self._import_modules()
 
-        self._root = str(Path(sys.modules["relay"].__file__).parent.parent)
-        files = [module.__file__ for name, module in sys.modules.items() if name.partition(".")[0] == "relay"]
-        self._modification_times = {file: _modification_time(file) for file in files}
-
-    def _import_modules(self):
-        register_at_fork = os.register_at_fork
-
-        def register_unless_relay(**hooks):
-            # The hooks of libraries must run: that of random reseeds it. But relay must not take itself for a fork.
-            if inspect.currentframe().f_back.f_globals["__name__"].startswith("relay."):
-                self._fork_hooks.append(hooks)
-            else:
-                register_at_fork(**hooks)
-
-        os.register_at_fork = register_unless_relay
         gc.disable()
         for name in PRELOADED:
             importlib.import_module(name)
         gc.freeze()  # Otherwise a child's first full collection would copy every page.
         gc.enable()
-        os.register_at_fork = register_at_fork
+
+        self._root = str(Path(sys.modules["relay"].__file__).parent.parent)
+        files = [module.__file__ for name, module in sys.modules.items() if name.partition(".")[0] == "relay"]
+        self._modification_times = {file: _modification_time(file) for file in files}
 
     def can_serve(self, request):
         """Return whether a fork of this process would behave like a new interpreter."""
@@ -160,8 +146,6 @@ class Template:
         os.chdir(request.directory)
         os.environ.clear()
         os.environ.update(request.environment)
-        for hooks in self._fork_hooks:
-            os.register_at_fork(**hooks)
 
         sys.path[:0] = request.search_path
         sys.orig_argv = request.command  # A node restarts by executing this.
