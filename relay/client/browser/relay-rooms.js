@@ -139,7 +139,7 @@ class Joined {
     let session;
     const send = async (options) => {
       // The request names only the room, so it would be made from the newer seat.
-      if (procedure === "$room.ask" && this.reason && (this._owner.joined.get(this.name) ?? this) !== this) {
+      if (procedure === "$room.ask" && this.reason && this._owner.joined.get(this.name)?.reason === "") {
         const text = `this membership in ${this.name} has ended (${this.reason}); use the newer one`;
         throw new RequestError(text, NOT_FOUND, false, "not_done");
       }
@@ -299,7 +299,12 @@ export class Rooms {
     this._asking += 1;
     const joined = seated(await this.client.call("$room.join", wish).finally(() => (this._asking -= 1)));
     // If the program has left during a rejoin, the next state frees the seat.
-    if (!joined.reason) this.joined.set(joined.name, joined);
+    if (!joined.reason) {
+      const previous = this.joined.get(joined.name);
+      this.joined.set(joined.name, joined);
+      // A new join can overtake a rejoin. This compares promises, since Vue may have wrapped a membership in a proxy.
+      if (previous && previous._first !== joined._first) previous._end("replaced");
+    }
     for (const [what, said] of this._early.splice(0)) this._handOn(what, said);
     return joined;
   }

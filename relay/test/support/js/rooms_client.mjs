@@ -132,6 +132,19 @@ test("a move of an ended membership is not made from a newer seat", async (conte
   await assert.rejects(room.ask("move", 1), { code: NOT_FOUND, message: /use the newer one/ });
 });
 
+test("a join that overtakes a rejoin ends the earlier membership", async () => {
+  const { client, handlers, rooms, room } = await joinRoom();
+  const seat = { room: "game.a", member: "newer" };
+  client.session = "second";
+  client.call = async () => {
+    handlers.get("$room.state")({ value: { ...seat, tick: 1, time: 1, state: {} } });
+    return seat;
+  };
+  const newer = await rooms.join("game.a");
+  client.state = "closed";
+  assert.deepEqual([room.reason, newer.reason], ["replaced", ""]);
+});
+
 test("a move that may have reached the room is not repeated", async () => {
   for (const error of [{ code: 44, outcome: "unknown" }, { code: NOT_FOUND, message: "no such card" }]) {
     const { client, room, received } = await joinBeforeNewSession();
