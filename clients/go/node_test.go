@@ -140,7 +140,7 @@ func newNode(dir string, settings object) *node {
 			{"pattern": "short.**", "history": object{"messages_max": 3}},
 		},
 		"history": object{"page_messages_max": 50},
-		"queues":  []object{{"pattern": "**", "backoff_s_min": 0.01}},
+		"queues":  []object{{"pattern": "once.**", "deliveries_max": 1}, {"pattern": "**", "backoff_s_min": 0.01}},
 	}
 	maps.Copy(n.config, settings)
 	return n

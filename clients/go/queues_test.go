@@ -44,15 +44,16 @@ func TestRetriesAndDeadLetters(t *testing.T) {
 }
 
 func TestCloseCountsARunningJob(t *testing.T) {
-	equal(t, redeliveryAfter(t, (*relay.Client).Close).Deliveries, 2)
+	equal(t, isRetriedAfter(t, (*relay.Client).Close), false)
 }
 
 func TestCloseAndReleaseDoesNotCountARunningJob(t *testing.T) {
-	equal(t, redeliveryAfter(t, (*relay.Client).CloseAndRelease).Deliveries, 1)
+	equal(t, isRetriedAfter(t, (*relay.Client).CloseAndRelease), true)
 }
 
-func redeliveryAfter(t *testing.T, closeClient func(*relay.Client)) *relay.Delivery {
-	ctx, queue := begin(t), unique("jobs.")
+// isRetriedAfter reports whether a job that has only one attempt is delivered again, or else becomes a dead letter.
+func isRetriedAfter(t *testing.T, closeClient func(*relay.Client)) bool {
+	ctx, queue := begin(t), unique("once.")
 	c, successor := connect(t, shared.stream), connect(t, shared.stream)
 	onDelivery, deliveries := collect[*relay.Delivery]()
 	handler := func(ctx context.Context, d *relay.Delivery) error {
@@ -66,7 +67,8 @@ func redeliveryAfter(t *testing.T, closeClient func(*relay.Client)) *relay.Deliv
 	check(t, consumer.Stop(ctx))
 	closeClient(c)
 	ok(successor.Consume(ctx, queue, handler))(t)
-	return receive(t, deliveries)
+	eventually(t, func() bool { return len(deliveries) > 0 || ok(successor.QueueInfo(ctx, queue))(t).Dead == 1 })
+	return len(deliveries) > 0
 }
 
 func TestRefusedDelayFallsBackToTheBackoff(t *testing.T) {
