@@ -237,11 +237,11 @@ class Session:
         """The reason for each subscription that the login alone does not admit, or None if there are none."""
         self.registrations: dict[str, Registration] = {}
         self.subscribed_patterns = 0
-        self.extra_prefixes = 0
-        """The prefixes of the subscriptions beyond the first of each. For a WAMP client, each is a pattern."""
         """The number of ``subscriptions`` that are patterns. ``registered_patterns`` counts the same for registrations.
         """
         self.registered_patterns = 0
+        self.extra_prefixes = 0
+        """The prefixes of the subscriptions beyond the first of each. For a WAMP client, each is a pattern."""
         self.subscribed_bytes = 0
         """The size of the subscriptions' options (``relay.core.channels.event_filters.options_bytes``)."""
         self.waiting_bytes = 0
