@@ -107,6 +107,8 @@ class Tunnels:
         self._on_visit = on_visit
         self._on_change = on_change
         self._numbers = count(1)
+        self._requested: set[int] = set()
+        """The numbers of the tunnels that the node may hold. Those that are not in ``tunnels`` must be closed."""
         self._router = _TunnelRouter()
         self._mux_session: ClientMuxSession | None = None
         self._draining_sessions: list[ClientMuxSession] = []
@@ -155,9 +157,13 @@ class Tunnels:
         self.tunnels[number] = self._router.tunnels[number] = tunnel
 
         try:
-            await asyncio.wait_for(tunnel.opened.wait(), self._client.options.request_timeout_s)
+            async with asyncio.timeout(self._client.options.request_timeout_s):
+                await tunnel.opened.wait()
         except TimeoutError:
             self._end(tunnel, errors.DeadlineExceeded(f"opening the tunnel timed out: {tunnel.error or 'no answer'}"))
+        except asyncio.CancelledError:
+            self._end(tunnel, None)
+            raise
         if tunnel.closed.is_set() and tunnel.error is not None:
             raise copy_error(tunnel.error)
         if exposure.health_s or exposure.health_path:
@@ -166,12 +172,12 @@ class Tunnels:
 
     async def withdraw(self, tunnel: Tunnel) -> None:
         """Close a tunnel to new connections. Open ones continue. Raises ``RelayError``."""
-        async with self._reconcile_lock:
-            self.tunnels.pop(tunnel.number, None)
-            try:
-                await self._client.call(f"{PREFIX}.close", tunnel.number)
-            finally:
-                self._end(tunnel, None)
+        try:
+            async with self._reconcile_lock:
+                self.tunnels.pop(tunnel.number, None)
+                await self._close_on_node(tunnel.number)
+        finally:
+            self._end(tunnel, None)
 
     # --- reconciliation ---------------------------------------------------------------------------------------------
 
@@ -204,6 +210,10 @@ class Tunnels:
             except errors.Gone:
                 self._lease_owner = None
                 raise
+
+        # This comes first, because a new tunnel may want the name of one that was given up.
+        for number in self._requested - self.tunnels.keys():
+            await self._close_on_node(number)
 
         for tunnel in list(self.tunnels.values()):
             if tunnel.carrier is not mux_session:
@@ -240,6 +250,7 @@ class Tunnels:
         return self._mux_session
 
     async def _open(self, tunnel: Tunnel, mux_session: ClientMuxSession) -> None:
+        self._requested.add(tunnel.number)
         try:
             granted = _decode_body(await self._request_tunnel(tunnel), TunnelGrant)
             host = self._client.address.host or LOOPBACK
@@ -257,7 +268,7 @@ class Tunnels:
 
         if tunnel.closed.is_set():
             self._end(tunnel, tunnel.error)
-            await self._client.call(f"{PREFIX}.close", tunnel.number)
+            await self._close_on_node(tunnel.number)
             return
 
         tunnel.wanted = msgspec.structs.replace(tunnel.wanted, name=granted.name, port=granted.port)
@@ -267,6 +278,16 @@ class Tunnels:
         tunnel.told_healthy = True
         tunnel.opened.set()
         self._on_change(tunnel)
+
+    async def _close_on_node(self, number: int) -> None:
+        """Ask the node to close a tunnel. After a temporary failure, the next reconciliation asks again."""
+        try:
+            await self._client.call(f"{PREFIX}.close", number)
+        except RelayError as error:
+            if not error.temporary:
+                self._requested.discard(number)
+            raise
+        self._requested.discard(number)
 
     async def _request_tunnel(self, tunnel: Tunnel) -> Event:
         request = {"number": tunnel.number, "wanted": tunnel.wanted}

@@ -292,6 +292,16 @@ class NameTests(Scene):
         await self.expose(eve, name="anns")
 
     @asyncio_test
+    async def test_cancelled_opening_leaves_no_tunnel(self) -> None:
+        client = await self.client("ann")
+        ann = await self.stack.enter_async_context(Tunnels(client, on_change=lambda tunnel: opening.cancel()))
+        opening = asyncio.create_task(self.expose(ann, name="given-up"))
+        await asyncio.wait([opening])
+        self.assertTrue(opening.cancelled())
+        await self.expose(ann, name="after-given-up")  # The client closes tunnels before it opens others.
+        await self.expose(await self.tunnels("eve"), name="given-up")
+
+    @asyncio_test
     async def test_exposing_needs_permission(self) -> None:
         tunnels = await self.tunnels("", token=token("joe", permissions={"expose": ["*.{user}"]}))
         await self.expose(tunnels, name="api.joe")
