@@ -237,15 +237,18 @@ class Recovery:
         self.live_bytes = 0
         self._live_events = live
 
-    def cancel(self) -> None:
-        """Stop recovering, because the subscription ended or was restarted with other options."""
+    def cancel(self, reason: errors.RelayError | None = None) -> None:
+        """Stop recovering, because the subscription ended or was restarted with other options.
+
+        If the node has ended it, an unanswered request fails with the ``reason``, so that the client can react to it.
+        """
         self._cancelled = True
         self._reset_live_buffer(None)
         if not self._replied:
             self._replied = True
             error = errors.Cancelled("the subscription ended or was replaced before its history was read")
             error.outcome = "not_done"
-            self._hub.send_error(self._session, Message(kinds.SUBSCRIBE, self._name, seq=self._seq), error)
+            self._hub.send_error(self._session, Message(kinds.SUBSCRIBE, self._name, seq=self._seq), reason or error)
 
     @property
     def _name(self) -> str:

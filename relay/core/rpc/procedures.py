@@ -39,6 +39,7 @@ from relay.core.rpc.provider_limit import ProviderLimit
 from relay.core.rpc.remote_calls import RemoteCallRouter
 from relay.core.rpc.sticky_routes import StickyRoutes
 from relay.core.rpc.system_access import check_provider
+from relay.core.sessions.pending_joins import PendingJoin
 from relay.interfaces import ILocalProvider
 from relay.wire import kinds, names
 from relay.wire.contracts import ALL_BUSY, ALL_DECLINED
@@ -395,7 +396,8 @@ class ProcedureRouter:
             self._hub.send_reply(session, message.seq)
         else:
             self.pending_registrations[session] += 1
-            confirm = partial(_confirm_registration, self, session, message, key)
+            join = PendingJoin(session, kinds.UNREGISTER, name, prefix)
+            confirm = partial(_confirm_registration, self, session, message, key, join)
             self._hub.remote_nodes.when_announced(confirm)
 
     def check_registration(self, session: Session, message: Message) -> RegisterOptions:
@@ -574,7 +576,9 @@ def _is_yielded(procedure: Procedure | None, policy: str) -> bool:
     return all(peer is not None and peer.machine is not None and peer.machine.yields_procedures for peer in peers)
 
 
-def _confirm_registration(procedures: ProcedureRouter, session: Session, message: Message, key: str) -> None:
+def _confirm_registration(
+    procedures: ProcedureRouter, session: Session, message: Message, key: str, join: PendingJoin
+) -> None:
     """Reply to a register request, now that all nodes know about the registration.
 
     The request fails if the policy is ``single`` and a simultaneous registration on another node takes precedence.
@@ -586,7 +590,10 @@ def _confirm_registration(procedures: ProcedureRouter, session: Session, message
     hub = session.hub
     registration = session.registrations.get(key)
     is_exclusive = registration is not None and registration.procedure.policy == "single"
-    if (
+    revocation = join.finish(session)
+    if revocation is not None:
+        hub.send_error(session, message, revocation)
+    elif (
         is_exclusive
         and hub.remote_nodes is not None
         and hub.remote_nodes.has_provider_on_higher_node(session.realm.name, key)

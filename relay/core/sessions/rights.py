@@ -40,6 +40,7 @@ from relay.core.queues.registry import INBOX
 from relay.core.rpc.pending_calls import HandlerCall
 from relay.core.rpc.system_access import check_provider
 from relay.core.sessions.grant_records import GrantRecord, restore_grant
+from relay.core.sessions.pending_joins import revoke_pending_joins
 from relay.core.sessions.undelivered import discard_events
 from relay.dialects.base import PersistentSessionState
 from relay.wire import kinds, names
@@ -338,6 +339,7 @@ def notify_revoked(session: Session, kind: int, name: str, reason: errors.RelayE
 
     ``kind`` is the frame kind with which the client would have ended it, such as ``unsubscribe``.
     """
+    revoke_pending_joins(session, kind, name, prefix, reason)
     message = error_message(reason, 0, name)
     message.kind = kind
     if prefix:

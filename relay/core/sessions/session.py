@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from relay.core.identity import Identity
     from relay.core.realm import Realm, Registration, Subscription
     from relay.core.rpc.pending_calls import PendingCall
+    from relay.core.sessions.pending_joins import JoinKey, PendingJoin
     from relay.core.sessions.persistence import PersistentSession
     from relay.dialects.base import SessionState
     from relay.util.header_filter import ForwardedHeaders
@@ -166,6 +167,7 @@ class Session:
         "paced_senders",
         "peer",
         "pending_call_bytes",
+        "pending_joins",
         "persistent",
         "possibly_sent",
         "protocol_state",
@@ -233,6 +235,7 @@ class Session:
         """How many of the sent frames may have left the server before the connection was lost."""
         self.next_seq = 0
         self.subscriptions: dict[str, Subscription] = {}
+        self.pending_joins: dict[JoinKey, set[PendingJoin]] | None = None
         self.grants: dict[str, SubscriptionGrant] | None = None
         """The reason for each subscription that the login alone does not admit, or None if there are none."""
         self.registrations: dict[str, Registration] = {}

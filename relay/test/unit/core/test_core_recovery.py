@@ -251,6 +251,13 @@ class RecoveryTests(SynchronousTestCase):
         self.assertEqual(len(core.durable.waiting), 1)
         settle(core)
 
+    def test_revocation_during_recovery_gives_its_reason(self):
+        core = core_with_history()
+        ann = core.connect("ann")
+        seq = ann.send(kinds.SUBSCRIBE, "disk.1", {"last": 1})
+        core.router.channels.revoke(ann.connection.session, "disk.1", errors.Expired("the token has expired"))
+        self.assertEqual(ann.reply_to(seq).get(kinds.ERROR_CODE), errors.Expired.code)
+
     def test_resubscribe_or_unsubscribe_cancels_recovery(self):
         core = core_with_history()
         publish(core, "disk.1", 2)
