@@ -138,7 +138,10 @@ class Rooms:
             reply = await self.pull(rooms.JOIN, criteria)
             joined = seated(msgspec.json.decode(reply.body, type=Seat))
             if not joined.reason:  # A membership that has ended while it rejoined must not displace a newer one.
-                self.joined[joined.name] = joined
+                previous = self.joined.get(joined.name, joined)
+            self.joined[joined.name] = joined
+            if previous is not joined:  # This join has overtaken its rejoin, and a session has one seat in a room.
+                previous.end("replaced")
             early = self._early_payloads
             self._early_payloads = deque(maxlen=EARLY_MAX)
         finally:

@@ -488,6 +488,8 @@ class ClientConnection:
         self._effects.append(Hangup(self.attempt, abort=False))
 
         reconnect = goodbye.reconnect
+        if self.state == "ready":
+            self.credentials.fresh = False  # The goodbye is about the session's token, not one that is replacing it.
         if goodbye.reason in _TOKEN_REJECTED_REASONS and self.credentials.refused():
             self._resume_key = None
             reconnect = True

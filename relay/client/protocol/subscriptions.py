@@ -267,6 +267,8 @@ class InterestRegistry(Generic[Options]):
         if entry is None:
             return
         entry.confirmed = None
+        if entry.expired and isinstance(error, Expired):
+            return  # The response to a request has reported this already, and a new token is on its way.
         if entry.request is None and not self._request_new_token(entry, error):
             for interest in list(entry.wanted.values()):
                 self._refuse(entry, interest, error)

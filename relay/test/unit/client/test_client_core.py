@@ -214,6 +214,28 @@ class TokenTests(unittest.TestCase):
         hello = bench.open()
         self.assertEqual((hello.token, hello.resume), ("t2", None))
 
+    def test_a_session_that_expires_during_its_refresh_comes_back(self) -> None:
+        bench = ClientHarness(identity=Identity(token_wanted=True, token="old")).start()
+        bench.deliver(handshake.write(kinds.REFRESH, {"expires_in_ms": 5000}, 7))
+        bench.core.token("late", bench.now)
+
+        bench.goodbye(kinds.EXPIRED, False)
+        self.assertEqual(bench.effects_of(effects.Closed), [])
+        bench.wait(1)
+        bench.core.token("new", bench.now)
+        self.assertEqual(bench.open().token, "new")
+
+    def test_an_expiry_that_is_reported_twice_asks_for_one_subscription_token(self) -> None:
+        bench = ClientHarness().start()
+        subscriptions = bench.core.subscriptions
+        subscriptions.join("news", "listener", handshake.SubscribeOptions(token="t1"), bench.now, renews=True)
+        bench.reply(bench.last(kinds.SUBSCRIBE))
+        subscriptions.update("news", "listener", handshake.SubscribeOptions(token="t2"), bench.now)
+
+        bench.refuse(bench.last(kinds.SUBSCRIBE), Expired())
+        subscriptions.over("news", Expired())
+        self.assertEqual(len(bench.effects_of(effects.TokenExpired)), 1)
+
     def test_a_new_token_that_is_refused_ends_the_client(self) -> None:
         bench = ClientHarness(identity=Identity(token_wanted=True))
         bench.core.link.start(bench.now)
