@@ -157,12 +157,15 @@ func (c *Client) Drain(ctx context.Context) error {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	c.mu.Lock()
-	for _, i := range c.interests {
-		i.leaveLocked()
-	}
 	c.stopListenersLocked(ErrClosed)
 	c.callRoutes = routes[CallHandler]{}
-	err := c.waitLocked(ctx, func() bool { return len(c.interests) == 0 && c.workers == 0 && len(c.requests) == 0 })
+	err := c.waitLocked(ctx, func() bool {
+		// This is repeated, because a subscription that was still getting its token can be added at any time.
+		for _, i := range c.interests {
+			i.leaveLocked()
+		}
+		return len(c.interests) == 0 && c.workers == 0 && len(c.requests) == 0
+	})
 	c.mu.Unlock()
 	if err != nil {
 		return interrupted(err, true)

@@ -135,7 +135,9 @@ func (s *Subscription) SetInfo(ctx context.Context, info any) error {
 		s.joins--
 		answered, failed = true, err
 		if errors.Is(err, errSessionLost) {
-			return // The new session subscribes with the new value.
+			// The new session subscribes with the new value, even if this request was never sent.
+			failed = interrupted(errSessionLost, true)
+			return
 		}
 		if err != nil {
 			s.opts.Info = previous
