@@ -21,7 +21,7 @@ SETTINGS = {
     "timing": {"resume_window_s": FOREVER_S, "handshake_timeout_s": 120},
     "history": {"reads_per_session_max": 1000, "idempotency_window_s": FOREVER_S},
     "channels": [{"pattern": "round_trip"}, {"pattern": "**", "history": {"kind": "durable"}}],
-    "rooms": {"classes": ["table:Table"], "nodes_timeout_s": 30, "lost_s": 60},
+    "rooms": {"classes": ["table:Table"], "nodes_timeout_s": 30, "lost_s": 60, "rooms_per_session_max": 100},
     "queues": [{"pattern": "**", "backoff_s_min": 0, "deliveries_max": 1000, "idempotency_s": FOREVER_S}],
 }
 
