@@ -139,9 +139,9 @@ class Rooms:
             joined = seated(msgspec.json.decode(reply.body, type=Seat))
             if not joined.reason:  # A membership that has ended while it rejoined must not displace a newer one.
                 previous = self.joined.get(joined.name, joined)
-            self.joined[joined.name] = joined
-            if previous is not joined:  # This join has overtaken its rejoin, and a session has one seat in a room.
-                previous.end("replaced")
+                self.joined[joined.name] = joined
+                if previous is not joined:  # This join has overtaken its rejoin, and a session has one seat in a room.
+                    previous.end("replaced")
             early = self._early_payloads
             self._early_payloads = deque(maxlen=EARLY_MAX)
         finally:
@@ -190,8 +190,15 @@ class Rooms:
         elif isinstance(payload, StateUpdate) and content.member != self._abandoned_member:
             # This belongs to an abandoned join, so free the seat.
             self._abandoned_member = content.member
-            leaving = self.pull(rooms.LEAVE, {"room": content.room, "member": content.member})
-            self.driver.callbacks.spawn(leaving, f"leaving {content.room}")
+            self.driver.callbacks.spawn(self._free_seat(content.room, content.member), f"leaving {content.room}")
+
+    async def _free_seat(self, room: str, member: str) -> None:
+        try:
+            await self.pull(rooms.LEAVE, {"room": room, "member": member})
+        except errors.RelayError as error:
+            if not error.temporary:
+                raise
+            self._abandoned_member = ""  # The next snapshot causes another attempt.
 
 
 class JoinedRoom:

@@ -125,9 +125,10 @@ class Deployment:
         workers = [each for each in await self.list_queue("workers", queue) if each["worker"] == session]
         if not workers or not workers[0]["running"]:
             return bool(workers)
-        # A consumer that has stopped is listed until its jobs end, but no longer counted.
+        # A consumer that has stopped is listed until its jobs end, but no longer counted. After a change of
+        # leader, it is counted again, but has no prefetch.
         info = await retried(lambda: self.observer.queue(queue, "info"))
-        return info["consumers"] > 0
+        return info["consumers"] > 0 and workers[0]["prefetch"] > 0
 
     async def list_queue(self, subject, queue):
         """Return a queue's ``jobs`` or ``workers``."""

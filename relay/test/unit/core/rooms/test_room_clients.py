@@ -82,6 +82,19 @@ class ReconnectTests(InProcessCase):
         self.assertEqual(self.wait(gatherResults(moves)), [1, 2, 3])
         self.assertEqual(self.race.state["moves"], [[1], [2], [3]])
 
+    def test_seat_that_was_given_up_is_freed_in_spite_of_failed_leaves(self):
+        call_node = self.client.rooms.pull
+        failures = [errors.DeadlineExceeded(), errors.Unavailable()]
+
+        async def fail_twice(*arguments):
+            if failures:
+                raise failures.pop()
+            return await call_node(*arguments)
+
+        self.patch(self.client.rooms, "pull", fail_twice)
+        self.assertRaises(errors.Unavailable, self.wait, self.room.leave())
+        self.wait_until(lambda: not self.race.players)
+
     def test_move_whose_reply_is_lost_is_not_repeated(self):
         patch = self.patch(Race, "after_move", self.lose_session)
         error = self.assertRaises(errors.RelayError, self.wait, self.move(1))
