@@ -45,6 +45,9 @@ class Search:
         performed: The pairs of a client and a step that has made it do something.
     """
 
+    player_class = Player
+    examination_class = Examination
+
     def __init__(self, deployment, drivers, patience_s, concurrency):
         self.patience_s = patience_s
         self.verdicts = Counter()
@@ -69,9 +72,9 @@ class Search:
     async def _play(self, case, restart=None):
         async with self._places:
             name = f"p{next(self._numbers)}"
-            player = Player(self._deployment, self._drivers[case.language], name, case.sequence, restart)
+            player = self.player_class(self._deployment, self._drivers[case.language], name, case.sequence, restart)
             await player.play()
-            problems = await Examination(player, self.patience_s).find_problems()
+            problems = await self.examination_class(player, self.patience_s).find_problems()
             lines = list(player.program.transcript)
             self.performed.update((case.language, word) for word in player.performed)
             await player.clean_up()
