@@ -1,6 +1,7 @@
 """Tests that a turn ends by time, between two frames, however few bytes and deliveries those frames involve."""
 
 import json
+import random
 
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
@@ -126,6 +127,20 @@ class BinaryTests(SlowFramesCase):
         self.transport.feed(self.encode(CHANNELS * 3))
         self.assert_delivered_in_turns(CHANNELS * 3)
 
+    def test_order_is_kept_wherever_turns_end(self):
+        self.patch(input_backlog, "DELIVERIES_PER_TURN", 5)
+        choices = random.Random(1)
+        data = self.data * 40
+        while data:
+            size = choices.choice((5, 20, 40, 70, 600))
+            self.transport.feed(data[:size])
+            data = data[size:]
+            self.cost_s = choices.choice((0, 0.4, 1.1, 1.1)) * SLICE_S
+            for _ in range(choices.choice((0, 0, 2, 60))):
+                self.clock.iterate()
+        self.clock.advance(0)
+        self.assertEqual([event.name for event in self.subscriber.receive(kinds.EVENT)], CHANNELS * 40)
+
     def test_frames_of_a_lost_connection_still_take_turns(self):
         self.transport.feed(self.data)
         self.transport.lose()
@@ -140,11 +155,11 @@ class BinaryTests(SlowFramesCase):
 
     def test_frames_of_a_session_that_was_closed_are_not_handled(self):
         self.transport.feed(self.data)
-        self.subscriber.receive()
+        received = self.core.hub.metrics.frames_in[kinds.PUBLISH]
         *_, session = self.core.hub.sessions.values()
         self.core.sessions.close(session, kinds.UNAUTHORIZED, "revoked")
         self.clock.advance(0)
-        self.assertEqual(self.subscriber.receive(kinds.EVENT), [])
+        self.assertEqual(self.core.hub.metrics.frames_in[kinds.PUBLISH], received)
 
     def test_input_that_ignores_the_pause_does_not_pile_up(self):
         self.patch(input_backlog, "LATE_BYTES_MAX", 10)
@@ -184,6 +199,13 @@ class WebSocketTests(BinaryTests):
     def test_close_frame_waits_for_the_earlier_frames(self):
         self.transport.feed(self.data + masked(websocket.CLOSE, b""))
         self.assert_delivered_in_turns()
+
+
+class WebSocketWithPingsTests(WebSocketTests):
+    """After a ping, the fast path leaves the rest of a read to the parser."""
+
+    def encode(self, channels):
+        return b"".join(websocket_frames(publication(channel)) + masked(websocket.PING, b"") for channel in channels)
 
 
 class CompressedWebSocketTests(WebSocketTests):
