@@ -1,8 +1,8 @@
 """Decides when a client has had its share of a reactor iteration.
 
 Most reads hold one cheap frame, so nothing is done when a turn begins. The timer works like a sampling profiler
-instead: once in each ``SLICE_S``, it notes whose frames are being handled. A turn is over when its owner is noted for
-the second time in one iteration, which is after one to two slices.
+instead: once in each ``SAMPLE_INTERVAL_S``, it notes whose frames are being handled. A turn is over when its owner has
+had ``SAMPLES_PER_TURN`` samples in one iteration, and another is due.
 
 Time comes from the node's clock, so on a simulated clock no turn ends, however slow the machine is.
 """
@@ -13,7 +13,7 @@ import math
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from twisted.internet.base import ReactorBase
 
@@ -25,6 +25,10 @@ if TYPE_CHECKING:
     from relay.core.sessions.flush_backlog import Turn
     from relay.core.sessions.send_buffer import Flusher
 
+SAMPLES_PER_TURN: Final = 2
+"""With only one, a single pause of the process or its collector could send a quiet client behind all the busy ones."""
+SAMPLE_INTERVAL_S: Final = SLICE_S / SAMPLES_PER_TURN
+
 
 class TurnTimer:
     """Ends the turns of one node's clients. Without a backlog in ``flusher``, no turn can wait, and so none ends.
@@ -34,32 +38,33 @@ class TurnTimer:
         is_monotonic: Whether ``seconds`` is ``time.monotonic``, which the C fast path can read without calling Python.
     """
 
-    __slots__ = ("_flusher", "_sampled", "is_monotonic", "sample_at", "seconds")
+    __slots__ = ("_flusher", "_samples", "is_monotonic", "sample_at", "seconds")
 
     def __init__(self, clock: IReactorTime, flusher: Flusher) -> None:
         self._flusher = flusher
-        self._sampled: set[object] = set()
+        self._samples: dict[object, int] = {}
         self.is_monotonic = isinstance(clock, ReactorBase)
         self.seconds: Callable[[], float] = time.monotonic if self.is_monotonic else clock.seconds
-        self.sample_at = math.inf if flusher.backlog is None else self.seconds() + SLICE_S
+        self.sample_at = math.inf if flusher.backlog is None else self.seconds() + SAMPLE_INTERVAL_S
 
     def is_over(self, owner: object) -> bool:
         """Return whether the turn of ``owner``, a connection or a session, is over. Call this between two frames."""
         now = self.seconds()
         if now <= self.sample_at:
             return False
-        if owner in self._sampled:
+        samples = self._samples.get(owner, 0)
+        if samples == SAMPLES_PER_TURN:
             return True  # The sample stays due, so the next owner's turn is timed from its first frame.
 
-        if not self._sampled:
-            self._flusher.at_turn_end(self._sampled.clear)
-        self._sampled.add(owner)
-        self.sample_at = now + SLICE_S
+        if not self._samples:
+            self._flusher.at_turn_end(self._samples.clear)
+        self._samples[owner] = samples + 1
+        self.sample_at = now + SAMPLE_INTERVAL_S
         return False
 
     def extend(self, owner: object) -> None:
         """Give ``owner`` another turn in this iteration."""
-        self._sampled.discard(owner)
+        self._samples.pop(owner, None)
 
     def wait(self, turn: Turn) -> None:
         """Call ``turn`` in a later iteration, after the turns that are already waiting."""

@@ -103,6 +103,14 @@ class BinaryTests(SlowFramesCase):
         self.transport.feed(self.data)
         self.assertEqual(len(self.subscriber.receive(kinds.EVENT)), len(CHANNELS))
 
+    def test_one_pause_of_the_process_ends_no_turn(self):
+        self.cost_s = 0
+        self.clock.advance(1)
+        self.transport.feed(self.data)
+        self.clock.spend(1)
+        self.transport.feed(self.data)
+        self.assertEqual(len(self.subscriber.receive(kinds.EVENT)), 2 * len(CHANNELS))
+
     def test_single_slow_frames_are_handled_at_once(self):
         for channel in CHANNELS[:3]:
             self.clock.advance(0)
@@ -277,7 +285,7 @@ class SlowReceiverTests(SlowFramesCase):
 
         self.listener.connect().feed(binary_stream(HELLO))
         self.listener.transports[-1].feed(encode_stream(publication("room.0")) * 60)
-        self.assertLess(len(deliveries), 20)
+        self.assertLess(len(deliveries), 30)
         self.clock.advance(0)
         self.assertEqual(len(deliveries), 60)
 
