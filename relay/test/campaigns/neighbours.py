@@ -2,12 +2,15 @@
 
 import argparse
 import contextlib
+import itertools
 import sys
 import time
 
 from relay.test.support.access.nodes import TOPOLOGIES
+from relay.test.support.neighbours.all_at_once import WAIT_CPU_S_MAX, GreedyUser
 from relay.test.support.neighbours.holdings import HOLDINGS
 from relay.test.support.neighbours.one_realm import USER_HOLDINGS, NewSite
+from relay.test.support.neighbours.protocols import PROTOCOLS
 from relay.test.support.neighbours.site import Site, checklist_settings
 
 
@@ -28,12 +31,27 @@ def count_failures(site, check, holdings):
     return failures
 
 
+def count_long_waits():
+    """Give all of a user's sessions to each protocol in turn, and print the neighbour's longest wait."""
+    failures = 0
+    for protocol, shares_channels in itertools.product(PROTOCOLS, (False, True)):
+        with contextlib.closing(GreedyUser([protocol], shares_channels)) as user:
+            wait_s, step = max((wait_s, step) for step, wait_s in user.run())
+        failures += wait_s >= WAIT_CPU_S_MAX
+        channels = "shared" if shares_channels else "own"
+        print(f"{protocol.__name__:18} {channels:6} channels: {wait_s:.2f} s in {step}", flush=True)
+    return failures
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("topologies", nargs="*", metavar="TOPOLOGY", help=f"{', '.join(TOPOLOGIES)}; default: all")
     parser.add_argument("--only", action="append", metavar="HOLDING", help="take only this holding")
     parser.add_argument("--one-realm", action="store_true", help="test only the users of one realm")
+    parser.add_argument("--all-at-once", action="store_true", help="measure the waits beside one user, by protocol")
     options = parser.parse_args()
+    if options.all_at_once:
+        return int(bool(count_long_waits()))
     if unknown := set(options.topologies).difference(TOPOLOGIES):
         parser.error(f"{', '.join(unknown)}: choose from {', '.join(TOPOLOGIES)}")
 

@@ -5,8 +5,10 @@
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.test.support.neighbours.all_at_once import WAIT_CPU_S_MAX, GreedyUser
 from relay.test.support.neighbours.holdings import HOLDINGS
 from relay.test.support.neighbours.one_realm import USER_HOLDINGS, NewSite
+from relay.test.support.neighbours.protocols import PROTOCOLS
 from relay.test.support.neighbours.site import Site, checklist_settings
 
 
@@ -59,3 +61,12 @@ class OneRealmTests(SynchronousTestCase):
                 self.assertIn(holding.blocks_with, str(site.refusals_after(holding)))
             else:
                 site.check(holding)
+
+
+class AllAtOnceTests(SynchronousTestCase):
+    timeout = 600
+
+    def test_user_with_sessions_in_every_protocol_delays_nobody_for_long(self):
+        user = GreedyUser(PROTOCOLS)
+        self.addCleanup(user.close)
+        self.assertEqual({step: wait_s for step, wait_s in user.run() if wait_s >= WAIT_CPU_S_MAX}, {})

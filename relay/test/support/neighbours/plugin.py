@@ -1,4 +1,6 @@
-"""An application with one quick handler, handlers that never end, and rooms."""
+"""An application with quick handlers, handlers that never end, and rooms."""
+
+import time
 
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
@@ -23,6 +25,14 @@ class Handlers:
     @app.pull
     async def wait(self) -> None:
         await self._wait_for_release()
+
+    @app.pull
+    async def hold(self, text: str) -> None:
+        await self._wait_for_release()
+
+    @app.pull
+    async def clock(self) -> float:
+        return time.process_time()
 
     @app.push
     async def note(self) -> None:
