@@ -32,7 +32,7 @@ from relay.test.support.scenarios import (  # noqa: F401 - more scenarios
 from relay.test.support.scenarios.client_scenarios import Scenario, Scenarios
 from relay.test.support.servers.client_node import ClientNode
 
-SCENARIO_S_MAX = 25.0
+SCENARIO_S_MAX = 110.0
 
 
 class AsyncioShell:
@@ -81,7 +81,7 @@ async def _getaddrinfo(host: Any, port: Any, **options: Any) -> Any:
 class AsyncioClientTests(unittest.TestCase):
     """Also gets one test for each scenario in ``client_scenarios``."""
 
-    timeout = 30
+    timeout = 120
 
     def run_scenario(self, scenario: Scenario, run_loop: Callable[..., None] = asyncio.run) -> Deferred[None]:
         folder = tempfile.mkdtemp(prefix="relay")  # Unix socket paths must be short

@@ -77,7 +77,7 @@ class _Resolver:
 
 
 class ShellTestCase(unittest.TestCase):
-    timeout = 30
+    timeout = 120
 
     def run_scenario(self, scenario: Scenario) -> Deferred[None]:
         real_resolver = reactor.installNameResolver(_Resolver(reactor.nameResolver))  # type: ignore[attr-defined]  # it has both

@@ -84,6 +84,7 @@ class ConversationChecks:
             self.check_conversation,
             self.check_bulk_transfer,
             self.check_backpressure,
+            self.check_limit_of_calls,
             self.check_early_message,
             self.check_early_message_survives_refusal,
             self.check_rejoin_in_a_new_session,
@@ -196,6 +197,22 @@ class ConversationChecks:
 
     def cut_connection(self, direct: Direct) -> None:
         direct._driver._adapter.transport.abort()
+
+    async def check_limit_of_calls(self) -> None:
+        """Bob may answer one call at a time, and gets a second while he waits for Ann during the first."""
+        ann, bob = await self.pair(lambda direct: None, ClientOptions(direct=RELAYED.direct, calls_max=1))
+
+        async def call_again(call: object) -> None:
+            with self.case.assertRaisesRegex(errors.LimitExceeded, "the other side is answering 1 calls"):
+                await ann.call("second")
+
+        async def ask_ann(call: object) -> None:
+            await bob.call("question")
+
+        ann.register("question", call_again)
+        bob.register("first", ask_ann)
+        bob.register("second", lambda call: None)
+        await ann.call("first")
 
     async def check_rejoin_in_a_new_session(self) -> None:
         ann, bob = await self.pair(
