@@ -171,6 +171,14 @@ class AuthService(NodeService):
         self._backlog_since_s = min(self._backlog_since_s, now_s) if self._passwords.has_backlog else math.inf
 
     def problems(self) -> list[Problem]:
+        """Report damaged revocations, and logins that wait."""
+        problems = self._password_problems()
+        if self.revocations.damaged_rows:
+            message = "a shared revocation is damaged, so its token or users cannot log in; revoke them again"
+            problems.append(Problem("damage", message))
+        return problems
+
+    def _password_problems(self) -> list[Problem]:
         """Report that logins have been waiting for the threads that check passwords."""
         if not self._passwords.has_backlog or self._node.reactor.seconds() - self._backlog_since_s < FULL_AFTER_S:
             return []

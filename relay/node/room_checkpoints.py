@@ -27,6 +27,7 @@ from relay.cluster.kv import internal_keys
 from relay.cluster.kv.commands import Compare, Delete, Put, Step, Txn
 from relay.cluster.routing.internal_rpc import Answer, InternalRpc
 from relay.core.rooms.checkpoints.requests import (
+    FORMAT,
     HEARTBEAT_S,
     HOST_ID_BYTES,
     RESPONSE_TYPES,
@@ -113,7 +114,7 @@ class CheckpointStore:
         alive = {pair.key.removeprefix(HOSTS) for pair in keys.state.keys.with_prefix(HOSTS)}
         survey = Survey(set(), set())
         for pair in keys.state.keys.with_prefix(OWNERS):
-            owner = pair.value[:HOST_ID_BYTES].decode()
+            owner = _decode_stamp(pair.value).host
             if owner == host:
                 survey.owned.add(_room_of(pair.key))
             elif owner not in alive:
@@ -203,7 +204,10 @@ async def _find_seats(keys: KeyValueClient, lookup: SeatLookup) -> list[str]:
     await keys.read_barrier()
     names = []
     for pair in keys.state.keys.with_prefix(STATES + lookup.pattern.removesuffix("*")):
-        seats = _decode_seats(pair.value)
+        try:
+            seats = _decode_seats(pair.value)
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            continue  # The host that claims the room reports it.
         if lookup.user in seats.users and lookup.session not in seats.sessions:
             realm, name = _room_of(pair.key)
             if realm == lookup.realm and name.rpartition(".")[0] + ".*" == lookup.pattern:
@@ -220,7 +224,20 @@ def _require_spare_space(keys: KeyValueClient) -> None:
 def _read_checkpoint(keys: KeyValueClient, room: RoomKey) -> Checkpoint:
     pair = keys.state.keys.get(_key(STATES, room))
     assert pair is not None  # It is created and deleted together with the stamp.
-    return msgspec.msgpack.decode(pair.value, type=Checkpoint)
+    try:
+        return msgspec.msgpack.decode(pair.value, type=Checkpoint)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        # No host can restore this one either, so the room becomes a problem that an operator can see and close.
+        return Checkpoint(
+            FORMAT,
+            saved_at=0.0,
+            sessions=[],
+            room=pair.value,
+            creator="",
+            rollbacks=0,
+            unaware=set(),
+            interruption=None,
+        )
 
 
 def _key(prefix: str, room: RoomKey) -> str:
@@ -238,8 +255,9 @@ def _encode_stamp(stamp: Stamp) -> bytes:
 
 
 def _decode_stamp(encoded: bytes) -> Stamp:
-    host, serial, rollbacks, is_finished = _STAMP.unpack_from(encoded)
-    return Stamp(host.decode(), serial, rollbacks, is_finished)
+    """Decode a stamp. A damaged one names a host that is not alive, so its room is recovered as after a crash."""
+    host, serial, rollbacks, is_finished = _STAMP.unpack_from(encoded.ljust(_STAMP.size, b"\0"))
+    return Stamp(host.decode(errors="replace"), serial, rollbacks, is_finished)
 
 
 def _stamp_prefix(host: str, serial: int) -> bytes:

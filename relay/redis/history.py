@@ -30,13 +30,14 @@ from twisted.python.failure import Failure
 from txredisapi import RedisError, ResponseError
 from zope.interface import implementer
 
-from relay.errors import Conflict, Full, RelayError, Unavailable
+from relay.errors import Conflict, Full, RelayError, RemoteProtocolError, Unavailable
 from relay.interfaces import IRunHistory, ISharedHistory
 from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult, Publication
 from relay.redis import scripts
 from relay.redis.client import ID_LETTERS, RedisClient
 from relay.redis.connection import NotSent, Word, log
 from relay.redis.durability import NotConfirmed
+from relay.redis.state.damage import report_damage
 
 EPOCH_BYTES: Final = 6
 READ_BYTES_MAX: Final = 8_388_608
@@ -98,6 +99,7 @@ class RedisHistory:
         names: The prefix of all Redis keys and pub/sub channels.
         idle_ms: How long an empty channel is kept before it is deleted.
         has_channel_topics: Whether to publish on the narrower topics of ``history_feed`` too.
+        check_frame: Raises ``RemoteProtocolError`` if a realm's stored frame is damaged. Redis has no checksums.
 
     Attributes:
         broadcast_channel: The pub/sub channel on which a single Redis sends all publications.
@@ -112,7 +114,9 @@ class RedisHistory:
         now_ms: Callable[[], int],
         random_bytes: Callable[[int], bytes],
         has_channel_topics: bool = False,
+        check_frame: Callable[[str, bytes], None] = lambda realm, frame: None,
     ) -> None:
+        self._check_frame = check_frame
         self.has_channel_topics = has_channel_topics
         self.confirms_writes = client.confirms_writes
         self.broadcast_channel = f"{names}:history"
@@ -325,7 +329,35 @@ class RedisHistory:
         def failed(failure: Failure) -> None:
             done(HistoryResult(epoch="", first=1, last=0, error=to_relay_error(failure)))
 
-        Deferred.fromCoroutine(self._read_page(query)).addCallbacks(done, failed)
+        Deferred.fromCoroutine(self._read_intact_page(query)).addCallbacks(done, failed)
+
+    async def _read_intact_page(self, query: HistoryQuery) -> HistoryResult:
+        """Read a page without its damaged publications. It is empty only at the end of the history."""
+        first = 0
+        while True:
+            page = await self._read_page(query)
+            intact = []
+            for publication in page.publications:
+                if self._is_intact(query, publication):
+                    intact.append(publication)
+                elif not query.backwards:
+                    first = publication.offset + 1  # Recovery reads forwards, and must not succeed across it.
+            if intact or not page.publications:
+                break
+            last_read = page.publications[-1].offset
+            query = replace(query, before=last_read) if query.backwards else replace(query, after=last_read)
+
+        if page.retained is not None and not self._is_intact(query, page.retained):
+            page = replace(page, retained=None)
+        return replace(page, first=max(page.first, first), publications=tuple(intact))
+
+    def _is_intact(self, query: HistoryQuery, publication: Publication) -> bool:
+        try:
+            self._check_frame(query.realm, publication.frame)
+        except RemoteProtocolError as error:
+            report_damage(f"publication {publication.offset} of {query.channel!r}", error)
+            return False
+        return True
 
     async def _read_page(self, query: HistoryQuery) -> HistoryResult:
         """Join as many steps as the page needs. Callers would take an empty page for the end of the history."""

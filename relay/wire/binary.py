@@ -437,6 +437,19 @@ def decode_frame(data: bytes, start: int = 0, end: int | None = None) -> Message
     return Message(kind, name, data[body_start:end], codec, flags, seq, fields)
 
 
+def frame_name(frame: bytes) -> str:
+    """Return the name in a frame that may be malformed, or "" if that cannot be read."""
+    if len(frame) < HEADER_BYTES:
+        return ""
+    _, _, _, _, name_bytes, _, field_bytes = _FRAME_HEADER.unpack_from(frame)
+    if HEADER_BYTES + name_bytes + field_bytes > len(frame):
+        return ""
+    try:
+        return frame[HEADER_BYTES : HEADER_BYTES + name_bytes].decode()
+    except UnicodeDecodeError:
+        return ""
+
+
 def frame_flags(frame: bytes) -> int:
     """Return the flags of a frame from ``encode_frame``, without decoding the rest."""
     _, flags, _ = _KIND_FLAGS_SEQ.unpack_from(frame)

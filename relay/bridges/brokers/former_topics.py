@@ -35,7 +35,7 @@ def record_topics(data: Path, sources: Sequence[Source]) -> dict[str, tuple[Bind
     try:
         if sources and file.exists():
             saved = msgspec.json.decode(file.read_bytes(), type=dict[str, list[Binding]])
-    except (OSError, msgspec.DecodeError) as error:
+    except (OSError, msgspec.DecodeError, UnicodeDecodeError) as error:
         log.warn("cannot read {file}, so former subscriptions stay in the broker: {error}", file=file, error=error)
 
     former = {}

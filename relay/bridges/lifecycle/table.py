@@ -173,7 +173,7 @@ class OpenEventTable:
             return False
         try:
             event = msgspec.msgpack.decode(event_of(row), type=OpenEvent)
-        except msgspec.DecodeError as error:
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
             self._warn(f"a stored one is damaged: {error}")
             self._obsolete_rows.append(row.number)
         else:

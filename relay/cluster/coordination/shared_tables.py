@@ -10,10 +10,10 @@ the row.
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Callable, Mapping
 from typing import Final
 
+import msgspec
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
@@ -25,7 +25,7 @@ from relay import errors
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.kv.commands import Delete, Event, Put, Txn
 from relay.cluster.kv.internal_keys import SHARED_PREFIX
-from relay.core.internode.interfaces import ISynchronizedTables
+from relay.core.internode.interfaces import ISynchronizedTables, row_digest
 
 log = Logger(namespace="relay.cluster.shared")
 
@@ -38,6 +38,8 @@ PAGE_BYTES: Final = 1_048_576
 
 Changed = Callable[[bytes | None, bytes | None], object]
 """Called with a row's new and previous values. None means that the row does not exist."""
+MarkDamaged = Callable[[str, bool], object]
+"""Called after each change, with the row's key and whether its value is now undecodable."""
 
 
 @implementer(ISynchronizedTables)
@@ -47,7 +49,13 @@ class ReplicatedTables:
     ``tables`` maps the name of each table to the function that is called when one of its rows changes.
     """
 
-    def __init__(self, clock: IReactorTime, tables: Mapping[str, Changed]) -> None:
+    def __init__(
+        self,
+        clock: IReactorTime,
+        tables: Mapping[str, Changed],
+        mark_damaged: MarkDamaged = lambda key, is_damaged: None,
+    ) -> None:
+        self._mark_damaged = mark_damaged
         self._clock = clock
         self._tables = tables
         self.on_changed: list[Callable[[str, str, bytes | None], object]] = []
@@ -177,21 +185,35 @@ class ReplicatedTables:
             self._values[key] = value
 
         for callback in self.on_changed:
-            callback(_table_name(key), key, value)
+            callback(table_of(key), key, value)
         if key not in self._pending:  # otherwise this node has a newer write pending
             self._notify(key, value, before)
 
     def _notify(self, key: str, value: bytes | None, before: bytes | None) -> None:
-        on_change = self._tables.get(_table_name(key))
+        on_change = self._tables.get(table_of(key))
         if on_change is not None:  # otherwise the table belongs to a newer version of relay
             # Deferred, because entries are being applied right now.
-            self._clock.callLater(0, on_change, value, before)
+            self._clock.callLater(0, apply_change, on_change, self._mark_damaged, key, value, before)
 
 
-def _table_name(key: str) -> str:
+def apply_change(
+    on_change: Changed, mark_damaged: MarkDamaged, key: str, value: bytes | None, before: bytes | None
+) -> None:
+    """Pass a row's change to its table. A row that cannot be decoded is reported, and affects no other."""
+    is_damaged = False
+    try:
+        on_change(value, before)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        is_damaged = value is not None
+        log.error("the shared row {key} is damaged: {error}", key=key, error=str(error))
+    mark_damaged(key, is_damaged)
+
+
+def table_of(key: str) -> str:
+    """Return the name of the table to which a row's key belongs."""
     return key.removeprefix(SHARED_PREFIX).partition(".")[0]
 
 
 def row_key(table: str, name: str) -> str:
     """Return the key that stores a row."""
-    return f"{SHARED_PREFIX}{table}.{hashlib.blake2b(name.encode(), digest_size=16).hexdigest()}"
+    return f"{SHARED_PREFIX}{table}.{row_digest(name)}"

@@ -253,7 +253,9 @@ class LastValueCache:
         if not value.frame:
             self.remove(value.realm, value.channel)
         elif not has_expired or not self._time_trusted():
-            self.cache(value.realm, _decode_event(value), value.at_ms, value.expires_ms)
+            event = _decode_event(value)
+            if event is not None:
+                self.cache(value.realm, event, value.at_ms, value.expires_ms)
         elif not value.epoch:
             self._schedule_write(LastValue(value.realm, value.channel, b"", now_ms, value.expires_ms))
 
@@ -430,7 +432,8 @@ class LastValueCache:
                 entry.event = _decode_event(value)
                 entry.at_ms = value.at_ms
                 entry.expires_ms = value.expires_ms
-                entries.append(entry)
+                if entry.event is not None:
+                    entries.append(entry)
         return entries, page.continue_after
 
     def get(self, realm: str, name: str) -> LastValueEntry | None:
@@ -486,8 +489,15 @@ def _content_of(event: Message | None) -> object:
     return event.body, event.codec, event.get(kinds.FROM_SESSION), event.get(kinds.OFFSET)
 
 
-def _decode_event(value: LastValue) -> Message:
-    event = decode_frame(value.frame)
+def _decode_event(value: LastValue) -> Message | None:
+    """Return the event of a stored value, or log that it is damaged and return None."""
+    try:
+        event = decode_frame(value.frame)
+    except errors.RemoteProtocolError as error:
+        log.error(
+            "the last value of {channel!r} is damaged and was skipped: {error}", channel=value.channel, error=error
+        )
+        return None
     if value.epoch:
         event.fields = {**(event.fields or {}), kinds.OFFSET: value.offset, kinds.EPOCH: value.epoch}
     if isinstance(value, RestrictedLastValue):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
+from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Protocol
 
 from twisted.internet.defer import Deferred
@@ -84,3 +85,8 @@ class ISynchronizedTables(ISharedTables):
 
     def synchronize() -> Awaitable[None]:
         """Wait until every committed change has taken effect in this process. Raises ``RelayError``."""
+
+
+def row_digest(name: str) -> str:
+    """Return the hash that identifies a row within its shared table. This is part of the stored format."""
+    return blake2b(name.encode(), digest_size=16).hexdigest()

@@ -20,6 +20,7 @@ from relay.core.sessions.positions import Position
 from relay.interfaces.records import HistoryQuery, HistoryResult, Publication
 from relay.util.log_throttle import LogThrottle
 from relay.wire import kinds
+from relay.wire.binary import frame_name
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -223,7 +224,20 @@ class JournalReader:
         if realm is None:
             return
 
-        event = decode_entry(entry)
+        try:
+            event = decode_entry(entry)
+        except errors.RemoteProtocolError as error:
+            log.error(
+                "entry {offset} of the journal is damaged and was skipped: {error}", offset=entry.offset, error=error
+            )
+            # A loss makes a client start a new session, so only those that may have needed the entry are told.
+            channel = frame_name(entry.frame)
+            waiting = filter(is_included, self._cursors_between(epoch, start_offset, entry.offset - 1))
+            self._report_loss(
+                cursor for cursor in waiting if not channel or cursor.covers(channel, epoch, entry.offset)
+            )
+            return
+
         receivers = []
         for session in subscribers_of(realm, event.name):
             cursor = self.cursors.get(session)

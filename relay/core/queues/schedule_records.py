@@ -63,7 +63,7 @@ class ScheduleRecords:
             self._has_unrecorded_past = not is_new
             if is_new:
                 self._save()  # This start may fail before it gets to the schedules.
-        except (OSError, msgspec.DecodeError) as error:
+        except (OSError, msgspec.DecodeError, UnicodeDecodeError) as error:
             log.warn("{file} is unreadable, so all schedules catch up: {error}", file=self._file, error=str(error))
             self._has_unrecorded_past = True
         else:

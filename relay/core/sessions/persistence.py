@@ -840,9 +840,19 @@ class SessionPersistence:
         session = self._sessions.restore(identity, record.device, protocol_state, sent, unacked, remaining_s)
         # Backdate it, so that a session the device has since started on another node takes precedence.
         session.started_at = (record.ends_ms or now_ms) / 1000 - state.away_s
+        try:
+            self._restore_contents(session, record, state, ends_ms=int(now_ms + remaining_s * 1000))
+        except Exception:
+            # Its client could otherwise resume it, with subscriptions whose permissions nobody has checked.
+            self._sessions.rights.close(session, "its stored state is damaged")
+            raise
+        self._sessions.tokens.watch(session)
+        return session if self._sessions.rights.review(session) else None
 
+    def _restore_contents(self, session: Session, record: StoredSession, state: PersistedState, ends_ms: int) -> None:
+        """Give a restored session its subscriptions, wills and positions. The caller must review its permissions."""
         for name in state.subscriptions:
-            self._router.channels.join(session, name, state.options_of(name))  # the review below checks the permissions
+            self._router.channels.join(session, name, state.options_of(name))
         for name, token in state.grants.items():
             self._router.channels.grants.set(session, name, SubscriptionGrant.of(token.identity(), name))
         for name in state.groups:
@@ -855,6 +865,4 @@ class SessionPersistence:
         session.persistent = PersistentSession(self, session, record.dialect, record.number)
         if self._hub.migrations is not None:
             self._hub.migrations.announce_persistent(session, record.dialect)
-        session.persistent.load_record(record, state.away_s, int(now_ms + remaining_s * 1000))
-        self._sessions.tokens.watch(session)
-        return session if self._sessions.rights.review(session) else None
+        session.persistent.load_record(record, state.away_s, ends_ms)

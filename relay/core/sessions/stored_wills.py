@@ -53,10 +53,11 @@ def encode_wills(sessions: SessionManager, session: Session) -> bytes:
 def create_placeholder(sessions: SessionManager, record: StoredSession) -> Session:
     """Create a non-resumable session that publishes the wills in ``record`` when they are due."""
     state = decode_core_state(record.parts[CORE_PART])
+    wills = [(delay_s, due_at, decode_frame(frame)) for delay_s, due_at, frame in state.wills]
     session = sessions.restore(state.identity(record), record.device, None, 0, deque(), state.away_s)
     session.holds_only_wills = True
     now_s = session.hub.unix_time()
-    waiting = [(due_at or now_s + delay_s, decode_frame(will)) for delay_s, due_at, will in state.wills]
+    waiting = [(due_at or now_s + delay_s, will) for delay_s, due_at, will in wills]
     sessions.wills.import_wills(session, None, waiting)
     sessions.tokens.watch(session)
     return session

@@ -119,7 +119,7 @@ class SharedFileRepository(FileRepository):
         with translate_disk_errors():
             try:
                 return decode_metadata((self._directory / f"{file_id}.json").read_bytes())
-            except (FileNotFoundError, msgspec.DecodeError):  # ``load`` reports damaged metadata.
+            except (FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):  # ``load`` reports damaged metadata.
                 return None
 
     def _list_ids(self) -> set[str]:

@@ -156,7 +156,7 @@ class FileRepository:
                 self.files[path.stem] = StoredFile(decode_metadata(path.read_bytes()))
             except FileNotFoundError:
                 continue  # Another process has just removed it.
-            except msgspec.DecodeError as error:
+            except (msgspec.DecodeError, UnicodeDecodeError) as error:
                 log.error("{path} cannot be read, so its file is not served: {error}", path=str(path), error=str(error))
 
     def _remove_temporary_files(self) -> None:

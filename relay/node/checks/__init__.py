@@ -23,6 +23,7 @@ The application:
 Valid settings with surprising effects:
     warnings, per_node               general warnings, and features that nodes do not share
     guards, wide_access              access rules that have no effect, or grant more than they seem to
+    costly_models                    pydantic models with which one message could end the node
     missing_access                   logins that are refused or useless for lack of permissions
     user_budget                      budgets that still let one user fill the store
     secrets, published_directories   badly copied secrets, and the node's files among published ones

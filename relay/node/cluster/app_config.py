@@ -294,7 +294,7 @@ class AppConfig:
         pair = self._keys.state.keys.get(key)
         try:
             entry = StoredConfig() if pair is None else msgspec.json.decode(pair.value, type=StoredConfig)
-        except msgspec.MsgspecError:
+        except (msgspec.MsgspecError, UnicodeDecodeError):
             raise errors.Conflict(f"the key {key} was not written by {PREFIX}.put") from None
         except RecursionError:  # Earlier versions stored such documents.
             raise errors.Conflict(f"{name} is nested too deeply to be read; replace or delete it") from None
@@ -304,7 +304,7 @@ class AppConfig:
 def _text_bytes(entry: Pair) -> int:
     try:
         return len(decode_content(entry).text.encode())
-    except msgspec.MsgspecError:
+    except (msgspec.MsgspecError, UnicodeDecodeError):
         return 0  # It gets no document, and the mirror reports it.
 
 

@@ -108,7 +108,7 @@ class ClusterNodeService(NodeService):
         node[StorageService].shares_disk = True
 
         self._tables = SharedTableSync(core.sessions, node[AuthService].revocation_sync, core.router.queues.schedules)
-        shared = self.shared = ReplicatedTables(reactor, self._tables.tables)
+        shared = self.shared = ReplicatedTables(reactor, self._tables.tables, self._tables.mark_damaged)
         coordination = self._coordination = CoordinationService(section, hub, shared)
         self._guards = {
             prefix: create_guard(hub, prefix, section.api, NOT_STARTED) for prefix in (PREFIX, BACKUP_PREFIX)

@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 from twisted.logger import Logger
 
-from relay.cluster.coordination.shared_tables import row_key
+from relay.cluster.coordination.shared_tables import row_key, table_of
 from relay.core.auth.revocation_sync import TABLE as REVOKED
 from relay.core.auth.revocation_sync import RevocationSync
 from relay.core.channels.memberships import MEMBERS
@@ -49,6 +49,20 @@ class SharedTableSync:
             KeyRecord(row_key(REVOKED, revocation.key.row_name), msgspec.json.encode(revocation))
             for revocation in self._revocations
         ]
+
+    def mark_damaged(self, key: str, is_damaged: bool) -> None:
+        """Refuse whoever an undecodable revocation may concern, until its row is written again.
+
+        The row's key is a hash of the token or the user, so it still shows who that is.
+        """
+        if table_of(key) != REVOKED:
+            return
+        _, _, digest = key.rpartition(".")
+        if is_damaged:
+            self._revocations.damaged_rows.add(digest)
+            self._sessions.rights.review_all()
+        else:
+            self._revocations.damaged_rows.discard(digest)
 
     def _membership_changed(self, value: bytes | None, before: bytes | None) -> None:
         """Add or remove a user's channel membership."""

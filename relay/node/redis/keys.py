@@ -55,10 +55,8 @@ class RedisKeyValueStore:
             documents_percent=lambda: core.hub.config.limits.realm_documents_percent,
         )
         self._lease_clock = LeaseClock(machine, self.client, reactor, with_shared_space(config.keys.limits()))
-        self.tables = ReplicatedTables(
-            reactor,
-            SharedTableSync(core.sessions, node[AuthService].revocation_sync, core.router.queues.schedules).tables,
-        )
+        table_sync = SharedTableSync(core.sessions, node[AuthService].revocation_sync, core.router.queues.schedules)
+        self.tables = ReplicatedTables(reactor, table_sync.tables, table_sync.mark_damaged)
 
         for prefix in (PREFIX, CONFIG_PREFIX):
             core.hub.system_procedure_guards[prefix] = create_guard(core.hub, prefix, config.api)

@@ -16,6 +16,7 @@ from relay.config import Config
 from relay.config._server_address import ServerAddress, TlsParameters, parse_endpoint
 from relay.config.addresses import host_and_port
 from relay.config.redis import Redis
+from relay.core.journal.entries import JOURNAL_REALM
 from relay.interfaces.problems import CONNECTING_TO_REDIS, Problem
 from relay.interfaces.storage import IHistoryCatalog
 from relay.node.service import NodeService, NodeServices
@@ -31,6 +32,7 @@ from relay.redis.state.keyspace import OUT_OF_MEMORY
 from relay.redis.sweeper import Sweeper
 from relay.util.dialer import dialer_for
 from relay.util.reactor_interface import IReactor
+from relay.wire.binary import decode_frame
 
 log = Logger(namespace="relay.node.redis")
 
@@ -96,7 +98,13 @@ class RedisStorageService(RedisClientService):
         self.presence = RedisPresence(self.client, self.names, store.users_max, node[StorageService].presence)
         idle_ms = int(store.channel_idle_s * 1000)
         self.history = RedisHistory(
-            self.client, self.names, idle_ms, self.clock.now_ms, os.urandom, has_channel_topics=has_channel_topics
+            self.client,
+            self.names,
+            idle_ms,
+            self.clock.now_ms,
+            os.urandom,
+            has_channel_topics=has_channel_topics,
+            check_frame=_check_frame,
         )
         self.catalog = RedisHistoryCatalog(self.client, self.names, self.history, store.channels_max, node.reactor)
 
@@ -218,3 +226,9 @@ def _sentinel_address(config: Redis, primary: ServerAddress, sentinel: str) -> S
 def _describe_server(config: Redis) -> str:
     """Describe the Redis server for log messages."""
     return f"{config.service} of {', '.join(config.sentinels)}" if config.sentinels else str(config.address)
+
+
+def _check_frame(realm: str, frame: bytes) -> None:
+    # The journal's reader checks its own entries, because it knows which sessions a damaged one concerns.
+    if realm != JOURNAL_REALM:
+        decode_frame(frame)

@@ -90,7 +90,9 @@ class WorkerLinkService(NodeService):
 
         core = node[CoreService]
         table_sync = SharedTableSync(core.sessions, node[AuthService].revocation_sync, core.router.queues.schedules)
-        self.tables = WorkerTables(node.worker.number, node.worker.count, table_sync.tables, lambda: self.rpc)
+        self.tables = WorkerTables(
+            node.worker.number, node.worker.count, table_sync.tables, lambda: self.rpc, table_sync.mark_damaged
+        )
         self._connect(node, options)
 
         self._on_lost: list[Callable[[int], object]] = [self.rpc.process_lost]

@@ -8,23 +8,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from relay.cluster.coordination.shared_tables import Changed, MarkDamaged, ReplicatedTables, apply_change
 from relay.cluster.routing.internal_rpc import Answer, InternalRpc
 from relay.core.internode.interfaces import ISynchronizedTables
 from relay.errors import RelayError
 
-if TYPE_CHECKING:
-    from relay.cluster.coordination.shared_tables import ReplicatedTables
-
 log = Logger(namespace="relay.workers")
 
-Changed = Callable[[bytes | None, bytes | None], object]
 Row = tuple[str, str, bytes | None]
 """A table, a row name and a value, which is None if the row was deleted."""
 ROWS_MAX: Final = 1000
@@ -38,7 +35,15 @@ class WorkerTables:
     ``number`` is the worker's number, and ``tables`` maps each table to its change handler.
     """
 
-    def __init__(self, number: int, count: int, tables: Mapping[str, Changed], rpc: Callable[[], InternalRpc]) -> None:
+    def __init__(
+        self,
+        number: int,
+        count: int,
+        tables: Mapping[str, Changed],
+        rpc: Callable[[], InternalRpc],
+        mark_damaged: MarkDamaged = lambda key, is_damaged: None,
+    ) -> None:
+        self._mark_damaged = mark_damaged
         self._number = number
         self._count = count
         self._tables = tables
@@ -119,7 +124,7 @@ class WorkerTables:
         for table, name, value in rows:
             before = self._update_row(table, name, value)
             if value != before:
-                self._tables[table](value, before)
+                apply_change(self._tables[table], self._mark_damaged, name, value, before)
 
     def _update_row(self, table: str, name: str, value: bytes | None) -> bytes | None:
         """Update the local copy of a row and return its previous value."""

@@ -18,9 +18,14 @@ def decode_or_skip(description: str, decode: Callable[..., T], *fields: Any) -> 
     try:
         return decode(*fields)
     except (DecodeError, TypeError, ValueError) as error:
-        log.error(
-            "{record} is damaged in Redis ({error}) and was skipped; check Redis's disk and memory",
-            record=description,
-            error=str(error),
-        )
+        report_damage(description, error)
         return None
+
+
+def report_damage(description: str, error: Exception) -> None:
+    """Log that a record is skipped."""
+    log.error(
+        "{record} is damaged in Redis ({error}) and was skipped; check Redis's disk and memory",
+        record=description,
+        error=str(error),
+    )

@@ -20,6 +20,7 @@ from relay.redis.cluster import SLOTS, slot_of
 from relay.redis.connection import Word
 from relay.redis.history import to_relay_error
 from relay.redis.lua_files import read_lua
+from relay.redis.state.damage import decode_or_skip
 from relay.redis.transport import RedisTransport
 
 PARTITIONS: Final = 32
@@ -226,7 +227,8 @@ class NamePartition:
         """Return the next cursor, and some of the names of one kind."""
         reply = self._client.execute(self._key, "HSCAN", self._key, cursor, "MATCH", f"{kind}*", "COUNT", PAGE_NAMES)
         cursor, fields = await reply.addErrback(lambda failure: Failure(to_relay_error(failure)))
-        return cursor, [_decode_key(field) for field in fields[::2]]
+        keys = (decode_or_skip("a name", _decode_key, field) for field in fields[::2])
+        return cursor, [key for key in keys if key is not None]
 
     async def list_processes(self) -> set[bytes]:
         """Return the IDs of the processes that may have entries."""
@@ -235,7 +237,8 @@ class NamePartition:
     async def remove_entries(self, process: bytes) -> dict[NameKey, int]:
         """Delete some entries of a lost process, and return their flags. The result is empty once none are left."""
         removed = await self._run(_REMOVE, process, PAGE_NAMES)
-        return {_decode_key(field): flags for field, flags in removed}
+        entries = ((decode_or_skip("a name", _decode_key, field), flags) for field, flags in removed)
+        return {key: flags for key, flags in entries if key is not None}
 
     def _check_for_loss(self, *, has_marker: bool) -> None:
         if self._replication_id is None:

@@ -22,6 +22,7 @@ from relay.interfaces.records import RETRY, QueueItem, QueuePut, QueueSettlement
 from relay.redis.client import RedisClient
 from relay.redis.connection import Word
 from relay.redis.lua_files import read_lua
+from relay.redis.state.damage import decode_or_skip
 from relay.redis.state.idle_schedule import IdleSchedule
 from relay.redis.state.keyspace import PRELUDE, Keyspace
 from relay.redis.state.poller import Poller
@@ -198,8 +199,12 @@ class RedisOutboxes:
         """Move the oldest events of the outbox ``name`` to ``outbox``, and return whether there may be more."""
         adopted = self._undeleted.setdefault(name, [])
         if not adopted:
-            for packed in await self._keyspace.run(_READ, name, ROWS_MAX):
-                original = QueueItem(*msgpack.decode(packed))
+            rows = await self._keyspace.run(_READ, name, ROWS_MAX)
+            for packed, number in zip(rows[::2], rows[1::2], strict=True):
+                original = decode_or_skip("an event for a webhook or a broker", _decode_event, packed)
+                if original is None:
+                    adopted.append(int(float(number)))
+                    continue
                 event = structs.replace(original, number=self._next_number())
                 outbox.store(event)
                 if outbox.adopt is None or not outbox.adopt(event):
@@ -221,3 +226,7 @@ class RedisOutboxes:
     def _next_number(self) -> int:
         self._last_number += 1
         return self._last_number
+
+
+def _decode_event(packed: bytes) -> QueueItem:
+    return QueueItem(*msgpack.decode(packed))

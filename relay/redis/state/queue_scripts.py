@@ -24,9 +24,11 @@ REALM_FULL: Final = 6
 
 ACQUIRE: Final = PRELUDE + read_lua("queues/acquire")
 
-MEASURE: Final = PRELUDE + read_lua("queues/measure")
+_RECORDS: Final = PRELUDE + read_lua("queues/records")
 
-_FENCED: Final = PRELUDE + read_lua("queues/fenced")
+MEASURE: Final = _RECORDS + read_lua("queues/measure")
+
+_FENCED: Final = _RECORDS + read_lua("queues/fenced")
 
 CONFIRM: Final = _FENCED
 

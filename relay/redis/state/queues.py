@@ -158,7 +158,7 @@ class RedisQueues:
         realm, _, queue = name.partition("\0")
         log.error(
             "Redis has lost a key of queue {queue!r} in realm {realm!r}, and with it {count} of the messages; "
-            "set `maxmemory-policy noeviction`",
+            "set `maxmemory-policy noeviction`, and check Redis's disk and memory",
             queue=queue,
             realm=realm,
             count=lost_count,

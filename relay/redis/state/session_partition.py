@@ -91,7 +91,10 @@ class SessionPartition:
         if reply is None:
             return None
         number, holder, owner = reply
-        dialect, *_ = msgpack.decode(owner)
+        names = decode_or_skip("a stored session", _decode_owner, owner)
+        if names is None:
+            return None  # The device starts a new session, which replaces this one.
+        dialect, *_ = names
         return OwnedSession(int(number), holder.decode(), dialect)
 
     async def poll(self) -> set[str]:
@@ -197,10 +200,14 @@ def _encode_change(change: SessionChange, blobs: dict[bytes, int]) -> tuple[obje
     )
 
 
+def _decode_owner(packed: bytes) -> tuple[str, str, str, str]:
+    return msgpack.decode(packed, type=tuple[str, str, str, str])
+
+
 def _decode_session(
     number: bytes, owner: bytes, ends_ms: bytes, fields: list[bytes], members: list[bytes]
 ) -> StoredSession:
-    dialect, realm, user, device = msgpack.decode(owner)
+    dialect, realm, user, device = _decode_owner(owner)
     parts = {name.decode(): value for name, value in zip(fields[::2], fields[1::2], strict=True)}
     messages = []
     for member in members:

@@ -92,9 +92,11 @@ class JobEnd(NamedTuple):
 
     @classmethod
     def decode(cls, frame: bytes) -> JobEnd:
-        """Read the stored form."""
+        """Read the stored form. Raises ``RemoteProtocolError``."""
         record = decode_frame(frame)
-        labels = record.get(kinds.METADATA)
+        labels = record.get(kinds.METADATA, {})
+        if TRACKING_LABEL not in labels or record.get(kinds.OFFSET) is None:
+            raise errors.RemoteProtocolError("it names no job")
         return cls(
             number=record.get(kinds.OFFSET),
             digest=labels[TRACKING_LABEL],
@@ -145,11 +147,15 @@ class _LogIndex:
         self.last_complete_read = 0
 
     def add(self, record: QueueItem) -> None:
-        job = JobEnd.decode(record.frame).number
+        self.cursor = record.number
+        try:
+            job = JobEnd.decode(record.frame).number
+        except errors.RemoteProtocolError as error:
+            log.error("the stored result of a job is damaged and was skipped: {error}", error=str(error))
+            return
         if not self.pages or len(self.pages[-1].jobs) == PAGE_RECORDS:
             self.pages.append(_IndexPage(job))
         self.pages[-1].add(job, record)
-        self.cursor = record.number
 
     def records_of(self, job: int) -> list[int]:
         pages = [page for page in self.pages if page.lowest <= job <= page.highest and job in page.jobs]

@@ -134,7 +134,7 @@ class CheckpointedRunner(RoomRunner):
             raise errors.Unsupported("a later version of relay has saved it; upgrade this node")
         try:
             transfer = msgspec.msgpack.decode(checkpoint.room, type=PrepareMigration)
-        except msgspec.ValidationError as error:  # The room's code has set an invalid property, for example.
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:  # It is damaged, or has an invalid property.
             raise errors.BadBody(str(error)) from None
         migration.restore_room(self, transfer, is_checkpoint=True)
         self.creator = checkpoint.creator

@@ -3,8 +3,8 @@ local is_full, count_max, bytes_max = begin_writing(), tonumber(ARGV[1]), tonumb
 local function is_outdated(name, epoch, offset)
   local stored = epoch ~= '' and redis.call('HGET', values, name)
   if not stored then return false end
-  local _, stored_epoch, stored_offset = cmsgpack.unpack_limit(stored, 2)
-  return stored_epoch == epoch and stored_offset > offset
+  local is_decoded, _, stored_epoch, stored_offset = pcall(cmsgpack.unpack_limit, stored, 2)
+  return is_decoded and stored_epoch == epoch and type(stored_offset) == 'number' and stored_offset > offset
 end
 -- Return the name of the limit that the value would exceed, or nil.
 local function put(name, value)

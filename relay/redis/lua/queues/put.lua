@@ -1,9 +1,12 @@
 local queues_max, skip_to = tonumber(ARGV[3]), get_number('skip_to')
+local KEY_NUMBERS = {1, 3}
 local function put(body, name, size, now, due, expires, key, key_until, digest, bytes_max, is_realm_full, needs_room)
   local key_field = #name .. ' ' .. name .. key
-  local original = key ~= '' and redis.call('HGET', keys, key_field)
+  local packed = key ~= '' and redis.call('HGET', keys, key_field)
+  local original = packed and decode_record(packed, KEY_NUMBERS)
+  if packed and not original then mark_damaged(name) end
   if original then
-    local number, original_digest, original_until = unpack(cmsgpack.unpack(original))
+    local number, original_digest, original_until = unpack(original)
     if original_until > now then
       local differs = digest ~= '0' and original_digest ~= '0' and digest ~= original_digest
       return differs and CONFLICT or DUPLICATE, number

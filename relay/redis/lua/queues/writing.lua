@@ -6,15 +6,15 @@ redis.call('HINCRBY', state, 'sequence', 1)
 -- idempotency key expires, or when it last got a message if that is later.
 local queues = {}
 -- Return a new summary if other keys show that Redis has lost the queue's. The time is above all used numbers.
-local function replace_lost_summary(name)
-  if check_list('waiting', name) + check_list('dead', name) > 0 then mark_damaged(name)
+local function replace_lost_summary(name, is_unreadable)
+  if is_unreadable or check_list('waiting', name) + check_list('dead', name) > 0 then mark_damaged(name)
   elseif not redis.call('ZSCORE', idle, name) then return nil end
   return {last = microseconds(), waiting = 0, dead = 0, paused = 0, keys_until = 0}
 end
 local function find_queue(name)
   if not queues[name] then
     local packed = redis.call('HGET', summaries, name)
-    queues[name] = packed and cmsgpack.unpack(packed) or replace_lost_summary(name)
+    queues[name] = packed and decode_record(packed, SUMMARY_NUMBERS) or replace_lost_summary(name, packed ~= false)
   end
   return queues[name]
 end
@@ -38,9 +38,10 @@ end
 
 -- A message has a body, which never changes, and a status with these fields.
 local SIZE, DUE, EXPIRES, DELIVERIES, REASON = 1, 2, 3, 4, 5
+local STATUS_NUMBERS = {SIZE, EXPIRES}
 local function find_status(list, name, number)
   local packed = find_queue(name) and redis.call('HGET', messages_key(list, name), number .. 's')
-  return packed and cmsgpack.unpack(packed)
+  return packed and decode_record(packed, STATUS_NUMBERS)
 end
 local function add_message(list, name, number, status, body)
   redis.call('ZADD', numbers_key(list, name), number, number)

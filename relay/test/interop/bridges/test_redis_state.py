@@ -287,6 +287,13 @@ class LastValueTests(StateTestCase):
         await self.write(b=b"2")
         self.assertEqual(await self.stored(), {"b": b"2"})
 
+    async def test_damaged_value_of_a_history_can_be_replaced(self):
+        await self.write(a=b"1")
+        (key,) = self.redis.call("KEYS", "*:values")
+        self.redis.call("HSET", key, "r\0a", b"\xc1")
+        await self.store.write([LastValue("r", "a", b"2", 1, offset=2, epoch="e")])
+        self.assertEqual(await self.stored(), {"a": b"2"})
+
     async def test_pages_have_each_match_once(self):
         self.patch(last_values, "SCANNED_MAX", 5)
         self.patch(last_values, "MATCHES_MAX", 2)
@@ -384,6 +391,7 @@ class SessionTests(StateTestCase):
         self.redis.call("HSET", key, "owner", "damaged")
         await self.second.partition.adopt_some("first")
         self.assertEqual([session.number for session in self.second.adopted], [2])
+        self.assertIsNone(await self.second.partition.find(OWNER[1:]))
 
     async def test_device_of_an_evicted_session_has_none(self):
         await self.first.write(1, OWNER)
@@ -539,6 +547,22 @@ class FullRedisTests(StateTestCase):
 
 
 class OutboxTests(StateTestCase):
+    async def test_damaged_event_holds_up_no_other(self):
+        roster = await self.join(1)
+        leaving = RedisOutboxes(self.client, NAMES, roster, reactor, now_ms)
+        leaving.put([QueuePut("r", "w", b"intact", 1, expires_ms=now_ms() + 600_000)], list)
+        await leaving.flush()
+        await roster.leave()
+        key = "relay:0:{outbox}:events:holder1\0r\0w"
+        self.redis.call("ZADD", key, 0, "damaged")
+
+        adopted = []
+        successor = RedisOutboxes(self.client, NAMES, await self.join(2), reactor, now_ms)
+        successor.offer_orphans("r", "w", lambda event: adopted.append(event.frame) or True)
+        self.start(*successor.pollers)
+        await self.until(lambda: not self.redis.call("EXISTS", key))
+        self.assertEqual(adopted, [b"intact"])
+
     async def test_undelivered_events_are_adopted_once_and_in_order(self):
         roster = await self.join(1)
         leaving = RedisOutboxes(self.client, NAMES, roster, reactor, now_ms)

@@ -109,6 +109,15 @@ class RedisQueueScenarios(QueueContract):
         items = await self.ask(store, store.queues.load, job.realm, job.queue, 0, 1, False)
         self.assertEqual([item.number for item in items], [job.number + 1])
 
+    async def test_damaged_status_fails_no_other_settlement(self):
+        store = self.store()
+        await self.put(store, self.message(), self.message())
+        (key,) = self.redis.call("KEYS", "*waiting-messages:*")
+        self.redis.call("HSET", key, "1s", b"\xc1")
+        await self.settle(store, 1, ACKED)
+        await self.settle(store, 2, ACKED)
+        self.assertEqual(self.redis.call("HEXISTS", key, "2"), 0)
+
     async def lose_key(self, name):
         """Store two messages, delete a key of their partition, and store a third. Return the store, once repaired."""
         store = self.store()

@@ -17,7 +17,7 @@ from relay.cluster.kv.machine import KeyValueMachine
 from relay.config import Config
 from relay.config.auth import EVERYTHING, Auth
 from relay.config.schedules import Schedule
-from relay.core.auth.revocation_entries import Revocation
+from relay.core.auth.revocation_entries import Key, Revocation
 from relay.core.auth.revocation_sync import SWEEP_S, RevocationSync
 from relay.core.auth.revocations import Revocations
 from relay.core.identity import Identity
@@ -53,9 +53,8 @@ class SharedTests(SynchronousTestCase):
         directory.mkdir()
         self.revocations[node] = Revocations(directory, core.hub.unix_time, maybeDeferred)
         self.syncs[node] = RevocationSync(core.hub, core.sessions, self.revocations[node])
-        shared = self.shared[node] = ReplicatedTables(
-            clock, SharedTableSync(core.sessions, self.syncs[node], core.router.queues.schedules).tables
-        )
+        table_sync = SharedTableSync(core.sessions, self.syncs[node], core.router.queues.schedules)
+        shared = self.shared[node] = ReplicatedTables(clock, table_sync.tables, table_sync.mark_damaged)
         core.add_collaborators(shared_tables=shared)
         shared.start(KeyValueClient(machine, member.group(), clock, write_timeout_s=2.0))
 
@@ -128,6 +127,20 @@ class SharedTests(SynchronousTestCase):
         self.assertEqual([guest.peer.closed for guest in unaffected], [None, None, None])
         for revocations in self.revocations.values():
             self.assertRaises(Unauthenticated, revocations.check, identity)
+
+    def test_damaged_revocation_refuses_only_its_subject_until_it_is_replaced(self) -> None:
+        ann = Identity("ann", "default", permissions_for(EVERYTHING, "ann"), "jwt", token_id="t1")
+        bob = Identity("bob", "default", permissions_for(EVERYTHING, "bob"), "jwt", token_id="t2")
+        user = Key("default", user="ann")
+        for key in (Key("default", token="t1"), Key("", token="t1"), user, user.bucket_key()):
+            self.wait(self.shared[1].put("revoked", key.row_name, b"damaged"))
+            self.wait(self.shared[2].synchronize())
+            self.assertRaises(Unauthenticated, self.revocations[2].check, ann)
+            self.revocations[2].check(bob)
+
+            self.wait(self.shared[1].put("revoked", key.row_name, None))
+            self.wait(self.shared[2].synchronize())
+            self.revocations[2].check(ann)
 
     def test_revoked_subscription_token_ends_subscriptions_everywhere(self) -> None:
         identity = Identity("ann", "default", permissions_for(EVERYTHING, "ann"), "jwt", token_id="t1", channel="a")

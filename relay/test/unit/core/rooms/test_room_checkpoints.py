@@ -184,6 +184,35 @@ class CheckpointCase(RoomCase):
             node.core.set_clock(seconds)
 
 
+class DamageTests(CheckpointCase):
+    def crash_with(self, prefix, damage):
+        self.kill(self.home)
+        self.wait(0.1)
+        (pair,) = self.stored(prefix)
+        self.keys.state.keys.put(pair.key, damage(pair.value), 0)
+        self.wait(RECOVERY_S)
+
+    def assert_is_set_aside(self):
+        self.assertIn(ROOM, self.problems(self.spare))
+        self.assertEqual(len(self.stored()), 1)
+        self.allow_rejoin_by_user()
+        bob = self.player("bob")
+        bob.join("game.*")
+        self.assertEqual(self.moves(bob), [])
+
+    def test_undecodable_checkpoint_stops_only_its_room(self):
+        self.crash_with(STATES, lambda _: b"\xc1")
+        self.assert_is_set_aside()
+
+    def test_undecodable_member_stops_only_its_room(self):
+        self.crash_with(STATES, lambda encoded: encoded.replace(b"\xa4user\xa3ann", b"\xa4user\xa3\xff\xff\xff"))
+        self.assert_is_set_aside()
+
+    def test_room_with_an_undecodable_stamp_is_recovered(self):
+        self.crash_with(OWNERS, lambda _: b"\xff")
+        self.assertEqual(len(self.spare.rooms.host.runners), 1)
+
+
 class BackendAndSeatTests(CheckpointCase):
     def send(self, request):
         result = Deferred.fromCoroutine(self.nodes[-1].rooms.send_backend_request("default", request))
