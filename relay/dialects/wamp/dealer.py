@@ -9,6 +9,7 @@ import msgspec
 from relay import errors
 from relay.dialects.wamp import codes
 from relay.dialects.wamp import errors as wamp_errors
+from relay.dialects.wamp.autobahn_python import find_decoding_error
 from relay.dialects.wamp.broker import NOTHING, Requested
 from relay.dialects.wamp.match_table import MatchEntry, MatchTable, build_entry, prefix_of
 from relay.dialects.wamp.messages import Call, CallOptions, Cancel, Error, Register, Unregister, Yield, YieldOptions
@@ -63,6 +64,7 @@ class Dealer:
         "calls",
         "discards_cancelled",
         "interruptible",
+        "is_autobahn_python",
         "procedures",
         "progressive_calls",
         "revocable",
@@ -77,6 +79,7 @@ class Dealer:
         self.progressive_calls = False
         self._progressive_requests: dict[int, tuple[int, str]] = {}
         self.discards_cancelled = False
+        self.is_autobahn_python = False
         self.revocable = False
 
     # --- from the caller ------------------------------------------------------------------------------------------
@@ -312,7 +315,18 @@ class Dealer:
             details["procedure"] = self.wamp.spelling.uri_of(message.name)
         if message.flags & kinds.MORE:
             details["progress"] = True
-        if not self.wamp.write_with_payload((codes.INVOCATION, message.seq, registration.id, details), encoded):
+
+        serializer = self.wamp.serializer
+        invocation = serializer.write((codes.INVOCATION, message.seq, registration.id, details), encoded.tail)
+        reason = find_decoding_error(serializer, invocation) if self.is_autobahn_python else ""
+        if reason:
+            text = f"the provider would be unable to decode this call: {reason}"
+            fields: Fields = {kinds.ERROR_CODE: errors.BadBody.code}
+            self.wamp.tell_core(
+                Message(kinds.ERROR, body=text.encode(), codec=kinds.TEXT, seq=message.seq, fields=fields)
+            )
+            encoded.discard()
+        elif not self.wamp.write(invocation, None, 0):
             encoded.discard()
 
     def interrupt(self, seq: int) -> None:

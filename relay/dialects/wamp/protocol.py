@@ -186,6 +186,7 @@ class WampProtocol(DialectProtocol):
         self.dealer.revocable = client.revocable
         self.broker.revocable = client.revocable_topics
         self.dealer.progressive_calls = client.progressive_calls
+        self.dealer.is_autobahn_python = client.autobahn_python
         self.passthru_schemes = client.passthru_schemes
         cancel_error = self.setting.listener.wamp.cancel_error
         self.dealer.discards_cancelled = cancel_error == "never" or (cancel_error == "auto" and client.autobahn_js)
