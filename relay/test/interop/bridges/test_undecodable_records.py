@@ -126,9 +126,9 @@ async def revocation(site):
     with site.assertRaises(errors.Unauthenticated):
         await site.log_in("eve", jti=MARK)
     await site.log_in("eve", jti="another")
-    await until(lambda: "problem (damage): a shared revocation" in site.node.log)
+    await until(lambda: "revocation is damaged" in str(site.backend.request("node.show")))
     site.backend.request("token.revoke", token=MARK)
-    await until(lambda: "problem (damage) has ended" in site.node.log)
+    await until(lambda: "revocation is damaged" not in str(site.backend.request("node.show")))
 
 
 async def queue_summary(site):
