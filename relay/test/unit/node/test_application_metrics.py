@@ -185,6 +185,11 @@ class Worker(defaultdict):
             self.unanswered[worker, method] = done
         return worker, method
 
+    def call(self, *arguments):
+        response = Deferred(lambda _: self.unanswered.pop(request))
+        request = self.request(*arguments, lambda result, error: response.callback(result))
+        return response
+
     def abandon(self, request):
         if request in self.unanswered:
             self.unanswered.pop(request)(None, None)
