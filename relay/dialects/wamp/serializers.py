@@ -129,7 +129,7 @@ class JsonSerializer:
         return (1, b"," + args) if args else NO_TAIL
 
     def write(self, elements: Sequence[object], tail: Tail = NO_TAIL) -> bytes:
-        return msgspec.json.encode(elements)[:-1] + tail[1] + b"]"
+        return b"".join((msgspec.json.encode(elements)[:-1], tail[1], b"]"))
 
 
 JSON: Final = JsonSerializer()
