@@ -50,6 +50,9 @@ SETUP_PAUSE_S = 0.02
 #: iteration, so whatever is done for each of them at that time adds up to a stall.
 CLOSINGS_PER_ENTRY = 16
 
+#: The time after which the rest of such an entry waits for another turn.
+CLOSINGS_S = 0.01
+
 
 class Flushable(Protocol):
     """An object with buffered output that can be flushed at the end of a reactor iteration."""
@@ -157,8 +160,13 @@ class LoopIteration:
     def _run_closings(self, closings: list[Callable[[], object]]) -> None:
         if closings is self._closings:
             self._closings = []
+        deadline = time.monotonic() + CLOSINGS_S
         for function in closings:
-            function()
+            # One closing can announce thousands of leaves. A reactor that has stopped has no later turn, though.
+            if time.monotonic() > deadline and self.reactor.running:
+                self.enqueue_closing(function)
+            else:
+                function()
 
     def postpone_setup(self, function: Callable[[], object]) -> None:
         """Call ``function``, which starts an expensive handshake, after the input of other connections."""
