@@ -126,9 +126,9 @@ async def revocation(site):
     with site.assertRaises(errors.Unauthenticated):
         await site.log_in("eve", jti=MARK)
     await site.log_in("eve", jti="another")
-    await until(lambda: "revocation is damaged" in str(site.backend.request("node.show")))
+    await until(lambda: "revocation is damaged" in str(site.backend.request("cluster.status")))
     site.backend.request("token.revoke", token=MARK)
-    await until(lambda: "revocation is damaged" not in str(site.backend.request("node.show")))
+    await until(lambda: "revocation is damaged" not in str(site.backend.request("cluster.status")))
 
 
 async def queue_summary(site):
