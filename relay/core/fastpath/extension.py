@@ -10,7 +10,7 @@ from typing import Final
 
 from relay.wire.speedups import import_extension
 
-VERSION: Final = 14
+VERSION: Final = 15
 
 _module: Final = import_extension("relay.core.fastpath._lane", VERSION)
 prepare: Callable[[dict[str, type]], None] | None = _module and _module.prepare

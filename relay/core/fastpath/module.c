@@ -4,7 +4,7 @@
 
 #include <structmember.h>
 
-#define VERSION 14 /* must match VERSION in relay/core/fastpath/extension.py */
+#define VERSION 15 /* must match VERSION in relay/core/fastpath/extension.py */
 
 struct shapes shapes;
 
