@@ -32,14 +32,15 @@ def count_failures(site, check, holdings):
 
 
 def count_long_waits():
-    """Give all of a user's sessions to each protocol in turn, and print the neighbour's longest wait."""
+    """Give all of a user's sessions to each protocol in turn, then to a mixture, and print the neighbour's longest wait."""
     failures = 0
-    for protocol, shares_channels in itertools.product(PROTOCOLS, (False, True)):
-        with contextlib.closing(GreedyUser([protocol], shares_channels)) as user:
-            wait_s, step = max((wait_s, step) for step, wait_s in user.run())
+    mixtures = {protocol.__name__: [protocol] for protocol in PROTOCOLS} | {"all": PROTOCOLS}
+    for name, shares_channels in itertools.product(mixtures, (False, True)):
+        with contextlib.closing(GreedyUser(mixtures[name], shares_channels)) as user:
+            wait_s, step = max((wait_s, step) for step, wait_s in user.run([user.publish_many_values]))
         failures += wait_s >= WAIT_CPU_S_MAX
         channels = "shared" if shares_channels else "own"
-        print(f"{protocol.__name__:18} {channels:6} channels: {wait_s:.2f} s in {step}", flush=True)
+        print(f"{name:18} {channels:6} channels: {wait_s:.2f} s in {step}", flush=True)
     return failures
 
 

@@ -127,7 +127,7 @@ class GreedyUser:
     def close(self):
         self._cleanups.close()
 
-    def run(self):
+    def run(self, extra_steps=()):
         """Take one thing after another, and keep it. Yield each step's name, and the neighbour's longest wait in it."""
         self.node.start()
         self._config = load(str(self.node.file), {})
@@ -144,6 +144,7 @@ class GreedyUser:
             self.publish_to_all_patterns,
             self.fill_frames_with_requests,
             self.publish_large_messages,
+            *extra_steps,
             self.leave_frames_unfinished,
             self.serve_an_ordinary_user,
             self.disconnect,
@@ -258,6 +259,10 @@ class GreedyUser:
     def publish_large_messages(self):
         for client in self._one_of_each_protocol():
             client.send_burst(client.protocol.publish(MATCHED_BY_ALL, "m" * MESSAGE_BYTES))
+
+    def publish_many_values(self):
+        for client in self._one_of_each_protocol():
+            client.send_burst(client.protocol.publish(MATCHED_BY_ALL, client.protocol.most_values_in_a_frame()))
 
     def leave_frames_unfinished(self):
         for client in self._open_clients():

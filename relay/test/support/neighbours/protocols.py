@@ -6,6 +6,9 @@ A protocol only encodes. Each method returns a list of messages, which is empty 
 import itertools
 import json
 
+import cbor2
+import msgspec
+
 from relay.dialects.mqtt import codec as mqtt
 from relay.test.support.fixtures.listener import request_head
 from relay.test.support.neighbours.holdings import LONG_MS
@@ -65,6 +68,10 @@ class Protocol:
     def most_requests_in_a_frame(self):
         return []
 
+    def most_values_in_a_frame(self):
+        """Return a value to publish, and not a list of messages."""
+        return [[]] * (MESSAGE_BYTES // len("[],"))
+
 
 class Relay(Protocol):
     def on_tcp(self, message):
@@ -99,6 +106,7 @@ class RelayOnWebSocket(Relay):
 
 class Wamp(Protocol):
     HELLO, AUTHENTICATE, PUBLISH, SUBSCRIBE, CALL = 1, 5, 16, 32, 48
+    serialize = staticmethod(as_json)
 
     def opening(self):
         return super().opening() or b"\x7f\xf1\0\0"
@@ -108,23 +116,23 @@ class Wamp(Protocol):
 
     def log_in(self, token, will_channel):
         details = {"roles": {"subscriber": {}, "caller": {}}, "authmethods": ["ticket"], "authid": "eve"}
-        yield [as_json([self.HELLO, "default", details])], b"ticket"
-        yield [as_json([self.AUTHENTICATE, token, {}])], b"broker"
+        yield [self.serialize([self.HELLO, "default", details])], b"ticket"
+        yield [self.serialize([self.AUTHENTICATE, token, {}])], b"broker"
 
     def last_request(self):
-        return [as_json([self.SUBSCRIBE, LAST_ID, {}, "denied"])]
+        return [self.serialize([self.SUBSCRIBE, LAST_ID, {}, "denied"])]
 
     def subscribe(self, channel, info):
-        return [as_json([self.SUBSCRIBE, next(self.ids), {}, channel])]
+        return [self.serialize([self.SUBSCRIBE, next(self.ids), {}, channel])]
 
     def subscribe_to_pattern(self, pattern):
-        return [as_json([self.SUBSCRIBE, next(self.ids), {"match": "wildcard"}, pattern.replace("*", "")])]
+        return [self.serialize([self.SUBSCRIBE, next(self.ids), {"match": "wildcard"}, pattern.replace("*", "")])]
 
     def publish(self, channel, text):
-        return [as_json([self.PUBLISH, next(self.ids), {}, channel, [text]])]
+        return [self.serialize([self.PUBLISH, next(self.ids), {}, channel, [text]])]
 
     def call(self, procedure, *args):
-        return [as_json([self.CALL, next(self.ids), {"timeout": LONG_MS}, procedure, args])]
+        return [self.serialize([self.CALL, next(self.ids), {"timeout": LONG_MS}, procedure, args])]
 
     def add_wills(self, channel):
         return [self.call("wamp.session.add_testament", channel, ["w" * 1500], {})[0] for _ in range(101)]
@@ -132,6 +140,21 @@ class Wamp(Protocol):
 
 class WampOnWebSocket(Wamp):
     subprotocol = "wamp.2.json"
+
+
+class WampInMessagePack(Wamp):
+    subprotocol = "wamp.2.msgpack"
+    opcode = websocket.BINARY
+    last_answer = LAST_ID.to_bytes(4)
+    serialize = staticmethod(msgspec.msgpack.encode)
+
+    def most_values_in_a_frame(self):
+        return [b"", 0.1, *[[]] * MESSAGE_BYTES]  # Bytes and floats make the node convert each value in Python.
+
+
+class WampInCbor(WampInMessagePack):
+    subprotocol = "wamp.2.cbor"
+    serialize = staticmethod(cbor2.dumps)
 
 
 class Mqtt(Protocol):
@@ -166,6 +189,9 @@ class Mqtt(Protocol):
 
     def publish(self, channel, text):
         return [mqtt.packet(self.PUBLISH, self._topic(channel), text.encode())]
+
+    def most_values_in_a_frame(self):
+        return as_json(super().most_values_in_a_frame()).decode()
 
     def most_requests_in_a_frame(self):
         subscription = self._topic("a") + self.QOS_1
@@ -204,7 +230,7 @@ class Centrifuge(Protocol):
         return self._command(publish={"channel": channel.replace(".", ":"), "data": text})
 
     def call(self, procedure, text):
-        return self._command(rpc={"method": procedure, "data": text})
+        return self._command(rpc={"method": procedure.replace(".", ":"), "data": text})
 
     def most_requests_in_a_frame(self):
         return [self.subscribe("a", "")[0] for _ in range(self.joined_max)]
@@ -237,4 +263,15 @@ class EventStream(Protocol):
         return []
 
 
-PROTOCOLS = (Relay, RelayOnWebSocket, Wamp, WampOnWebSocket, Mqtt, MqttOnWebSocket, Centrifuge, EventStream)
+PROTOCOLS = (
+    Relay,
+    RelayOnWebSocket,
+    Wamp,
+    WampOnWebSocket,
+    WampInMessagePack,
+    WampInCbor,
+    Mqtt,
+    MqttOnWebSocket,
+    Centrifuge,
+    EventStream,
+)
