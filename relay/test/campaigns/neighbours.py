@@ -32,7 +32,7 @@ def count_failures(site, check, holdings):
 
 
 def count_long_waits():
-    """Give all of a user's sessions to each protocol in turn, then to a mixture, and print the neighbour's longest wait."""
+    """Give all of a user's sessions to each protocol in turn, then to a mixture, and print the longest wait."""
     failures = 0
     mixtures = {protocol.__name__: [protocol] for protocol in PROTOCOLS} | {"all": PROTOCOLS}
     for name, shares_channels in itertools.product(mixtures, (False, True)):

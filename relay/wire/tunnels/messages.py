@@ -45,8 +45,8 @@ class TunnelRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         host_header: The ``Host`` header that the service of an HTTP tunnel gets, or '' for the public host. A
             ``Location`` that names it is rewritten to the public host.
         rewrite_responses: Whether to rewrite the service's cookies too, and its redirects to any port of that host.
-        hashed_password: The ``hash_password`` of the password that visitors of an HTTP tunnel must give, or ''. Nodes
-            before version 0.8 ignore this field, so send it only to ``$tunnel.open_protected``, which they lack.
+        hashed_password: The ``hash_password`` of the password that visitors of an HTTP tunnel must give, or ''. Older
+            nodes ignore this field, so send it only to ``$tunnel.open_protected``, which they lack.
     """
 
     kind: Kind
