@@ -41,6 +41,7 @@ FIRST_S: Final = 30.0
 """How long to wait for the first snapshot."""
 _PROBED_RATE_MIN: Final = 1.0
 """In a room with fewer steps per second, silence is normal and does not cause a probe."""
+_LEAVE_RETRY_S: Final = 1.0
 _REJOINING: Final = "rejoining"
 """Takes the place of a membership's session ID while the room is being rejoined."""
 
@@ -190,15 +191,22 @@ class Rooms:
         elif isinstance(payload, StateUpdate) and content.member != self._abandoned_member:
             # This belongs to an abandoned join, so free the seat.
             self._abandoned_member = content.member
-            self.driver.callbacks.spawn(self._free_seat(content.room, content.member), f"leaving {content.room}")
+            self.free_seat(content.room, content.member)
 
-    async def _free_seat(self, room: str, member: str) -> None:
-        try:
-            await self.pull(rooms.LEAVE, {"room": room, "member": member})
-        except errors.RelayError as error:
-            if not error.temporary:
-                raise
-            self._abandoned_member = ""  # The next snapshot causes another attempt.
+    def free_seat(self, room: str, member: str) -> None:
+        """Leave in the background, and try again after a temporary error, for as long as the client is open."""
+
+        async def leave() -> None:
+            try:
+                await self.pull(rooms.LEAVE, {"room": room, "member": member})
+            except errors.RelayError as error:
+                if not error.temporary:
+                    raise
+                if self.driver.core.requests.closed is None:
+                    runtime = self.driver.runtime
+                    runtime.call_at(runtime.now() + _LEAVE_RETRY_S, lambda: self.free_seat(room, member))
+
+        self.driver.callbacks.spawn(leave(), f"leaving {room}")
 
 
 class JoinedRoom:
@@ -316,6 +324,11 @@ class JoinedRoom:
         if not self.reason:
             try:
                 await self._call_from_seat(rooms.LEAVE, {"room": self.name, "member": self.member})
+            except BaseException:
+                # A room whose state does not change sends no snapshot that would reveal the seat.
+                if self._driver.core.requests.closed is None:
+                    self._owner.free_seat(self.name, self.member)
+                raise
             finally:
                 self.end("left")
 

@@ -148,7 +148,7 @@ INTERNAL: Final = {
     "Registration": "end deliver succeed fail renew",
     "RelayService": "admin_route changes parts",
     "Replies": "progress succeed fail deliver end waiting",
-    "Rooms": "seat",
+    "Rooms": "free_seat seat",
     "Subscription": "deliver renew succeed fail end waiting join_with_tokens token_expired",
     "Tracing": "send",
 }
