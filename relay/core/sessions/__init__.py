@@ -9,6 +9,7 @@ stale_hellos                recognizing a hello that its client has abandoned
 remote_counts               counting a user's sessions in other processes
 rate_limit, send_buffer     inbound rate limits and the outbound send buffer
 pacing, flush_backlog       making large output and busy publishers wait
+pending_joins               failing a delayed reply to a request that the node has revoked
 message_batch               delivering the same messages to many sessions cheaply
 memory_budget, spill        the budget for all buffers, and moving offline messages to disk
 session, stale_messages     one session and its resume buffer
