@@ -4,7 +4,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
-from relay.config.types import Name, Positive, Seconds, Section
+from relay.config.types import Count, Name, Positive, Seconds, Section
 
 U16: Final = 65_535
 
@@ -59,8 +59,8 @@ class Mqtt(Section, frozen=True, kw_only=True):
     ] = 100
     levels_max: Annotated[Positive, Meta(description="levels of a topic or filter")] = 64
     packet_items_max: Annotated[
-        int,
-        Meta(ge=0, description="filters and user properties in one packet; more close the connection. 0: no limit"),
+        Count,
+        Meta(description="filters and user properties in one packet; more close the connection. 0: no limit"),
     ] = 0
     procedures: Annotated[
         tuple[Name, ...],

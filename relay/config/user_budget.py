@@ -4,7 +4,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from relay.config.types import Positive, PositiveSeconds, Section
+from relay.config.types import Count, Positive, PositiveSeconds, Section
 
 
 class UserBudget(Section, frozen=True, kw_only=True):
@@ -36,6 +36,6 @@ class UserBudget(Section, frozen=True, kw_only=True):
     ] = 1_048_576
     sessions_max: Annotated[Positive, Meta(description="a user's sessions, connected or not")] = 50
     patterns_max: Annotated[
-        int,
-        Meta(ge=0, description="pattern and group subscriptions of all of a user's sessions in a process; 0: no limit"),
+        Count,
+        Meta(description="pattern and group subscriptions of all of a user's sessions in a process; 0: no limit"),
     ] = 0
