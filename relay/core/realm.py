@@ -18,6 +18,7 @@ from relay.wire.names import PatternTable
 if TYPE_CHECKING:
     from relay.core.channels.presence_batches import PresenceBacklog
     from relay.core.sessions.session import Session
+    from relay.errors import RelayError
     from relay.util.token_bucket import TokenBucket
     from relay.wire.handshake import SubscribeOptions
     from relay.wire.message import Message
@@ -44,8 +45,8 @@ class RecoveryState(Protocol):
     def offer(self, event: Message, offset: int) -> None:
         """Handle a live event that arrived during recovery."""
 
-    def cancel(self) -> None:
-        """Stop recovering, because the subscription ended or was restarted."""
+    def cancel(self, reason: RelayError | None = None) -> None:
+        """Stop recovering, because the subscription ended or was restarted. A waiting request fails with ``reason``."""
 
 
 class SubscriptionFilter(Protocol):

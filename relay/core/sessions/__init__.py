@@ -17,7 +17,6 @@ resume_window               how long a disconnected session waits for its client
 manager, tokens             the session lifecycle and credential expiry
 rights, role_change         what a session may keep when its credential, permissions or role change
 bind_notices                telling a client which user a plugin has assigned to it
-pending_joins               failing a delayed reply whose subscription, registration or consumer has ended
 undelivered                 removing the buffered events that a returning client may not receive
 internal_session            a session for requests made from inside the node
 in_process                  the connection of a client that runs inside the node
