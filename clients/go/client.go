@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"sync"
 	"time"
 
@@ -26,6 +27,7 @@ type Client struct {
 	// "Locked", and the callbacks of requests and interests, need mu to be held.
 
 	opts      options
+	instance  string // lets a node recognize the hellos that this client has abandoned
 	pool      *serverPool
 	ctx       context.Context // cancelled when the client closes, with the reason as its cause
 	cancel    context.CancelCauseFunc
@@ -82,6 +84,7 @@ func Connect(ctx context.Context, urls string, opts ...Option) (*Client, error) 
 	}
 	c := &Client{
 		opts:        o,
+		instance:    fmt.Sprintf("%x", rand.Uint64()),
 		pool:        pool,
 		stopped:     make(chan struct{}),
 		callbacks:   newMailbox[func()](maxCallbacks, maxErrorCallbacks),

@@ -16,6 +16,7 @@ const (
 type hello struct {
 	Version     string   `json:"version"`
 	Client      string   `json:"client"`
+	Instance    string   `json:"instance"`
 	Realm       string   `json:"realm,omitempty"`
 	User        string   `json:"user,omitempty"`
 	Device      string   `json:"device,omitempty"`
@@ -68,7 +69,7 @@ type session struct {
 
 func (c *Client) helloLocked() *wire.Frame {
 	h := hello{
-		Version: "1.0", Client: "relay-go/1", Features: []string{"resume", "renew", featureBind},
+		Version: "1.0", Client: "relay-go/1", Instance: c.instance, Features: []string{"resume", "renew", featureBind},
 		Realm: c.opts.realm, User: c.opts.user, Device: c.opts.device, Password: c.opts.password,
 		Token: c.credentials.token, HeartbeatMS: max(0, c.opts.heartbeat.Milliseconds()),
 	}

@@ -6,7 +6,7 @@ are ignored, so that newer peers can add fields. The bodies in ``relay.wire.cont
 
 from __future__ import annotations
 
-from typing import Any, Final, TypeVar
+from typing import Annotated, Any, Final, TypeVar
 
 import msgspec
 
@@ -53,7 +53,14 @@ class Resume(msgspec.Struct, frozen=True):
         return masked_repr(self, "secret")
 
 
-class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
+class _HelloKeywords(msgspec.Struct, frozen=True, kw_only=True):
+    """The keyword-only fields of ``Hello``. They leave the positions of the fields of ``Login`` alone."""
+
+    instance: Annotated[str, msgspec.Meta(max_length=64)] = ""
+    """A random text that a client repeats in all its hellos, so that it is not mistaken for its own rival."""
+
+
+class Hello(_HelloKeywords, frozen=True, omit_defaults=True):
     """The body of the handshake request, which is a client's first frame."""
 
     version: str = kinds.VERSION

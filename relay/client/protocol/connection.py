@@ -23,6 +23,7 @@ running (``relay.client.protocol.connect_race``). Section numbers refer to ``doc
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
@@ -123,6 +124,9 @@ class ClientConnection:
         self._delegate = delegate
         self._policy = policy
         self._identity = identity
+        self._instance = os.urandom(
+            8
+        ).hex()  # Not drawn, because programs that seed their generators alike must differ.
         self._options = options
         self._outbound = outbound
         self._effects = effects
@@ -203,6 +207,7 @@ class ClientConnection:
             heartbeat_ms=int((options.heartbeat_s or address.heartbeat_s) * 1000),
             client=CLIENT_NAME,
             info=identity.info,
+            instance=self._instance,
         )
         return handshake.write(kinds.HELLO, hello)
 

@@ -31,9 +31,12 @@ class DeviceClaim:
         on_end: Called the first time that ``end`` runs.
     """
 
-    __slots__ = ("_on_end", "lost", "timer")
+    __slots__ = ("_on_end", "instance", "is_own_rival", "lost", "timer")
 
-    def __init__(self, on_end: Callable[[], object]) -> None:
+    def __init__(self, instance: str, on_end: Callable[[], object]) -> None:
+        self.instance = instance
+        self.is_own_rival = False
+        """Whether it competes with another hello of the same client, which may be one that the client has abandoned."""
         self._on_end: Callable[[], object] | None = on_end
         self.lost = False
         self.timer: TimerCall | None = None
@@ -80,7 +83,7 @@ class DeviceClaims:
     def __iter__(self) -> Iterator[Device]:
         return iter(list(self._pending_claims))
 
-    def begin(self, device: Device, refuse: bool, done: Callable[[FinishClaim], object]) -> None:
+    def begin(self, device: Device, instance: str, refuse: bool, done: Callable[[FinishClaim], object]) -> None:
         """Claim ``device``, and call ``done(finish)`` once the other nodes have responded or the wait times out.
 
         ``finish`` is a function that the caller must call to release the claim. It returns an error if the session must
@@ -92,17 +95,21 @@ class DeviceClaims:
             del claims[claim]
             if not claims:
                 del self._pending_claims[device]
+            if claim.lost and claim.is_own_rival:
+                return errors.Unavailable("another node is handling an earlier hello of this client; reconnect")
             if claim.lost:
                 return errors.Conflict("the device is already connected, or is connecting to another node")
             return None
 
-        claim = DeviceClaim(lambda: done(finish))
+        claim = DeviceClaim(instance, lambda: done(finish))
         self._pending_claims.setdefault(device, {})[claim] = None
         realm, user, device_id = device
-        target = Target.for_device_claim(user, device_id, check_only=refuse)
+        target = Target.for_device_claim(user, device_id, check_only=refuse, instance=instance)
 
         def answered(tally: DeliveryTally) -> None:
             is_connected_elsewhere = refuse and tally.reached > 0
+            if instance and isinstance(tally.error, errors.Unavailable):
+                claim.is_own_rival = True
             claim.end(refused=tally.error is not None or is_connected_elsewhere)
 
         if self._send_claim(realm, target, answered):
@@ -110,7 +117,11 @@ class DeviceClaims:
         else:
             claim.end(refused=False)
 
-    def resolve_conflict(self, device: Device, node: NodeId) -> bool:
+    def instance_of(self, device: Device) -> str:
+        """Return the ``Hello.instance`` of the newest claim on a device, which must have one."""
+        return next(reversed(self._pending_claims[device])).instance
+
+    def resolve_conflict(self, device: Device, node: NodeId, instance: str) -> bool:
         """Resolve a competing claim from ``node``. Return True if this node has a claim that wins."""
         claims = self._pending_claims.get(device)
         if claims is None:
@@ -118,4 +129,5 @@ class DeviceClaims:
         if node > self._node:
             for claim in claims:
                 claim.lost = True
+                claim.is_own_rival = bool(instance) and instance == claim.instance
         return node < self._node

@@ -138,16 +138,17 @@ class InboundDispatcher:
                 return
         elif target.what == internode.DEVICE:
             self._source.sent_after = peer.last_received_at if target.repeated else peer.sent_after
-            if self._claims.resolve_conflict((realm, target.name, target.device or ""), peer.node):
-                text = f"the device is connecting to node {self._node}"
-                self._send_error(peer, number, message, errors.Conflict(text))
-                self._peers.batcher.send(
-                    peer, _repeated_claim_record(realm, target, message)
-                )  # the refusal may arrive too late
+            device = realm, target.name, target.device or ""
+            if self._claims.resolve_conflict(device, peer.node, target.instance):
+                is_own_rival = target.instance and target.instance == self._claims.instance_of(device)
+                refusal = errors.Unavailable if is_own_rival else errors.Conflict
+                self._send_error(peer, number, message, refusal(f"the device is connecting to node {self._node}"))
+                # The refusal may arrive too late.
+                self._peers.batcher.send(peer, _repeated_claim_record(self._claims, realm, target, message))
                 return
         elif target.what == internode.OLDER and (realm, target.name, target.device or "") in self._claims:
             # A session of this device is about to start here, and that node missed the claim.
-            self._peers.batcher.send(peer, _repeated_claim_record(realm, target, message))
+            self._peers.batcher.send(peer, _repeated_claim_record(self._claims, realm, target, message))
 
         try:
             result = self._local_node.tell(realm, target, message)
@@ -310,12 +311,14 @@ def _with_encoded_infos(listing: Members) -> Members:
     return Members(listing.count, tuple(map(with_encoded_info, listing.members)))
 
 
-def _repeated_claim_record(realm: str, device: Target, message: Message) -> bytes:
+def _repeated_claim_record(claims: DeviceClaims, realm: str, device: Target, message: Message) -> bytes:
     """Build a record that repeats this node's claim on a device, for a peer that may have missed the claim.
 
     A claim says that the device is connecting to this node (see ``device_claims``).
     """
-    return message_record(realm.encode(), message, encode(Target.for_repeated_claim(device.name, device.device)))
+    instance = claims.instance_of((realm, device.name, device.device or ""))
+    claim = Target.for_repeated_claim(device.name, device.device, instance)
+    return message_record(realm.encode(), message, encode(claim))
 
 
 def _attach_trace_id(message: Message, correlation_id: str) -> None:

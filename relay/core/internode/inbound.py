@@ -259,6 +259,7 @@ class LocalNode:
         if session is None:
             return 0, 0
 
+        connection = self._sessions.connections.get(session)
         if self._sessions.wills.is_placeholder(session):
             keep_existing = False  # The device has been back since this node crashed, so its will is outdated.
         elif target.what == internode.OLDER:
@@ -275,17 +276,18 @@ class LocalNode:
         else:
             # The other node may have claimed the device before the local connection was opened. The local session then
             # stays. If the other node's connection is still open, that node repeats its claim.
-            connection = self._sessions.connections.get(session)
             keep_existing = connection is not None and connection.opened_s > self.source.sent_after + CLAIM_MARGIN_S
 
         if keep_existing:
             # The remote session must close. Its node may not know that there was a partition.
+            instance = "" if connection is None else connection.instance
             local_claim = Target.for_older_session(
-                target.name, target.device, age_of(session), connected=_is_in_use(session)
+                target.name, target.device, age_of(session), connected=_is_in_use(session), instance=instance
             )
             self.migrations.remote_nodes.send_message(local_realm.name, local_claim, Message(0), None, None)
             return 0, 0
 
+        self._sessions.note_successor(session, target.instance)
         self._sessions.close(session, kinds.REPLACED, "the same device connected to another node")
         return 1, 1
 

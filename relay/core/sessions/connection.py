@@ -86,6 +86,7 @@ class Connection(TimerEntry):
         "_admission",
         "_early_frames",
         "_hello",
+        "_is_replaced_by_itself",
         "_period_s",
         "_rate_limiter",
         "_received_at_last_check",
@@ -95,6 +96,7 @@ class Connection(TimerEntry):
         "client",
         "heard",
         "idle_s",
+        "instance",
         "is_awaiting_admission",
         "opened_s",
         "peer",
@@ -121,6 +123,9 @@ class Connection(TimerEntry):
         self._period_s = 0.0
         self.client = ""
         """The client's self-reported name and version."""
+        self.instance = ""
+        """The client's ``Hello.instance``."""
+        self._is_replaced_by_itself = False
         self.idle_s = 0.0
         """How long the client has been sending nothing but heartbeats, accurate to half a heartbeat interval."""
         self._received_at_last_check = 0
@@ -223,7 +228,8 @@ class Connection(TimerEntry):
 
         # The client's last calls may cross the goodbye. The count tells it that those were not done.
         received = self.session.received if reason == kinds.DRAIN and self.session is not None else None
-        goodbye = Goodbye(reason, name, reconnect, to, after_ms, text, received)
+        may_return = reconnect or (reason == kinds.REPLACED and self._is_replaced_by_itself)
+        goodbye = Goodbye(reason, name, may_return, to, after_ms, text, received)
         self._admission.metrics.frames_out[kinds.GOODBYE] += 1
         peer = self.peer
         if reason != kinds.DRAIN and isinstance(peer, BufferedPeer) and peer.outbox.has_borrowed_backlog():
@@ -243,6 +249,10 @@ class Connection(TimerEntry):
         self._hello = None
         if self.peer.machine is not None:
             self.peer.machine._claimed_names = None
+
+    def note_successor(self, instance: str) -> None:
+        """Record which client is about to replace this connection; see ``relay.core.sessions.stale_hellos``."""
+        self._is_replaced_by_itself = bool(instance) and instance == self.instance
 
     def close_as_replaced(self) -> None:
         """Close this connection because its session was resumed on another one."""
@@ -341,6 +351,7 @@ class Connection(TimerEntry):
             return
 
         self._hello = hello
+        self.instance = hello.instance
         if isinstance(hello, Login) and hello.key:
             self.peer.key = hello.key
         if hello.version.partition(".")[0] != kinds.VERSION.partition(".")[0]:

@@ -120,6 +120,8 @@ class SessionManager:
                 replaced = realm.devices.get((identity.user, device))
                 if replaced is None:
                     check_session_count(hub, realm)
+                else:
+                    self.note_successor(replaced, hello.instance)
                 # A guest's device replaces a session only in the protocols whose client IDs are unique.
                 frees_budget = replaced is not None and replaced.budget_owner == budget_owner
                 if not frees_budget or not (identity.user or isinstance(hello, Login)):
@@ -311,6 +313,7 @@ class SessionManager:
 
     def resume(self, session: Session, connection: Connection, hello: Hello) -> None:
         """Resume ``session`` on a new connection: send the welcome, then the frames that the client missed."""
+        self.note_successor(session, hello.instance)
         self.release_connection(session)
         self.wills.cancel_waiting(session)
         if session.is_offline and not _is_observer(session):
@@ -336,6 +339,12 @@ class SessionManager:
         self._router.queues.sessions.resumed(session)
         if self._hub.hooks.session_resumed is not None:
             self._hub.hooks.session_resumed(session)
+
+    def note_successor(self, session: Session, instance: str) -> None:
+        """Tell the session's connection, if it has one, which client is about to replace it."""
+        connection = self.connections.get(session)
+        if connection is not None:
+            connection.note_successor(instance)
 
     def release_connection(self, session: Session) -> None:
         """Prepare a session for a new connection, by closing its old connection or cancelling its resume timer."""

@@ -13,6 +13,9 @@ A hello is considered stale in these cases, whatever the protocol:
 
 Such a hello is rejected with a reason that allows reconnecting, in case the client is still waiting. For hellos that go
 stale while their session is being fetched, see ``relay.core.sessions.migration.lookup``.
+
+If the client's close never arrives, none of these signs appears, and the hello does replace the current connection.
+Both have the same ``Hello.instance`` then, so the goodbye lets the client reconnect.
 """
 
 from __future__ import annotations

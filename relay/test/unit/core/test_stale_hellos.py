@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from functools import partial
 
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -11,7 +12,7 @@ from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.clusters.migration import MigratingClient
 from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
-from relay.wire.handshake import Resume
+from relay.wire.handshake import Resume, Welcome, read
 
 
 class StaleHelloTests(SynchronousTestCase):
@@ -120,3 +121,54 @@ class HangUpTests(SynchronousTestCase):
         self.assertFalse(has_hung_up(server))
         client.close()
         self.assertTrue(has_hung_up(server))
+
+
+class UnnoticedHelloTests(SynchronousTestCase):
+    """Both connections look open. The loser may reconnect only if the winner is a hello of the same client."""
+
+    def hello(self, node, instance, **keys):
+        guest = FakeClient(self.all.cores[node])
+        body = {"user": "ann", "device": "phone", "features": ["resume"], "instance": instance, **keys}
+        guest.send(kinds.HELLO, "", body, seq=0)
+        return guest
+
+    def assert_only_own_rival_may_return(self, compete):
+        for first, second, may_return in (("a", "a", True), ("a", "b", False), ("", "", False)):
+            self.all = MessageCluster()
+            self.all.settle(6.0)
+            guests = compete(first, second)
+            self.all.settle(1.0)
+            verdicts = [guest.goodbye().reconnect for guest in guests if guest.peer.closed]
+            self.assertEqual(verdicts, [may_return], (first, second))
+
+    def log_in_twice(self, node, first, second):
+        earlier = self.hello(1, first)
+        self.all.settle(1.0)
+        return earlier, self.hello(node, second)
+
+    def test_login_on_the_same_node(self):
+        self.assert_only_own_rival_may_return(partial(self.log_in_twice, 1))
+
+    def test_login_on_another_node(self):
+        self.assert_only_own_rival_may_return(partial(self.log_in_twice, 2))
+
+    def test_simultaneous_logins(self):
+        self.assert_only_own_rival_may_return(lambda first, second: (self.hello(1, first), self.hello(2, second)))
+
+    def test_login_during_a_slow_claim(self):
+        def compete(first, second):
+            self.all.transports[3].held.add(2)
+            earlier = self.hello(3, first)
+            self.all.settle(0.1)
+            return earlier, self.hello(1, second)
+
+        self.assert_only_own_rival_may_return(compete)
+
+    def test_resume(self):
+        def compete(first, second):
+            earlier = self.hello(1, first)
+            self.all.settle(1.0)
+            welcome = read(earlier.inbox[0], Welcome)
+            return earlier, self.hello(1, second, resume=Resume(welcome.session, welcome.secret, 0))
+
+        self.assert_only_own_rival_may_return(compete)
