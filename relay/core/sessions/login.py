@@ -237,7 +237,7 @@ class PendingLogin:
             must_not_replace = refuses_duplicates or bool(device and self._peer.hung_up())
             # A stored session already has its device. A claim would delete it if another node has just adopted it.
             claimed_device = "" if is_stored and not refuses_duplicates else device
-            peers.announce_login(realm, user, claimed_device, self._hello.instance, must_not_replace, done)
+            peers.announce_login(realm, user, claimed_device, must_not_replace, done, self._hello.instance)
 
         def announced(error: errors.RelayError | None, remote_sessions: int = 0) -> None:
             if error is None and held_session and replicated is not None and not replicated.holds(self._device_key):

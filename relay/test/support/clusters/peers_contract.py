@@ -115,9 +115,7 @@ class PeersContract:
 
     async def test_hosts_are_known_during_a_login(self):
         hosts = Deferred()
-        self.peers.announce_login(
-            REALM, "bob", "", "", False, lambda _: hosts.callback(self.peers.find_known(REALM, BOB))
-        )
+        self.peers.announce_login(REALM, "bob", "", False, lambda _: hosts.callback(self.peers.find_known(REALM, BOB)))
         self.assertEqual(await self.result_of(hosts), self.bits[2])
 
     async def test_unfinished_login_is_never_ruled_out(self):

@@ -212,9 +212,7 @@ class InterruptedMigrationTests(JournalCase):
         core = self.all.cores[1]
         (session,) = core.hub.sessions.values()
         announcements = []
-        self.patch(
-            type(core.hub.remote_nodes), "announce_login", lambda *arguments: announcements.append(arguments[-1])
-        )
+        self.patch(type(core.hub.remote_nodes), "announce_login", lambda *arguments: announcements.append(arguments[5]))
         self.ann = MqttNode(core=core).client("ann", clean=False)
         (finish_announcement,) = self.all.until(lambda: announcements)
 
