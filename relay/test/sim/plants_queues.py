@@ -47,7 +47,7 @@ PLANTS = (
     (
         "stand-ins-of-the-dead-stay",
         "core.queues.cluster.leader",
-        "                proxy.end_timer = self._hub.wheel.call_later(self._grace_s(_as_session(proxy)), end)\n",
+        "            proxy.end_timer = self._hub.wheel.call_later(self._grace_s(_as_session(proxy)), end)\n",
         "",
     ),
     (
