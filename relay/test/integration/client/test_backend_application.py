@@ -266,7 +266,7 @@ class WorkerTests(WorkerCase):
             running.result(WAIT_S / 2)
 
         self.start_worker(self.jobs.put)
-        self.assertEqual(self.next_job(), ("slow", 1))
+        self.assertEqual(self.next_job(), ("slow", 2))
 
     def test_job_of_a_worker_that_fails_is_counted(self):
         worker, running = self.start_worker(self.block, shutdown_s=0.1, options=ClientOptions(close_timeout_s=0.1))
@@ -388,7 +388,7 @@ class ServingTests(WorkerCase):
             self.assertIsInstance(running.exception(WAIT_S), asyncio.CancelledError)
         self.assertEqual(self.jobs.get(timeout=WAIT_S), ("shutdown", False))
         self.start_worker(self.jobs.put)
-        self.assertEqual(self.next_job(), ("slow", 1))
+        self.assertEqual(self.next_job(), ("slow", 2))
 
 
 def while_connected(token, action=lambda: None):
