@@ -40,7 +40,7 @@ class PagePlayer(Player):
         super().__init__(*arguments)
         self.components = []
         self.channels = [f"{self.name}.{side}" for side in SIDES]
-        self.rooms = [f"table.{self.name}{side}" for side in SIDES if "mount:room" in self.sequence]
+        self.rooms = [f"table.{self.name}{side}-ticking" for side in SIDES if "mount:room" in self.sequence]
         self.tracked_jobs = [Job() for _ in SIDES if "mount:job" in self.sequence]
         self._visits = []
         self._consumer = None
