@@ -108,6 +108,9 @@ async def will(site):
 
 
 async def schedule(site):
+    if site.redis is not None:
+        # The node shares its schedules in the background, some time after it has started.
+        await until(lambda: site.is_in_redis(f'"name":"{MARK}","digest"'))
     yield
     site.assertEqual(len(site.backend.request("schedule.list")["schedules"]), 2)
 
@@ -212,6 +215,9 @@ class UndecodableRecordTests(SynchronousTestCase):
         for file in filter(Path.is_file, directory.iterdir()):
             for mark in self.marks:
                 file.write_bytes(file.read_bytes().replace(mark.encode(), GARBAGE * len(mark)))
+
+    def is_in_redis(self, text):
+        return any(text.encode() in (self.redis.call("DUMP", key) or b"") for key in self.redis.call("KEYS", "*"))
 
     def damage_redis(self):
         for key_ending, field_ending in self.fields:
