@@ -23,7 +23,6 @@ running (``relay.client.protocol.connect_race``). Section numbers refer to ``doc
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
@@ -117,6 +116,7 @@ class ClientConnection:
         outbound: SendQueue,
         effects: list[Effect],
         delegate: ConnectionDelegate,
+        instance: str = "",
     ) -> None:
         self.state = "idle"
         self.attempt = 0
@@ -124,9 +124,7 @@ class ClientConnection:
         self._delegate = delegate
         self._policy = policy
         self._identity = identity
-        self._instance = os.urandom(
-            8
-        ).hex()  # Not drawn, because programs that seed their generators alike must differ.
+        self._instance = instance
         self._options = options
         self._outbound = outbound
         self._effects = effects

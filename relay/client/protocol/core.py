@@ -45,7 +45,10 @@ _REFRESH_RETRY_S = 1.0
 
 
 class ClientCore:
-    """The protocol state of one client. ``draw`` returns a random number in [0, 1)."""
+    """The protocol state of one client.
+
+    ``draw`` returns a random number in [0, 1). ``instance`` is sent as ``Hello.instance``.
+    """
 
     def __init__(
         self,
@@ -53,6 +56,7 @@ class ClientCore:
         identity: Identity,
         options: ClientOptions,
         draw: Callable[[], float],
+        instance: str = "",
     ) -> None:
         self.options = options
         self._effects: list[Effect] = []
@@ -60,7 +64,7 @@ class ClientCore:
         core = weak_proxy(self)  # The components must not keep a closed client alive.
         self.outbound = SendQueue(options, self._effects, lambda *refused: core.requests.refuse(*refused))
         self.link = ClientConnection(
-            ReconnectPolicy(addresses, options, draw), identity, options, self.outbound, self._effects, self
+            ReconnectPolicy(addresses, options, draw), identity, options, self.outbound, self._effects, self, instance
         )
         self.requests = Requests(self.outbound, self.deadlines, options, self._effects)
         self.subscriptions = subscriptions(
