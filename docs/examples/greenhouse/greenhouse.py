@@ -65,7 +65,8 @@ def main():
         relay = [sys.executable, "-m", "relay", "run", "--no-banner"]
         relay += [f"--port=web={ports.web}", f"--port=stream={ports.stream}"]
         for command in (relay, ["node", "sensor.mjs", f"mqtt://127.0.0.1:{ports.stream}"]):
-            process = stack.enter_context(subprocess.Popen(command, cwd=HERE))
+            process = subprocess.Popen(command, cwd=HERE)
+            stack.callback(process.wait)  # Popen's own context manager does not wait after Ctrl+C.
             stack.callback(process.terminate)
         print(f"open http://127.0.0.1:{ports.page}/" + (f"?port={ports.web}" if ports.web != 8080 else ""))
         asyncio.run(keep_cool(f"tcp://127.0.0.1:{ports.stream}"))
