@@ -146,8 +146,6 @@ async def idempotency_key(site):
     site.fields.append(("keys", b"once"))
     yield
     await site.client.enqueue("orders", "again", idempotency_key="once")
-    # The next trim reports the queues that a script has marked.
-    await until(lambda: site.redis.call("KEYS", "*:damaged") or "a key of queue 'orders'" in site.node.log)
 
 
 # Each row has what the log must say with SQLite and with Redis, or None if that store has no such record.
@@ -164,7 +162,7 @@ RECORDS = (
     (membership, None, "relay.shared.members"),
     (revocation, None, "relay.shared.revoked"),
     (queue_summary, None, "a key of queue 'bills'"),
-    (idempotency_key, None, ""),
+    (idempotency_key, None, "a key of queue 'orders'"),
 )
 
 
@@ -197,9 +195,13 @@ class UndecodableRecordTests(SynchronousTestCase):
         self.assertEqual(self.node.stop(), 0)
         damage()
         await self.start_and_advance(rows)
-        for report in reports.values():
-            self.assertIn(report, self.node.log)
+        # Some reports come from background work, such as the trim that repairs a queue.
+        await until(lambda: not self.missing_from_log(reports), lambda: f"the reports {self.missing_from_log(reports)}")
         self.assertNotRegex(self.node.log, "Unhandled|synchronizing with Redis failed")
+
+    def missing_from_log(self, reports):
+        log = self.node.log
+        return [report for report in reports.values() if report not in log]
 
     async def start_and_advance(self, rows):
         self.node.start()
