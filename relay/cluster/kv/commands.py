@@ -2,7 +2,9 @@
 
 A log entry is a version byte followed by the MessagePack array ``[operation, client, seq, ack]``. The last three fields
 are used to detect retried commands (see ``Command``). If a node cannot decode an entry, it stops with
-:class:`UnreadableCommand`, because skipping the entry would make its state differ from that of the other nodes.
+:class:`UnreadableCommand`, because skipping the entry would make its state differ from that of the other nodes. It
+cannot know that they fail too: they may run a newer release, or only its own copy may be damaged. A command that no
+node can decode must therefore never enter a log, and ``encode`` refuses it.
 
 An operation is an array that starts with one of these names:
 
@@ -289,8 +291,13 @@ _decoder: Final = msgspec.msgpack.Decoder(Command)
 
 
 def encode(command: Command) -> bytes:
-    """Encode ``command`` as the data of a log entry."""
-    return _PREFIX + _encoder.encode(command)
+    """Encode ``command`` as the data of a log entry. Raises ``InternalError`` if that could not be decoded."""
+    encoded = _encoder.encode(command)
+    try:
+        _decoder.decode(encoded)  # msgspec checks the types of fields only when it decodes.
+    except msgspec.ValidationError as error:
+        raise InternalError(f"an invalid key-value command was not stored: {error}", outcome="not_done") from None
+    return _PREFIX + encoded
 
 
 def decode(data: bytes) -> Command:

@@ -78,6 +78,8 @@ class LocalKeyValueService(NodeService):
         if group in self._stores:
             return
 
+        from relay.cluster.kv.commands import UnreadableCommand
+        from relay.cluster.kv.snapshot import BadSnapshot
         from relay.node.local_keys.store import open_store
 
         file_name = keys_file_name(group)
@@ -89,9 +91,17 @@ class LocalKeyValueService(NodeService):
             if not is_damage(error):
                 raise Unavailable(f"{file_name} in the data directory cannot be opened: {error}") from None
             damage = f"{file_name} is damaged; stop the node, and restore a backup or run `relay store repair`"
-            self._damage[group] = damage
-            log.error("{damage} ({error})", damage=damage, error=str(error))
-            raise Unavailable(damage) from None
+            raise self._report_damage(group, damage, error) from None
+        except (UnreadableCommand, BadSnapshot) as error:
+            # The checksums are right, so ``repair`` would change nothing.
+            damage = f"{file_name} cannot be decoded; run the version of relay that wrote it, or restore a backup"
+            raise self._report_damage(group, damage, error) from None
+
+    def _report_damage(self, group: str, damage: str, cause: Exception) -> Unavailable:
+        """Take a group out of service, and return the error for its callers."""
+        self._damage[group] = damage
+        log.error("{damage} ({error})", damage=damage, error=str(cause))
+        return Unavailable(damage)
 
     def key_store(self) -> KeyValueClient | None:
         """Return the store, if a call has opened it."""

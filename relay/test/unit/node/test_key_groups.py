@@ -1,5 +1,6 @@
 """Tests key groups on a single node, through the Python client."""
 
+from contextlib import closing
 from pathlib import Path
 
 import jwt
@@ -13,6 +14,7 @@ from relay.client import Put
 from relay.config import Config
 from relay.errors import BadName, ConfigError, Conflict, Denied, Full, NoProvider, NotFound, Unavailable
 from relay.node.checks.config import problems
+from relay.store.key_log import KeyLogFile
 from relay.test.support.fixtures.in_process import InProcessCase
 
 GROUPS = [{"name": "orders"}, {"name": "tiny-one", "keys_max": 2, "bytes_max": 100}]
@@ -210,6 +212,21 @@ class StorageTests(InProcessCase):
         self.start_node(GROUPS)
         self.assertRaisesRegex(Unavailable, "key-group.tiny-one.db is damaged", self.wait, self.tiny.get("key"))
         self.wait(self.client.key_group("orders").put("key", ""))
+
+    def assert_only_its_group_stops(self, commands, snapshot):
+        with closing(KeyLogFile(str(self.file))) as file:
+            file.append(commands, snapshot)
+        self.start_node(GROUPS)
+        self.assertRaisesRegex(Unavailable, "tiny-one.db cannot be decoded", self.wait, self.tiny.get("key"))
+        self.wait(self.client.key_group("orders").put("key", ""))
+
+    def test_undecodable_command_with_a_right_checksum_stops_no_other_group(self):
+        with closing(KeyLogFile(str(self.file))) as file:
+            _, commands = file.read()
+        self.assert_only_its_group_stops([(len(commands) + 1, b"\x01\xc1")], None)
+
+    def test_undecodable_snapshot_with_a_right_checksum_stops_no_other_group(self):
+        self.assert_only_its_group_stops([], (1, b"\xc1"))
 
 
 class SettingsTests(SynchronousTestCase):
