@@ -69,7 +69,7 @@ async def fetch(
         request_headers = Headers({b"User-Agent": [USER_AGENT], **{name: [value] for name, value in headers.items()}})
         producer = None if body is None else _BytesProducer(body)
         response: IResponse = await agent.request(method, url.encode(), request_headers, producer)
-        collector = _BodyCollector(bytes_max)
+        collector = _BodyCollector(bytes_max, clock)
         responses.append((response, collector))
         response.deliverBody(collector)
         return await collector.done
@@ -121,8 +121,9 @@ class _BodyCollector(Protocol):
     ``done`` fires with "" if the body is complete, or else with a description of the problem.
     """
 
-    def __init__(self, bytes_max: int) -> None:
+    def __init__(self, bytes_max: int, clock: IReactorTime) -> None:
         self._bytes_max = bytes_max
+        self._clock = clock
         self._chunks: list[bytes] = []
         self._size = 0
         self.done: Deferred[str] = Deferred(lambda _: self._abort())
@@ -143,10 +144,11 @@ class _BodyCollector(Protocol):
         if self._size <= self._bytes_max:
             self._chunks.append(data)
         self._size += len(data)
-        if self._size > self._bytes_max:
-            self._abort()
-            if not self.done.called:
-                self.done.callback(f"{TOO_LARGE} {self._bytes_max} bytes")
+        if self._size > self._bytes_max and not self.done.called:
+            # If this is the end of the body, Twisted is about to keep the connection for another request, even if it
+            # is closing. It detaches the transport then, so the later call closes only an unfinished response.
+            self._clock.callLater(0, self._abort)
+            self.done.callback(f"{TOO_LARGE} {self._bytes_max} bytes")
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         # Imported lazily: they add a sixth to start-up time, and are already loaded by the time this runs.

@@ -4,4 +4,6 @@
 
     call ─▶ provider ─▶ balancer: picks an instance ─▶ http_client, grpc_client or rpcx_client ─▶ the service
                            ▲ the registry and health checks
+
+``grpc_headers`` keeps one call's enormous headers from ending the connection of ``grpc_client``.
 """

@@ -18,6 +18,7 @@ from urllib.parse import unquote
 
 import attrs
 from h2 import events
+from h2.config import H2Configuration
 from h2.connection import ConnectionInputs, H2Connection, H2ConnectionStateMachine
 from h2.errors import ErrorCodes
 from h2.exceptions import H2Error, StreamClosedError
@@ -29,6 +30,7 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from relay import errors
+from relay.bridges.services.grpc_headers import LongHeadersBuffer, ShorteningDecoder
 from relay.bridges.services.provider import InstanceUnreachable
 from relay.config._server_address import ServerAddress
 from relay.config.addresses import host_and_port
@@ -48,11 +50,6 @@ STREAM_ID_MAX: Final = 2**30
 """The stream ID after which a connection is not used for new calls. It is half of the protocol's maximum."""
 RETRY_S: Final = 0.01
 """Initial delay before retrying an unprocessed call. It doubles each time, within the call's timeout."""
-HEADERS_BYTES_MAX: Final = 2 << 20
-"""The largest headers that are decoded. Larger ones end the connection, and with it the calls of all other users.
-
-Servers ignore the much lower limit that h2 announces, and an error's text may quote a whole request.
-"""
 TEMPORARY: Final = (status.UNAVAILABLE, status.RESOURCE_EXHAUSTED)
 
 
@@ -91,9 +88,11 @@ class _Connection(Protocol):
         self.ending = False  # whether it has stopped accepting calls
         self.connecting: Deferred[Any] | None = None
         self._bytes_max = bytes_max
-        self._h2 = H2Connection()
+        # h2 would end the connection over one call's invalid header, such as an error's text that ends with a space.
+        self._h2 = H2Connection(H2Configuration(validate_inbound_headers=False))
         self._h2.state_machine = _IgnoreGoaway()
-        self._h2.decoder.max_header_list_size = HEADERS_BYTES_MAX
+        self._h2.incoming_buffer = LongHeadersBuffer()
+        self._h2.decoder = ShorteningDecoder()
         self._has_settings = False
         self._waiting: list[_Call] = []
         self._calls: dict[int, _Call] = {}

@@ -320,7 +320,7 @@ class GrpcServiceTests(ProviderCase):
         await self.start()
         other = self.start_call("/t/Hold")
         await self.until(lambda: self.holding)
-        self.assertIsInstance(await self.call("/t/Quote", b"x" * 100_000), errors.RelayError)
+        self.assertEqual((await self.call("/t/Quote", b"x" * 1_500_000)).app_code, 1005)
         self.release.set()
         self.assertEqual(await self.outcome_of(other), (b"late", kinds.PROTOBUF))
 

@@ -163,6 +163,7 @@ class CallOutTests(SynchronousTestCase):
         waiting = self.authenticate(Hello(), response_bytes_max=100)
         response = self.agent.answer(200, b"x" * 60, b"x" * 41, ends=False)
         self.failureResultOf(waiting, AuthUnavailable)
+        self.clock.advance(0)
         self.assertTrue(response.body.aborted)
         waiting = self.authenticate(Hello(), response_bytes_max=100)
         response = self.agent.answer(200, b'{"user": "ann"}'.ljust(100))
