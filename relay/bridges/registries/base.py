@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Annotated, Any, Final, Protocol, runtime_checkable
 
 import msgspec
@@ -234,6 +234,27 @@ def to_instances(records: Iterable[Record]) -> list[Instance]:
         )
 
     return [instance for instance in map(convert, records) if instance]
+
+
+class SkippedEntries:
+    """Logs once for each service that some of its entries cannot be read."""
+
+    def __init__(self) -> None:
+        self._services: set[str] = set()
+
+    def report(self, service: str, failures: Sequence[Unavailable], entry_count: int) -> None:
+        """Record the outcome of reading a service's entries.
+
+        If none could be read, the cause is probably not in the entries. The first failure is then raised, which keeps
+        the known instances in use.
+        """
+        if not failures:
+            self._services.discard(service)
+        elif len(failures) == entry_count:
+            raise failures[0]
+        elif service not in self._services:
+            self._services.add(service)
+            log.warn("an entry of {service} is skipped: {error}", service=service, error=str(failures[0]))
 
 
 class Poller:

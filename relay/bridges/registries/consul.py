@@ -14,8 +14,17 @@ from urllib.parse import quote
 
 import msgspec
 
-from relay.bridges.registries.base import Instance, Record, VersionedKey, log, record_at, record_of, to_instances
-from relay.bridges.registries.http_client import RegistryServers, decode_response
+from relay.bridges.registries.base import (
+    Instance,
+    Record,
+    SkippedEntries,
+    VersionedKey,
+    log,
+    record_at,
+    record_of,
+    to_instances,
+)
+from relay.bridges.registries.http_client import RegistryServers, decode_entries, decode_response
 from relay.config.addresses import host_and_port
 from relay.config.registry import Registry
 
@@ -66,6 +75,7 @@ class Consul:
         self._section = section
         self._servers = servers
         self._close_connections = close_connections
+        self._skipped = SkippedEntries()
         self._headers = {b"X-Consul-Token": str(section.token).encode()} if section.token else {}
         self._id = ""
         self._registered: Record | None = None
@@ -89,7 +99,8 @@ class Consul:
                 service=service,
             )
 
-        records = [_to_record(row) for row in decode_response(response, list[_Health])]
+        entries = decode_response(response, list[msgspec.Raw])
+        records = [_to_record(row) for row in decode_entries(entries, _Health, service, self._skipped)]
         return [record for record in records if record is not None]
 
     async def register(self, service: str, instance: Instance) -> None:

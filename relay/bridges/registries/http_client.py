@@ -17,6 +17,7 @@ from twisted.internet.error import ConnectingCancelledError
 from twisted.web.client import HTTPConnectionPool
 from twisted.web.http_headers import Headers
 
+from relay.bridges.registries.base import SkippedEntries
 from relay.config._server_address import TlsParameters
 from relay.config.egress_proxy import EgressProxy
 from relay.config.registry import Registry
@@ -178,7 +179,26 @@ def _describe_error(error: FetchFailed) -> str:
 
 def decode_response(response: FetchResponse, response_type: type[T]) -> T:
     """Decode a JSON response as ``response_type``. Raises ``Unavailable`` if it does not match."""
+    return _decode(response.body, response_type)
+
+
+def decode_entries(
+    entries: Sequence[msgspec.Raw], entry_type: type[T], service: str, skipped: SkippedEntries
+) -> list[T]:
+    """Decode each entry of a response by itself, so that an invalid one hides no other. Raises ``Unavailable``."""
+    decoded = []
+    failures = []
+    for entry in entries:
+        try:
+            decoded.append(_decode(entry, entry_type))
+        except Unavailable as error:
+            failures.append(error)
+    skipped.report(service, failures, len(entries))
+    return decoded
+
+
+def _decode(data: bytes | msgspec.Raw, value_type: type[T]) -> T:
     try:
-        return msgspec.json.decode(response.body, type=response_type)
-    except (msgspec.MsgspecError, RecursionError) as error:
+        return msgspec.json.decode(data, type=value_type)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise Unavailable(f"the registry's answer cannot be read ({error}); is registry.kind right?") from None

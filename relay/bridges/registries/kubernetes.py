@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from relay.bridges.registries.base import Instance, instance_at
-from relay.bridges.registries.http_client import RegistryServers, decode_response
+from relay.bridges.registries.base import Instance, SkippedEntries, instance_at
+from relay.bridges.registries.http_client import RegistryServers, decode_entries, decode_response
 from relay.config.registry import Registry
 from relay.errors import Unavailable
 
@@ -51,7 +51,7 @@ class _Slice(msgspec.Struct):
 
 
 class _Slices(msgspec.Struct):
-    items: list[_Slice]
+    items: list[msgspec.Raw]
 
 
 class _Candidate(NamedTuple):
@@ -78,6 +78,7 @@ class Kubernetes:
         self._section = section
         self._servers = servers
         self._close_connections = close_connections
+        self._skipped = SkippedEntries()
         self._account = account
 
     async def instances(self, service: str, port_name: str) -> list[Instance]:
@@ -91,7 +92,8 @@ class Kubernetes:
         path = f"/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices"
         query = f"?labelSelector=kubernetes.io%2Fservice-name%3D{service}"
         response = await self._servers.request(b"GET", path + query, {b"Authorization": f"Bearer {token}".encode()})
-        candidates = list(_candidates_in(decode_response(response, _Slices), port_name))
+        slices = decode_entries(decode_response(response, _Slices).items, _Slice, service, self._skipped)
+        candidates = list(_candidates_in(slices, port_name))
 
         # A pod appears once for each address family, and may appear in two slices while it moves between them.
         candidates.sort(key=lambda candidate: (candidate.state, candidate.instance.address.startswith("[")))
@@ -118,8 +120,8 @@ class Kubernetes:
             raise Unavailable(f"{error.filename}: {error.strerror}; outside a pod set registry.{name}") from None
 
 
-def _candidates_in(slices: _Slices, port_name: str) -> Iterator[_Candidate]:
-    for endpoint_slice in slices.items:
+def _candidates_in(slices: list[_Slice], port_name: str) -> Iterator[_Candidate]:
+    for endpoint_slice in slices:
         ports = endpoint_slice.ports or ()
         number = next((port.port for port in ports if not port_name or port.name == port_name), 0)
         for endpoint in endpoint_slice.endpoints or ():

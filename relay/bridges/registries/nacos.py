@@ -15,8 +15,8 @@ from urllib.parse import urlencode
 
 import msgspec
 
-from relay.bridges.registries.base import Instance, Record, record_at, record_of, to_instances
-from relay.bridges.registries.http_client import RegistryServers, decode_response
+from relay.bridges.registries.base import Instance, Record, SkippedEntries, record_at, record_of, to_instances
+from relay.bridges.registries.http_client import RegistryServers, decode_entries, decode_response
 from relay.config.addresses import host_and_port
 from relay.config.registry import Registry
 from relay.errors import Unavailable
@@ -44,7 +44,7 @@ class _Host(msgspec.Struct):
 
 
 class _Hosts(msgspec.Struct):
-    hosts: list[_Host]
+    hosts: list[msgspec.Raw]
 
 
 class _HeartbeatResponse(msgspec.Struct):
@@ -70,6 +70,7 @@ class Nacos:
         self._section = section
         self._servers = servers
         self._close_connections = close_connections
+        self._skipped = SkippedEntries()
         self._group = section.group or DEFAULT_GROUP
         self._token = ""
         self._registered: tuple[str, Record] | None = None
@@ -81,7 +82,8 @@ class Nacos:
     async def records(self, service: str) -> list[Record]:
         """List the healthy, enabled instances of ``service``, with their metadata."""
         query = self._service_parameters(service) | {"clusters": self._section.cluster, "healthyOnly": "false"}
-        hosts = decode_response(await self._call(b"GET", f"{INSTANCE}/list", query), _Hosts).hosts
+        entries = decode_response(await self._call(b"GET", f"{INSTANCE}/list", query), _Hosts).hosts
+        hosts = decode_entries(entries, _Host, service, self._skipped)
         usable = [host for host in hosts if host.healthy and host.enabled]
         scale = 1 if all(host.weight.is_integer() for host in usable) else WEIGHT_SCALE
         records = (record_at(host.ip, host.port, round(host.weight * scale), host.metadata) for host in usable)

@@ -15,8 +15,8 @@ from urllib.parse import quote, urlencode, urlsplit
 
 import msgspec
 
-from relay.bridges.registries.base import Instance, Record, record_at, record_of, to_instances
-from relay.bridges.registries.http_client import RegistryServers, decode_response
+from relay.bridges.registries.base import Instance, Record, SkippedEntries, record_at, record_of, to_instances
+from relay.bridges.registries.http_client import RegistryServers, decode_entries, decode_response
 from relay.config.addresses import host_and_port
 from relay.config.registry import Registry
 from relay.errors import Unavailable
@@ -49,7 +49,7 @@ class _Instance(msgspec.Struct, rename="camel"):
 
 
 class _Instances(msgspec.Struct):
-    instances: list[_Instance] | None = None
+    instances: list[msgspec.Raw] | None = None
 
 
 class _CreatedService(msgspec.Struct, rename="camel"):
@@ -85,6 +85,7 @@ class ServiceComb:
         self._section = section
         self._servers = servers
         self._close_connections = close_connections
+        self._skipped = SkippedEntries()
         self._application = section.group or DEFAULT
         self._token = ""
         self._path = ""
@@ -101,13 +102,14 @@ class ServiceComb:
 
     async def records(self, service: str, scheme: str = "") -> list[Record]:
         """List the instances that are ``UP``, in this node's environment or in none, with their properties."""
-        rows = await self._find_instances(service, environment="")
+        entries = await self._find_instances(service, environment="")
         if self._section.environment in ENVIRONMENTS:
-            rows += await self._find_instances(service, self._section.environment)
+            entries += await self._find_instances(service, self._section.environment)
+        rows = decode_entries(entries, _Instance, service, self._skipped)
         records = [_to_record(row, scheme) for row in rows if row.status == "UP"]
         return [record for record in records if record is not None]
 
-    async def _find_instances(self, service: str, environment: str) -> list[_Instance]:
+    async def _find_instances(self, service: str, environment: str) -> list[msgspec.Raw]:
         query = urlencode({"appId": self._application, "serviceName": service, "version": "0+", "env": environment})
         response = await self._call_if_exists(b"GET", f"/instances?{query}")
         if response is None:

@@ -9,17 +9,21 @@ import logging
 from typing import Any
 
 from kazoo.client import KazooClient
-from kazoo.exceptions import KazooException, NoNodeError
+from kazoo.exceptions import KazooException, NoAuthError, NoNodeError
 from kazoo.retry import KazooRetry
 from kazoo.security import make_acl, make_digest_acl
 from twisted.internet.defer import Deferred, FirstError, TimeoutError, gatherResults
 from twisted.python.failure import Failure
 
-from relay.bridges.registries.base import Instance, Record, record_of, to_instances
+from relay.bridges.registries.base import Instance, Record, SkippedEntries, record_of, to_instances
 from relay.config.registry import Registry
 from relay.errors import Unavailable
 from relay.util.reactor_interface import IReactor
 from relay.util.threads import BLOCKING_CLIENTS
+
+
+class _Denied(Unavailable):
+    """A znode's ACL forbids the request."""
 
 
 class ZooKeeper:
@@ -45,6 +49,7 @@ class ZooKeeper:
         self._acl = acl if user else None
         self._connected_event: Any = None
         self._path = ""
+        self._skipped = SkippedEntries()
 
     async def instances(self, service: str, port_name: str) -> list[Instance]:
         """List the instances of ``service``, skipping invalid entries."""
@@ -57,13 +62,23 @@ class ZooKeeper:
         children = await self._to_deferred(client.get_children_async(path))
         names = sorted(children or ())[: self._section.instances_max]
 
+        denials: list[Unavailable] = []
+
+        def skip_if_denied(failure: Failure) -> None:
+            # Whoever creates a znode chooses who may read it.
+            if not isinstance(failure.value, _Denied):
+                failure.raiseException()
+            denials.append(failure.value)
+
         reads = gatherResults(
-            [self._to_deferred(client.get_async(f"{path}/{name}")) for name in names], consumeErrors=True
+            [self._to_deferred(client.get_async(f"{path}/{name}")).addErrback(skip_if_denied) for name in names],
+            consumeErrors=True,
         )
         try:
             znodes = await reads
         except FirstError as error:
             error.subFailure.raiseException()
+        self._skipped.report(service, denials, len(names))
         return [Record(value=znode[0] or b"") for znode in znodes if znode]
 
     async def register(self, service: str, instance: Instance) -> None:
@@ -122,7 +137,8 @@ class ZooKeeper:
 
         def failed(failure: Failure) -> None:
             if failure.trap(NoNodeError, KazooException, TimeoutError) is not NoNodeError:
-                raise Unavailable(f"ZooKeeper: {type(failure.value).__name__}")
+                error_class = _Denied if failure.check(NoAuthError) else Unavailable
+                raise error_class(f"ZooKeeper: {type(failure.value).__name__}")
 
         async_result.rawlink(lambda _: self._reactor.callFromThread(complete))
         return waiting.addTimeout(self._section.timeout_s, self._reactor).addErrback(failed)

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from types import SimpleNamespace
 
+from kazoo.exceptions import ConnectionLoss, NoAuthError
 from twisted.internet.defer import Deferred
+from twisted.internet.task import Clock
 from twisted.logger import capturedLogs, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.http_headers import Headers
@@ -15,6 +18,9 @@ from relay.bridges.registries.consul import Consul
 from relay.bridges.registries.etcd import Etcd
 from relay.bridges.registries.http_client import RegistryServers
 from relay.bridges.registries.kubernetes import Kubernetes
+from relay.bridges.registries.nacos import Nacos
+from relay.bridges.registries.servicecomb import ServiceComb
+from relay.bridges.registries.zookeeper import ZooKeeper
 from relay.config.config_sources import ConfigSource
 from relay.config.registry import Registry
 from relay.errors import Full, Unavailable
@@ -80,6 +86,67 @@ class ConsulTests(SynchronousTestCase):
                 self.successResultOf(Deferred.fromCoroutine(catalog.instances("billing", "")))
                 self.assertEqual(len(events), warnings)
         self.assertRegex(formatEvent(events[0]), "billing.*service:read.*node:read")
+
+
+class InvalidEntryTests(SynchronousTestCase):
+    def instances(self, catalog):
+        return Deferred.fromCoroutine(catalog.instances("billing", ""))
+
+    def assert_skips_one(self, catalog):
+        """Read twice, because the warning must not be repeated."""
+        with capturedLogs() as events:
+            for _ in range(2):
+                self.assertEqual(self.successResultOf(self.instances(catalog)), [Instance("10.0.0.1:80")])
+        (event,) = events
+        self.assertIn("an entry of billing is skipped", formatEvent(event))
+
+    def consul(self, *ports):
+        rows = [{"Node": {}, "Service": {"Address": "10.0.0.1", "Port": port}} for port in ports]
+        return Consul(Registry(kind="consul"), answering(rows, {}), None)
+
+    def zookeeper(self, error):
+        """Return a catalog that fails with ``error`` to read the first of two znodes."""
+
+        def result(value):
+            return SimpleNamespace(
+                value=value, exception=value, successful=lambda: value is not error, rawlink=lambda done: done(None)
+            )
+
+        clock = Clock()
+        clock.callFromThread = lambda function: function()
+        catalog = ZooKeeper(Registry(kind="zookeeper"), clock)
+        catalog._connected_event = object()
+        catalog._client = SimpleNamespace(
+            connected=True,
+            get_children_async=lambda path: result(["a", "b"]),
+            get_async=lambda path: result(error if path.endswith("/a") else (b"10.0.0.1:80", None)),
+        )
+        return catalog
+
+    def test_consul(self):
+        self.assert_skips_one(self.consul("eighty", 80))
+
+    def test_nacos(self):
+        hosts = [{"ip": "10.0.0.2", "port": 80, "metadata": {"zone": None}}, {"ip": "10.0.0.1", "port": 80}]
+        self.assert_skips_one(Nacos(Registry(kind="nacos"), answering({"hosts": hosts}, {}), None))
+
+    def test_servicecomb(self):
+        rows = [{"endpoints": None}, {"endpoints": ["rest://10.0.0.1:80"]}]
+        self.assert_skips_one(ServiceComb(Registry(kind="servicecomb"), answering({"instances": rows}, {}), None))
+
+    def test_kubernetes(self):
+        slices = [{"endpoints": [each], "ports": [{"port": 80}]} for each in ({}, endpoint("a", "10.0.0.1"))]
+        section = Registry(kind="kubernetes", namespace="prod", token="token")
+        self.assert_skips_one(Kubernetes(section, answering({"items": slices}, {}), None, Path()))
+
+    def test_forbidden_znode(self):
+        self.assert_skips_one(self.zookeeper(NoAuthError()))
+
+    def test_lost_connection_to_zookeeper_skips_nothing(self):
+        self.failureResultOf(self.instances(self.zookeeper(ConnectionLoss())), Unavailable)
+
+    def test_answer_without_a_readable_entry_is_an_outage(self):
+        self.failureResultOf(self.instances(self.consul("eighty")), Unavailable)
 
 
 class ScriptedServers(RegistryServers):
