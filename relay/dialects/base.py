@@ -190,7 +190,7 @@ class SharedEncoding:
 
         A protocol may have several variants of the frame, such as one for each MQTT version, and ``number`` selects
         one. Each client's ``DialectProtocol.ready`` maps the event's channel to the number of the variant that it
-        needs.
+        needs. An empty result means that those clients cannot share this event, and ``DialectProtocol.send`` gets it.
         """
         raise NotImplementedError
 

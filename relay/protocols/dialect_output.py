@@ -106,10 +106,13 @@ class StreamOutput:
 
         self._paced = flags & LIMIT_EXEMPT
         try:
-            if frame_variant is None or (outbox.paused and not shared._is_droppable):
+            unframed = b""
+            if frame_variant is not None and (not outbox.paused or shared._is_droppable):
+                unframed = shared.frame(frame_variant)
+            if frame_variant is None or not unframed:
                 self.adapter.send(shared, key, flags)
             else:
-                frame = shared.frames[frame_variant] = self.framed(shared.frame(frame_variant))
+                frame = shared.frames[frame_variant] = self.framed(unframed)
                 outbox.send(frame, key, flags | LOSSY)
         except Exception:  # noqa: BLE001 - a bug in one dialect must not affect other subscribers
             log.failure(

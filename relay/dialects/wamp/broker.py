@@ -185,6 +185,12 @@ class Broker:
         if encoded.passthru_options and not wamp.supports_passthru(encoded.passthru_options):
             encoded.discard()
             return
+        reason = wamp.decoding_error(encoded)
+        if reason:
+            text = f"an event of {encoded.message.name!r} was not sent to autobahn-python, which could not decode it"
+            wamp.setting.warn("wamp event", f"{text}: {reason}")
+            encoded.discard()
+            return
         if encoded.message.flags & kinds.RETAINED:
             self._send_retained_event(encoded, key, flags)
             return

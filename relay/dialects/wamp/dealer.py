@@ -9,7 +9,6 @@ import msgspec
 from relay import errors
 from relay.dialects.wamp import codes
 from relay.dialects.wamp import errors as wamp_errors
-from relay.dialects.wamp.autobahn_python import find_decoding_error
 from relay.dialects.wamp.broker import NOTHING, Requested
 from relay.dialects.wamp.match_table import MatchEntry, MatchTable, build_entry, prefix_of
 from relay.dialects.wamp.messages import Call, CallOptions, Cancel, Error, Register, Unregister, Yield, YieldOptions
@@ -64,7 +63,6 @@ class Dealer:
         "calls",
         "discards_cancelled",
         "interruptible",
-        "is_autobahn_python",
         "procedures",
         "progressive_calls",
         "revocable",
@@ -79,7 +77,6 @@ class Dealer:
         self.progressive_calls = False
         self._progressive_requests: dict[int, tuple[int, str]] = {}
         self.discards_cancelled = False
-        self.is_autobahn_python = False
         self.revocable = False
 
     # --- from the caller ------------------------------------------------------------------------------------------
@@ -275,7 +272,15 @@ class Dealer:
 
     def send_result(self, request: int, encoded: EncodedMessage, receive_progress: bool | None) -> None:
         """Send a final or progressive RESULT."""
-        if not encoded.message.flags & kinds.MORE:
+        is_final = not encoded.message.flags & kinds.MORE
+        reason = self.wamp.decoding_error(encoded) if is_final or receive_progress else ""
+        if reason:
+            text = f"the caller would be unable to decode the result: {reason}"
+            self.wamp.refuse(Call, request, wamp_errors.URIS[errors.BadBody.code], text)
+            self.calls.pop(request, None)
+            if not is_final:
+                self._abandon_call(request, encoded.message.seq)
+        elif is_final:
             self.calls.pop(request, None)
             if encoded.passthru_options and not self.wamp.supports_passthru(encoded.passthru_options):
                 text = "the result uses a payload passthru mode that the client does not support"
@@ -316,9 +321,7 @@ class Dealer:
         if message.flags & kinds.MORE:
             details["progress"] = True
 
-        serializer = self.wamp.serializer
-        invocation = serializer.write((codes.INVOCATION, message.seq, registration.id, details), encoded.tail)
-        reason = find_decoding_error(serializer, invocation) if self.is_autobahn_python else ""
+        reason = self.wamp.decoding_error(encoded)
         if reason:
             text = f"the provider would be unable to decode this call: {reason}"
             fields: Fields = {kinds.ERROR_CODE: errors.BadBody.code}
@@ -326,7 +329,7 @@ class Dealer:
                 Message(kinds.ERROR, body=text.encode(), codec=kinds.TEXT, seq=message.seq, fields=fields)
             )
             encoded.discard()
-        elif not self.wamp.write(invocation, None, 0):
+        elif not self.wamp.write_with_payload((codes.INVOCATION, message.seq, registration.id, details), encoded):
             encoded.discard()
 
     def interrupt(self, seq: int) -> None:

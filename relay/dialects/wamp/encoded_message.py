@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from itertools import count
 from typing import Any, ClassVar, Final
 
 from relay.dialects.base import SharedEncoding
 from relay.dialects.wamp import codes, originals, serializers
 from relay.dialects.wamp import messages as m
+from relay.dialects.wamp.autobahn_python import find_decoding_error, find_passthru_error
 from relay.dialects.wamp.broker import history_id_of
 from relay.dialects.wamp.passthru import BARE, NO_PASSTHRU, passthru_options_of
 from relay.dialects.wamp.uris import entry_id_of, wamp_id_of
@@ -20,6 +22,8 @@ MESSAGE: Final = 1
 """Makes ``EncodedMessage.frame`` return only the serialized EVENT, to be sent as a WebSocket message."""
 FRAME: Final = 2
 """Makes ``EncodedMessage.frame`` return the serialized EVENT with a RawSocket frame header."""
+FOR_AUTOBAHN_PYTHON: Final = 4
+"""Added to either form for autobahn-python, which must not get an EVENT that it cannot decode."""
 
 
 class PublicationIds:
@@ -83,11 +87,19 @@ class EncodedMessage(SharedEncoding):
             self._publication = PUBLICATIONS.of(message) if message.kind == kinds.EVENT else history_id_of(message)
         return self._publication
 
+    @cached_property
+    def autobahn_python_error(self) -> str:
+        """Why autobahn-python would be unable to decode the payload in an EVENT, INVOCATION or RESULT, or ""."""
+        sample = self.serializer.write((codes.EVENT, 1, 1, self.details("publisher")), self.tail)
+        return find_decoding_error(self.serializer, sample) or find_passthru_error(self.passthru_options, self.message)
+
     def frame(self, number: int) -> bytes:
         """Encode the EVENT for exact-match subscribers, who all have the same subscription ID."""
+        if number & FOR_AUTOBAHN_PYTHON and self.autobahn_python_error:
+            return b""
         event = (codes.EVENT, entry_id_of(self.message.name), self.publication, self.details("publisher"))
         data = self.serializer.write(event, self.tail)
-        return data if number == MESSAGE else len(data).to_bytes(4) + data
+        return data if number & MESSAGE else len(data).to_bytes(4) + data
 
     def _serialize_payload(self, message: Message) -> serializers.Tail:
         original = None if message.fields is None else originals.tail_of(self.serializer, message)

@@ -15,9 +15,10 @@ from relay.dialects.base import DialectProtocol, DialectScheduler, ListenerSetti
 from relay.dialects.challenge_auth import AuthChallenge
 from relay.dialects.wamp import codes, errors, originals, serializers
 from relay.dialects.wamp import messages as m
+from relay.dialects.wamp.autobahn_python import find_decoding_error
 from relay.dialects.wamp.broker import NOTHING, Broker, Requested
 from relay.dialects.wamp.dealer import Dealer
-from relay.dialects.wamp.encoded_message import MESSAGE, EncodedMessage
+from relay.dialects.wamp.encoded_message import FOR_AUTOBAHN_PYTHON, MESSAGE, EncodedMessage
 from relay.dialects.wamp.handshake import ENCRYPTED, PASSED_THROUGH, Handshake, HandshakeAborted
 from relay.dialects.wamp.passthru import BARE, passthru_options_of
 from relay.dialects.wamp.requests import CODES, PendingRequests
@@ -100,6 +101,7 @@ class WampProtocol(DialectProtocol):
         self._abort_uri = ""
         self.requests = PendingRequests()
         self._resumable = False
+        self._is_autobahn_python = False
         self._scheduler: DialectScheduler | None = None
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
@@ -186,7 +188,9 @@ class WampProtocol(DialectProtocol):
         self.dealer.revocable = client.revocable
         self.broker.revocable = client.revocable_topics
         self.dealer.progressive_calls = client.progressive_calls
-        self.dealer.is_autobahn_python = client.autobahn_python
+        self._is_autobahn_python = client.autobahn_python
+        if client.autobahn_python and self.shared_event_form:
+            self.shared_event_form |= FOR_AUTOBAHN_PYTHON
         self.passthru_schemes = client.passthru_schemes
         cancel_error = self.setting.listener.wamp.cancel_error
         self.dealer.discards_cancelled = cancel_error == "never" or (cancel_error == "auto" and client.autobahn_js)
@@ -350,7 +354,11 @@ class WampProtocol(DialectProtocol):
             tail = self.serializer.tail((msgspec.json.encode([str(error)]), b""))
 
         elements = (codes.ERROR, CODES[request_type], request, dict(encoded.passthru_options), uri)
-        if not self.write(self.serializer.write(elements, tail)):
+        data = self.serializer.write(elements, tail)
+        reason = find_decoding_error(self.serializer, data) if self._is_autobahn_python else ""
+        if reason:
+            self.refuse(request_type, request, uri, f"the caller would be unable to decode the error: {reason}")
+        elif not self.write(data):
             self.refuse_oversized(request_type, request)
 
     def suppress_goodbye(self) -> None:
@@ -417,6 +425,10 @@ class WampProtocol(DialectProtocol):
             return True
         feature = ENCRYPTED if BARE in seal else PASSED_THROUGH
         return feature in self.passthru_schemes
+
+    def decoding_error(self, encoded: EncodedMessage) -> str:
+        """Return why the payload of ``encoded`` would make this client disconnect, or ""."""
+        return encoded.autobahn_python_error if self._is_autobahn_python else ""
 
     def ping(self) -> None:
         """Send a ping. The reply also confirms that everything before it has arrived."""
