@@ -191,3 +191,30 @@ class HttpTunnelTests(Scene):
         await self.expose(await self.tunnels("ann"), hangs_up, kind="http", name="failing")
         self.assertEqual((await self.get("failing.localhost"))[0], 502)
         self.assertEqual((await listed(await self.client("admin"), "failing"))[0]["streams"], 0)
+
+    @asyncio_test
+    async def test_bad_requests_and_responses_end_no_other_stream(self) -> None:
+        responses = {
+            b"/garbage": b"\xff" * 100,
+            b"/headers": b"HTTP/1.1 200 OK\r\nLong: %b\r\n\r\n" % (b"x" * 200_000),
+            b"/length": b"HTTP/1.1 200 OK\r\nContent-Length: %b\r\n\r\n" % (b"9" * 5000),
+            b"/chunk": b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n",
+            b"/good": b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n",
+        }
+
+        async def respond(reader: Reader, writer: Writer) -> None:
+            writer.write(responses[(await reader.readuntil(b"\r\n\r\n")).split()[1]])
+            await reader.read()
+
+        tunnels = await self.tunnels("ann")
+        await self.expose(tunnels, respond, kind="http", name="broken")
+        other_reader, other_writer = await self.visit(await self.expose(tunnels))
+
+        for path in responses:
+            reader, writer = await self.visit(self.node.edge)
+            # The node reads the malformed request while it is handling the tunnel's data for the first one.
+            writer.write(b"GET %b HTTP/1.1\r\nHost: broken.localhost\r\n\r\n\xff\xff\r\n\r\n" % path)
+            self.assertRegex(await reader.read(), rb"\AHTTP/1.1 (200|502) ")
+
+        other_writer.write(b"still here")
+        self.assertEqual(await other_reader.readexactly(10), b"still here")
