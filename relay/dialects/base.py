@@ -203,6 +203,18 @@ class SharedEncoding:
         return len(self.message.body)
 
 
+class OversizeHandler:
+    """A mixin for a ``DialectProtocol`` whose connection can outlive some WebSocket messages that are too large."""
+
+    def may_skip_oversized(self) -> bool:
+        """Return whether to call ``receive_oversized`` for such a message, instead of closing the connection."""
+        raise NotImplementedError
+
+    def receive_oversized(self, start: bytes, error: RemoteProtocolError) -> Iterable[Message]:
+        """Handle a message of which only the first bytes are known, or set ``failed`` to ``error``."""
+        raise NotImplementedError
+
+
 class TokenClaims(Protocol):
     """The claims that a protocol has read from a token without verifying it."""
 

@@ -11,6 +11,7 @@ close code::
 from __future__ import annotations
 
 import codecs
+from collections.abc import Callable
 from struct import Struct
 from typing import Final
 
@@ -24,6 +25,9 @@ BINARY: Final = 2
 CLOSE: Final = 8
 PING: Final = 9
 PONG: Final = 10
+OVERSIZED: Final = 16
+"""Not an opcode, but the event for a message that is skipped. It has the first ``START_BYTES`` of that message."""
+START_BYTES: Final = 64
 
 NO_STATUS: Final = 1005
 PROTOCOL_ERROR: Final = 1002
@@ -144,11 +148,15 @@ class WebSocketMachine:
 
     If ``streams_binary`` is True, a BINARY message is not buffered: each piece that arrives is an event of its own, and
     ``message_bytes_max`` does not apply.
+
+    A larger message is a violation, unless ``may_skip`` is set and returns True. It then becomes an OVERSIZED event.
     """
 
     __slots__ = (
         "_is_final_frame",
         "_is_server",
+        "_is_skipping",
+        "_is_start_reported",
         "_mask",
         "_message",
         "_message_opcode",
@@ -158,6 +166,7 @@ class WebSocketMachine:
         "close_code",
         "failed",
         "limit_name",
+        "may_skip",
         "message_bytes_max",
         "streams_binary",
     )
@@ -168,6 +177,7 @@ class WebSocketMachine:
         self.streams_binary = streams_binary
         self.message_bytes_max = message_bytes_max
         self.limit_name = limit_name
+        self.may_skip: Callable[[], bool] | None = None
         self.failed: RemoteProtocolError | None = None
         self.close_code = 0
         self._is_server = server
@@ -178,6 +188,8 @@ class WebSocketMachine:
         self._payload_left = 0  # payload bytes remaining in the current data frame
         self._mask = b""  # its mask, rotated to the next byte; empty if unmasked
         self._is_final_frame = False  # whether it is the last of its message
+        self._is_skipping = False  # whether the message is oversized
+        self._is_start_reported = False  # whether its OVERSIZED event has been returned
 
     def receive(self, data: bytes) -> list[Event]:
         """Return the events that ``data`` completes, in order."""
@@ -289,8 +301,11 @@ class WebSocketMachine:
 
         if opcode:
             self._message_opcode = opcode
-        if len(self._message) + length > self.message_bytes_max and not self._is_streaming():
-            raise self.too_large_error()
+        is_too_large = len(self._message) + length > self.message_bytes_max and not self._is_streaming()
+        if is_too_large and not self._is_skipping:
+            if self.may_skip is None or not self.may_skip():
+                raise self.too_large_error()
+            self._is_skipping = True
         self._is_final_frame = first & _FIN != 0
         self._mask = mask
         self._payload_left = length
@@ -358,7 +373,9 @@ class WebSocketMachine:
         is_complete = self._is_final_frame and not self._payload_left
         if self._message_opcode == TEXT:
             self._utf8_tail = _check_utf8(self._utf8_tail + piece, is_complete)
-        if is_complete:
+        if self._is_skipping:
+            self._skip(piece, is_complete, events)
+        elif is_complete:
             events.append((self._message_opcode, bytes(self._message + piece) if self._message else piece))
             self._message = b""
             self._message_opcode = 0
@@ -368,6 +385,18 @@ class WebSocketMachine:
             self._message = self._message or bytearray()
             self._message += piece
         return offset
+
+    def _skip(self, piece: bytes, is_complete: bool, events: list[Event]) -> None:
+        """Discard a piece of an oversized message, and report the start of that message once it is known."""
+        if not self._is_start_reported:
+            start = self._message = bytes(self._message[:START_BYTES] + piece[:START_BYTES])[:START_BYTES]
+            if len(start) == START_BYTES or is_complete:
+                self._is_start_reported = True
+                events.append((OVERSIZED, start))
+        if is_complete:
+            self._message = b""
+            self._message_opcode = 0
+            self._is_skipping = self._is_start_reported = False
 
 
 def _check_utf8(data: bytes, is_complete: bool) -> bytes:

@@ -14,6 +14,7 @@ messages            types of client messages
 codes               message type codes
 serializers         JSON, MessagePack and CBOR
 autobahn_python     the valid messages that would disconnect that client
+oversized           finds the call that an oversized result belongs to
 cbor_values         CBOR's tagged values
 cbor_keys           the limit on composite map keys in CBOR
 originals           carries a payload unchanged to receivers with the same serializer

@@ -253,6 +253,11 @@ class Dealer:
         self.wamp.requests.pop(seq)
         return (Message(kinds.CANCEL, seq=seq),)
 
+    def drop_answer(self, invocation: int, text: str) -> Requested:
+        """Fail a call whose answer cannot be forwarded, in the same way as if its callee had disconnected."""
+        fields: Fields = {kinds.ERROR_CODE: errors.ProviderLost.code, kinds.OUTCOME: "unknown", kinds.TEMPORARY: True}
+        return (Message(kinds.ERROR, body=text.encode(), codec=kinds.TEXT, seq=invocation, fields=fields),)
+
     # --- to the client --------------------------------------------------------------------------------------------
 
     def registered(self, request: int, registration: MatchEntry) -> None:

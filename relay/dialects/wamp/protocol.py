@@ -11,7 +11,14 @@ from typing import Any, ClassVar, Final
 
 import msgspec
 
-from relay.dialects.base import DialectProtocol, DialectScheduler, ListenerSettings, SessionState, SharedEncoding
+from relay.dialects.base import (
+    DialectProtocol,
+    DialectScheduler,
+    ListenerSettings,
+    OversizeHandler,
+    SessionState,
+    SharedEncoding,
+)
 from relay.dialects.challenge_auth import AuthChallenge
 from relay.dialects.wamp import codes, errors, originals, serializers
 from relay.dialects.wamp import messages as m
@@ -20,6 +27,7 @@ from relay.dialects.wamp.broker import NOTHING, Broker, Requested
 from relay.dialects.wamp.dealer import Dealer
 from relay.dialects.wamp.encoded_message import FOR_AUTOBAHN_PYTHON, MESSAGE, EncodedMessage
 from relay.dialects.wamp.handshake import ENCRYPTED, PASSED_THROUGH, Handshake, HandshakeAborted
+from relay.dialects.wamp.oversized import answered_invocation
 from relay.dialects.wamp.passthru import BARE, passthru_options_of
 from relay.dialects.wamp.requests import CODES, PendingRequests
 from relay.dialects.wamp.session_procedures import EventHistoryResult, SessionProcedures
@@ -53,7 +61,7 @@ NORMAL_CLOSURE: Final = 1000
 GOING_AWAY: Final = 1001
 
 
-class WampProtocol(DialectProtocol):
+class WampProtocol(DialectProtocol, OversizeHandler):
     """The state machine of one WAMP connection. Subclasses set ``serializer``.
 
     Attributes:
@@ -125,7 +133,10 @@ class WampProtocol(DialectProtocol):
         """Handle one serialized message."""
         try:
             if len(data) > self.frame_bytes_max:
-                raise FrameTooLarge(describe_excess("message", len(data), self.frame_bytes_max, self.limit_name))
+                text = describe_excess("message", len(data), self.frame_bytes_max, self.limit_name)
+                if not self.may_skip_oversized():
+                    raise FrameTooLarge(text)
+                return self.receive_oversized(data, FrameTooLarge(text))
             message = self.serializer.read(data)
             if self.state == OPEN:
                 handle = _HANDLERS.get(type(message))
@@ -139,6 +150,21 @@ class WampProtocol(DialectProtocol):
         except RemoteProtocolError as error:
             self.failed = error
             return NOTHING
+
+    def may_skip_oversized(self) -> bool:
+        """Return whether the client is a callee, whose disconnection would fail the calls of other users."""
+        is_callee = bool(self.dealer.procedures.exact or self.dealer.procedures.patterns)
+        return self.state == OPEN and is_callee and not self.setting.listener.wamp.is_crossbar_exact
+
+    def receive_oversized(self, start: bytes, error: RemoteProtocolError) -> Requested:
+        """Fail the one call that an oversized message answers. Any other such message ends the connection."""
+        invocation = answered_invocation(self.serializer.name, start)
+        if not invocation or self.state != OPEN:
+            self.failed = error
+            return NOTHING
+        text = f"a WAMP callee's answer was dropped: {error}"
+        self.setting.warn("wamp answer", text)
+        return self.dealer.drop_answer(invocation, text)
 
     def _reject(self, message: m.Publish | m.Call | m.Yield | m.Error, error: BadBody) -> Requested:
         """Fail the one request whose payload cannot be converted."""

@@ -109,6 +109,10 @@ class Batched(WampProtocol):
         except RemoteProtocolError as error:
             self.failed = error
 
+    def may_skip_oversized(self) -> bool:
+        """Return False, because other messages of the batch would be lost too."""
+        return False
+
     def split(self, data: bytes) -> Iterator[bytes]:
         """Split a frame into messages. Raises ``RemoteProtocolError`` if it is empty or truncated."""
         if not data:
