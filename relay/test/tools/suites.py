@@ -87,6 +87,7 @@ EXTENDED_MODULES = frozenset(
         "test_testing",
         "test_tracing_process",
         "test_tunnels",
+        "test_undecodable_replicas",
         "test_vectors",
         "test_wal_crash",
         "test_wamp_garbage",
