@@ -258,6 +258,12 @@ class Unavailable(RelayError):
     temporary = True
 
 
+class RoomSetAside(Unavailable):
+    """A room waits for an operator after too many crashes. It has the code of a paused room, so ``data`` marks it."""
+
+    data: ClassVar[object] = {"set_aside": "crashes"}
+
+
 class ConnectionClosed(RelayError):
     """The session ended before the reply arrived."""
 
@@ -315,7 +321,7 @@ def _subclasses(base: type[RelayError]) -> list[type[RelayError]]:
 BY_CODE: dict[int, type[RelayError]] = {
     error_class.code: error_class
     for error_class in _subclasses(RelayError)
-    if error_class not in (RemoteError, ApplicationError)
+    if error_class not in (RemoteError, ApplicationError, RoomSetAside)
 }
 
 
@@ -338,4 +344,6 @@ def from_wire(number: int, message: str, *, temporary: bool, outcome: Outcome, d
     error_class = BY_CODE.get(number)
     if error_class is None:
         return RemoteError(message, number, temporary=temporary, outcome=outcome)
+    if error_class is Unavailable and data == RoomSetAside.data:
+        error_class = RoomSetAside
     return error_class(message, temporary=temporary, outcome=outcome)

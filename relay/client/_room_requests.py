@@ -22,7 +22,7 @@ class HeldRequests:
         return len(self._releases)
 
     async def wait(self, number: int, deadline: float) -> None:
-        """Wait for ``release``. Raises ``DeadlineExceeded`` or ``LimitExceeded``."""
+        """Wait for ``release``. Raises ``DeadlineExceeded``, ``LimitExceeded`` or the error of ``fail``."""
         if len(self._releases) >= self._count_max:
             raise errors.LimitExceeded(
                 f"too many requests are waiting for the seat in {self._room} (pending_max)", temporary=True
@@ -42,3 +42,8 @@ class HeldRequests:
         """Let all requests continue, oldest first."""
         for _, released in sorted(self._releases.items()):
             released.fire()
+
+    def fail(self, error: errors.RelayError) -> None:
+        """Make all requests raise ``error``, oldest first."""
+        for _, released in sorted(self._releases.items()):
+            released.fire(error)

@@ -499,6 +499,8 @@ class JoinedRoom:
         except errors.RelayError as error:
             if error.temporary:
                 session = ""  # The next poll tries again.
+                if isinstance(error, errors.RoomSetAside):
+                    self._held_requests.fail(error)
             elif isinstance(error, errors.NotFound):  # The room is gone, not only the seat.
                 self.end("lost")
             elif not isinstance(error, errors.Conflict):  # Conflict means that an earlier attempt succeeded.

@@ -243,6 +243,7 @@ class Joined {
       if (error.temporary) session = "";
       else if (error.code === NOT_FOUND) this._end("lost"); // The room is gone, not only the seat.
       else if (error.code !== CONFLICT) this._end("expired"); // A conflict means that an earlier attempt succeeded.
+      if (error.data?.set_aside) for (const request of this._heldRequests.splice(0)) request.reject(error);
     }
     this._session = session;
     this._releaseRequests();

@@ -154,7 +154,9 @@ class RoomHost:
         load = len(self.runners) if self.has_capacity() else None
         held_room = find_held_room(self.runners.values(), realm, find)
         active_rooms = [name for name in find.own_rooms if self._is_active((realm, name))]
-        return FindResponse(listings, load, self._find_chosen_room(realm, find), held_room, active_rooms, is_set_aside)
+        chosen_room = self._find_chosen_room(realm, find)
+        keeps_crashing = self._checkpoints is not None and (realm, criteria.room) in self._checkpoints.set_aside.held
+        return FindResponse(listings, load, chosen_room, held_room, active_rooms, is_set_aside, keeps_crashing)
 
     def _is_active(self, key: Key) -> bool:
         runner = self.runners.get(key)

@@ -149,7 +149,8 @@ class Matchmaker:
                     raise
 
         if is_named and self._stored_rooms is not None:
-            await self._stored_rooms.require_gone(realm, criteria.room, needs_name=criteria.create)
+            keeps_crashing = any(response.keeps_crashing for response in responses.values())
+            await self._stored_rooms.require_gone(realm, criteria.room, criteria.create, keeps_crashing)
         if not criteria.create:
             raise errors.NotFound(
                 f"there is no room {criteria.room}" + ("" if is_named else " that fits and has a free seat")

@@ -93,6 +93,7 @@ class FindResponse(msgspec.Struct, frozen=True):
     ``held_room`` is one that holds a seat for the request's ``returning_user``.
     ``active_rooms`` are those of its ``own_rooms`` that are playing or closing on this node.
     ``is_set_aside`` says that this node holds the named room after crashes, or has failed to restore it.
+    ``keeps_crashing`` says that it is the former, so that no other node will resume the room either.
     """
 
     rooms: list[RoomListing]
@@ -101,6 +102,7 @@ class FindResponse(msgspec.Struct, frozen=True):
     held_room: str = ""
     active_rooms: list[str] = []
     is_set_aside: bool = False
+    keeps_crashing: bool = False
 
 
 class JoinRequest(RoomRequest, frozen=True, tag="Enter"):

@@ -42,7 +42,7 @@ class RoomLookups:
         self._sessions_by_room: dict[RoomKey, list[str]] = {}
         self._is_refreshing = False
 
-    async def require_gone(self, realm: str, room: str, needs_name: bool = False) -> None:
+    async def require_gone(self, realm: str, room: str, needs_name: bool = False, keeps_crashing: bool = False) -> None:
         """Raise ``Unavailable`` if a room that runs nowhere may return, or, with ``needs_name``, is still stored."""
         if not self._room_types.is_checkpointed(room):
             return
@@ -50,6 +50,8 @@ class RoomLookups:
         deadline = clock.seconds() + NAME_WAIT_S
         while summary := await self._look_up(realm, room):
             if not summary.is_finished and self._is_recent(summary):
+                if keeps_crashing:
+                    raise errors.RoomSetAside(f"{room} is set aside after crashes; an operator must resume or close it")
                 raise paused_error(room)
             if not needs_name:
                 return

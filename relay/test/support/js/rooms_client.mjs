@@ -84,6 +84,17 @@ test("leaving during a reconnect frees the seat", async () => {
   assert.deepEqual(received, ["$room.leave"]);
 });
 
+test("a request to a room that is set aside fails without waiting for the seat", async () => {
+  const { client, room } = await joinRoom();
+  const setAside = { temporary: true, data: { set_aside: "crashes" } };
+  client.call = () => Promise.reject(setAside);
+  client.session = "second";
+  const outcome = await room.ask("move").catch((error) => error);
+  const { reason } = room;
+  client.state = "closed";
+  assert.deepEqual([outcome, reason], [setAside, ""]);
+});
+
 test("a seat that is regained after leaving has timed out is freed", async () => {
   const { client, handlers, room } = await joinRoom();
   const confirmRejoin = await new Promise((resolve) => {

@@ -858,6 +858,10 @@ class HeldRoomTests(SetAsideCase):
     def test_its_name_stays_taken(self):
         self.assertRaises(errors.Unavailable, self.player("bob").join, ROOM)
 
+    def test_returning_player_learns_why_on_every_node(self):
+        for node in range(1, self.count + 1):
+            self.assertRaises(errors.RoomSetAside, self.player("ann", node).join, ROOM, key=self.ann.seat["key"])
+
     def test_other_rooms_play(self):
         bob = self.player("bob")
         bob.join()
@@ -934,6 +938,10 @@ class UnrestorableRoomTests(SetAsideCase):
 
     def test_it_is_listed(self):
         self.assertEqual(self.listed(), {ROOM: "unrestorable"})
+
+    def test_returning_player_keeps_waiting_for_another_host(self):
+        error = self.assertRaises(errors.Unavailable, self.player("ann").join, ROOM, key=self.ann.seat["key"])
+        self.assertNotIsInstance(error, errors.RoomSetAside)
 
     def test_reload_says_why_it_cannot_resume(self):
         reply = self.successResultOf(self.operate(self.home, "room.reload", room=ROOM))

@@ -66,9 +66,9 @@ class ReconnectTests(InProcessCase):
     def move(self, value):
         return ensureDeferred(self.room.ask("move", value))
 
-    def refuse_rejoins(self):
+    def refuse_rejoins(self, error_class=errors.Unavailable):
         def refuse(runner, match):
-            raise errors.Unavailable("the room is paused")
+            raise error_class("the room is paused")
 
         return self.patch(RoomRunner, "reclaim_seat", refuse)
 
@@ -119,6 +119,14 @@ class ReconnectTests(InProcessCase):
         patch = self.refuse_rejoins()
         self.disconnect()
         error = self.assertRaises(errors.DeadlineExceeded, self.wait, self.move(1))
+        self.assertEqual(error.outcome, "not_done")
+        patch.restore()
+        self.assertEqual(self.wait(self.move(2)), 1)
+
+    def test_move_fails_while_the_room_is_set_aside_but_the_seat_is_kept(self):
+        patch = self.refuse_rejoins(errors.RoomSetAside)
+        self.disconnect()
+        error = self.assertRaises(errors.Unavailable, self.wait, self.move(1))
         self.assertEqual(error.outcome, "not_done")
         patch.restore()
         self.assertEqual(self.wait(self.move(2)), 1)
