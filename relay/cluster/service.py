@@ -61,6 +61,7 @@ from relay.cluster.routing.peers import MessageOptions
 from relay.config.cluster import MEMBERS, Cluster
 from relay.errors import ConfigError, RelayError
 from relay.interfaces import IRegistry, IStateMachine
+from relay.util.fork_descriptors import mark_port
 from relay.util.iteration_end import iteration_end_scheduler
 from relay.util.node_ids import NodeId
 from relay.util.platforms import runnable_seconds
@@ -299,6 +300,7 @@ class ClusterService(Service):
 
         def listens(port: Any) -> None:
             self._port = port
+            mark_port(port)
 
         def failed(failure: Failure) -> None:
             failure.trap(CannotListenError)

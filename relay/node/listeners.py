@@ -48,6 +48,7 @@ from relay.protocols.http.events import EventsEndpoint
 from relay.protocols.http.server import AdmittedRoutes
 from relay.protocols.listener import KEPT_KINDS, ListenerService, endpoint_words, update_socket
 from relay.protocols.listener_context import HttpAcceptor, HttpLocation, ListenerContext
+from relay.util.fork_descriptors import mark_listener
 from relay.util.header_filter import HeaderFilter
 from relay.util.reactor_interface import IReactor
 
@@ -155,6 +156,8 @@ class ListenersService(NodeService, MultiService):
             workers_sockets = self._node.process.keep_sockets(service.listener_context.listener)
             sockets: list[socket | None] = [*workers_sockets] if workers_sockets else [service.keep_socket()]
             descriptors = tuple(sock.detach() for sock in sockets if sock is not None)
+            for descriptor in descriptors:
+                mark_listener(descriptor)
             if descriptors:
                 kept.append(msgspec.structs.replace(described, descriptors=descriptors))
         return kept

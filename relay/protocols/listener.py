@@ -47,6 +47,7 @@ from relay.protocols.systemd import SystemdEndpoint, leave_socket_intact
 from relay.protocols.tls import TlsContexts, context_of
 from relay.protocols.websocket import WebSocketAcceptor
 from relay.util.addresses import AddressCounter
+from relay.util.fork_descriptors import mark_port
 from relay.util.reactor_interface import IReactor
 from relay.util.timer_wheel import TimerWheel
 
@@ -266,6 +267,7 @@ class ListenerService(Service):
 
         def listening(port: IListeningPort) -> None:
             self._port = port
+            mark_port(port)
             if self.contexts is not None:
                 self.contexts.start()
             log.info("listening on {address} ({name})", address=listener.address, name=self.name)

@@ -19,6 +19,7 @@ import os
 from typing import Protocol
 
 from relay.util import platforms
+from relay.util.fork_descriptors import mark_descriptor
 
 ZERO_CHUNK_BYTES = 1 << 20  # size of each write in zero_fill
 ZERO_SYNC_BYTES = 4 << 20  # zero_fill syncs this often, which bounds the delay for other writers on the disk
@@ -180,6 +181,7 @@ class OsFileSystem:
         except OSError:
             os.close(fd)
             raise
+        mark_descriptor(fd)
         return OsFile(fd)
 
     def rename(self, old: str, new: str) -> None:

@@ -31,6 +31,7 @@ from relay.bridges.brokers.postgres_session import (
     summarize_error,
 )
 from relay.config.bridges import Bridge, Source
+from relay.util.fork_descriptors import mark_descriptor
 
 T = TypeVar("T")
 
@@ -137,6 +138,7 @@ class OutboxTable:
     def _connect(self) -> None:
         self._session = OutboxSession(self._bridge, self._config)
         self._is_connected = True
+        mark_descriptor(self._session.connection.fileno())  # The outbox's lock lasts as long as the connection.
         self.is_pooled = self._session.is_pooled()
         if self.is_pooled and self._config.notify_channel:
             self.can_listen = self._session.has_own_server()

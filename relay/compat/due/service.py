@@ -39,6 +39,7 @@ from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
 from relay.protocols.listener_context import ListenerContext
 from relay.util.dialer import dialer_for
+from relay.util.fork_descriptors import mark_port
 
 log = Logger(namespace="relay.due")
 
@@ -118,6 +119,7 @@ class DueService(NodeService):
             self.port = self._reactor.listenTCP(port, self._links, BACKLOG, host)
         except CannotListenError as error:
             raise ConfigError(f"due_cluster.address: cannot listen there: {error.socketError}") from None
+        mark_port(self.port)
 
         self._update_peers([])
         if self._locator is not None:

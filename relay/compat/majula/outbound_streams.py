@@ -20,6 +20,7 @@ from relay.compat.majula.protocol.packages import Args, require_strings
 from relay.compat.majula.protocol.streams import Stub
 from relay.compat.majula.tunnels import PortForwarder
 from relay.config.majula import MajulaForward
+from relay.util.fork_descriptors import mark_port
 from relay.util.timer_wheel import TimerWheel
 
 log = Logger(namespace="relay.majula")
@@ -60,6 +61,7 @@ class OutboundStreams:
             self._ports[forward] = self._reactor.listenTCP(port, factory, interface=host)
         except CannotListenError as error:
             raise errors.Unavailable(f"{forward.listen}: {error.socketError}") from None
+        mark_port(self._ports[forward])
 
     def stop(self) -> None:
         """Close all ports and reject further requests."""

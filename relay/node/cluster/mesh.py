@@ -27,6 +27,7 @@ from relay.node.cluster.metrics import MessageCollector, RouteCollector
 from relay.node.cluster.status import MeshStatus
 from relay.node.deployment import Deployment
 from relay.node.service import NodeService, NodeServices, ServiceClasses
+from relay.util.fork_descriptors import mark_port
 
 log = Logger(namespace="relay.mesh")
 
@@ -130,6 +131,7 @@ class MeshService(NodeService):
         if isinstance(result, Failure):
             result.trap(CannotListenError)
             raise ConfigError(f"mesh.listen: {result.getErrorMessage()}")
+        mark_port(result)
         log.info("other nodes reach this one at port {port}", port=result.getHost().port)
         return result
 

@@ -1,7 +1,8 @@
 """Undoes the node's process-wide changes in a forked child, such as a process of the application's pool.
 
-A child inherits the collector's thresholds and the signal handlers, but not the reactor that makes them work. Settings
-and handlers that the application has chosen are left alone. These changes of the node stay too:
+A child inherits the collector's thresholds and the signal handlers, but not the reactor that makes them work. It also
+inherits the node's sockets and locks, which it releases. The application's own settings, handlers and descriptors are
+left alone. These changes of the node stay too:
 
 - SIGINT, SIGHUP, SIGUSR1 and SIGUSR2 have no effect. They are commands for the node, which a terminal or ``killall``
   also sends to its children, and these must be able to finish their work during a graceful stop.
@@ -23,6 +24,7 @@ from relay.node.process.signals import STOPPING
 from relay.node.process.standard_streams import discard_unfinished_lines
 from relay.node.process.watchdog import INTERRUPT
 from relay.util import platforms
+from relay.util.fork_descriptors import release_marked_descriptors
 from relay.util.gil import restore_switch_interval
 
 _RESTORED_SIGNALS: Final = (*platforms.available_signals("SIGTERM", "SIGCHLD"), *INTERRUPT)
@@ -59,6 +61,7 @@ def _reset_child() -> None:
     restore_automatic_collections()
     restore_switch_interval()
     discard_unfinished_lines()
+    release_marked_descriptors()
 
 
 def _is_handled_by_node(number: int) -> bool:

@@ -31,6 +31,7 @@ from relay.node.process.directories import Directories, find_return_directory
 from relay.node.process.early_signals import block_signals
 from relay.node.process.kept_sockets import KeptListener
 from relay.util import platforms
+from relay.util.fork_descriptors import mark_listener
 from relay.util.reactor_interface import IReactor
 
 log = Logger(namespace="relay.tap")
@@ -71,6 +72,7 @@ def take_restart_state() -> RestartState | None:
     for listener in state.listeners:
         for descriptor in listener.descriptors:
             os.set_inheritable(descriptor, False)
+            mark_listener(descriptor)
     return state
 
 

@@ -24,6 +24,7 @@ from relay.config.loader.load import follow_secrets
 from relay.config.loader.own_paths import record_private_paths
 from relay.config.loader.plugin_values import as_resolved
 from relay.errors import ConfigError
+from relay.util.fork_descriptors import mark_descriptor
 from relay.util.own_files import PrivatePath
 
 MESSAGE_BYTES_MAX: Final = 65_536
@@ -107,6 +108,7 @@ class ControlChannel:
         on_lost: Callable[[], object],
     ) -> None:
         end.setblocking(False)
+        mark_descriptor(end.fileno())  # Otherwise a forked child would hide this process's death from the peer.
         self._end = end
         self._reactor = reactor
         self._on_message = on_message

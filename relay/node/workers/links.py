@@ -35,6 +35,7 @@ from relay.node.service import NodeService, NodeServices
 from relay.node.workers.http_handoff import ADDRESS as HANDOFF_ADDRESS
 from relay.node.workers.http_handoff import HandoffFactory
 from relay.node.workers.shared_tables import WorkerTables
+from relay.util.fork_descriptors import mark_port
 from relay.wire.internode import node_of, process_of, worker_of
 
 NAME: Final = "workers"
@@ -157,7 +158,11 @@ class WorkerLinkService(NodeService):
 
     def _listen(self, address: str, factory: Factory) -> None:
         endpoint = serverFromString(self._reactor, f"{address}:mode=600:lockfile=0")
-        endpoint.listen(factory).addCallback(self._ports.append)
+        endpoint.listen(factory).addCallback(self._add_port)
+
+    def _add_port(self, port: Any) -> None:
+        self._ports.append(port)
+        mark_port(port)
 
     def stopService(self) -> Deferred[Any] | None:
         """Close the links. Worker 0 also removes the socket directory."""

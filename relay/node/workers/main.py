@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from relay.node.deployment import choose_deployment
 from relay.node.process.garbage_collection import postpone_collections
+from relay.util.fork_descriptors import mark_descriptor, mark_listener
 
 if __name__ == "__main__":
     postpone_collections()  # This must precede the other imports, which create most of the objects.
@@ -165,6 +166,7 @@ def unpack_config(message: ControlMessage, files: list[int], sockets: SharedSock
     inherited = {key: socket.socket(fileno=file) for key, file in zip(message.listeners, files[1:], strict=True)}
     for sock in inherited.values():
         sock.setblocking(False)  # Otherwise ``dup`` would make the socket block, in every process that shares it.
+        mark_listener(sock.fileno())
     sockets.replace(inherited)
     config = config_from_fd(files[0])
     sockets.listeners = config.listeners
@@ -184,6 +186,7 @@ def main() -> None:
     """Run a secondary worker until worker 0 stops it."""
     end = socket.socket(fileno=int(sys.argv[1]))
     os.dup(end.fileno())  # Worker 0 kills a worker whose channel has closed, so it must stay open until the exit.
+    mark_descriptor(end.fileno())  # A plugin may fork as soon as it is imported.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     signal.signal(signal.SIGUSR1, signal.SIG_IGN)
     signal.signal(signal.SIGUSR2, signal.SIG_IGN)

@@ -29,6 +29,7 @@ from relay.config.addresses import PORT_MAX
 from relay.errors import ConfigError
 from relay.protocols.datagram.reply_source import ReplyAddress, enable_packet_info, source_for_packet_info
 from relay.util import platforms
+from relay.util.fork_descriptors import mark_listener
 
 log = Logger(namespace="relay.protocols.datagrams")
 
@@ -193,6 +194,7 @@ class DatagramSocket(DatagramSender):
 
     def start(self) -> None:
         """Start reading."""
+        mark_listener(self._socket.fileno())
         enable_packet_info(self._socket)
         self._reactor.addReader(self)
 

@@ -18,6 +18,7 @@ from relay.nat.tunnels.endpoints import HalfCloseableStream, Ingress, TunnelEndp
 from relay.protocols import proxy_protocol
 from relay.protocols.listener_context import host_of
 from relay.util.addresses import AddressCounter
+from relay.util.fork_descriptors import mark_port
 from relay.util.reactor_interface import IReactor
 from relay.util.timer_wheel import TimerEntry, TimerWheel
 
@@ -65,6 +66,7 @@ class TcpIngress(Ingress, protocol.ServerFactory):
         except CannotListenError as error:
             # The original would get its own wrapper as its context, which is a reference cycle.
             raise OSError(*error.socketError.args) from None
+        mark_port(self._listening_port)
         # Connections inherit keepalive, so a client that vanishes does not hold its stream forever.
         listening_socket = self._listening_port.socket  # type: ignore[attr-defined]  # every TCP port has one
         listening_socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

@@ -2,12 +2,17 @@
 
 import json
 import signal
+import socket
 import subprocess
 import sys
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.test.support.servers.node_process import NodeProcess
+from relay.test.support.polling import wait_until
+from relay.test.support.servers.node_process import WAIT_S, NodeProcess
+from relay.test.support.servers.orphans import add_forking_plugin, fork_children
+from relay.test.support.servers.server_process import is_listening
+from relay.util.ports import free_port
 
 PLUGIN = """
 import gc, json, logging, multiprocessing, os, signal, sys, time
@@ -101,3 +106,46 @@ class ForkedChildTests(SynchronousTestCase):
         for line in ("stdout: printed by the child\n", "shop: logged by the child\n", "stdout: begun by the node\n"):
             self.assertEqual(node.log.count(line), 2, node.log)
         self.assertTrue(node.ready())
+
+
+class OrphanTests(SynchronousTestCase):
+    def start(self, reactor="auto", **settings):
+        self.node = NodeProcess({"store": {"kind": "sqlite"}, **settings}, reactor)
+        self.addCleanup(self.node.close)
+        self.node.config["listeners"] += [
+            {"name": "unix", "address": f"unix:{self.node.folder}/socket"},
+            {"name": "udp", "address": f"udp:127.0.0.1:{free_port()}", "transport": "udp"},
+        ]
+        add_forking_plugin(self.node)
+        self.node.start()
+
+    def assert_restarts_beside_orphans(self, workers=1):
+        client = socket.create_connection(("127.0.0.1", self.node.web), WAIT_S)
+        self.addCleanup(client.close)
+        client.sendall(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        self.assertIn(b"200", client.recv(4096))
+        fork_children(self.node, workers)
+        self.assertTrue(self.node.ready())
+
+        self.node.kill()
+        while client.recv(4096):
+            pass
+        wait_until(lambda: not is_listening(self.node.web), "the port to close")
+        self.node.start()
+
+    def test_node_of_a_cluster(self):
+        port = free_port()
+        peers = [{"node": 1, "address": f"tcp:127.0.0.1:{port}"}]
+        listen = f"tcp:{port}:interface=127.0.0.1"
+        self.start(cluster={"name": "test", "node": 1, "listen": listen, "peers": peers, "secret": "s" * 32})
+        self.assert_restarts_beside_orphans()
+
+    def test_workers_on_twisteds_reactor(self):
+        self.start("poll", workers=2)
+        self.assert_restarts_beside_orphans(workers=2)
+
+    def test_fork_during_a_restart_in_place(self):
+        self.start()
+        fork_children(self.node, moment="at-import")
+        self.node.wait_until(self.node.ready)
+        self.assert_restarts_beside_orphans()

@@ -18,6 +18,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.backend import Outbox
 from relay.errors import ConfigError
 from relay.test.support.polling import wait_until
+from relay.test.support.servers.node_process import NodeProcess
+from relay.test.support.servers.orphans import add_forking_plugin, fork_children
 from relay.test.support.servers.postgres_process import PostgresProcess
 from relay.testing import RelayServer
 
@@ -378,6 +380,21 @@ class FailoverTests(OutboxTestCase):
         self.node.start()
 
         self.assertEqual(self.final_history("once"), [1])
+
+    def test_forked_child_does_not_keep_the_lock_of_a_dead_node(self):
+        sources = [{"name": "app", "topic": self.table}]
+        node = NodeProcess(
+            {"bridges": [{"kind": "postgres", "dsn": self.postgres.dsn, "sources": sources, "timeout_s": 300}]}
+        )
+        self.addCleanup(node.close)
+        add_forking_plugin(node)
+        node.start().wait_until(lambda: "now reads" in node.log)
+        fork_children(node)
+        locks = "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND objid = 'failover'::regclass"
+        self.assertTrue(self.connection.execute(locks).fetchall())
+
+        node.kill()
+        wait_until(lambda: not self.connection.execute(locks).fetchall(), "the lock to be released")
 
     def test_standby_takes_over_from_a_frozen_node(self):
         frozen = self.start_node()
