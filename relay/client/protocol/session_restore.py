@@ -77,7 +77,7 @@ class SessionRestorer:
         """The identity of the latest session, or None before the first."""
         self._pending: _PendingUser | None = None
 
-    def bind(self, options: handshake.BindOptions, waiter: Any, now: float) -> None:
+    def bind(self, options: handshake.BindOptions, waiter: Any, now: float, timeout_s: float | None = None) -> None:
         """Bind the session to another user, or unbind it."""
         earlier_requests = self._requests.list_pending(kinds.PUBLISH, kinds.PUSH)
 
@@ -93,7 +93,8 @@ class SessionRestorer:
             else:
                 self._effects.append(Reject(waiter, result))
 
-        self._requests.ask(handshake.write(kinds.BIND, options), waiter, now, fate="again", answer=on_response)
+        message = handshake.write(kinds.BIND, options)
+        self._requests.ask(message, waiter, now, timeout_s=timeout_s, fate="again", answer=on_response)
 
     def replace_token(self, token: str) -> None:
         """Note that the server has accepted a new token, which supersedes that of the last ``bind``."""

@@ -140,6 +140,25 @@ class ConsumerTests(GivingUpWithHandle, ConnectedCase):
         return self.service.parts[CoreService].router.queues.sessions.consumes(self.session_of(self.client))
 
 
+class BindTimeoutTests(ConnectedCase):
+    def bind_during_outage(self, timeout_s, outage_s):
+        self.cut()
+        binding = ensureDeferred(self.client.bind(timeout_s=timeout_s))
+        self.pass_time(outage_s)
+        self.reconnect()
+        return binding
+
+    def test_longer_timeout_is_waited_for(self):
+        self.successResultOf(self.bind_during_outage(REQUEST_TIMEOUT_S + 2, REQUEST_TIMEOUT_S + 1))
+
+    def test_longer_timeout_ends_the_wait(self):
+        binding = self.bind_during_outage(REQUEST_TIMEOUT_S + 1, REQUEST_TIMEOUT_S + 2)
+        self.failureResultOf(binding, errors.DeadlineExceeded)
+
+    def test_shorter_timeout_has_no_effect(self):
+        self.successResultOf(self.bind_during_outage(1, 2))
+
+
 class ClosingTests(ConnectedCase):
     def test_closing_before_the_welcome_ends_the_session(self):
         session = self.session_of(self.client)
