@@ -17,7 +17,7 @@ class AccessModelTests(ModelCase):
     def test_with_hooks(self):
         run(AccessMachine, self.search, WIDE_HOOKS, seed=1, examples=20, steps=25)
         self.assertIn(("batch", "published"), self.search.counts)
-        self.assertLessEqual({("defaults_version", "0"), ("defaults_version", "1")}, self.search.counts.keys())
+        self.assertLessEqual({("defaults_version", version) for version in "012"}, self.search.counts.keys())
         self.assert_exercised("publish with an empty budget", "enqueue")
         self.assert_exercised("login with token", "subscribe", "publish")
 

@@ -25,7 +25,7 @@ class Doorman:
         return None
 """
 configurations = section(
-    defaults_version=choice(0, 1),
+    defaults_version=choice(0, 1, 2),
     auth=section(
         order=mostly(None, ["anonymous"]),
         allow_anonymous=mostly(None, True),

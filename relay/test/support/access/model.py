@@ -43,7 +43,7 @@ class Configuration:
 
     @property
     def refuses_endless_tokens(self):
-        return self.defaults_version == 1 if self.require_expiry is None else self.require_expiry
+        return self.defaults_version >= 1 if self.require_expiry is None else self.require_expiry
 
     @property
     def lets_push_enqueue(self):

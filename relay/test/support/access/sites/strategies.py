@@ -296,7 +296,7 @@ api = section(
     this_machine=choice(None, "publish", "read"),
 )
 sites = section(
-    defaults_version=choice(None, 1), auth=auth, api=api, listeners=section(**dict.fromkeys(LISTENERS, listeners))
+    defaults_version=choice(None, 1, 2), auth=auth, api=api, listeners=section(**dict.fromkeys(LISTENERS, listeners))
 )
 
 PARTS = (

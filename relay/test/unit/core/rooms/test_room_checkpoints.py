@@ -6,7 +6,7 @@ from twisted.internet.defer import Deferred, ensureDeferred
 from twisted.logger import capturedLogs, formatEvent
 
 from relay import errors
-from relay.admin.dispatcher import AdminDispatcher, Caller
+from relay.admin.dispatcher import ALL_PERMISSIONS, AdminDispatcher, Caller
 from relay.admin.handlers.rooms import RoomOperations
 from relay.admin.schema.catalog import OPERATIONS
 from relay.cluster.coordination.kv_client import KeyValueClient
@@ -769,11 +769,13 @@ class SetAsideCase(CheckpointCase):
             ensureDeferred(self.keys.execute(deposition))
             self.replace_home()
 
-    def operate(self, node, name, names=EVERYTHING, realm="default", **fields):
+    def operate(self, node, name, names=EVERYTHING, realm="default", permissions=ALL_PERMISSIONS, **fields):
         dispatcher = AdminDispatcher(self.clock)
         RoomOperations(dispatcher, node.core.hub, node.rooms)
         operation = OPERATIONS[name]
-        caller = Caller(name="operator", realm=realm, name_permissions=permissions_for(names, ""))
+        caller = Caller(
+            name="operator", realm=realm, permissions=permissions, name_permissions=permissions_for(names, "")
+        )
         result = Deferred.fromCoroutine(
             dispatcher.execute(operation, msgspec.convert(fields, operation.request), caller)
         )
@@ -854,6 +856,26 @@ class HeldRoomTests(SetAsideCase):
     def test_only_permitted_callers_see_it(self):
         self.assertEqual(self.listed(names=Permit(call=("game.other",))), {})
         self.assertEqual(self.listed(realm="other"), {})
+
+    def test_listing_it_needs_the_permission_to_read(self):
+        self.assertEqual(self.listed(permissions={"read"}, names=Permit(call=(ROOM,))), {ROOM: "crashes"})
+        self.failureResultOf(self.operate(self.home, "room.list", permissions=set()), errors.Denied)
+
+    def test_other_callers_can_neither_close_nor_resume_it(self):
+        refusals = [
+            ({"permissions": {"read", "publish"}}, errors.Denied),
+            ({"names": Permit(call=("game.other",))}, errors.Denied),
+            ({"realm": "other"}, errors.NotFound),
+        ]
+        for caller, error in refusals:
+            for node, operation in ((self.gate, "room.close"), (self.home, "room.close"), (self.home, "room.reload")):
+                self.failureResultOf(self.operate(node, operation, room=ROOM, **caller), error)
+        self.assertEqual(self.listed(), {ROOM: "crashes"})
+
+    def test_operator_of_only_this_room_closes_it(self):
+        closing = self.operate(self.gate, "room.close", Permit(call=(ROOM,)), permissions={"operate"}, room=ROOM)
+        self.successResultOf(closing)
+        self.assertEqual(self.stored(), [])
 
     def test_its_name_stays_taken(self):
         self.assertRaises(errors.Unavailable, self.player("bob").join, ROOM)
