@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from decimal import Decimal
+from functools import lru_cache
 from typing import Any, Final
 
 import cbor2
@@ -17,9 +18,16 @@ from relay.wire.map_keys import UNCHECKED_BYTES_MAX
 
 SELF_DESCRIBED: Final = 55799
 """The optional marker at the start of a CBOR document."""
-SCALAR_TAGS: Final = frozenset((0, 1, 2, 3, 37))
+TIME_AS_TEXT: Final = 0
+TIME_AS_NUMBER: Final = 1
+UUID: Final = 37
+SCALAR_TAGS: Final = frozenset((TIME_AS_TEXT, TIME_AS_NUMBER, 2, 3, UUID))
 """The tags for timestamps, large integers and UUIDs. They are cheap to interpret if their content is a short scalar."""
 SCALAR_BYTES_MAX: Final = 512
+CACHED_SCALARS_MAX: Final = 2048
+"""Enough for all tagged scalars of up to three bytes, of which a message can have the most."""
+YEAR_DIGITS: Final = 4
+UUID_BYTES: Final = 16
 DECIMAL: Final = 4
 _MAP_OF_ONE: Final = b"\xa1"
 _NULL: Final = b"\xf6"
@@ -33,10 +41,15 @@ class _OpaqueTags(dict[int, Callable[..., Any]]):
     def __missing__(self, tag: int) -> Callable[..., Any]:
         if tag == SELF_DESCRIBED:
             raise KeyError(tag)  # cbor2 then uses its own decoder.
-        return lambda value, immutable: cbor2.CBORTag(tag, value)
+        return _keep_tag(tag)
 
 
-_OPAQUE_TAGS: Final = _OpaqueTags()
+def _keep_tag(tag: int) -> Callable[..., Any]:
+    return lambda value, immutable: cbor2.CBORTag(tag, value)
+
+
+# The tags of up to two bytes, of which a message can have the most, need no call of ``__missing__``.
+_OPAQUE_TAGS: Final = _OpaqueTags({tag: _keep_tag(tag) for tag in range(256)})
 
 
 def loads(data: bytes) -> Any:
@@ -69,16 +82,34 @@ def decode_tagged(tagged: cbor2.CBORTag) -> Any:
     content = tagged.value
     if tag in REFERENCE_TAGS:
         raise ValueError(f"CBOR tag {tag} is not supported; turn off value sharing and string references")
+    if tag in SCALAR_TAGS:
+        return _decode_scalar(tag, content) if _may_fit(tag, content) else content
     try:
-        if tag in SCALAR_TAGS and type(content) in (int, float, str, bytes):
-            data = cbor2.dumps(tagged)
-            return cbor2.loads(data) if len(data) <= SCALAR_BYTES_MAX else content
-        if tag == DECIMAL and isinstance(content, list | tuple):
+        if tag == DECIMAL and type(content) in (list, tuple):
             exponent, mantissa = content
             if isinstance(mantissa, cbor2.CBORTag):
                 mantissa = decode_tagged(mantissa)
             if type(exponent) is int and type(mantissa) is int:
                 return Decimal(f"{mantissa}e{exponent}")
-    except (cbor2.CBORError, ArithmeticError, ValueError):
+    except (ArithmeticError, ValueError):
         return content
     return content
+
+
+def _may_fit(tag: int, content: Any) -> bool:
+    """Return whether ``content`` can be valid for one of the ``SCALAR_TAGS``. cbor2 is slow to report an error."""
+    kind = type(content)
+    if tag == TIME_AS_NUMBER:
+        return kind is int or kind is float
+    if tag == TIME_AS_TEXT:
+        return kind is str and YEAR_DIGITS < len(content) <= SCALAR_BYTES_MAX and content[:YEAR_DIGITS].isdigit()
+    return kind is bytes and (len(content) == UUID_BYTES if tag == UUID else len(content) <= SCALAR_BYTES_MAX)
+
+
+@lru_cache(CACHED_SCALARS_MAX, typed=True)
+def _decode_scalar(tag: int, content: float | str | bytes) -> Any:
+    try:
+        data = cbor2.dumps(cbor2.CBORTag(tag, content))
+        return cbor2.loads(data) if len(data) <= SCALAR_BYTES_MAX else content
+    except (cbor2.CBORError, ArithmeticError, ValueError):
+        return content

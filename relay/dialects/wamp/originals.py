@@ -53,12 +53,16 @@ def tail_of(serializer: Serializer, message: Message, parts: payload.Parts | Non
         return None
 
     try:
-        elements = serializer.split(base64.b64decode(from_metadata) if from_metadata else from_field.removeprefix(name))
+        original = base64.b64decode(from_metadata) if from_metadata else from_field.removeprefix(name)
         expected = (message.body, message.codec) if parts is None else payload.pack(*parts)
-        body, codec, original = serializer.body(*elements)
+        # A message is usually sent right after it has arrived, and then does not have to be converted again.
+        if not serializer.has_just_converted(original, *expected):
+            body, codec, original = serializer.body(*serializer.split(original))
+            if (body, codec) != expected:
+                return None
     except (RelayError, *FAULTS):
         return None
-    if not original or (body, codec) != expected:
+    if not original:
         return None
 
     # In both formats, the low bits of a short list's first byte are its length.

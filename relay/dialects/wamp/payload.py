@@ -14,6 +14,8 @@ from __future__ import annotations
 import base64
 import binascii
 from collections.abc import Mapping
+from datetime import datetime
+from math import isfinite
 from typing import Any, Final
 
 import cbor2
@@ -22,6 +24,7 @@ from msgspec import Raw
 
 from relay.dialects.payloads import require_json
 from relay.dialects.wamp.cbor_values import decode_tagged
+from relay.dialects.wamp.messages import ID_MAX
 from relay.errors import BadBody
 from relay.wire import kinds
 from relay.wire.bodies import decode_body
@@ -34,8 +37,14 @@ BYTES: Final = b'"\\u0000'
 Parts = tuple[bytes, bytes]
 """args and kwargs as JSON. Each is empty if absent."""
 
-NUMBERS: Final = frozenset((int, float, bool, type(None)))
+FLOAT_IDS_FROM: Final = 2**32
+"""wampy.js encodes integers from this value upwards as floats."""
+
+_UNCHANGED: Final = frozenset((int, bool, type(None)))
 """Types that need no conversion. Skipping them speeds up large arrays."""
+_MAY_HOLD_BYTES: Final = frozenset((str, list, dict))
+_WITHOUT_EQUIVALENT: Final = frozenset((type(cbor2.undefined), cbor2.CBORSimpleValue, msgspec.msgpack.Ext))
+_WITHOUT_ESCAPES: Final = bytes.maketrans(b'"\\', b"'/")
 
 _decode_single: Final = msgspec.json.Decoder(tuple[Raw]).decode
 """Decodes an array of exactly one element, and stops early on a longer one."""
@@ -103,52 +112,118 @@ def unpack(message: Message) -> Parts:
 
 
 def to_json_value(value: Any) -> Any:
-    """Convert a decoded MessagePack or CBOR ``value`` to one that can be encoded as WAMP's JSON.
+    """Convert a decoded MessagePack or CBOR ``value`` to one that can be encoded as WAMP's JSON."""
+    return JsonConversion().convert(value)
+
+
+def is_float_id(number: float) -> bool:
+    """Return whether ``number`` may be a large ID, which some clients send as a float."""
+    return FLOAT_IDS_FROM <= number <= ID_MAX and number.is_integer()
+
+
+class JsonConversion:
+    """Converts a decoded MessagePack or CBOR value to one that can be encoded as WAMP's JSON.
 
     A JSON client would take a string that starts with U+0000 for base64 data, and try to decode it. Such a string is
     therefore sent as bytes. Values that have no equivalent become null.
+
+    A message can have a value in each of its bytes, and the node is blocked while they are converted. So everything is
+    done in one pass, and with loops, since on Python 3.11 a comprehension doubles the cost of a small container.
+
+    Args:
+        restores_ids: Whether floats that may be IDs become integers, in plain lists and dictionaries.
+
+    Attributes:
+        is_exact: Whether ``from_json_value`` can restore everything that has been converted.
     """
-    if isinstance(value, str):
-        return to_json_value(value.encode()) if value.startswith("\0") else value
-    if isinstance(value, bytes):
-        return "\0" + base64.b64encode(value).decode()
-    if isinstance(value, list | tuple):
-        return [item if type(item) in NUMBERS else to_json_value(item) for item in value]
-    if isinstance(value, Mapping):
-        return {
-            _convert_key(key): item if type(item) in NUMBERS else to_json_value(item) for key, item in value.items()
-        }
-    if isinstance(value, cbor2.CBORTag):
-        return to_json_value(decode_tagged(value))
-    if value is cbor2.undefined or isinstance(value, msgspec.msgpack.Ext | cbor2.CBORSimpleValue):
-        return None
-    return value
 
+    __slots__ = ("_restores_ids", "is_exact")
 
-def _convert_key(key: Any) -> Any:
-    """Convert a map key of any type to one that msgspec writes as a string."""
-    if type(key) in (str, int, bytes):
-        return key
-    value = msgspec.to_builtins(to_json_value(key))
-    if isinstance(value, list | dict):
-        # Keys can be nested in keys, and each level would double the escapes. Replace quotes and backslashes.
-        return msgspec.json.encode(value).decode().replace('"', "'").replace("\\", "/")
-    return value if isinstance(value, str) else msgspec.json.encode(value).decode()
+    def __init__(self, restores_ids: bool = False) -> None:
+        self._restores_ids = restores_ids
+        self.is_exact = True
+
+    def convert(self, value: Any) -> Any:
+        """Return the converted value, and leave ``value`` unchanged."""
+        kind = type(value)
+        if kind is list:
+            if not value:
+                return value
+            items = []
+            for item in value:
+                items.append(item if type(item) in _UNCHANGED else self.convert(item))  # noqa: PERF401 - see above
+            return items
+        if kind is dict:
+            entries = {}
+            for key, item in value.items():
+                json_key = key if type(key) is str else self._convert_key(key)
+                entries[json_key] = item if type(item) in _UNCHANGED else self.convert(item)
+            return entries
+        if kind is bytes:
+            return "\0" + binascii.b2a_base64(value, newline=False).decode()
+        if kind is str and value[:1] != "\0":
+            return value
+        if kind is float and isfinite(value) and not (self._restores_ids and is_float_id(value)):
+            return value
+        return value if kind in _UNCHANGED else self._convert_unusual(value)
+
+    def _convert_unusual(self, value: Any) -> Any:
+        kind = type(value)
+        if kind in _WITHOUT_EQUIVALENT:
+            converted = None
+        elif kind is cbor2.CBORTag:
+            while type(value) is cbor2.CBORTag:
+                value = decode_tagged(value)
+            converted = self._convert_without_ids(value)
+        elif kind is str:
+            converted = self.convert(value.encode())
+        elif kind is tuple:
+            converted = self._convert_without_ids(list(value))
+        elif kind is float:
+            converted = int(value) if isfinite(value) else None
+        elif kind is not datetime and isinstance(value, Mapping):
+            return self._convert_without_ids(dict(value))
+        else:
+            converted = value  # msgspec writes it as a string.
+        self.is_exact = False
+        return converted
+
+    def _convert_without_ids(self, value: Any) -> Any:
+        if not self._restores_ids:
+            return self.convert(value)
+        self._restores_ids = False
+        converted = self.convert(value)
+        self._restores_ids = True
+        return converted
+
+    def _convert_key(self, key: Any) -> Any:
+        """Convert a map key that is not a string to one that msgspec writes as a string."""
+        self.is_exact = False
+        if type(key) in (int, bytes):
+            return key
+        text = msgspec.json.encode(self._convert_without_ids(key))
+        if text.startswith((b"[", b"{")):
+            # Keys can be nested in keys, and each level would double the escapes. Replace quotes and backslashes.
+            return text.translate(_WITHOUT_ESCAPES).decode()
+        return msgspec.json.decode(text) if text.startswith(b'"') else text.decode()
 
 
 def from_json_value(value: Any) -> Any:
-    """Replace the strings that represent bytes in a decoded JSON ``value`` with bytes."""
-    if isinstance(value, str):
-        if value.startswith("\0"):
-            try:
-                return base64.b64decode(value[1:], validate=True)
-            except ValueError:
-                pass  # An ordinary string that happens to start with U+0000.
-        return value
-    if isinstance(value, dict):
-        return {key: item if type(item) in NUMBERS else from_json_value(item) for key, item in value.items()}
-    if isinstance(value, list):
-        return [item if type(item) in NUMBERS else from_json_value(item) for item in value]
+    """Replace the strings that represent bytes in a decoded JSON ``value`` with bytes. Containers change in place."""
+    kind = type(value)
+    if kind is list:
+        for index, item in enumerate(value):
+            if item and type(item) in _MAY_HOLD_BYTES:
+                value[index] = from_json_value(item)
+    elif kind is dict:
+        for key, item in value.items():
+            if item and type(item) in _MAY_HOLD_BYTES:
+                value[key] = from_json_value(item)
+    elif kind is str and value[:1] == "\0":
+        try:
+            return binascii.a2b_base64(value[1:], strict_mode=True)
+        except ValueError:
+            pass  # An ordinary string that happens to start with U+0000.
     return value
 
 

@@ -6,6 +6,7 @@ outbound:  a relay message ─▶ tail (once for all recipients) ─▶ write (a
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import Any, Final, Protocol
 
@@ -15,7 +16,7 @@ from msgspec import Raw
 
 from relay.dialects.payloads import LAST_VALID_JSON
 from relay.dialects.wamp import cbor_values, codes, payload
-from relay.dialects.wamp.messages import ABSENT, ID_MAX, Incoming
+from relay.dialects.wamp.messages import ABSENT, Incoming
 from relay.errors import BadBody, RemoteProtocolError
 from relay.wire import kinds
 from relay.wire.bodies import decode_body
@@ -135,12 +136,10 @@ class JsonSerializer:
 JSON: Final = JsonSerializer()
 
 
-SCALARS: Final = frozenset((int, str, bool, type(None)))
-"""Types that need no conversion. Skipping them speeds up large arrays."""
 PAYLOAD_INDEX: Final = {codes.ERROR: 5, codes.PUBLISH: 4, codes.CALL: 4, codes.YIELD: 3}
 """The index of args in ERROR, PUBLISH, CALL and YIELD."""
-FLOAT_IDS_FROM: Final = 2**32
-"""wampy.js encodes integers from this value upwards as floats."""
+_CBOR_FLOAT_ID: Final = re.compile(rb"\xfb[\x41-\x43]|\xfa[\x4f-\x5a]")
+"""Matches the start of each CBOR float that is in the range of large IDs. A false match is harmless."""
 
 
 def tail_of(serializer: Serializer, message: Message, bare: bool = False) -> Tail:
@@ -173,6 +172,9 @@ class MsgPackSerializer:
     _decode = staticmethod(msgspec.msgpack.Decoder(Incoming).decode)
     _decode_elements = staticmethod(msgspec.msgpack.Decoder(list[Raw]).decode)
     _decode_ignoring_extensions = staticmethod(msgspec.msgpack.Decoder(ext_hook=lambda code, data: None).decode)
+
+    def __init__(self) -> None:
+        self._newest_conversion = (b"", 0, b"")
 
     def read(self, data: bytes) -> Any:
         try:
@@ -222,7 +224,14 @@ class MsgPackSerializer:
             body, codec = payload.pack(b"[%b]" % args_json if bare else args_json, kwargs_json)
         except FAULTS as error:
             raise RemoteProtocolError(f"args and kwargs: {error}") from None
-        return body, codec, b"" if bare else original
+        if bare or not original:
+            return body, codec, b""
+        self._newest_conversion = (body, codec, original)
+        return self._newest_conversion
+
+    def has_just_converted(self, original: bytes, body: bytes, codec: int) -> bool:
+        """Return whether the newest original payload that ``body`` has returned came with this body and codec."""
+        return self._newest_conversion == (body, codec, original)
 
     def tail(self, parts: payload.Parts) -> Tail:
         args, kwargs = parts
@@ -262,12 +271,11 @@ class _CborValue:
     class is used in place of ``Raw``.
     """
 
-    __slots__ = ("floats", "value")
+    __slots__ = ("may_have_float_ids", "value")
 
-    def __init__(self, value: object, floats: bool = True) -> None:
+    def __init__(self, value: object, may_have_float_ids: bool = True) -> None:
         self.value = value
-        self.floats = floats
-        """False if the value certainly contains no floats."""
+        self.may_have_float_ids = may_have_float_ids
 
     def __bytes__(self) -> bytes:
         return bytes(cbor2.dumps(self.value))
@@ -284,12 +292,12 @@ class CborSerializer(MsgPackSerializer):
             if not isinstance(value, list | tuple) or not value:
                 raise ValueError("expected a non-empty array")
 
-            may_have_floats = b"\xfb" in data or b"\xfa" in data
+            may_have_ids = (b"\xfb" in data or b"\xfa" in data) and _CBOR_FLOAT_ID.search(data) is not None
             args_index = _payload_index(value[0], len(value))
-            head = _restore_integer_ids(value[:args_index]) if may_have_floats else value[:args_index]
+            head = _restore_integer_ids(value[:args_index]) if may_have_ids else value[:args_index]
             message = self._decode(msgspec.msgpack.encode(head, enc_hook=_untagged))
             pairs = zip(("args", "kwargs"), value[args_index:], strict=False)
-            return msgspec.structs.replace(message, **{name: _CborValue(item, may_have_floats) for name, item in pairs})
+            return msgspec.structs.replace(message, **{name: _CborValue(item, may_have_ids) for name, item in pairs})
         except (EOFError, *FAULTS) as error:
             raise RemoteProtocolError(f"invalid WAMP message: {error.__cause__ or error}") from None
 
@@ -300,10 +308,7 @@ class CborSerializer(MsgPackSerializer):
     def _convert_to_json(self, raw: Raw | _CborValue) -> tuple[bytes, bool]:
         if not isinstance(raw, _CborValue):
             return b"", True
-        value = _restore_integer_ids(raw.value) if raw.floats else raw.value
-        text, exact = _to_json(value, binary=False)
-        # A float equals the integer that replaced it, so compare their encodings.
-        return text, exact and (not raw.floats or msgspec.json.encode(value) == msgspec.json.encode(raw.value))
+        return _to_json(raw.value, binary=False, restores_ids=raw.may_have_float_ids)
 
     def write(self, elements: Sequence[object], tail: Tail = NO_TAIL) -> bytes:
         """Encode a message. An array of up to 23 elements starts with 0x80 plus its length."""
@@ -325,22 +330,23 @@ def _decode_json(data: bytes) -> Any:
     return payload.from_json_value(value) if b"\\u0000" in data else value
 
 
-def _to_json(value: Any, binary: bool) -> tuple[bytes, bool]:
+def _to_json(value: Any, binary: bool, restores_ids: bool = False) -> tuple[bytes, bool]:
     """Return ``value`` as JSON, and whether it can be restored exactly from that JSON.
 
-    ``binary`` is a hint that the value contains bytes.
+    ``binary`` is a hint that the value contains bytes. ``restores_ids`` is passed to ``JsonConversion``.
     """
     # Fast path: the value consists of JSON's own types.
-    if not binary:
+    if not binary and not restores_ids:
         try:
             text = msgspec.json.encode(value)
         except TypeError:
-            pass  # It has a key or a value that ``written`` must convert.
+            pass  # It has a key or a value that ``JsonConversion`` must convert.
         else:
             if b"\\u0000" not in text and msgspec.json.decode(text) == value:
                 return text, True
-    text = msgspec.json.encode(payload.to_json_value(value))
-    return text, _decode_json(text) == value
+    conversion = payload.JsonConversion(restores_ids)
+    text = msgspec.json.encode(conversion.convert(value))
+    return text, conversion.is_exact
 
 
 def _payload_index(code: object, length: int) -> int:
@@ -350,13 +356,12 @@ def _payload_index(code: object, length: int) -> int:
 
 def _restore_integer_ids(value: Any) -> Any:
     """Convert large IDs that some clients send as floats back to integers."""
-    if isinstance(value, dict):
-        return {key: item if type(item) in SCALARS else _restore_integer_ids(item) for key, item in value.items()}
-    if isinstance(value, list):
-        return [item if type(item) in SCALARS else _restore_integer_ids(item) for item in value]
-    if isinstance(value, float) and value.is_integer() and FLOAT_IDS_FROM <= value <= ID_MAX:
-        return int(value)
-    return value
+    kind = type(value)
+    if kind is dict and value:
+        return {key: _restore_integer_ids(item) for key, item in value.items()}
+    if kind is list and value:
+        return [_restore_integer_ids(item) for item in value]
+    return int(value) if kind is float and payload.is_float_id(value) else value
 
 
 def _untagged(value: object) -> object:
