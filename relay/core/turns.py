@@ -2,7 +2,8 @@
 
 Most reads hold one cheap frame, so nothing is done when a turn begins. The timer works like a sampling profiler
 instead: once in each ``SAMPLE_INTERVAL_S``, it notes whose frames are being handled. A turn is over when its owner has
-had ``SAMPLES_PER_TURN`` samples in one iteration, and another is due.
+had ``SAMPLES_PER_TURN`` samples in one iteration, and another is due. A large frame can take longer than all those
+samples, so a turn with large or postponed input is timed from its start.
 
 Time comes from the node's clock, so on a simulated clock no turn ends, however slow the machine is.
 """
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
 SAMPLES_PER_TURN: Final = 2
 """With only one, a single pause of the process or its collector could send a quiet client behind all the busy ones."""
 SAMPLE_INTERVAL_S: Final = SLICE_S / SAMPLES_PER_TURN
+LARGE_INPUT_BYTES: Final = 4096
+"""The size of a read above which its turn is timed from the start."""
 
 
 class TurnTimer:
@@ -61,6 +64,15 @@ class TurnTimer:
         self._samples[owner] = samples + 1
         self.sample_at = now + SAMPLE_INTERVAL_S
         return False
+
+    def begin(self, owner: object) -> None:
+        """End the turn of ``owner`` within ``SLICE_S``. Call this before handling input that may take long."""
+        if self._flusher.backlog is None or self._samples.get(owner) == SAMPLES_PER_TURN:
+            return
+        if not self._samples:
+            self._flusher.at_turn_end(self._samples.clear)
+        self._samples[owner] = SAMPLES_PER_TURN
+        self.sample_at = self.seconds() + SLICE_S
 
     def extend(self, owner: object) -> None:
         """Give ``owner`` another turn in this iteration."""

@@ -25,6 +25,7 @@ from relay.core.fastpath import extension
 from relay.core.sessions.admission import ConnectionAdmission
 from relay.core.sessions.connection import Connection
 from relay.core.sessions.send_buffer import CONTROL
+from relay.core.turns import LARGE_INPUT_BYTES
 from relay.dialects.relay_v1 import BinaryStream, JsonLines
 from relay.errors import FrameTooLarge, RelayError
 from relay.protocols.input_backlog import (
@@ -244,6 +245,8 @@ class StreamProtocol:
         if self.peer.ended:
             return
         self.direct_bytes_max = _ANY_SIZE
+        if self.turns is not None:
+            self.turns.begin(self.connection)
         try:
             step()
         except Exception:  # noqa: BLE001 - a bug must not stop the other connections' turns
@@ -298,6 +301,8 @@ class StreamProtocol:
             return
         if len(data) > self.direct_bytes_max and self.receive_in_turns(data, self.dataReceived):
             return
+        if len(data) > LARGE_INPUT_BYTES and self.turns is not None:
+            self.turns.begin(self.connection)
 
         try:
             if self.fast_path is not None:

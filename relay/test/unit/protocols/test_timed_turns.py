@@ -7,6 +7,7 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import ChannelHistory, ChannelRule, Config, Limits, Mqtt, WebSocket
+from relay.dialects.wamp.serializers import JsonSerializer
 from relay.protocols import input_backlog
 from relay.test.support.fixtures.busy_clock import BusyClock
 from relay.test.support.fixtures.core import Core
@@ -16,6 +17,7 @@ from relay.test.support.fixtures.listener import (
     json_lines,
     open_websocket,
     publication,
+    request_head,
     websocket_frames,
 )
 from relay.util.scheduler import SLICE_S
@@ -338,3 +340,29 @@ class ReleasedFramesTests(SlowFramesCase):
     def test_no_frame_is_refused_because_it_would_have_to_wait_for_a_turn(self):
         self.send_during_login(*["other"] * 20, *CHANNELS)
         self.assert_delivered()
+
+
+class LargeFrameTests(SlowFramesCase):
+    """Sampling alone would let three slow frames into each turn."""
+
+    def assert_one_frame_per_turn(self, transport, frames):
+        self.clock.advance(0)
+        transport.feed(b"".join(frames))
+        self.assertEqual(len(self.subscriber.receive(kinds.EVENT)), 1)
+        self.assert_delivered_in_turns(CHANNELS[1:3])
+
+    def test_stream(self):
+        transport = self.listen("relay").connect()
+        transport.feed(binary_stream(HELLO))
+        messages = [Message(kinds.PUBLISH, channel, bytes(5000)) for channel in CHANNELS[:3]]
+        self.assert_one_frame_per_turn(transport, map(encode_stream, messages))
+
+    def test_time_of_a_conversion_counts(self):
+        self.cost_s = 0
+        read = JsonSerializer.read
+        transport = self.listen("wamp", "websocket", "http").connect()
+        transport.feed(request_head("/ws", "wamp.2.json"))
+        transport.feed(masked(websocket.TEXT, b'[1, "realm1", {"roles": {"publisher": {}}}]'))
+        self.patch(JsonSerializer, "read", lambda *args: (self.clock.spend(2 * SLICE_S), read(*args))[1])
+        messages = [json.dumps([16, 1, {}, channel, ["x" * 5000]]).encode() for channel in CHANNELS[:3]]
+        self.assert_one_frame_per_turn(transport, [masked(websocket.TEXT, message) for message in messages])
