@@ -59,6 +59,14 @@ SWEEP_S: Final = 300.0
 """The interval of a collection that needs no trigger. It frees what a burst of work has left on a node that is idle."""
 SURVIVORS_MAX: Final = 40_000
 """If more objects than this survive an old collection, they are frozen."""
+FIRST_SURVIVORS_MAX: Final = 150_000
+"""Replaces ``SURVIVORS_MAX`` until the first survivors are frozen, or the application leaves garbage frequently.
+
+Python can only unfreeze everything, so that first step leads to full collections, which also scan the 170,000 objects
+of the start-up. Until a node has about as many of its own, scanning those in each old collection is the shorter pause.
+"""
+FREQUENT_GARBAGE_S: Final = 2.0
+"""If two collections within this time find garbage, their total cost matters more than the longest pause."""
 SESSION_BYTES: Final = 48 << 10
 """The growth that a new session explains. A crowd that connects must not cause a scan of all its sessions."""
 _OLDEST_GENERATION: Final = 2
@@ -104,6 +112,10 @@ class CollectionScheduler:
         self._bytes_after_collection = resident_bytes()
         self._has_frozen_survivors = False
         self._is_next_sweep_full = False
+        self._survivors_max = FIRST_SURVIVORS_MAX
+        self._unfrozen_survivors = 0
+        self._found_garbage_at = -FREQUENT_GARBAGE_S
+        self._next_middle_check = MIDDLE_COLLECTIONS_MAX
 
         # These refer to the last full collection, or else to the start.
         self._bytes_after_full = self._bytes_after_collection
@@ -132,14 +144,24 @@ class CollectionScheduler:
         # The peak counts, because the memory of sessions that have closed is not returned at once.
         self._peak_sessions = max(self._peak_sessions, len(self._sessions))
 
-        middle_collections = gc.get_count()[_OLDEST_GENERATION]
         has_grown = resident_bytes() - self._bytes_after_collection >= self._growth_bytes
-        if has_grown or middle_collections >= MIDDLE_COLLECTIONS_MAX:
+        if has_grown or self._may_objects_pile_up():
             self._collect_old()
         if self._is_full_collection_due():
             self._collect_all()
             # This may be the height of a burst, whose work in progress has now been frozen.
             self._is_next_sweep_full = self._has_application
+
+    def _may_objects_pile_up(self) -> bool:
+        middle_collections = gc.get_count()[_OLDEST_GENERATION]
+        if self._unfrozen_survivors <= SURVIVORS_MAX:
+            return middle_collections >= MIDDLE_COLLECTIONS_MAX
+        if middle_collections < self._next_middle_check:
+            return False
+
+        # Decoding a large message causes middle collections too, but leaves nothing. Counting is cheaper than scanning.
+        self._next_middle_check = middle_collections + MIDDLE_COLLECTIONS_MAX
+        return count_objects() > self._unfrozen_survivors + GC_THRESHOLDS[0]
 
     def _sweep(self) -> None:
         self._clock.callLater(SWEEP_S, self._sweep)
@@ -184,6 +206,10 @@ class CollectionScheduler:
         if freed_objects:
             # Otherwise the freed memory would count as in use, and each collection would start at a greater size.
             self._trim_heap()
+            now = self._clock.seconds()
+            if now - self._found_garbage_at < FREQUENT_GARBAGE_S:
+                self._survivors_max = SURVIVORS_MAX
+            self._found_garbage_at = now
         self._bytes_after_collection = resident_bytes()
 
     def _observe_collection(self, phase: str, info: dict[str, int]) -> None:
@@ -198,9 +224,8 @@ class CollectionScheduler:
                 gc.unfreeze()
             return
 
-        if self._should_freeze_survivors():
-            gc.freeze()
-            self._has_frozen_survivors = True
+        if self._running_kind is not CollectionKind.YOUNG:
+            self._freeze_survivors_if_due()
         collection_pauses[self._running_kind].add(time.perf_counter() - self._started_at)
 
     def _kind_of(self, generation: int) -> CollectionKind:
@@ -210,7 +235,14 @@ class CollectionScheduler:
             return CollectionKind.OLD
         return CollectionKind.FULL
 
-    def _should_freeze_survivors(self) -> bool:
+    def _freeze_survivors_if_due(self) -> None:
+        self._next_middle_check = MIDDLE_COLLECTIONS_MAX
         if self._running_kind is CollectionKind.OLD:
-            return count_objects() > SURVIVORS_MAX
-        return self._running_kind is CollectionKind.FULL
+            self._unfrozen_survivors = count_objects()
+            if self._unfrozen_survivors <= self._survivors_max:
+                return
+
+        gc.freeze()
+        self._has_frozen_survivors = True
+        self._survivors_max = SURVIVORS_MAX
+        self._unfrozen_survivors = 0

@@ -11,6 +11,8 @@ from relay.admin.metrics import MetricsEndpoint
 from relay.node.process import garbage_collection
 from relay.node.process.garbage_collection import (
     CHECK_S,
+    FIRST_SURVIVORS_MAX,
+    FREQUENT_GARBAGE_S,
     GC_THRESHOLDS,
     GROWTH_BYTES,
     MIDDLE_COLLECTIONS_MAX,
@@ -72,7 +74,7 @@ class SchedulerCase(SynchronousTestCase):
     def frozen_garbage(self):
         """Return a weak reference to a cycle that only a full collection frees."""
         cycle = Cycle()
-        cycle.rows = [[] for _ in range(SURVIVORS_MAX)]
+        cycle.rows = [[] for _ in range(FIRST_SURVIVORS_MAX)]
         self.run_middle_collections()
         return weakref.ref(cycle)
 
@@ -171,6 +173,47 @@ class OldCollectionTests(SchedulerCase):
             kept.append([[] for _ in range(10_000)])
             self.clock.advance(CHECK_S)
         self.assertLess(len(gc.get_objects()), 150_000)
+
+
+class FirstFreezeTests(SchedulerCase):
+    """The process holds as many objects as one user's sessions can have."""
+
+    def setUp(self):
+        self.start()
+        self.kept = [[] for _ in range(3 * SURVIVORS_MAX)]
+        self.run_middle_collections()
+        self.clock.advance(FREQUENT_GARBAGE_S)
+
+    def leave_garbage(self, interval_s):
+        for _ in range(3):
+            self.clock.advance(interval_s)
+            garbage = self.old_garbage()
+            self.grow(GROWTH_BYTES)
+            self.assertIsNone(garbage())
+
+    def test_growth_does_not_scan_the_objects_of_the_start_up(self):
+        before = count_pauses(CollectionKind.FULL)
+        self.grow(200 * MIB)
+        self.assertEqual(count_pauses(CollectionKind.FULL), before)
+
+    def test_objects_that_are_freed_at_once_cause_no_old_collection(self):
+        before = count_pauses(CollectionKind.OLD)
+        self.run_middle_collections()
+        self.assertEqual(count_pauses(CollectionKind.OLD), before)
+
+    def test_new_objects_cause_an_old_collection(self):
+        garbage = self.old_garbage()
+        self.kept += [[] for _ in range(2 * YOUNG_MAX)]
+        self.run_middle_collections()
+        self.assertIsNone(garbage())
+
+    def test_occasional_garbage_freezes_nothing(self):
+        self.leave_garbage(FREQUENT_GARBAGE_S)
+        self.assertGreater(len(gc.get_objects()), len(self.kept))
+
+    def test_frequent_garbage_freezes_the_survivors(self):
+        self.leave_garbage(CHECK_S)
+        self.assertLess(len(gc.get_objects()), SURVIVORS_MAX)
 
 
 class FullCollectionTests(SchedulerCase):
