@@ -9,6 +9,7 @@ user_budget:                            # so that one user cannot block the othe
   calls_max: 100                        # unanswered calls to connected services; plugins have a limit of their own
   sessions_max: 50                      # to exempt a service from all this, give it the permission unmetered: ["**"]
   patterns_max: 64                      # subscriptions with wildcards or groups, in all of a user's sessions together
+  frame_bytes_max: 16KiB                # a user's largest message; a larger one can keep the node busy for a second
 
 limits:                                 # for each session, also a service's; a user can take sessions_max times as much
   subscriptions_max: 300

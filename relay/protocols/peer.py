@@ -44,7 +44,7 @@ from relay.wire import kinds
 if TYPE_CHECKING:
     from relay.protocols.listener_context import PendingConnection, StreamTransport
     from relay.util.timer_wheel import TimerCall
-    from relay.wire.contracts import Dialect, Frame
+    from relay.wire.contracts import BoundedDialect, Dialect, Frame
     from relay.wire.message import Message
 
 LINGER_BYTES_MAX: Final = 1_048_576
@@ -83,6 +83,7 @@ class Peer(BufferedPeer):
         "address",
         "apart",
         "certificate",
+        "decoder",
         "dialect",
         "fits",
         "fresh",
@@ -115,6 +116,8 @@ class Peer(BufferedPeer):
         listener_context = pending.listener_context
         self.transport = transport
         self.dialect = dialect.name
+        self.decoder: BoundedDialect | None = None
+        """What decodes the client's messages, if it has a limit on their size that a user's budget can lower."""
         self.encode: Callable[[Message], Frame] = guard_encoder(dialect.encode)
         self.machine = dialect if isinstance(dialect, DialectProtocol) else None
         # A dialect's cached frames include the transport's framing, so they are shared per kind of transport.

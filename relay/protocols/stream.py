@@ -93,7 +93,7 @@ class StreamProtocol:
     def __init__(self, listener_context: ListenerContext, peer: Peer, dialect: BoundedDialect) -> None:
         self.listener_context = listener_context
         self.peer = peer
-        self.dialect = dialect
+        self.dialect = peer.decoder = dialect
         self.transport: Any = None
         self.connection: IConnection | None = None
         self.receive = self._receive_first
@@ -359,7 +359,7 @@ class StreamProtocol:
         """
         if self.peer.encoding != JSON_LINE or not is_typed(data):
             return False
-        self.dialect = JsonLines(self.dialect.frame_bytes_max, self.dialect.limit_name)
+        self.dialect = self.peer.decoder = JsonLines(self.dialect.frame_bytes_max, self.dialect.limit_name)
         self.peer.send(HELP, None, CONTROL)
         return True
 

@@ -6,6 +6,7 @@ from typing import Final
 
 FIRST_FRAME_LIMIT: Final = "the fixed limit of a first message"
 NODE_LIMIT: Final = "limits.frame_bytes_max"
+BUDGET_LIMIT: Final = "user_budget.frame_bytes_max"
 WEBSOCKET_LIMIT: Final = "the listener's websocket.message_bytes_max"
 DATAGRAM_LIMIT: Final = "the size of a UDP datagram"
 CLIENT_LIMIT: Final = "the client's option frame_bytes_max"

@@ -18,9 +18,10 @@ from relay.core.budgets.storage import RECOVERY_S, StorageUsage
 from relay.core.realm_limits import count_clients, describe_stored_sessions
 from relay.util.addresses import client_network
 from relay.util.bounded_table import BoundedTable
-from relay.wire import kinds
+from relay.wire import filters, kinds
 from relay.wire.binary import encode_frame
 from relay.wire.internode import MeteredSender
+from relay.wire.size_limits import BUDGET_LIMIT
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -133,6 +134,34 @@ class UserBudgets:
             self._storage.popitem(last=False)
 
     # --- requests -----------------------------------------------------------------------------------------------------
+
+    def frame_limit_of(self, session: Session) -> int | None:
+        """Return the budget's limit on the session's messages, or None unless it is lower than the node's."""
+        config = self._hub.config
+        if session.budget_owner is None or config.user_budget is None:
+            return None
+        bytes_max = config.user_budget.frame_bytes_max
+        return bytes_max if bytes_max is not None and bytes_max < config.limits.frame_bytes_max else None
+
+    def limit_frames(self, session: Session) -> None:
+        """Make the session's new connection refuse a message above ``frame_limit_of``, before it decodes it."""
+        bytes_max = self.frame_limit_of(session)
+        decoder = getattr(session.peer, "decoder", None)  # not every IPeer has it
+        if bytes_max is not None and decoder is not None:
+            decoder.frame_bytes_max = bytes_max
+            decoder.limit_name = BUDGET_LIMIT
+
+    def check_unwrapped_size(self, session: Session, message: Message) -> None:
+        """Raise ``FilterError`` if undoing the filters of ``message`` would take its body above ``frame_limit_of``."""
+        bytes_max = self.frame_limit_of(session)
+        if bytes_max is None:
+            return
+        try:
+            filters.unwrap(
+                message.body, message.get(kinds.FILTERS), self._hub.config.limits.inflate_ratio_max, bytes_max
+            )
+        except errors.FilterError as error:
+            raise errors.FilterError(f"{error}; a user's body must be valid, and fit in {BUDGET_LIMIT}") from None
 
     def check_pattern_count(self, session: Session, count_patterns: Callable[[Session], int]) -> None:
         """Raise ``LimitExceeded`` unless the session's user may subscribe to another pattern or group."""

@@ -33,6 +33,7 @@ from relay.wire import kinds
 from relay.wire.contracts import LOGOUT
 from relay.wire.handshake import Goodbye, Hello, Login, read, write
 from relay.wire.message import Message, is_loose
+from relay.wire.size_limits import BUDGET_LIMIT, describe_excess
 
 if TYPE_CHECKING:
     from relay.core.sessions.admission import ConnectionAdmission
@@ -176,11 +177,18 @@ class Connection(TimerEntry):
         self._early_frames = None
         for message in frames or ():
             if self.session is not None:
+                self._check_early_size(self.session, message)
                 self._admission.router.sequencer.end_turn_if_over(self.session)
             if self.state != CLOSED:
                 self._admission.metrics.frames_in[message.kind] -= 1  # already counted on arrival
                 self._admission.metrics.bytes_in[message.kind] -= len(message.body)
                 self.receive(message)
+
+    def _check_early_size(self, session: Session, message: Message) -> None:
+        """Apply the budget's limit to a frame that was decoded before its user was known."""
+        bytes_max = session.hub.budgets.frame_limit_of(session)
+        if bytes_max is not None and len(message.body) > bytes_max:
+            self.close(kinds.TOO_LARGE, describe_excess("body", len(message.body), bytes_max, BUDGET_LIMIT))
 
     @property
     def is_waiting_for_turn(self) -> bool:

@@ -247,6 +247,7 @@ class SessionManager:
         connection.attach(session)
         session.peer = connection.peer
         self._hub.budgets.assign(session)
+        self._hub.budgets.limit_frames(session)
         session.http_headers = forwarded_headers_of(connection.peer)
         session.is_reconnect_expected = False
         self.connections[session] = connection

@@ -12,7 +12,7 @@ from relay.core.sessions.drain import OPERATE
 from relay.wire import filters
 from relay.wire.handshake import AWAIT_BIND_FEATURE, BIND_FEATURE, Hello, Limits, Welcome
 from relay.wire.job_tracking import JOBS_FEATURE
-from relay.wire.size_limits import WEBSOCKET_LIMIT
+from relay.wire.size_limits import BUDGET_LIMIT, WEBSOCKET_LIMIT
 
 if TYPE_CHECKING:
     from relay.config import Config
@@ -50,7 +50,7 @@ def build_welcome(
         filters=tuple(filters.known()),
         addresses=() if session.is_in_process else config.addresses,
         subscriptions=subscriptions,
-        limits=_limits_for(config, session.peer),
+        limits=_limits_for(config, session.peer, hub.budgets.frame_limit_of(session)),
     )
 
 
@@ -76,8 +76,8 @@ def _features(session: Session, hello: Hello) -> tuple[str, ...]:
     return requested if session.unacked is None else ("resume", *requested)
 
 
-def _limits_for(config: Config, peer: IPeer | None) -> Limits:
-    """Return the limits to announce. Over a WebSocket, the listener's limit on messages may be the lower one."""
+def _limits_for(config: Config, peer: IPeer | None, budget_bytes_max: int | None) -> Limits:
+    """Return the limits to announce. The user's budget or a WebSocket listener may have a lower limit on messages."""
     limits = Limits(
         frame_bytes_max=config.limits.frame_bytes_max,
         metadata_bytes_max=config.limits.metadata_bytes_max,
@@ -85,6 +85,8 @@ def _limits_for(config: Config, peer: IPeer | None) -> Limits:
         subscriptions_max=config.limits.subscriptions_max,
         registrations_max=config.limits.registrations_max,
     )
+    if budget_bytes_max is not None:
+        limits = msgspec.structs.replace(limits, frame_bytes_max=budget_bytes_max, frame_limit_name=BUDGET_LIMIT)
     if peer is None or peer.transport not in ("ws", "wss"):
         return limits
     for listener in config.listeners:

@@ -37,7 +37,7 @@ def count_long_waits():
     mixtures = {protocol.__name__: [protocol] for protocol in PROTOCOLS} | {"all": PROTOCOLS}
     for name, shares_channels in itertools.product(mixtures, (False, True)):
         with contextlib.closing(GreedyUser(mixtures[name], shares_channels)) as user:
-            wait_s, step = max((wait_s, step) for step, wait_s in user.run([user.publish_many_values]))
+            wait_s, step = max((wait_s, step) for step, wait_s in user.run())
         failures += wait_s >= WAIT_CPU_S_MAX
         channels = "shared" if shares_channels else "own"
         print(f"{name:18} {channels:6} channels: {wait_s:.2f} s in {step}", flush=True)

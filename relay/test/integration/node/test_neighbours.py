@@ -5,7 +5,7 @@
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.test.support.neighbours.all_at_once import GreedyUser
+from relay.test.support.neighbours.all_at_once import WAIT_CPU_S_MAX, GreedyUser
 from relay.test.support.neighbours.holdings import HOLDINGS
 from relay.test.support.neighbours.one_realm import USER_HOLDINGS, NewSite
 from relay.test.support.neighbours.protocols import PROTOCOLS
@@ -67,9 +67,10 @@ class AllAtOnceTests(SynchronousTestCase):
     timeout = 600
 
     def test_node_serves_others_beside_a_user_with_sessions_in_every_protocol(self):
-        """Each step fails if the neighbour is refused or memory runs out. The campaign judges the waits."""
+        """Each step fails if the neighbour is refused or memory runs out."""
         user = GreedyUser(PROTOCOLS)
         self.addCleanup(user.close)
-        self.assertIn("serve_an_ordinary_user", dict(user.run()))
+        waits_s = dict(user.run())
+        self.assertLess(max(waits_s.values()), WAIT_CPU_S_MAX, waits_s)
         self.assertIsNone(user.node.process.poll())
         self.assertNotIn("Traceback", user.node.log)

@@ -17,7 +17,7 @@ from relay.config.loader.load import load
 from relay.test.support.neighbours.connection import Connection, frame
 from relay.test.support.neighbours.one_realm import generate_settings
 from relay.test.support.neighbours.plugin import PLUGIN
-from relay.test.support.neighbours.protocols import MESSAGE_BYTES, Relay
+from relay.test.support.neighbours.protocols import BURST_BYTES, MESSAGE_BYTES, Relay
 from relay.test.support.neighbours.site import SECRET
 from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import NodeProcess, merged
@@ -127,10 +127,11 @@ class GreedyUser:
     def close(self):
         self._cleanups.close()
 
-    def run(self, extra_steps=()):
+    def run(self):
         """Take one thing after another, and keep it. Yield each step's name, and the neighbour's longest wait in it."""
         self.node.start()
         self._config = load(str(self.node.file), {})
+        assert 0 < self._config.user_budget.frame_bytes_max - MESSAGE_BYTES < 1000, "adapt MESSAGE_BYTES to the limit"
         self._neighbour = neighbour = Neighbour(self.node)
         self._cleanups.enter_context(neighbour.socket)
         neighbour.call()
@@ -142,9 +143,9 @@ class GreedyUser:
             self.call_slow_handlers,
             self.publish_among_patterns,
             self.publish_to_all_patterns,
-            self.fill_frames_with_requests,
             self.publish_large_messages,
-            *extra_steps,
+            self.publish_many_values,
+            self.fill_frames_with_requests,
             self.leave_frames_unfinished,
             self.serve_an_ordinary_user,
             self.disconnect,
@@ -257,16 +258,24 @@ class GreedyUser:
             client.send_burst(client.protocol.most_requests_in_a_frame())
 
     def publish_large_messages(self):
+        texts = ["m" * MESSAGE_BYTES] * (BURST_BYTES // MESSAGE_BYTES)
         for client in self._one_of_each_protocol():
-            client.send_burst(client.protocol.publish(MATCHED_BY_ALL, "m" * MESSAGE_BYTES))
+            client.send_burst(flatten(client.protocol.publish(MATCHED_BY_ALL, text) for text in texts))
 
     def publish_many_values(self):
-        for client in self._one_of_each_protocol():
-            client.send_burst(client.protocol.publish(MATCHED_BY_ALL, client.protocol.most_values_in_a_frame()))
+        """One session of each protocol sends every kind of value, and each other session sends one kind."""
+        long_bursts = self._one_of_each_protocol()
+        for number, client in enumerate(self._open_clients()):
+            values = client.protocol.most_values_in_a_frame()
+            if client not in long_bursts:
+                values = [values[number % len(values)]]
+            client.send_burst(flatten(client.protocol.publish(MATCHED_BY_ALL, value) for value in values))
+        self._exchange()
+        assert "user_budget.frame_bytes_max" not in self.node.log, "a frame was too large to be converted"
 
     def leave_frames_unfinished(self):
         for client in self._open_clients():
-            client.unsent += client.protocol.encode(client.protocol.publish("room.a", "m" * MESSAGE_BYTES))[:-2]
+            client.unsent += client.protocol.unfinished_frame()
 
     def serve_an_ordinary_user(self):
         self._exchange_during(self._use_the_page)

@@ -25,7 +25,7 @@ LOWERED_LIMITS = {
     "last_values": {"values_max": 2000},
     "limits": {"channels_max": 1000, "subscriptions_max": 10},  # These keep the proportion of their defaults.
 }
-"""The shared limits are lowered, so that one user could fill them quickly. The budget stays as it is written."""
+"""The shared limits are lowered, so that one user could fill them quickly. The budget's amounts stay as they are."""
 DURABLE_ROOMS = {"pattern": "room.kept.*", "history": {"kind": "durable"}}
 DAY_MS = 86_400_000
 
@@ -148,6 +148,7 @@ class NewSite(Nodes):
             settings = generate_settings(node.folder)
             settings["handlers"]["plugins"].append(PLUGIN)
             settings["channels"].append(DURABLE_ROOMS)
+            del settings["user_budget"]["frame_bytes_max"]  # The other limits must hold for large messages too.
             if not has_budget:
                 del settings["user_budget"], settings["limits"]
             node.config = merged(merged(node.config, settings), LOWERED_LIMITS)

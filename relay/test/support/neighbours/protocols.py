@@ -16,9 +16,14 @@ from relay.wire import kinds, websocket
 
 LAST_ID = 987_654_321
 """The ID of the request that follows a burst. Its answer shows that the node has handled the burst."""
-MESSAGE_BYTES = 1_000_000
-"""Nearly the most that a frame may have."""
+MESSAGE_BYTES = 16_200
+"""Nearly the most that a user's frame may have."""
+BURST_BYTES = 1_000_000
+"""Nearly the most that a WebSocket message may have."""
 WILL = "w" * 8000
+BYTES_IN_JSON = "\0"
+NESTED = json.loads("[" * 50 + "]" * 50)
+NESTED_TAGS = cbor2.loads(b"\xc6" * 50 + b"\0")
 
 
 def as_json(value):
@@ -34,6 +39,7 @@ class Protocol:
     separator = None
     """What joins several messages in one WebSocket message, if the protocol allows that."""
     joined_max = 4000
+    joined_bytes_max = MESSAGE_BYTES
     last_answer = b"%d" % LAST_ID
 
     def __init__(self):
@@ -49,7 +55,7 @@ class Protocol:
         if self.subprotocol is None:
             return b"".join(map(self.on_tcp, messages))
         if self.separator is not None and messages:
-            count = max(1, min(self.joined_max, MESSAGE_BYTES // (1 + max(map(len, messages)))))
+            count = max(1, min(self.joined_max, self.joined_bytes_max // (1 + max(map(len, messages)))))
             messages = [self.separator.join(messages[at : at + count]) for at in range(0, len(messages), count)]
         return b"".join(websocket.client_frame(self.opcode, message, bytes(4)) for message in messages)
 
@@ -69,8 +75,13 @@ class Protocol:
         return []
 
     def most_values_in_a_frame(self):
-        """Return a value to publish, and not a list of messages."""
-        return [[]] * (MESSAGE_BYTES // len("[],"))
+        """Return values to publish, each of which fills a frame. Bytes make WAMP look at each item in Python."""
+        return [[BYTES_IN_JSON, *[item] * (MESSAGE_BYTES // (1 + len(as_json(item))))] for item in ([], NESTED, 0)]
+
+    def unfinished_frame(self):
+        """Return bytes, and not a list of messages. A WebSocket message is buffered whole before its size matters."""
+        text = "m" * (MESSAGE_BYTES if self.subprotocol is None else BURST_BYTES)
+        return self.encode(self.publish("room.a", text))[:-2]
 
 
 class Relay(Protocol):
@@ -147,14 +158,18 @@ class WampInMessagePack(Wamp):
     opcode = websocket.BINARY
     last_answer = LAST_ID.to_bytes(4)
     serialize = staticmethod(msgspec.msgpack.encode)
+    costly_items = ([], NESTED, b"", {None: 0}, {(): 0})
 
     def most_values_in_a_frame(self):
-        return [b"", 0.1, *[[]] * MESSAGE_BYTES]  # Bytes and floats make the node convert each value in Python.
+        # These make the node convert each value in Python, and keep the original too.
+        unusual = [b"", 2.0**32, {1: 1}]
+        return [[*unusual, *[item] * (MESSAGE_BYTES // len(self.serialize(item)))] for item in self.costly_items]
 
 
 class WampInCbor(WampInMessagePack):
     subprotocol = "wamp.2.cbor"
     serialize = staticmethod(cbor2.dumps)
+    costly_items = (*WampInMessagePack.costly_items, cbor2.CBORTag(0, 1), cbor2.CBORTag(1, 1), NESTED_TAGS)
 
 
 class Mqtt(Protocol):
@@ -191,19 +206,20 @@ class Mqtt(Protocol):
         return [mqtt.packet(self.PUBLISH, self._topic(channel), text.encode())]
 
     def most_values_in_a_frame(self):
-        return as_json(super().most_values_in_a_frame()).decode()
+        return [as_json(value).decode() for value in super().most_values_in_a_frame()]
 
     def most_requests_in_a_frame(self):
         subscription = self._topic("a") + self.QOS_1
         counts = (1000, MESSAGE_BYTES // len(subscription))
         subscribes = [mqtt.packet(self.SUBSCRIBE, self._packet_id(), subscription * count) for count in counts]
-        return [self.PING * (MESSAGE_BYTES // 2), *subscribes]
+        return [self.PING * (BURST_BYTES // 2), *subscribes]
 
 
 class MqttOnWebSocket(Mqtt):
     subprotocol = "mqtt"
     opcode = websocket.BINARY
     separator = b""
+    joined_bytes_max = BURST_BYTES
 
 
 class Centrifuge(Protocol):
