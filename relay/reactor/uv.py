@@ -81,6 +81,7 @@ class UvReactor(AsyncioSelectorReactor):
         self._log_context = LazyLogContext(self.turn)
         self._wake_at = math.inf  # when _onTimer is due, in seconds of the reactor; -inf while it runs
         self._timer: asyncio.TimerHandle | None = None
+        self._timer_has_delay = False
         # All delayed calls share one timer, so they must not run in the context of whichever code happened to set it.
         self._context = contextvars.copy_context()
         super().__init__(loop)
@@ -322,6 +323,10 @@ class UvReactor(AsyncioSelectorReactor):
         call = ReactorBase.callLater(self, delay, callable, *args, **kw)
         if call.time < self._wake_at:
             self._set_timer(call.time)
+        elif self._timer_has_delay and not delay:
+            # The timer is overdue. The loop runs timers before its ready callbacks, without a poll in between, so a
+            # call that reschedules itself would run twice while input waits.
+            self._set_timer(self._wake_at)
         return call
 
     def _moveCallLaterSooner(self, delayedCall: DelayedCall) -> None:
@@ -335,11 +340,13 @@ class UvReactor(AsyncioSelectorReactor):
         self._wake_at = when
         # Round up, because a timer that fires early would be rescheduled repeatedly until it is due.
         ticks = math.ceil((when - self.seconds()) / _TICK_S)
+        self._timer_has_delay = ticks > 0
         self._timer = self.turn.loop.call_later(max(0, ticks) * _TICK_S, self._onTimer, context=self._context.copy())
 
     def _onTimer(self) -> None:
         self._wake_at = -math.inf
         self._timer = None
+        self._timer_has_delay = False
         try:
             self.runUntilCurrent()
         finally:

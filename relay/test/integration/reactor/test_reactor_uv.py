@@ -5,8 +5,10 @@ from __future__ import annotations
 import gc
 import hashlib
 import os
+import socket
 import subprocess
 import sys
+import time
 import weakref
 from contextvars import ContextVar
 from typing import Any
@@ -46,6 +48,34 @@ class ContextTests(ReactorTestCase):
 
         self.drive(body)
         self.assertEqual(seen, ["nobody", "nobody"])
+
+
+class TimerTests(ReactorTestCase):
+    def test_input_is_read_between_two_immediate_calls_although_a_timer_is_overdue(self) -> None:
+        loop = self.reactor.turn.loop
+        reader, writer = socket.socketpair()
+        self.addCleanup(reader.close)
+        self.addCleanup(writer.close)
+        seen = []
+
+        def long_iteration() -> None:
+            self.reactor.callLater(0.002, lambda: None)
+            time.sleep(0.01)
+            self.reactor.callLater(0, first_call)
+
+        def first_call() -> None:
+            writer.send(b"x")
+            self.reactor.callLater(0, seen.append, "second call")
+
+        async def body() -> None:
+            loop.add_reader(reader, lambda: seen.append(reader.recv(1)))
+            self.reactor.callInNextTurn(long_iteration)
+            while len(seen) < 2:
+                await self.later(0.05)
+            loop.remove_reader(reader)
+
+        self.drive(body)
+        self.assertEqual(seen, [b"x", "second call"])
 
 
 class StreamTests(ReactorTestCase):
