@@ -18,3 +18,6 @@ limits:                                 # for each session, also a service's; a 
   routes_max: 500                       # routing keys that those procedures have bound
   pending_bytes_max: 1MiB               # unanswered calls; if you raise frame_bytes_max, raise this too
   will_bytes_max: 8KiB
+
+history:
+  page_bytes_max: 32KiB                 # one read of a history, and so one result of WAMP's get_events

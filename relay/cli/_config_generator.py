@@ -92,13 +92,13 @@ user_budget:                        # so that one user cannot block the others; 
 
 _BUDGET_AND_LIMITS: Final = """\
 user_budget:                        # so that one user cannot block the others; API keys and plugins have no budget
-  bytes_per_hour_max: 4MiB          # stored in histories, inboxes, queues and retained messages
   inbox_ttl_s: 7d                   # how long a user's push waits in an inbox before it is deleted
   frame_bytes_max: 16KiB            # a user's largest message; a larger one can keep the node busy for a second
   patterns_max: 64                  # subscriptions with wildcards or groups, in all of a user's sessions together
   sessions_max: 50                  # to exempt a service from all this, give it the permission unmetered: ["**"]
 limits: {subscriptions_max: 300, subscription_bytes_max: 256KiB, will_bytes_max: 8KiB,    # for each session,
          registrations_max: 200, routes_max: 500, pending_bytes_max: 1MiB}                # also a service's
+history: {page_bytes_max: 32KiB}    # one read of a history, and so one result of WAMP's get_events
 """
 
 _CLUSTER: Final = """\

@@ -102,7 +102,11 @@ class EncodedMessage(SharedEncoding):
         return data if number & MESSAGE else len(data).to_bytes(4) + data
 
     def _serialize_payload(self, message: Message) -> serializers.Tail:
-        original = None if message.fields is None else originals.tail_of(self.serializer, message)
+        original = (
+            None
+            if message.fields is None or _is_history_entry(message)
+            else originals.tail_of(self.serializer, message)
+        )
         return original or serializers.tail_of(self.serializer, message, BARE in self.passthru_options)
 
     def details(self, role: str) -> dict[str, Any]:
@@ -121,3 +125,8 @@ class EncodedMessage(SharedEncoding):
             authid = authid_of(user, session)
             details |= {role: wamp_id_of(session), f"{role}_authid": authid, f"{role}_authrole": authrole}
         return details
+
+
+def _is_history_entry(message: Message) -> bool:
+    """Return whether ``message`` is a part of a result of ``get_events``, which uses no original payloads."""
+    return message.kind == kinds.REPLY and bool(message.flags & kinds.MORE and message.get(kinds.OFFSET))

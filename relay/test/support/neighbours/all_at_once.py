@@ -17,7 +17,7 @@ from relay.config.loader.load import load
 from relay.test.support.neighbours.connection import Connection, frame
 from relay.test.support.neighbours.one_realm import generate_settings
 from relay.test.support.neighbours.plugin import PLUGIN
-from relay.test.support.neighbours.protocols import BURST_BYTES, MESSAGE_BYTES, Relay
+from relay.test.support.neighbours.protocols import BURST_BYTES, BYTES_IN_JSON, MESSAGE_BYTES, NESTED, Relay
 from relay.test.support.neighbours.site import SECRET
 from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import NodeProcess, merged
@@ -137,6 +137,7 @@ class GreedyUser:
         neighbour.call()
         for step in (
             self.log_in,
+            self.read_many_values,
             self.subscribe_to_patterns,
             self.subscribe_to_channels,
             self.add_wills,
@@ -205,6 +206,19 @@ class GreedyUser:
                 self._exchange_without_losses()
         with contextlib.closing(Connection(self.node.stream, token_of("eve"))) as one_more:
             assert "user_budget.sessions_max" in str(one_more.greeting), one_more.greeting
+
+    def read_many_values(self):
+        """WAMP converts a whole page of a history at once. This comes before the calls have reached their limits."""
+        for client in self._one_of_each_protocol():
+            protocol = client.protocol
+            if not protocol.read_history("lobby"):
+                continue
+            # Only a short payload's original is stored with it.
+            *_, values = protocol.most_values_in_a_frame()
+            for payload in (values[: len(values) // 3], [BYTES_IN_JSON, *[NESTED] * 100]):
+                publications = flatten(protocol.publish("lobby", [number, *payload]) for number in range(10))
+                client.send_burst([*publications, *protocol.read_history("lobby")])
+                self._exchange_without_losses()
 
     def subscribe_to_patterns(self):
         """All patterns match the same names, so a lookup has to visit each of them."""

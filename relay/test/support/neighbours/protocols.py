@@ -10,6 +10,7 @@ import cbor2
 import msgspec
 
 from relay.dialects.mqtt import codec as mqtt
+from relay.dialects.wamp.uris import entry_id_of
 from relay.test.support.fixtures.listener import request_head
 from relay.test.support.neighbours.holdings import LONG_MS
 from relay.wire import kinds, websocket
@@ -71,6 +72,9 @@ class Protocol:
     def add_wills(self, channel):
         return []
 
+    def read_history(self, channel):
+        return []
+
     def most_requests_in_a_frame(self):
         return []
 
@@ -116,7 +120,7 @@ class RelayOnWebSocket(Relay):
 
 
 class Wamp(Protocol):
-    HELLO, AUTHENTICATE, PUBLISH, SUBSCRIBE, CALL = 1, 5, 16, 32, 48
+    HELLO, AUTHENTICATE, PUBLISH, SUBSCRIBE, UNSUBSCRIBE, CALL = 1, 5, 16, 32, 34, 48
     serialize = staticmethod(as_json)
 
     def opening(self):
@@ -144,6 +148,12 @@ class Wamp(Protocol):
 
     def call(self, procedure, *args):
         return [self.serialize([self.CALL, next(self.ids), {"timeout": LONG_MS}, procedure, args])]
+
+    def read_history(self, channel):
+        subscription = entry_id_of(channel)
+        read = ["wamp.subscription.get_events", [subscription, 1000], {"reverse": True}]
+        reads = [self.serialize([self.CALL, next(self.ids), {}, *read]) for _ in range(3)]
+        return [*self.subscribe(channel, ""), *reads, self.serialize([self.UNSUBSCRIBE, next(self.ids), subscription])]
 
     def add_wills(self, channel):
         return [self.call("wamp.session.add_testament", channel, ["w" * 1500], {})[0] for _ in range(101)]

@@ -8,6 +8,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.dialects.wamp import originals
 from relay.dialects.wamp.serializers import CBOR, MSGPACK
+from relay.dialects.wamp.transports import CborMessage
 from relay.test.support.samples.wamp_codes import PUBLISH
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -54,6 +55,14 @@ class ConversionCostTests(SynchronousTestCase):
     def test_newest_original_is_ignored_if_a_hook_has_replaced_the_body(self):
         event = msgspec.structs.replace(receive(MSGPACK, UNUSUAL), body=b'{"args":[1,2],"kwargs":{}}')
         self.assertIsNone(originals.tail_of(MSGPACK, event))
+
+    def test_original_of_a_history_entry_is_not_verified(self):
+        entry = receive(CBOR, UNUSUAL + [b""] * COUNT)
+        entry.kind = kinds.REPLY
+        entry.flags = kinds.MORE
+        entry.fields[kinds.OFFSET] = 1
+        self.patch(originals, "tail_of", lambda *args: self.fail("get_events does not use the original"))
+        CborMessage(entry)
 
     def test_tiny_tags_are_not_interpreted_one_by_one(self):
         loads = cbor2.loads
