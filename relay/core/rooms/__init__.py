@@ -17,6 +17,6 @@ application's classes, and ``migration`` serializes rooms, with ``hidden_state``
 ``checks``, ``differences`` and ``mentions`` find what a migration would lose. ``settings`` reads a room's settings, and
 ``reservations`` holds seats during an asynchronous ``admit``. ``problems`` reports failed saves and restorations.
 ``checkpoints`` lets a room outlive its process, and ``hang_watch`` names such a room if it hangs.
-``returning_users`` gives back a seat without its key.
+``returning_users`` gives back a seat without its key, and ``seat_count`` counts the rooms of a session.
 ``backend_requests`` calls and closes rooms for a back end, and ``backend_methods`` finds the methods that it may call.
 """

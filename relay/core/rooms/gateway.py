@@ -5,7 +5,6 @@ A *seat* is a member's place in a room. The room keeps it reserved for a while i
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
@@ -23,6 +22,7 @@ from relay.core.channel_access import grant_of, is_admitted, login_allows
 from relay.core.rooms import messages
 from relay.core.rooms.returning_users import has_verified_user
 from relay.core.rooms.room_types import RoomTypes
+from relay.core.rooms.seat_count import SeatCounter
 from relay.core.rooms.transport import LOCAL, RoomTransport
 from relay.hosting.portable_deferred import PortableDeferred
 from relay.util.coroutines import start_coroutine
@@ -338,7 +338,7 @@ class RoomProcedures:
         self._nodes = nodes
         self._room_types = classes
         self._random_id = random_id
-        self._joining: Counter[Session] = Counter()
+        self._seats = SeatCounter(gateway.locations)
 
     @app.pull
     async def join(self, ctx: app.Context, wish: JoinCriteria) -> Seat:
@@ -354,7 +354,7 @@ class RoomProcedures:
             raise errors.BadBody("private only applies when creating a room; others join it by name and code")
         if wish.spectator and wish.create:
             raise errors.BadBody("a spectator cannot create a room")
-        if len(self._gateway.locations.get(session, ())) + self._joining[session] >= rooms_max:
+        if self._seats.count_with(session, wish.room) > rooms_max:
             raise errors.LimitExceeded(f"a session may be in at most {rooms_max} rooms (rooms.rooms_per_session_max)")
 
         room_type = self._room_types.of(pattern)
@@ -380,7 +380,7 @@ class RoomProcedures:
         seat: Deferred[Seat] = Deferred()
 
         def finished(result: Seat | Failure) -> None:
-            self._joining -= Counter((session,))
+            self._seats.finish_join(session, wish.room, result.room if isinstance(result, Seat) else None)
             if isinstance(result, Seat) and not session_may(session, "call", "room", result.room):
                 self._gateway.bar(session, result.room)
                 result = Failure(errors.Denied(f"the session no longer has the permission `call` for {result.room}"))
@@ -389,7 +389,7 @@ class RoomProcedures:
             elif isinstance(result, Failure) and not isinstance(result.value, errors.RelayError):
                 log.failure("a cancelled room join failed", result)
 
-        self._joining[session] += 1
+        self._seats.start_join(session, wish.room)
         matching = self._request_seat(session.realm.name, pattern, match)
         start_coroutine(matching).addBoth(finished)
         return await PortableDeferred(seat)  # A failure that stayed in ``seat`` would be in a cycle with this frame.

@@ -8,7 +8,7 @@ import msgspec
 
 from relay import errors
 from relay.rooms import Member, Room
-from relay.test.support.fixtures.rooms import Game, Player, RoomCase
+from relay.test.support.fixtures.rooms import LINK_S, Game, Player, RoomCase
 from relay.wire import kinds, rooms
 
 
@@ -31,9 +31,9 @@ class Share(msgspec.Struct):
         self.parts = 100 // self.parts
 
 
-def create(player: Player) -> int:
+def create(player: Player, room: str = "game.*") -> int:
     """Request a new room, and return the request's sequence number."""
-    return player.client.send(kinds.PULL, rooms.JOIN, {"room": "game.*", "create": True, "join": False})
+    return player.client.send(kinds.PULL, rooms.JOIN, {"room": room, "create": True, "join": False})
 
 
 class AloneTests(RoomCase):
@@ -142,6 +142,26 @@ class FarTests(RoomCase):
                 player.client.send(kinds.CANCEL, seq=create(player))
         self.wait(1)
         self.assertEqual(len(self.homes()), 6)
+
+    def test_room_counts_once_while_its_join_finishes(self):
+        """A room's first message can arrive before the matchmaker's reply. The session then has both."""
+        for first_room in ("game.*", "game.first"):
+            for links_crossed in range(12):
+                self.start(Plain, rooms_per_session_max=2)
+                for node in (1, 2, 3):
+                    player = self.player(f"u{node}", node)
+                    first = create(player, first_room.replace("first", f"first{node}"))
+                    self.wait(links_crossed * LINK_S)
+                    second, third = create(player), create(player)
+                    self.assertNotEqual(player.answer(first)["room"], player.answer(second)["room"])
+                    self.assertRaises(errors.LimitExceeded, player.answer, third)
+
+    def test_repeated_join_is_not_another_room(self):
+        """A client repeats its join with the key if it missed the reply, and takes only a conflict for success."""
+        self.start(Plain, rooms_per_session_max=1)
+        ann = self.player("ann")
+        room = ann.join()
+        self.assertRaises(errors.Conflict, ann.join, room, key=ann.seat["key"])
 
     def test_node_begins_to_drain(self):
         """Whenever the drain starts during a join, another node creates the room."""
