@@ -53,7 +53,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
             be reached; and at the end ``done``, ``dead``, ``cancelled`` or ``gone``.
         progress: The value that the running attempt has reported last, or None.
         result: The handler's return value if the job is ``done``, or None.
-        deliveries: The number of attempts so far, including a running one.
+        deliveries: The number of attempts so far, including a running one. It can go back after a node crashes.
         message: The message of the ``FailJob`` that has made the job ``dead``, or "".
     """
 

@@ -10,7 +10,7 @@ export interface JobStatus<Progress = Value, Result = Value> {
   readonly progress: Progress | null;
   /** The handler's return value, if the job is `done`. */
   readonly result: Result | null;
-  /** The number of attempts so far, including a running one. */
+  /** The number of attempts so far, including a running one. It can go back after a node crashes. */
   readonly deliveries: number;
   /** The message of the `FailJob` that has made the job `dead`, if it has one. */
   readonly message?: string;
