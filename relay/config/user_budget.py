@@ -40,6 +40,6 @@ class UserBudget(Section, frozen=True, kw_only=True):
         Meta(description="pattern and group subscriptions of all of a user's sessions in a process; 0: no limit"),
     ] = 0
     frame_bytes_max: Annotated[
-        Annotated[int, Meta(ge=1024)] | None,
+        Annotated[int, Meta(ge=1024, le=2**31 - 1)] | None,
         Meta(description="largest message from a user, also after decompression; null: only `limits.frame_bytes_max`"),
     ] = None

@@ -67,7 +67,7 @@ class CorrectionTests(ReviewCase):
             ("listeners:\n- port: 8080\n  host: 127.0.0.1", "address: tcp:8080:interface=127.0.0.1"),
             ("port: 8080", "listeners: [{address: 'tcp:8080', protocols: [http, websocket]}]"),
             ("listeners: [{address: 'unix:a', protocols: 'relay, mqtt'}]", "protocols: [relay, mqtt]"),
-            ("frame_bytes_max: 2048", "limits: {frame_bytes_max: 2048}"),
+            ("accepts_per_s_max: 2048", "limits: {accepts_per_s_max: 2048}"),
             ("limits: {password_scrypt: x}", ""),
         ):
             messages = self.errors_in(text)

@@ -70,7 +70,7 @@ class ErrorTests(SynchronousTestCase):
 
     def test_welcome_announces_the_lower_limit_of_an_unnamed_listener(self):
         config = config_with(16 * MIB)
-        limits = _limits_for(config, SimpleNamespace(transport="ws", listener=config.listeners[0].label))
+        limits = _limits_for(config, SimpleNamespace(transport="ws", listener=config.listeners[0].label), None)
         self.assertEqual(limits.frame_bytes_max, MIB)
         self.assertIn("websocket.message_bytes_max", limits.frame_limit_name)
 
