@@ -130,7 +130,7 @@ class ExternalAuthorizerTests(SynchronousTestCase):
         self.addCleanup(application.stop)
         signaling = SignalingService(hub, core.node, hub.config.direct, None, None)
         for procedures in (
-            RoomProcedures(hub, None, None, None, None),
+            RoomProcedures(hub, SimpleNamespace(locations={}), None, None, None),
             TunnelProcedures(registry=None, open_tunnel=None, remote=None),
             FileProcedures(None),
             DirectProcedures(signaling, None),
