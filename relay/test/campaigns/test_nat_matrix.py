@@ -12,6 +12,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cli.nat import describe_network
 from relay.client.aio import connect
+from relay.client.direct import path_selection
 from relay.client.direct.nat_report import NatReport
 from relay.test.campaigns.nat_matrix import MESSAGES, Matrix, until
 from relay.test.support.faults.nat_lab import Lab
@@ -107,6 +108,8 @@ class SpecialNetworkTests(SynchronousTestCase):
 
     def test_retries_reach_a_distant_nat(self):
         """The caller's probes need a higher TTL than its distance from the node suggests."""
+        # Only every fifth attempt has that TTL, and its guesses can miss. The usual backoff would leave time for one.
+        self.patch(path_selection, "AGAIN_S", path_selection.AGAIN_S[:1])
         self.lab.home(self.CALLEE, "port")
         peer = self.lab.network.address(self.CALLEE)
         self.lab.nft(self.CALLER, f"insert rule ip filter passing ip daddr {peer} ip ttl < 8 drop")
