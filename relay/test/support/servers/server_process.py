@@ -46,10 +46,13 @@ class ServerProcess:
 
     @property
     def log(self) -> str:
-        """The server's output so far."""
+        """The server's output so far. While the server runs, this has only whole lines."""
         if not self.log_file.exists():
             return ""
-        return self.log_file.read_text("utf-8", "replace")
+        was_running = self.running
+        output = self.log_file.read_text("utf-8", "replace")
+        # A write becomes visible one page at a time, so a reader can see the first part of a line.
+        return output[: output.rfind("\n") + 1] if was_running else output
 
     @property
     def pid(self) -> int:
