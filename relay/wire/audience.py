@@ -101,6 +101,9 @@ class Audience(msgspec.Struct, array_like=True, frozen=True):
         return all(audience_list.has(session) for audience_list in self.lists)
 
 
+UNRESTRICTED: Final = (None, Audience(lists=()))
+"""The values of the ``AUDIENCE`` field that select everybody. The second only keeps a publication out of a history."""
+
 # Former names, kept for compatibility.
 Listed = AudienceList
 Speaker = HasIdentity

@@ -16,6 +16,7 @@ from relay.bridges.brokers.templates import SINK_VARIABLES, Template, TemplateCo
 from relay.config.bridges import Bridge, Sink
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.wire import kinds, names
+from relay.wire.audience import UNRESTRICTED
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -55,7 +56,7 @@ class RecordExporter:
         config = self._config
         if realm != config.realm or event.name.startswith("$") or not names.matches(config.channel, event.name):
             return None
-        if event.get(kinds.AUDIENCE) is not None:
+        if event.get(kinds.AUDIENCE) not in UNRESTRICTED:
             return None
 
         record = self._build_record(event, event.name, event.name, self._new_id())

@@ -36,6 +36,7 @@ from relay.bridges.outbox.outbox import DurableOutbox
 from relay.config import ChannelRule, Config, bridges
 from relay.config.history import ChannelHistory
 from relay.config.queues import QueueRule
+from relay.core.channels.channels import without_storing
 from relay.core.metrics import DeliveryCounts
 from relay.core.queues.registry import SINKS
 from relay.node.checks.config import problems
@@ -44,6 +45,7 @@ from relay.test.support.fixtures.queue import QueueCore
 from relay.test.support.paths import DOCS
 from relay.test.support.requirements import require
 from relay.wire import kinds
+from relay.wire.audience import USER, Audience, AudienceList
 from relay.wire.message import Message
 
 
@@ -315,6 +317,15 @@ class SourceTests(SynchronousTestCase):
 
 
 class SinkTests(SynchronousTestCase):
+    def test_publication_that_skips_the_history_is_exported_unless_it_is_restricted(self):
+        rule = ChannelRule(pattern="a", history=ChannelHistory())
+        harness = BridgeHarness(QueueCore(config=Config(channels=(rule,)))).sink(channel="a")
+        only_ann = Audience((AudienceList(USER, True, frozenset(("ann",))),))
+        for body, fields in ((b"restricted", {kinds.AUDIENCE: only_ann}), (b"public", None)):
+            harness.guest.connection.receive(without_storing(rule, Message(kinds.PUBLISH, "a", body, fields=fields)))
+        harness.core.pass_time(1)
+        self.assertEqual(harness.broker.values(), [b"public"])
+
     def test_outbox_is_bounded_during_outage(self):
         harness = BridgeHarness().sink(channel="a", pending_max=3)
         harness.broker.away = True

@@ -8,12 +8,13 @@ import msgspec
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config.auth import EVERYTHING
+from relay.core.channels.channels import without_storing
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.dialects.wamp.broker import audience_of
 from relay.dialects.wamp.messages import PublishOptions
 from relay.test.support.clusters.message_cases import HISTORY_CONFIG, MessageTestCase
-from relay.wire import kinds
+from relay.wire import kinds, names
 from relay.wire.audience import Audience, AudienceList, number_of
 from relay.wire.message import Message
 
@@ -88,6 +89,17 @@ class AudienceInClusterTests(MessageTestCase):
             self.assertEqual(ann.reply_to(seq).get(kinds.REACHED), 2, name)
             bodies = [self.bodies(guest, kinds.EVENT) for guest in (ann, bob, eve, local_eve)]
             self.assertEqual(bodies, [[], [], [b"x"], [b"x"]], name)
+
+    def test_remote_shared_subscription_gets_what_skips_the_history_unless_it_is_restricted(self) -> None:
+        cluster = self.cluster(2, HISTORY_CONFIG)
+        ann, bob = cluster.connect(1, "ann"), cluster.connect(2, "bob")
+        self.ask(bob, kinds.SUBSCRIBE, f"{names.GROUP_PREFIX}workers.mem.1")
+        only_ann = Audience((AudienceList(2, True, frozenset(("ann",))),))
+        for body, fields in ((b"restricted", {kinds.AUDIENCE: only_ann}), (b"public", None)):
+            publication = Message(kinds.PUBLISH, "mem.1", body, fields=fields)
+            ann.connection.receive(without_storing(HISTORY_CONFIG.channels[0], publication))
+        cluster.settle()
+        self.assertEqual(self.bodies(bob, kinds.EVENT), [b"public"])
 
     def test_local_predicate_reaches_no_remote_node(self) -> None:
         cluster = self.cluster(2)
