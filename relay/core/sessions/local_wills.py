@@ -23,7 +23,6 @@ from relay.errors import RelayError
 from relay.interfaces.records import SessionChange, StoredSession
 from relay.util.log_throttle import LogThrottle
 from relay.wire import kinds
-from relay.wire.binary import decode_frame
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -180,8 +179,7 @@ class LocalWills:
             return None
 
         wills = []
-        for delay_s, due_at, frame in state.wills:
-            message = decode_frame(frame)
+        for delay_s, due_at, message in state.decode_wills():
             # The time of the crash is unknown, so a delay that had not begun starts now.
             remaining_s = min(due_at - now_s if due_at else delay_s, state.away_s)
             wills.append((max(remaining_s, self._shortest_wait_s(message, has_other_nodes)), message))

@@ -54,6 +54,7 @@ from relay.interfaces.records import _GENERATION_PART, _REDO_RECORD, SessionChan
 from relay.util.log_throttle import LogThrottle
 from relay.util.scheduler import Job
 from relay.wire import kinds
+from relay.wire.audience import Audience
 from relay.wire.binary import decode_frame, encode_frame
 from relay.wire.handshake import SubscribeOptions
 from relay.wire.message import Message
@@ -104,6 +105,8 @@ class PersistedState(msgspec.Struct, array_like=True):
         reasons: The result of ``dump_reasons``, or None in a record of version 0.4 or earlier.
         infos: The JSON of each subscription's ``info``. It is apart from the options, because MessagePack cannot
             represent every JSON value.
+        restricted_wills: Like ``wills``, each with its audience, which a frame cannot hold. They are apart so that
+            version 0.8, which does not read them, cannot publish them to everybody.
     """
 
     permit: Permit
@@ -115,6 +118,16 @@ class PersistedState(msgspec.Struct, array_like=True):
     grants: dict[str, IdentityRecord] = {}
     reasons: dict[str, GrantRecord] | None = None
     infos: dict[str, bytes] = {}
+    restricted_wills: tuple[tuple[float, float, bytes, Audience], ...] = ()
+
+    def decode_wills(self) -> Iterator[tuple[float, float, Message]]:
+        """Yield all wills as ``Wills.dump`` returned them."""
+        for delay_s, due_at, frame in self.wills:
+            yield delay_s, due_at, decode_frame(frame)
+        for delay_s, due_at, frame, audience in self.restricted_wills:
+            will = decode_frame(frame)
+            will.fields = {**(will.fields or {}), kinds.AUDIENCE: audience}
+            yield delay_s, due_at, will
 
     def options_of(self, name: str) -> SubscribeOptions:
         """Return the options of a subscription, including its ``info``."""
@@ -858,8 +871,8 @@ class SessionPersistence:
         for name in state.groups:
             self.groups.join(session, name)
         self._sessions.rights.restore_grants(session, state.reasons)
-        for delay_s, due_at, will in state.wills:
-            self.wills.restore(session, delay_s, due_at, decode_frame(will))
+        for delay_s, due_at, will in state.decode_wills():
+            self.wills.restore(session, delay_s, due_at, will)
 
         self._count += 1
         session.persistent = PersistentSession(self, session, record.dialect, record.number)

@@ -9,7 +9,7 @@ import msgspec
 
 from relay.core.sessions.persistence import CORE_PART, PersistedState, credential_of, decode_core_state
 from relay.interfaces.records import StoredSession
-from relay.wire.binary import decode_frame
+from relay.wire import kinds
 
 if TYPE_CHECKING:
     from relay.core.sessions.manager import SessionManager
@@ -25,11 +25,15 @@ def encode_wills(sessions: SessionManager, session: Session) -> bytes:
         return b""
 
     wills = []
+    restricted_wills = []
     for delay_s, due_at, will in sessions.wills.dump(session):
         frame = sessions.persistence.encode_for_storage(will)
-        if frame:
+        audience = will.get(kinds.AUDIENCE)
+        if frame and audience is None:
             wills.append((delay_s, due_at, frame))
-    if not wills:
+        elif frame:
+            restricted_wills.append((delay_s, due_at, frame, audience))
+    if not wills and not restricted_wills:
         return b""
 
     peer = session.peer
@@ -46,6 +50,7 @@ def encode_wills(sessions: SessionManager, session: Session) -> bytes:
         subscriptions={},
         wills=tuple(wills),
         credential=credential_of(identity),
+        restricted_wills=tuple(restricted_wills),
     )
     return msgspec.msgpack.encode(state)
 
@@ -53,7 +58,7 @@ def encode_wills(sessions: SessionManager, session: Session) -> bytes:
 def create_placeholder(sessions: SessionManager, record: StoredSession) -> Session:
     """Create a non-resumable session that publishes the wills in ``record`` when they are due."""
     state = decode_core_state(record.parts[CORE_PART])
-    wills = [(delay_s, due_at, decode_frame(frame)) for delay_s, due_at, frame in state.wills]
+    wills = list(state.decode_wills())
     session = sessions.restore(state.identity(record), record.device, None, 0, deque(), state.away_s)
     session.holds_only_wills = True
     now_s = session.hub.unix_time()
