@@ -53,7 +53,7 @@ class Reason(StrEnum):
     TOKEN = "token"
     HOOK = "hook"
     SERVER = "server"
-    """A plugin. The subscriptions that the configuration makes are looked up there instead."""
+    """A plugin or an operator. The subscriptions that the configuration makes are looked up there instead."""
     MEMBERSHIP = "membership"
     """A membership of the user. ``SessionRights`` checks it again when the client of a stored session returns."""
     PENDING = "pending"
@@ -69,6 +69,7 @@ class SubscriptionGrant:
         expires_at: When the subscription ends, in Unix seconds.
         token: The identity in the subscription token, if that is the reason.
         permissions: What the token allows while the subscription lasts. No other reason adds permissions.
+        ends_with_user: Whether the server admitted ``user``, instead of the session whatever its user.
     """
 
     reason: Reason
@@ -76,6 +77,7 @@ class SubscriptionGrant:
     expires_at: float | None = None
     token: Identity | None = None
     permissions: Permissions = NO_PERMISSIONS
+    ends_with_user: bool = False
 
     @classmethod
     def of(cls, token: Identity, name: str) -> SubscriptionGrant:
@@ -120,6 +122,9 @@ def check_subscription(session: Session, name: str, grant: SubscriptionGrant | N
             raise Denied("the subscription token is for the previous user")
         require(grant.permissions, *subscription_request(name))
         return
+
+    if grant is not None and grant.ends_with_user and grant.user != session.user:
+        raise Denied("the subscription was made for the previous user")
 
     is_by_server = grant is not None and grant.reason in (Reason.SERVER, Reason.MEMBERSHIP)
     if not is_by_server and not login_allows(identity, name):

@@ -35,6 +35,7 @@ from relay.admin.schema.channels import (
     Subscribe,
 )
 from relay.core.authorization import is_allowed, require
+from relay.core.channels.memberships import SessionSubscription
 from relay.core.sessions.internal_session import SEQ
 from relay.errors import Denied
 from relay.wire import kinds, names
@@ -215,9 +216,15 @@ class ChannelOperations:
         )
 
     async def _subscribe(self, request: Subscribe, caller: Caller) -> MembershipChanged:
-        """Subscribe all of a user's sessions. Repeating this with the same role changes nothing."""
+        """Subscribe a user's sessions. Repeating a membership with the same role changes nothing."""
         require(caller.name_permissions, "subscribe", "channel", request.channel)
         realm = caller.realm or "default"
+        if request.session or request.expires_in_s:
+            subscription = SessionSubscription(
+                realm, request.user, request.channel, request.role, request.session, request.expires_in_s
+            )
+            return MembershipChanged(changed=await self._memberships.subscribe_sessions(subscription))
+
         previous_role = self._memberships.channel_roles(realm, request.user).get(request.channel)
         await self._memberships.change(realm, request.user, request.channel, request.role)
         return MembershipChanged(changed=previous_role != request.role)

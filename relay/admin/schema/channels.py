@@ -24,7 +24,7 @@ from relay.admin.schema.base import (
     name,
     pattern,
 )
-from relay.config.types import WHOLE_MAX
+from relay.config.types import SECONDS_MAX, WHOLE_MAX
 
 Number = Annotated[int, Meta(ge=0, le=WHOLE_MAX)]
 
@@ -187,9 +187,17 @@ class Member(Request, frozen=True, kw_only=True):
 
 
 class Subscribe(Member, frozen=True, kw_only=True):
-    """Request to subscribe all current and future sessions of a user. The subscription lasts until the node stops."""
+    """Request to subscribe all current and future sessions of a user. The subscription lasts until the node stops.
+
+    With `session` or `expires_in_s`, it covers no future sessions, and `channel.remove` ends it.
+    """
 
     role: Annotated[str, field(3, "the role shown in presence")] = ""
+    session: Annotated[str, field(4, "only the user's session with this id")] = ""
+    expires_in_s: Annotated[
+        float,
+        field(5, "only the user's current sessions, and for this many seconds; 0: no limit", ge=0, le=SECONDS_MAX),
+    ] = 0.0
 
 
 class Remove(Member, frozen=True, kw_only=True):
@@ -255,7 +263,7 @@ PURGE: Final = Operation(
 )
 SUBSCRIBE: Final = Operation(
     name="channel.subscribe",
-    about="Subscribe all sessions of a user to a channel.",
+    about="Subscribe a user's sessions to a channel.",
     request=Subscribe,
     reply=MembershipChanged,
     permission="operate",
@@ -263,7 +271,7 @@ SUBSCRIBE: Final = Operation(
 )
 UNSUBSCRIBE: Final = Operation(
     name="channel.unsubscribe",
-    about="End a subscription that `channel.subscribe` created.",
+    about="End a subscription that `channel.subscribe` created for all current and future sessions.",
     request=Member,
     reply=MembershipChanged,
     permission="operate",

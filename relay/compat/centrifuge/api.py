@@ -29,8 +29,10 @@ from relay.admin.schema.base import PAGE_MAX, Codec, Failed
 from relay.compat.centrifuge.protocol import codes
 from relay.compat.centrifuge.protocol.channels import channel_of, name_of
 from relay.compat.centrifuge.protocol.client_info import client_info_of, publisher_info
+from relay.compat.centrifuge.protocol.http_streaming import parse_session_address
 from relay.compat.centrifuge.protocol.namespaces import find_namespace
 from relay.config._centrifuge_namespace import CentrifugeNamespace
+from relay.config.types import SECONDS_MAX
 from relay.core.channels.history_requests import STALE
 from relay.dialects.payloads import is_json, text_or_raw
 from relay.http.message import JSON, NO_STORE, HttpError, Request, Response, RouteLimits
@@ -74,7 +76,8 @@ Json = dict[str, Any]
 class ApiParams(msgspec.Struct, frozen=True, kw_only=True):
     """The parameters of all API methods.
 
-    Unsupported parameters are ignored, because Centrifugo's client libraries send some of them by default.
+    Unsupported parameters are ignored, because Centrifugo's client libraries send some of them by default. One that
+    narrows a request must be refused instead, in ``_decode_params``.
     """
 
     channel: str = ""
@@ -86,11 +89,13 @@ class ApiParams(msgspec.Struct, frozen=True, kw_only=True):
     expire_at: int = 0
     expired: bool = False
     idempotency_key: str = ""
+    label_filter: Json = {}
     limit: int = 0
     method: str = ""
     params: Raw | UnsetType = UNSET
     pattern: str = ""
     reverse: bool = False
+    session: str = ""
     since: StreamPosition | None = None
     skip_history: bool = False
     tags: dict[str, str] = {}
@@ -126,12 +131,8 @@ _decode_object: Final = msgspec.json.Decoder(dict[str, Raw] | tuple[()] | None).
 _Commands = Annotated[list[Raw], msgspec.Meta(max_length=messages.MANY_MAX)]
 _decode_plain_publication: Final = msgspec.json.Decoder(_PlainPublication).decode
 _PAYLOADS: Final = ("data", "params", "commands")
-_ALIASES: Final = {"clientwhitelist": "whitelist", "session": "client"}
-"""Maps alternative parameter names to the usual ones.
-
-The gocent library calls the whitelist ``clientwhitelist``. Centrifugo can select a connection by ``session`` as well as
-by ``client``.
-"""
+_ALIASES: Final = {"clientwhitelist": "whitelist"}
+"""Maps the parameter names of the gocent library to the usual ones."""
 GetNamespaces = Callable[[], tuple[CentrifugeNamespace, ...]]
 Method = Callable[["CentrifugoMethods", ApiParams, Caller], Awaitable[Json]]
 
@@ -313,8 +314,16 @@ class CentrifugoMethods:
     # --- users ------------------------------------------------------------------------------------------------------
 
     async def _subscribe(self, params: ApiParams, caller: Caller) -> Json:
-        request = channels.Subscribe(channel=_require_channel(params.channel), user=_require_user(params))
-        await self._dispatcher.execute(channels.SUBSCRIBE, request, caller)
+        """Subscribe a user's sessions. If ``expire_at`` has passed, the subscription is over before it begins."""
+        expires_in_s = min(params.expire_at - self._wall(), SECONDS_MAX) if params.expire_at else 0.0
+        request = channels.Subscribe(
+            channel=_require_channel(params.channel),
+            user=_require_user(params),
+            session=params.client,
+            expires_in_s=expires_in_s,
+        )
+        if not params.expire_at or expires_in_s > 0:
+            await self._dispatcher.execute(channels.SUBSCRIBE, request, caller)
         return {}
 
     async def _unsubscribe(self, params: ApiParams, caller: Caller) -> Json:
@@ -537,7 +546,24 @@ def _decode_params(data: bytes) -> ApiParams:
 
     if "commands" in payloads:
         payloads["commands"] = msgspec.json.decode(payloads["commands"], type=tuple[dict[str, Raw], ...] | None) or ()
-    return msgspec.structs.replace(msgspec.convert(options, ApiParams, strict=False), **payloads)
+    params = msgspec.convert(options, ApiParams, strict=False)
+    if params.label_filter:
+        raise msgspec.ValidationError("label_filter is not supported; select a connection with client")
+    return msgspec.structs.replace(params, client=_selected_client(params), **payloads)
+
+
+def _selected_client(params: ApiParams) -> str:
+    """Return the ID of the only session that a request is for, or "" if it is for all of the user's sessions.
+
+    ``session`` is either an ID, or the session address that a client of HTTP streaming was given.
+    """
+    if not params.session:
+        return params.client
+    _, target = parse_session_address(params.session)
+    session_id = target.name or params.session
+    if params.client not in ("", session_id):
+        raise msgspec.ValidationError("client and session name different connections")
+    return session_id
 
 
 def _normalize(value: Any) -> Any:

@@ -3,6 +3,8 @@
 Handlers and the admin API create them. They are held in memory and limited by ``limits.memberships_max``. Workers,
 cluster nodes and nodes with the Redis store replicate them through the shared tables. Other nodes only send each change
 to the peers that are running at the time.
+
+A subscription that is limited to one session, or in time, is not a membership. It is kept only with the sessions.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from relay import errors
-from relay.core.channel_access import Reason, grant_of
+from relay.core.channel_access import Reason, SubscriptionGrant, grant_of
 from relay.wire.handshake import SubscribeOptions
 from relay.wire.names import check_pattern
 
@@ -26,6 +28,23 @@ MEMBERS: Final = "members"
 """The name of the shared table."""
 APPLY_CHANGE: Final = "memberships.apply"
 SYNCHRONIZE: Final = "memberships.synchronize"
+SUBSCRIBE_SESSIONS: Final = "memberships.subscribe_sessions"
+
+
+class SessionSubscription(msgspec.Struct, frozen=True, array_like=True):
+    """A request to subscribe a user's current sessions.
+
+    Attributes:
+        session: The ID of the only session to subscribe, or "" for all.
+        expires_in_s: How long the subscription lasts, or 0 if it lasts as long as the session has this user.
+    """
+
+    realm: str
+    user: str
+    channel: str
+    role: str
+    session: str
+    expires_in_s: float
 
 
 class Memberships:
@@ -59,6 +78,7 @@ class Memberships:
         """Handle the changes that other processes make."""
         requests.register(APPLY_CHANGE, tuple[str, str, str, str | None], lambda change: self._apply(*change))
         requests.register(SYNCHRONIZE, tuple[str, str, str], self._synchronize)
+        requests.register(SUBSCRIBE_SESSIONS, SessionSubscription, self._subscribe_local_sessions)
 
     async def change(self, realm: str, user: str, channel: str, role: str | None) -> None:
         """Subscribe a user, or unsubscribe them if ``role`` is None, and wait for the other processes to follow.
@@ -93,6 +113,25 @@ class Memberships:
         elif requests is not None:
             requests.call_each(requests.peers(), APPLY_CHANGE, (realm, user, channel, role), None)
 
+    async def subscribe_sessions(self, request: SessionSubscription) -> bool:
+        """Subscribe a user's current sessions in all processes, and return whether any subscription has changed.
+
+        Raises:
+            RelayError: If the request is invalid, or a process that may have such a session has not carried it out.
+        """
+        check_pattern(request.channel)
+        has_changed = self._subscribe_local_sessions(request)
+        requests = self._hub.peer_requests
+        if requests is None or (request.session and has_changed):
+            return has_changed
+
+        results = await requests.call_each(requests.peers(), SUBSCRIBE_SESSIONS, request, bool)
+        has_changed |= True in results
+        error = next((result for result in results if isinstance(result, errors.RelayError)), None)
+        if error is not None and not (request.session and has_changed):
+            raise errors.Unavailable(f"another node has not subscribed its sessions: {error}", outcome="unknown")
+        return has_changed
+
     async def _synchronize(self, membership: tuple[str, str, str]) -> None:
         if self._hub.shared_tables is not None:
             await self._hub.shared_tables.synchronize()
@@ -126,10 +165,27 @@ class Memberships:
         self._by_user[realm, user] = {**channels, channel: role}
 
         for session in self._sessions(realm, user):
-            self._channels.join(session, channel, SubscribeOptions(role=role))
+            self._subscribe(session, channel, role)
             self._channels.grants.set_by_membership(session, channel)
-            if session.peer is not None and session.peer.machine is not None:
-                session.peer.machine.joined(channel)
+
+    def _subscribe_local_sessions(self, request: SessionSubscription) -> bool:
+        channel = request.channel
+        expires_at = self._hub.unix_time() + request.expires_in_s if request.expires_in_s else None
+        grant = SubscriptionGrant(Reason.SERVER, request.user, expires_at, ends_with_user=True)
+        sessions = [
+            session
+            for session in self._sessions(request.realm, request.user)
+            if request.session in ("", session.id) and not _has_other_subscription(session, channel)
+        ]
+        for session in sessions:
+            self._subscribe(session, channel, request.role)
+            self._channels.grants.set(session, channel, grant)
+        return bool(sessions)
+
+    def _subscribe(self, session: Session, channel: str, role: str) -> None:
+        self._channels.join(session, channel, SubscribeOptions(role=role))
+        if session.peer is not None and session.peer.machine is not None:
+            session.peer.machine.joined(channel)
 
     def leave(self, realm: str, user: str, channel: str) -> bool:
         """Unsubscribe a user. Return False if the user was not subscribed."""
@@ -158,6 +214,12 @@ class Memberships:
 def _is_by_membership(session: Session, channel: str) -> bool:
     grant = grant_of(session, channel)
     return grant is not None and grant.reason is Reason.MEMBERSHIP
+
+
+def _has_other_subscription(session: Session, channel: str) -> bool:
+    """Return whether the session is subscribed for another reason than a ``SessionSubscription``."""
+    grant = grant_of(session, channel)
+    return channel in session.subscriptions and not (grant is not None and grant.ends_with_user)
 
 
 def _encode_row(realm: str, user: str, channel: str, role: str | None) -> tuple[str, bytes | None]:

@@ -95,6 +95,7 @@ class SubscriptionGrants:
 
     def set_by_server(self, session: Session, name: str) -> None:
         """Record that a plugin made a subscription, unless the login or a token admits it anyway."""
+        self._lift_limits(session, name)
         grant = grant_of(session, name)
         has_token = grant is not None and grant.token is not None
         if not has_token and not is_admitted(session, name, None):
@@ -102,12 +103,19 @@ class SubscriptionGrants:
 
     def set_by_membership(self, session: Session, name: str) -> None:
         """Record that a membership made a subscription, unless a token admits it."""
+        self._lift_limits(session, name)
         grant = grant_of(session, name)
         if grant is not None and grant.token is not None:
             return
         # A stored session can miss the membership's removal, so it needs the record even if its login suffices.
         if isinstance(session.protocol_state, PersistentSessionState) or not is_admitted(session, name, None):
             self.set(session, name, SubscriptionGrant(Reason.MEMBERSHIP, session.user))
+
+    def _lift_limits(self, session: Session, name: str) -> None:
+        """Keep an operator's limited subscription from ending the unlimited one that replaces it."""
+        grant = grant_of(session, name)
+        if grant is not None and grant.ends_with_user:
+            self.forget(session, name)
 
     def forget(self, session: Session, name: str) -> None:
         """Remove a subscription's grant, if it has one."""

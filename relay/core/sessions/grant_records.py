@@ -25,12 +25,13 @@ class GrantRecord(msgspec.Struct, frozen=True, array_like=True):
     reason: Reason
     user: str
     expires_at: float | None
+    ends_with_user: bool = False
 
 
 def dump_reasons(session: Session) -> dict[str, GrantRecord]:
     """Serialize the grants that have no token, by subscription."""
     return {
-        name: GrantRecord(grant.reason, grant.user, grant.expires_at)
+        name: GrantRecord(grant.reason, grant.user, grant.expires_at, grant.ends_with_user)
         for name, grant in (session.grants or {}).items()
         if grant.token is None
     }
@@ -65,7 +66,7 @@ def restore_grant(
     """
     if reasons is not None and name in reasons:
         record = reasons[name]
-        return SubscriptionGrant(record.reason, record.user, record.expires_at)
+        return SubscriptionGrant(record.reason, record.user, record.expires_at, ends_with_user=record.ends_with_user)
 
     pending = SubscriptionGrant(Reason.PENDING, session.user)
     if token_grant is not None:
