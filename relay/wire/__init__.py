@@ -17,6 +17,7 @@ pinned_errors               the errors that released nodes and clients recognize
 _handler_errors             prepares a handler's error for its caller
 _masked_repr                keeps credentials out of the ``repr`` of structs
 _http_hooks                 the requests and responses of HTTP hooks
+_server_filters             recognizes Centrifugo's filters for a subscriber, which relay refuses
 contracts                   interfaces of protocol adapters (dialects), encoders and filters
 upgrade, websocket          the WebSocket handshake and framing
 server_urls, http_connect   URLs with credentials, and the handshake with a forward proxy

@@ -130,7 +130,10 @@ class TokenIndex:
 
         The session expires at ``deadline``, even if this method was called late.
         """
-        session.send(write(kinds.REFRESH, {"expires_in_ms": int(remaining_s * 1000)}))
+        request = write(kinds.REFRESH, {"expires_in_ms": int(remaining_s * 1000)})
+        if session.identity.needs_new_credential:
+            request.fields = {kinds.BEYOND: True}
+        session.send(request)
         wheel = self._hub.wheel
         session.expiry_timer = wheel.call_later(
             max(0.0, deadline - wheel.clock.seconds()), lambda: self._close_expired(session)

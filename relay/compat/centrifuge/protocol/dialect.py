@@ -202,6 +202,8 @@ class CentrifugeProtocol(DialectProtocol):
             self._ping(self.setting.wall())
         elif kind == kinds.GOODBYE:
             self._handle_goodbye()
+        elif kind == kinds.REFRESH:
+            self._announce_deadline(message)
         elif shared.data:
             if kind == kinds.UNSUBSCRIBE and not self._requests.remove_subscription(message.name):
                 return
@@ -213,7 +215,7 @@ class CentrifugeProtocol(DialectProtocol):
     def _handle_welcome(self, welcome: Welcome) -> None:
         self._welcome = welcome
         self._user = welcome.user
-        self._session = welcome.session
+        self._session = self._requests.session = welcome.session
         self._requests.user = welcome.user
         if self.identity is not None and self.identity.info is not None:
             self._requests.claims = msgspec.structs.replace(self._requests.claims, info=self.identity.info)
@@ -264,6 +266,12 @@ class CentrifugeProtocol(DialectProtocol):
 
         expires_in_ms = msgspec.json.decode(message.body)["expires_in_ms"]
         return self._client_fields() | replies.expiry_fields(None if expires_in_ms is None else expires_in_ms / 1000)
+
+    def _announce_deadline(self, request: Message) -> None:
+        """Tell the client of a deadline that the node has set. It already knows when its own token expires."""
+        remaining_s = msgspec.json.decode(request.body)["expires_in_ms"] / 1000
+        if request.get(kinds.BEYOND) and remaining_s > 0:
+            self._write_reply({"push": {"refresh": replies.expiry_fields(remaining_s)}})
 
     def _handle_subscribe_response(self, pending: PendingCommand, message: Message) -> None:
         """Handle the core's response to a subscribe request."""

@@ -158,6 +158,7 @@ _SENT: Final[dict[str, Table]] = {
         8: ("message", "message"),
         9: ("subscribe", "subscribe_push"),
         11: ("disconnect", "disconnected"),
+        12: ("refresh", "refresh_push"),
     },
     "pub": {
         4: ("data", BYTES),
@@ -172,6 +173,7 @@ _SENT: Final[dict[str, Table]] = {
     "unsubscribed": {2: ("code", NUMBER), 3: ("reason", TEXT)},
     "message": {1: ("data", BYTES)},
     "disconnected": {1: ("code", NUMBER), 2: ("reason", TEXT)},
+    "refresh_push": {1: ("expires", FLAG), 2: ("ttl", NUMBER)},
     "subscribe_push": {
         1: ("recoverable", FLAG),
         4: ("epoch", TEXT),

@@ -13,6 +13,7 @@ from relay.compat.centrifuge.protocol import codes
 from relay.compat.centrifuge.protocol.channels import channel_of, name_of
 from relay.compat.centrifuge.protocol.client_info import Json, combine_info
 from relay.wire._http_hooks import DisconnectRequested, HookFormat, HookRequest, HookResponse
+from relay.wire._server_filters import FILTER_UNSUPPORTED, filters_a_subscription
 
 TRANSPORT_NAMES: Final = {"ws": "websocket", "wss": "websocket", "http": "http_stream", "https": "http_stream"}
 
@@ -42,6 +43,7 @@ class _Result(msgspec.Struct):
     channels: tuple[str, ...] | None = None
     subs: dict[str, Any] | None = None
     skip_history: bool | None = None
+    server_tags_filter: Any = None
 
 
 class _Response(msgspec.Struct):
@@ -97,6 +99,8 @@ class ProxyFormat(HookFormat):
             return HookResponse()
         if result.expired or (result.expire_at and result.expire_at <= unix_time):
             raise errors.Expired("the access that the application granted has expired")
+        if result.server_tags_filter or filters_a_subscription(result.subs):
+            raise ValueError(FILTER_UNSUPPORTED)
 
         channels = [*(result.channels or ()), *(result.subs or ())]
         return HookResponse(

@@ -44,6 +44,8 @@ CHANNEL_COMMANDS: Final[dict[type, str]] = {
     commands.PresenceStats: "presence",
 }
 NO_MESSAGES: Final[tuple[Message, ...]] = ()
+FOR_OTHER_CLIENT: Final = "the subscription token is for another connection (the claim client)"
+"""This is reported as an expiry, so that an SDK replaces the token that it kept from its previous connection."""
 
 
 class CommandHandler:
@@ -71,6 +73,8 @@ class CommandHandler:
         self.claims: Claims = NO_CLAIMS
         self.user: object = ""
         """The user name. It is read from the unverified token at first, and later confirmed by the core."""
+        self.session = ""
+        """The session's ID, once the core has welcomed the client."""
 
     def may_use_channel(self, channel: str) -> bool:
         """Return whether this client may use ``channel``.
@@ -183,6 +187,8 @@ class CommandHandler:
             is_for_other_user = claims.sub and self.user and str(claims.sub) not in (self.user, str(self.claims.sub))
             if is_for_other_user and self._setting.listener.centrifuge.namespaces:
                 raise CentrifugeProtocolError(INVALID_TOKEN, "the subscription token is for another user")
+            if self._is_for_other_client(claims):
+                return self.refuse(id_, codes.TOKEN_EXPIRED, FOR_OTHER_CLIENT)
 
         try:
             return (self.add_subscription(id_, request, None, claims),)
@@ -197,10 +203,16 @@ class CommandHandler:
 
         claims = read_unverified_claims(request.token)
         _check_channel(request.channel, claims)
+        if self._is_for_other_client(claims):
+            return self.refuse(id_, codes.TOKEN_EXPIRED, FOR_OTHER_CLIENT)
+
         # The token is not verified yet, so its info must not reach the subscription that publications take theirs from.
         renewed = Subscription(subscription.join_leave, info=combine_info(self.claims.info, claims.info))
         seq = self._add_pending(id_, request, name, self._ttl_s(claims))
         return (self._subscribe_request(seq, name, renewed, request.token),)
+
+    def _is_for_other_client(self, claims: Claims) -> bool:
+        return bool(claims.client) and claims.client != self.session
 
     def _ttl_s(self, claims: Claims) -> float | None:
         """Return the token's remaining lifetime in seconds, or None if it is unlimited."""

@@ -38,6 +38,7 @@ class Claims(msgspec.Struct, frozen=True):
         channels: Channels to subscribe the client to, in addition to the keys of ``subs``.
         info: Connection or channel info shown to other clients. It may be given in base64 as ``b64info`` instead.
         channel: The channel of a subscription token.
+        client: The only connection that may use a subscription token.
         sub: The user.
         expire_at: Overrides ``exp`` as the expiry of the connection or subscription. 0 means never.
     """
@@ -47,6 +48,7 @@ class Claims(msgspec.Struct, frozen=True):
     info: Any = None
     b64info: str = ""
     channel: str = ""
+    client: Any = ""
     sub: Any = ""
     exp: float | None = None
     expire_at: float | None = None

@@ -45,6 +45,7 @@ REPLIES: tuple[Json, ...] = (
     {"id": 3, "history": {"publications": [{"offset": 1, "tags": {"k": "v"}}, {"offset": 2}], "epoch": "e"}},
     {"id": 4, "presence": {"presence": {"c": {"user": "u", "client": "c"}}}},
     {"push": {"channel": "a", "unsubscribe": {"code": 2501, "reason": "expired"}}},
+    {"push": {"refresh": {"expires": True, "ttl": 30}}},
 )
 
 
