@@ -34,7 +34,7 @@ from relay.dialects.wamp import payload
 from relay.errors import BadBody, ConfigError, RelayError
 from relay.wire import kinds
 from relay.wire._handler_errors import keep_outcome
-from relay.wire.bodies import decode_body, encode_body, encode_json, encode_msgpack
+from relay.wire.bodies import decode_body, encode_body, encode_json, encode_msgpack_reply
 from relay.wire.map_keys import UNCHECKED_BYTES_MAX, check_body_keys
 from relay.wire.message import Message
 from relay.wire.typed import protobuf_bodies
@@ -345,7 +345,7 @@ def encode(value: Any, codec: int) -> tuple[bytes, int]:
     if codec == kinds.JSON:
         return encode_json(value), kinds.JSON
     if codec == kinds.MSGPACK:
-        return encode_msgpack(value), kinds.MSGPACK
+        return encode_msgpack_reply(value), kinds.MSGPACK
     if isinstance(value, str):
         return value.encode(), kinds.TEXT
     # Looking for a Protobuf message only after a failure saves other results 0.1 us.

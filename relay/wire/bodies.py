@@ -27,10 +27,12 @@ error would then affect the recipient instead of the sender.
 _ERRORS = (msgspec.MsgspecError, UnicodeError, TypeError, ValueError, OverflowError, RecursionError)
 
 
-def encode_custom(value: object, keeps_bytes: bool = False) -> Any:
+def encode_custom(value: object, keeps_bytes: bool = False, is_reply: bool = False) -> Any:
     """Convert a pydantic or Protobuf object to JSON types. This is an ``enc_hook`` for msgspec."""
     validator = pydantic_bodies.find_validator(type(value))
-    return protobuf_bodies.to_builtins(value) if validator is None else validator.serialize(value, keeps_bytes)
+    if validator is None:
+        return protobuf_bodies.to_builtins(value)
+    return validator.serialize(value, keeps_bytes, is_reply=is_reply)
 
 
 def decode_custom(cls: type, value: object) -> object:
@@ -43,6 +45,9 @@ def decode_custom(cls: type, value: object) -> object:
 
 encode_json: Final = msgspec.json.Encoder(enc_hook=encode_custom).encode
 encode_msgpack: Final = msgspec.msgpack.Encoder(enc_hook=partial(encode_custom, keeps_bytes=True)).encode
+encode_msgpack_reply: Final = msgspec.msgpack.Encoder(
+    enc_hook=partial(encode_custom, keeps_bytes=True, is_reply=True)
+).encode
 
 
 def convert_value(value: Any, type: Any, str_keys: bool = False) -> Any:

@@ -17,7 +17,7 @@ from __future__ import annotations
 import logging
 import sys
 from decimal import Decimal
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -29,6 +29,7 @@ from relay.wire.typed.pydantic_versions import is_usable, warn_if_untested
 from relay.wire.typed.type_hints import is_custom_class, parts_of
 
 if TYPE_CHECKING:
+    from relay.wire.typed.pydantic_bytes import BytesSerializer
     from relay.wire.typed.pydantic_large_bodies import LargeBodyValidator
 
 log = logging.getLogger("relay.values")
@@ -197,22 +198,32 @@ class Validator:
                 self._large_validators[is_json] = None
         return self._large_validators[is_json]
 
-    def serialize(self, value: Any, keeps_bytes: bool = False, strict: bool = False) -> Any:
+    def serialize(self, value: Any, keeps_bytes: bool = False, strict: bool = False, is_reply: bool = True) -> Any:
         """Return ``value`` as JSON types. Raises ``ValueError`` if that is not possible.
 
         Args:
             keeps_bytes: Whether the codec can represent bytes. JSON gets them as the model's configuration says.
             strict: Whether a part of the wrong type is an error. Otherwise pydantic warns, and writes all of it.
+            is_reply: Whether somebody else may have chosen the codec, which must then not decide what is masked.
+                Otherwise a value with bytes skips the serializers that are only for JSON, as stored values rely on.
         """
         warnings: Any = "error" if strict else "warn"
         try:
             if keeps_bytes:
                 native = self.adapter.serializer.to_python(value, by_alias=True, warnings=warnings)
                 if _contains_bytes(native):
+                    if is_reply and self._bytes_serializer.is_needed:
+                        return self._bytes_serializer.serialize(value, native, warnings)
                     return _to_json_types_and_bytes(native)
             return self.adapter.serializer.to_python(value, mode="json", by_alias=True, warnings=warnings)
         except ValueError as error:
             raise ValueError(str(error)) from None
+
+    @cached_property
+    def _bytes_serializer(self) -> BytesSerializer:
+        from relay.wire.typed.pydantic_bytes import BytesSerializer
+
+        return BytesSerializer(dict(self.adapter.core_schema), self.adapter.serializer)
 
     @property
     def reads_base64(self) -> bool:

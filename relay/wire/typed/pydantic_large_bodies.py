@@ -22,7 +22,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from pydantic_core import PydanticCustomError, SchemaValidator, ValidationError, core_schema
 
@@ -35,6 +35,7 @@ from relay.wire.typed.pydantic_refusals import (
 )
 
 Schema = dict[str, Any]
+T = TypeVar("T")
 
 REFUSED: Final = object()
 ERRORS_MAX: Final = 200
@@ -135,7 +136,7 @@ class _SchemaCopy:
     def compile(self, schema: Any) -> SchemaValidator:
         """Return a validator for the changed copy of ``schema``."""
         copied = self._adapt_root(self._copy(schema, _Place({})))
-        return _compile_afresh(copied, self._classes)
+        return compile_afresh(partial(SchemaValidator, copied), self._classes)
 
     def _adapt_root(self, schema: Schema) -> Any:
         return schema
@@ -335,10 +336,10 @@ def _limit_errors(value: Any, validate: Callable[[Any], Any]) -> Any:
         raise
 
 
-def _compile_afresh(schema: Any, classes: Iterable[Any]) -> SchemaValidator:
-    """Compile all of ``schema``. By default, pydantic-core reuses the validators that ``classes`` already have."""
+def compile_afresh(compile_schema: Callable[..., T], classes: Iterable[Any]) -> T:
+    """Compile all of a schema to a validator or serializer. By default, those that ``classes`` have are reused."""
     with suppress(TypeError):  # Earlier versions lack this parameter, which is private.
-        return SchemaValidator(schema, _use_prebuilt=False)
+        return compile_schema(_use_prebuilt=False)
 
     # They reuse only the validator of a complete class. ``model_rebuild`` clears this flag too, and other threads can
     # use the class meanwhile.
@@ -346,7 +347,7 @@ def _compile_afresh(schema: Any, classes: Iterable[Any]) -> SchemaValidator:
     try:
         for cls in complete:
             cls.__pydantic_complete__ = False
-        return SchemaValidator(schema)
+        return compile_schema()
     finally:
         for cls in complete:
             cls.__pydantic_complete__ = True

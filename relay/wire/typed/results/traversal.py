@@ -180,10 +180,18 @@ class Traversal:
     def _serialize(self, shape: Shape, validator: Validator, value: Any) -> Any:
         """Have pydantic write a part that it describes."""
         # Validating an instance would run its model validators again, which may change a room's state.
-        if not _consists_of_instances(shape, value):
+        is_converted = not _consists_of_instances(shape, value)
+        if is_converted:
             value = validator.adapter.validate_python(value, from_attributes=True, by_name=True)
         # Outside models, relay reads bytes as msgspec writes them.
-        output = validator.serialize(value, self._keeps_bytes or not validator.has_models, strict=True)
+        keeps_bytes = self._keeps_bytes or not validator.has_models
+        try:
+            output = validator.serialize(value, keeps_bytes, strict=True)
+        except ValueError:
+            if keeps_bytes or not is_converted:
+                raise
+            # JSON mode refuses bytes that are not UTF-8. The row would then be sent without its serializers.
+            output = validator.serialize(value, keeps_bytes=True, strict=True)
         return self.filter_serialized(shape, output) if shape.has_duck_typing else output
 
     def _compare_leaf(self, shape: LeafShape, value: Any) -> None:
