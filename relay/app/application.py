@@ -36,6 +36,7 @@ from relay.wire import kinds
 from relay.wire._call_fields import FROM_WAMP
 from relay.wire._handler_errors import for_caller, has_invalid_data, keep_outcome
 from relay.wire.message import Message
+from relay.wire.typed.unenforced import refuse_gaps
 
 if TYPE_CHECKING:
     from relay.core.metrics import Metrics
@@ -111,6 +112,8 @@ class Application:
                         self.plugin_by_handler[id(instance)] = _name_of(plugin)
                         if spec.pull and not spec.unknown:
                             self.plugin_by_procedure |= dict.fromkeys(spec.names, _name_of(plugin))
+        if self._config.strict_annotations:
+            refuse_gaps(sorted({gap for method in self._plugin_methods() for gap in method.annotation_gaps()}))
 
     def add(self, instance: object, prefix: str = "", own: bool = False) -> None:
         """Register the public methods of ``instance`` as routes.

@@ -19,6 +19,7 @@ from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.typed.pydantic_bodies import is_model_class
 from relay.wire.typed.results.annotations import result_type_of
+from relay.wire.typed.unenforced import parameter_gaps, result_gaps
 
 if TYPE_CHECKING:
     from relay.app.application import Application
@@ -79,6 +80,12 @@ class Method:
         for parameter in self.arguments.parameters:
             yield from (f"{self.where}: {warning}" for warning in parameter_warnings(parameter))
         yield from (f"{self.where}: {warning}" for warning in result_warnings(self.result_type))
+        yield from self.annotation_gaps()
+
+    def annotation_gaps(self) -> list[str]:
+        """Return those of the warnings that concern a check or a filter which is silently skipped."""
+        gaps = [gap for parameter in self.arguments.parameters for gap in parameter_gaps(parameter)]
+        return [f"{self.where}: {gap}" for gap in gaps + result_gaps(self.result_type)]
 
 
 @implementer(IDirectProvider)

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from relay.wire.bodies import decode_custom
 from relay.wire.typed import protobuf_bodies
-from relay.wire.typed.pydantic_bodies import belongs_to_pydantic, find_validator
+from relay.wire.typed.pydantic_bodies import find_validator
 from relay.wire.typed.type_hints import is_custom_class, parts_of
 
 _DECODED_TYPES: Final = (dict, list, str, bytes, int, float, bool, NoneType)
@@ -45,14 +45,8 @@ def parameter_warnings(parameter: inspect.Parameter) -> Iterator[str]:
     """Yield what is wrong with the type of a parameter."""
     if find_validator(parameter.annotation) is not None:
         return
-    parts = parts_of(parameter.annotation)
-    for cls in filter(is_unsupported, parts):
+    for cls in filter(is_unsupported, parts_of(parameter.annotation)):
         yield f"relay cannot decode the {cls.__name__} in its parameter {parameter.name}, so calls will fail; {_REMEDY}"
-    if any(belongs_to_pydantic(part) and not is_custom_class(part) for part in parts):
-        yield (
-            f"msgspec decodes its parameter {parameter.name}, and ignores the pydantic constraints and dataclasses in "
-            "it; use msgspec.Meta there, or only pydantic models"
-        )
 
 
 def result_warnings(result_type: Any) -> Iterator[str]:

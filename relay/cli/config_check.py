@@ -35,9 +35,10 @@ from relay.node.checks.preflight import check_ports, unwritable_directories
 from relay.node.checks.rooms import check_checkpoints
 from relay.node.checks.singletons import singleton_problems
 from relay.node.checks.warnings import notes
-from relay.node.offline_handlers import parameter_types
+from relay.node.offline_handlers import methods_of
 from relay.node.plugins import add_config_directory_to_path, import_attribute, load_plugins
 from relay.node.process.directories import visit_working_directory
+from relay.wire.typed.unenforced import refuse_gaps
 
 
 def examine(
@@ -83,8 +84,11 @@ def examine(
     warnings += [message for message, _ in notes(config)]
     warnings += omitted_permission_warnings(config, settings_left_to_version(file, environ))
     warnings += declaration_warnings(plugins, sys.modules.keys() - earlier_modules)
-    if checks_models and "pydantic" in sys.modules:
-        warnings += _model_warnings(config, plugins)
+    if checks_models:
+        try:
+            warnings += _annotation_warnings(config, plugins)
+        except ConfigError as error:
+            return [f"{file}: {message}" for message in str(error).splitlines()], []
     warnings += [*directory_warnings, *check_ports(config)]
     if not connect:
         return [], warnings
@@ -124,20 +128,31 @@ def _without_side_effects(errors: list[str], bad_paths: list[Path]) -> list[str]
     return [error for error in errors if not any(is_caused_by_placeholder(error, path) for path in bad_paths)]
 
 
-def _model_warnings(config: Config, plugins: list[Any]) -> list[str]:
-    """Return the warnings about costly pydantic models that the node would log at its start."""
+def _annotation_warnings(config: Config, plugins: list[Any]) -> list[str]:
+    """Return the warnings about annotations that the node would log. Raises ``ConfigError`` if it would not start."""
+    is_strict = config.handlers.strict_annotations
+    may_call_routes = is_strict or "pydantic" in sys.modules  # It may have side effects, so it needs a reason.
     warnings = []
+    gaps: set[str] = set()
     types: list[tuple[str, Any]] = []
     with visit_working_directory(config), redirect_stdout(sys.stderr):
-        for plugin in plugins:
+        for plugin in plugins if may_call_routes else ():
             try:
-                types += parameter_types(plugin, config)
+                for method in methods_of(plugin, config):
+                    types += ((method.where, each.annotation) for each in method.arguments.parameters)
+                    gaps.update(method.annotation_gaps())
             except ConfigError as error:  # Its ``routes`` may need something that only the node has.
                 warnings.append(f"the models of the plugin {plugin.name} were not checked: {error}")
         for reference in config.rooms.classes:
             with suppress(ConfigError):  # A missing module already has its note.
-                types += RoomTypes([import_attribute(reference, "rooms.classes")]).parameter_types()
-    return warnings + costly_model_warnings(config.handlers, types)
+                room_class = import_attribute(reference, "rooms.classes")
+                room_types = RoomTypes([room_class], validates_requests=config.rooms.validate_requests)
+                types += room_types.parameter_types()
+                gaps.update(room_types.annotation_gaps())
+                warnings += room_types.request_warnings()
+    if is_strict:
+        refuse_gaps(sorted(gaps))
+    return warnings + sorted(gaps) + costly_model_warnings(config.handlers, types)
 
 
 def _import_application(config: Config, file: str) -> tuple[list[Any], list[str], list[str], list[str]]:
@@ -192,7 +207,7 @@ def _import_rooms(config: Config) -> tuple[list[str], list[str]]:
 
         try:
             RoomTypes([*valid_classes, room_class])  # It may have the pattern of an earlier one.
-            check_checkpoints(config, RoomTypes([room_class]))
+            check_checkpoints(config, RoomTypes([room_class], validates_requests=config.rooms.validate_requests))
         except ConfigError as error:
             errors.append(str(error))
         else:

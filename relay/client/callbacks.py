@@ -18,6 +18,7 @@ from relay.util.error_text import format_message
 from relay.wire._handler_errors import for_caller, has_invalid_data
 from relay.wire.typed.results.converter import ResultConverter, ResultPolicy
 from relay.wire.typed.results.traversal import Mode
+from relay.wire.typed.unenforced import refuse_gaps
 
 RAISED: Final = (Exception, CancelledError)
 """The exceptions that are caught when calling synchronous application code.
@@ -90,10 +91,13 @@ class Callbacks:
         """Return the converter for a handler's results. Inside a node, the node's settings apply without the option."""
         node_mode: Mode | None = getattr(self._runtime, "result_mode", None)
         if node_mode is not None and not validate_results:
-            return ResultConverter.for_handler(handler, ResultPolicy(node_mode, self.warn))
-        mode = Mode.SERIALIZE if validate_results else Mode.WARN
-        remedy = "register the handler with validate_results=True"
-        return ResultConverter.for_handler(handler, ResultPolicy(mode, self.warn, remedy, remedy))
+            policy = ResultPolicy(node_mode, self.warn)
+        else:
+            remedy = "register the handler with validate_results=True"
+            policy = ResultPolicy(Mode.SERIALIZE if validate_results else Mode.WARN, self.warn, remedy, remedy)
+        if getattr(self._runtime, "has_strict_annotations", False):
+            policy = policy._replace(on_gap=lambda gap: refuse_gaps([gap]))
+        return ResultConverter.for_handler(handler, policy)
 
     def call(self, callback: Callable[..., Any] | None, *args: object) -> None:
         """Call ``callback`` unless it is None.

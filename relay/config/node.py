@@ -149,6 +149,13 @@ class Handlers(Section, frozen=True, kw_only=True):
             "their serializers, aliases, computed fields and defaults, so that it fits its OpenAPI schema"
         ),
     ] = False
+    strict_annotations: Annotated[
+        bool,
+        Meta(
+            description="refuse to start, instead of warning, if a handler or room has an annotation that relay cannot "
+            "enforce. See docs/reference/typed-values.md"
+        ),
+    ] = False
     stable_schema_names: Annotated[
         bool, Meta(description="in OpenAPI, the name by which a procedure refers to a type does not depend on others")
     ] = False

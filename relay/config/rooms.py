@@ -51,6 +51,11 @@ class Rooms(Section, frozen=True, kw_only=True):
     false_refuses: Annotated[
         bool, Meta(description="a room's `admit`, `created` or `joined` refuses the client if it returns False")
     ] = False
+    validate_requests: Annotated[
+        bool,
+        Meta(description="a player's request must fit the annotations of the room's `asked`, and is converted to them"),
+        NEEDS_RESTART,
+    ] = False
     warnings: Annotated[
         bool, Meta(description="warn about rooms that would lose data in a migration, or have invalid settings")
     ] = True

@@ -38,11 +38,9 @@ def load_handlers(file: str, environ: Mapping[str, str]) -> dict[str, Method]:
     return methods
 
 
-def parameter_types(plugin: Any, config: Config) -> Iterator[tuple[str, Any]]:
-    """Yield the handler's name and the annotation for each parameter that callers fill. Raises ``ConfigError``."""
-    for spec in _route_specs(plugin, config):
-        for parameter in Method(spec, config=config.handlers).arguments.parameters:
-            yield spec.where, parameter.annotation
+def methods_of(plugin: Any, config: Config) -> list[Method]:
+    """Return all the handlers of a plugin. Raises ``ConfigError``."""
+    return [Method(spec, config=config.handlers) for spec in _route_specs(plugin, config)]
 
 
 def _route_specs(plugin: Any, config: Config) -> Iterator[RouteSpec]:

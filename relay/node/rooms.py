@@ -29,6 +29,7 @@ from relay.node.data_layout import has_other_nodes
 from relay.node.plugins import import_attribute
 from relay.node.service import POLL_S, NodeService, NodeServices
 from relay.wire.typed.results.traversal import Mode
+from relay.wire.typed.unenforced import refuse_gaps
 
 log = Logger(namespace="relay.rooms")
 
@@ -49,7 +50,10 @@ class RoomService(NodeService):
         gate = node[AdmissionService].admission
         handlers = node.config.handlers
         room_classes = (import_attribute(reference, "rooms.classes") for reference in node.config.rooms.classes)
-        classes = RoomTypes(room_classes, Mode.from_settings(handlers.validate_results, handlers.serialize_results))
+        result_mode = Mode.from_settings(handlers.validate_results, handlers.serialize_results)
+        classes = RoomTypes(room_classes, result_mode, node.config.rooms.validate_requests)
+        if handlers.strict_annotations:
+            refuse_gaps(classes.annotation_gaps())
         check_checkpoints(node.config, classes)
         checkpoint_store = None
         if any(room_type.checkpoint_s for room_type in classes.by_pattern.values()):
@@ -58,7 +62,8 @@ class RoomService(NodeService):
             checkpoint_store = connect_to_store(node)
 
         self._node = node
-        self._model_warnings = costly_model_warnings(handlers, classes.parameter_types())
+        self._type_warnings = classes.annotation_gaps() + classes.request_warnings()
+        self._type_warnings += costly_model_warnings(handlers, classes.parameter_types())
         self.overdue: set[object] = set()
         self._stop_deadline = node.stop_deadline
         self._is_standalone = not has_other_nodes(node.config)
@@ -83,7 +88,7 @@ class RoomService(NodeService):
     def startService(self) -> None:
         """Start the room manager's timers."""
         super().startService()
-        for text in self._model_warnings:
+        for text in self._type_warnings:
             log.warn("{text}", text=text)
         self.manager.start()
         if self.manager.checkpoints is not None:

@@ -30,10 +30,10 @@ class BackendMethod:
             raise TypeError("its arguments are passed by name, so list each one, without *args, **kwargs or /")
 
         hints = get_type_hints(function, include_extras=True)
-        self.parameter_types = {parameter.name: hints.get(parameter.name, Any) for parameter in parameters}
-        for type_ in self.parameter_types.values():
-            if find_validator(type_) is None:
-                msgspec.inspect.type_info(type_)
+        self.parameters = {each.name: each.replace(annotation=hints.get(each.name, Any)) for each in parameters}
+        for parameter in self.parameters.values():
+            if find_validator(parameter.annotation) is None:
+                msgspec.inspect.type_info(parameter.annotation)
         self._function = function
         self._signature = inspect.Signature(parameters)
         self._results = ResultConverter.for_handler(function, results)
@@ -49,7 +49,7 @@ class BackendMethod:
         arguments = {}
         for name, value in values.items():
             try:
-                arguments[name] = convert_value(value, self.parameter_types[name], str_keys=True)
+                arguments[name] = convert_value(value, self.parameters[name].annotation, str_keys=True)
             except msgspec.ValidationError as error:
                 raise errors.BadBody(f"the argument {name} of {self._function.__name__}: {error}") from None
         return arguments

@@ -216,10 +216,10 @@ class RoomHost:
             raise errors.NotFound(f"this session is not in {request.room}")
         if not runner.room_type.handles_requests:
             raise errors.NoProvider(f"{request.room} does not handle requests", temporary=False)
-        value = msgspec.json.decode(request.value)
+        name, value = runner.room_type.requests.decode_arguments(request.name, request.value)
 
         def answer() -> bytes:
-            reply = runner.room.asked(occupant.member, request.name, value)
+            reply = runner.room.asked(occupant.member, name, value)
             return encode_json(runner.room_type.replies.convert(reply))
 
         return runner.call("asked", function=answer)

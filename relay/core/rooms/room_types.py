@@ -12,6 +12,7 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.core.rooms.backend_methods import find_backend_methods
+from relay.core.rooms.request_types import RequestTypes
 from relay.core.rooms.settings import RATE_MAX, RATE_MIN
 from relay.rooms import Room
 from relay.wire.bodies import convert_value
@@ -20,6 +21,7 @@ from relay.wire.typed.pydantic_bodies import find_validator, is_model_class
 from relay.wire.typed.results.converter import ResultConverter, ResultPolicy
 from relay.wire.typed.results.traversal import Mode
 from relay.wire.typed.type_hints import parts_of
+from relay.wire.typed.unenforced import parameter_gaps, result_gaps
 
 log = Logger(namespace="relay.rooms")
 
@@ -57,11 +59,14 @@ class RoomType:
         input: The annotated type of player input.
         state: The annotated type of the state.
         state_models: The outermost pydantic models in that type.
+        requests: Applies the annotations of the parameters of ``asked``.
         replies: Applies the return annotation of ``asked``.
         views: Applies that of ``view``, or the annotation of the state if the members see all of it.
+        parameters: The parameters that players or back ends fill and relay checks, each with its method's name.
+        annotation_gaps: Describes the parts of the annotations that relay cannot enforce.
     """
 
-    def __init__(self, room_class: Any, result_mode: Mode = Mode.WARN) -> None:
+    def __init__(self, room_class: Any, result_mode: Mode = Mode.WARN, validates_requests: bool = False) -> None:
         if not (isinstance(room_class, type) and issubclass(room_class, Room)):
             raise errors.ConfigError(f"rooms.classes: {room_class!r} is not a subclass of relay.rooms.Room")
         self.room_class: type[Room] = room_class
@@ -80,8 +85,8 @@ class RoomType:
         self.state_converter = _find_state_converter(room_class)
 
         try:
-            parameter = list(inspect.signature(room_class.input).parameters)[2]
-            self.input = get_type_hints(room_class.input, include_extras=True).get(parameter, Any)
+            parameter = list(inspect.signature(room_class.input).parameters.values())[2]
+            self.input = get_type_hints(room_class.input, include_extras=True).get(parameter.name, Any)
 
             declaring_class = next(base for base in room_class.__mro__ if "state" in inspect.get_annotations(base))
             annotation = inspect.get_annotations(declaring_class)["state"]
@@ -98,14 +103,28 @@ class RoomType:
             ) from None
         self.state_models: frozenset[type] = frozenset(filter(is_model_class, parts_of(self.state)))
 
-        results = ResultPolicy(result_mode, lambda text: log.warn("{text}", text=text))
+        self.annotation_gaps: list[str] = []
+        results = ResultPolicy(
+            result_mode, lambda text: log.warn("{text}", text=text), on_gap=self.annotation_gaps.append
+        )
+        self.requests = RequestTypes(room_class, validates_requests)
         self.backend_methods = find_backend_methods(room_class, results)
         self.replies = ResultConverter.for_handler(room_class.asked, results)
         if self.has_views:
             self.views = ResultConverter.for_handler(room_class.view, results)
         else:
             shown_state = get_type_hints(holder, include_extras=True)["state"]
-            self.views = ResultConverter(shown_state, f"{room_class.__qualname__}.state", results.without_filter_mode())
+            where = f"{room_class.__qualname__}.state"
+            self.views = ResultConverter(shown_state, where, results.without_filter_mode())
+            self.annotation_gaps += (f"{where}: {gap}" for gap in result_gaps(shown_state))
+
+        by_method = [
+            ("input", [parameter.replace(annotation=self.input)]),
+            ("asked", [*self.requests.checked.values()]),
+        ]
+        by_method += ((name, [*method.parameters.values()]) for name, method in self.backend_methods.items())
+        self.parameters = [(f"{room_class.__qualname__}.{name}", each) for name, listed in by_method for each in listed]
+        self.annotation_gaps += (f"{where}: {gap}" for where, each in self.parameters for gap in parameter_gaps(each))
 
     def convert_state(self, json_state: Any) -> Any:
         """Convert a state from JSON values to its annotated type. Raises ``msgspec.ValidationError``."""
@@ -116,21 +135,28 @@ class RoomType:
 class RoomTypes:
     """A node's room classes by pattern. Raises ``ConfigError`` if one is invalid or two share a pattern."""
 
-    def __init__(self, classes: Iterable[object], result_mode: Mode = Mode.WARN) -> None:
+    def __init__(
+        self, classes: Iterable[object], result_mode: Mode = Mode.WARN, validates_requests: bool = False
+    ) -> None:
         self.by_pattern: dict[str, RoomType] = {}
         for room_class in classes:
-            room_type = RoomType(room_class, result_mode)
+            room_type = RoomType(room_class, result_mode, validates_requests)
             if self.by_pattern.setdefault(room_type.pattern, room_type) is not room_type:
                 raise errors.ConfigError(f"rooms.classes: two classes have the pattern {room_type.pattern}")
 
     def parameter_types(self) -> Iterator[tuple[str, Any]]:
         """Yield the method's name and the annotation for each parameter that players or back ends fill."""
         for room_type in self.by_pattern.values():
-            class_name = room_type.room_class.__qualname__
-            yield f"{class_name}.input", room_type.input
-            for name, method in room_type.backend_methods.items():
-                for annotation in method.parameter_types.values():
-                    yield f"{class_name}.{name}", annotation
+            for where, parameter in room_type.parameters:
+                yield where, parameter.annotation
+
+    def annotation_gaps(self) -> list[str]:
+        """Describe the parts of the classes' annotations that relay cannot enforce."""
+        return sorted({gap for room_type in self.by_pattern.values() for gap in room_type.annotation_gaps})
+
+    def request_warnings(self) -> list[str]:
+        """Return a warning for each annotation of ``asked`` that the settings leave without effect."""
+        return [text for room_type in self.by_pattern.values() for text in room_type.requests.warnings]
 
     def is_checkpointed(self, room: str) -> bool:
         """Return whether a room's name belongs to a class that has checkpoints."""

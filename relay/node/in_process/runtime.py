@@ -56,6 +56,7 @@ class InProcessRuntime(TwistedRuntime):
     Attributes:
         callback_host: Runs the application's callbacks. It is None for the node's own clients.
         result_mode: How the results of the client's handlers are treated.
+        has_strict_annotations: Whether a handler is refused if its results cannot be filtered as annotated.
     """
 
     def __init__(
@@ -76,6 +77,7 @@ class InProcessRuntime(TwistedRuntime):
         self._identity = identity
         handlers = admission.hub.config.handlers
         self.result_mode = Mode.from_settings(handlers.validate_results, handlers.serialize_results)
+        self.has_strict_annotations = handlers.strict_annotations
         self._tasks: set[Invocation] = set()
 
         host = self._host = admission.hub.hooks.host

@@ -2,6 +2,7 @@
 
 protobuf_bodies        generated Protocol Buffers classes as message bodies
 pydantic_bodies        pydantic's types as message bodies
+pydantic_bytes         applies the serializers that are meant for JSON to a value that contains bytes
 msgspec_forms          the bytes and decimals that pydantic would read differently
 pydantic_refusals      pydantic's errors, without the values that they quote
 pydantic_large_bodies  keeps the refusal of a large body cheap
@@ -13,5 +14,6 @@ decoding_hooks         whether decoding a class would run the application's code
 stored_values          warns about a value that does not come back as it was stored
 value_differences      compares a value with its decoded copy
 type_hints             finds the classes and constraints in a type annotation
+unenforced             finds the parts of an annotation that relay would not apply
 results                applies a handler's return annotation to its results
 """

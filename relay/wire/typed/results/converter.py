@@ -13,6 +13,7 @@ from relay.wire.typed.results.annotations import function_of, result_type_of
 from relay.wire.typed.results.shapes import shape_of
 from relay.wire.typed.results.traversal import Differences, Mode, Traversal
 from relay.wire.typed.type_hints import parts_of
+from relay.wire.typed.unenforced import result_gaps
 
 SAMPLING_PERIOD: Final = 100
 """Where relay only warns, it looks at this many results of a handler, and then at one in this many."""
@@ -27,12 +28,22 @@ class ResultPolicy(NamedTuple):
         warn: Logs a warning.
         filter_remedy: Tells the reader of a warning how to choose ``Mode.FILTER``.
         serialize_remedy: The same for ``Mode.SERIALIZE``.
+        on_gap: Is told of each part of a handler's annotation that cannot be applied. By default, that is a warning,
+            unless results are sent whole anyway.
     """
 
     mode: Mode
     warn: Callable[[str], None]
     filter_remedy: str = "set handlers.validate_results"
     serialize_remedy: str = "set handlers.validate_results and handlers.serialize_results, or defaults_version: 1"
+    on_gap: Callable[[str], None] | None = None
+
+    def report_gap(self, text: str) -> None:
+        """Report a part of an annotation that cannot be applied."""
+        if self.on_gap is not None:
+            self.on_gap(text)
+        elif self.mode is not Mode.WARN:
+            self.warn(text)
 
     def for_annotation(self, annotation: Any) -> ResultPolicy:
         """Return the policy for a return annotation. ``validate_results`` alone covers only those that name models."""
@@ -78,14 +89,16 @@ class ResultConverter:
         where = getattr(function_of(handler), "__qualname__", "a handler")
         try:
             annotation = result_type_of(handler)
-            return cls(annotation, where, policy.for_annotation(annotation))
+            converter = cls(annotation, where, policy.for_annotation(annotation))
         except Exception as error:  # noqa: BLE001 - a postponed annotation is an expression, and can raise anything
-            if policy.mode is not Mode.WARN:
-                policy.warn(
-                    f"the results of {where} are sent whole, because its return annotation cannot be resolved "
-                    f"({error}); import its types at the top of the module"
-                )
+            policy.report_gap(
+                f"the results of {where} are sent whole, because its return annotation cannot be resolved "
+                f"({error}); import its types at the top of the module"
+            )
             return cls(Any, where, policy)
+        for gap in result_gaps(annotation):
+            policy.report_gap(f"{where}: {gap}")
+        return converter
 
     def convert(self, result: Any, keeps_bytes: bool = False) -> Any:
         """Return the value to encode for ``result``, which is not modified.

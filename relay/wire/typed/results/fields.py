@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+import sys
 import typing
 from collections.abc import Callable, Iterator, Mapping
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, NewType, TypeVar
 
 import attrs
 import msgspec
@@ -15,6 +16,8 @@ from relay.wire.typed.pydantic_bodies import is_field_info, is_model_class
 from relay.wire.typed.type_hints import UNRESOLVED, is_named_tuple, is_typed_dict, resolve_annotation
 
 AliasFunction = Callable[[str], str]
+Unresolved = NewType("Unresolved", object)
+"""Stands for an annotation that cannot be evaluated, and allows any value."""
 
 
 @dataclasses.dataclass
@@ -75,12 +78,17 @@ def fields_of(annotation: Any, generate_alias: AliasFunction | None) -> list[Fie
         return fields
     for name, decorator in decorators.computed_fields.items():
         alias = decorator.info.alias or (generate_alias(name) if generate_alias else "")
-        getter_type = resolve_or_any(inspect.get_annotations(decorator.func).get("return", Any), decorator.func)
+        getter_type = resolve_leniently(inspect.get_annotations(decorator.func).get("return", Any), decorator.func)
         fields.append(Field(name, alias or name, getter_type, alias, is_required=False, is_computed=True))
     serialized = {name for decorator in decorators.field_serializers.values() for name in decorator.info.fields}
     for field in fields:
         field.has_serializer = field.name in serialized or "*" in serialized
     return fields
+
+
+def declared_defaults(cls: type) -> list[Any]:
+    """Return what a record class that is no model has assigned to its fields."""
+    return [default for _, default in _declarations(cls)]
 
 
 def pydantic_config_of(cls: type) -> Mapping[str, Any] | None:
@@ -190,7 +198,7 @@ def _resolve_hints(annotation: Any) -> dict[str, Any]:
     for name, hint in _own_annotations(cls).items():
         # A ``TypedDict`` repeats the annotations of its bases, without their arguments.
         if not (is_typed_dict(cls) and inherited.get(name) == hint):
-            hints[name] = substitute(resolve_or_any(hint, cls), arguments)
+            hints[name] = substitute(resolve_leniently(hint, cls), arguments)
     return hints
 
 
@@ -198,12 +206,18 @@ def _own_annotations(cls: type) -> dict[str, Any]:
     try:
         return inspect.get_annotations(cls)
     except NameError:
-        return {}  # From Python 3.14 on, reading the annotations evaluates them.
+        if sys.version_info >= (3, 14):  # Reading the annotations has evaluated them.
+            import annotationlib
+
+            return dict.fromkeys(annotationlib.get_annotations(cls, format=annotationlib.Format.STRING), Unresolved)
+        raise
 
 
-def resolve_or_any(annotation: Any, owner: Any) -> Any:
-    """Evaluate an annotation of ``owner``, or return ``Any`` if that is not possible."""
+def resolve_leniently(annotation: Any, owner: Any) -> Any:
+    """Evaluate an annotation of ``owner``, or return ``Unresolved`` if that is not possible."""
     try:
         return resolve_annotation(annotation, owner)
+    except SyntaxError:
+        return Any  # It is a remark, and not a type.
     except UNRESOLVED:
-        return Any  # A class that is only encoded needs no valid annotations. Its schema then allows any value too.
+        return Unresolved  # A class that is only encoded needs no valid annotations.

@@ -26,11 +26,12 @@ from relay.wire.typed.pydantic_bodies import (
 from relay.wire.typed.results.fields import (
     AliasFunction,
     Field,
+    Unresolved,
     alias_function_of,
     fields_of,
     is_record_class,
     pydantic_config_of,
-    resolve_or_any,
+    resolve_leniently,
     substitute,
 )
 from relay.wire.typed.type_hints import is_custom_class, is_typed_dict, parts_of
@@ -209,9 +210,11 @@ class AliasShape(Shape):
     @cached_property
     def inner(self) -> Shape:
         """The type that is named."""
-        if self.cls is not None:
-            return shape_of(fields_of(self.cls, None)[0].annotation)
-        return shape_of(_value_of_alias(self.annotation), self._generate_alias)
+        return shape_of(self.read_target(), self._generate_alias if self.cls is None else None)
+
+    def read_target(self) -> Any:
+        """Return the annotation that is named."""
+        return _value_of_alias(self.annotation) if self.cls is None else fields_of(self.cls, None)[0].annotation
 
     def is_exact(self, value: Any) -> bool:
         if self.cls is None:
@@ -307,6 +310,8 @@ class RecordShape(Shape):
 
 
 ANYTHING: Final = Shape(Any)
+UNRESOLVED_SHAPE: Final = Shape(Any)
+"""It allows any value too, although the author has declared a type."""
 
 
 def shape_of(annotation: Any, generate_alias: AliasFunction | None = None) -> Shape:
@@ -319,6 +324,8 @@ def shape_of(annotation: Any, generate_alias: AliasFunction | None = None) -> Sh
     arguments = typing.get_args(annotation)
     if origin is Any:
         return ANYTHING
+    if origin is Unresolved or isinstance(origin, str | typing.ForwardRef):
+        return UNRESOLVED_SHAPE
     if origin is Annotated:
         return AnnotatedShape(annotation, shape_of(arguments[0], generate_alias))
     if origin in (typing.Union, UnionType):
@@ -333,7 +340,7 @@ def shape_of(annotation: Any, generate_alias: AliasFunction | None = None) -> Sh
         create = _create_named_shape if _is_hashable(annotation) else _create_named_shape.__wrapped__
         return create(annotation, generate_alias)
     if not isinstance(origin, type):
-        # A qualifier such as ``Final[int]`` has one argument, and a name that was not resolved has none.
+        # A qualifier such as ``Final[int]`` has one argument.
         return shape_of(arguments[0], generate_alias) if len(arguments) == 1 else ANYTHING
     return _shape_of_class(annotation, origin, generate_alias)
 
@@ -376,7 +383,7 @@ def _create_named_shape(annotation: Any, generate_alias: AliasFunction | None) -
 def _value_of_alias(annotation: Any) -> Any:
     alias = typing.get_origin(annotation) or annotation
     arguments = dict(zip(alias.__type_params__, typing.get_args(annotation), strict=False))
-    return substitute(resolve_or_any(alias.__value__, alias), arguments)
+    return substitute(resolve_leniently(alias.__value__, alias), arguments)
 
 
 def _is_hashable(annotation: Hashable) -> bool:
