@@ -80,6 +80,8 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
     },
     Version.TWO: {
         "handlers.costly_body_bytes_max": 16_384,
+        "handlers.strict_annotations": True,
+        "rooms.validate_requests": True,
         "listeners.*.mqtt.payload_bytes_max": "auto",
         "standby_listeners.*.mqtt.payload_bytes_max": "auto",
         "listeners.*.mqtt.packet_items_max": 1000,

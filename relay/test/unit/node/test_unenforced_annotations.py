@@ -1,0 +1,206 @@
+"""Tests that an annotation which relay cannot enforce is reported at the start, and refused with version 2."""
+
+import dataclasses
+import inspect
+import json
+from typing import TYPE_CHECKING, Annotated, Generic, TypeVar
+
+import msgspec
+from pydantic import BaseModel, Field, RootModel
+from twisted.logger import capturedLogs, formatEvent
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.errors import ConfigError
+from relay.interfaces import IRelayPlugin, implementer
+from relay.rooms import Room, backend_method
+from relay.test.support.fixtures.in_process import InProcessCase
+from relay.test.support.fixtures.links import capture_log_lines
+from relay.test.support.scenarios.config_commands import CommandCase
+from relay.wire.typed.results.shapes import shape_of
+from relay.wire.typed.unenforced import parameter_gaps, result_gaps
+
+if TYPE_CHECKING:
+    from accounts import Account
+
+T = TypeVar("T")
+Positive = Annotated[int, Field(gt=0)]
+
+
+@dataclasses.dataclass
+class Receipt:
+    account: "Account"
+
+
+class Order(msgspec.Struct):
+    count: Positive
+
+
+@dataclasses.dataclass
+class Nest(Generic[T]):
+    inner: "Nest[list[T]] | None"
+
+
+class Orders:
+    def place(self, order: Order) -> None:
+        pass
+
+    def receipt(self) -> list[Receipt]:
+        return []
+
+
+@implementer(IRelayPlugin)
+class Shop:
+    name = "shop"
+
+    def routes(self):
+        return [Orders()]
+
+
+class Table(Room):
+    pattern = "table.*"
+
+    def input(self, player, value: Order):
+        pass
+
+    def asked(self, member, name, value) -> Receipt:
+        pass
+
+    def view(self, member) -> "Account":
+        pass
+
+    @backend_method
+    def deal(self, count: int = Field(gt=0)):
+        pass
+
+
+class Asking(Room):
+    pattern = "asking.*"
+
+    def asked(self, member, name, value: Order):
+        pass
+
+
+def show_receipt(call) -> Receipt:
+    pass
+
+
+PLUGIN = {"handlers": {"discover": False, "plugins": [f"{__name__}:Shop"]}}
+PLUGIN_GAPS = ["Orders.place: msgspec decodes its parameter order", "Orders.receipt: the field Receipt.account is sent"]
+ROOM = {"rooms": {"classes": [f"{__name__}:Table"]}}
+ROOM_GAPS = [
+    "Table.input: msgspec decodes its parameter value",
+    "Table.asked: the field Receipt.account is sent",
+    "the results of Table.view are sent whole",
+    "Table.deal: relay ignores the Field() that is the default",
+]
+ASKING = {"rooms": {"classes": [f"{__name__}:Asking"]}}
+
+
+def assert_each_once(case, expected, texts):
+    text = "\n".join(texts)
+    case.assertEqual({each: text.count(each) for each in expected}, dict.fromkeys(expected, 1))
+
+
+class FindingTests(SynchronousTestCase):
+    def gaps_of(self, annotation):
+        return parameter_gaps(inspect.Parameter("body", inspect.Parameter.KEYWORD_ONLY, annotation=annotation))
+
+    def test_constraints_in_their_own_library_are_no_gaps(self):
+        class Model(BaseModel):
+            count: Positive
+            note: Annotated[str, msgspec.Meta(description="no constraint")]
+
+        class Struct(msgspec.Struct):
+            model: Model
+            count: Annotated[int, msgspec.Meta(gt=0)]
+
+        self.assertEqual(self.gaps_of(Struct), [])
+
+    def test_msgspec_constraint_in_a_model(self):
+        class Model(BaseModel):
+            count: Annotated[int, msgspec.Meta(ge=0)]
+
+        [gap] = self.gaps_of(list[Model])
+        self.assertIn("pydantic ignores the msgspec.Meta of Model.count", gap)
+
+    def test_field_as_the_default_in_a_standard_dataclass(self):
+        [gap] = self.gaps_of(dataclasses.make_dataclass("Line", [("count", int, Field(gt=0))]))
+        self.assertIn("ignores the pydantic constraints", gap)
+
+    def test_unresolved_field_at_any_depth(self):
+        outer = msgspec.defstruct("Outer", [("receipts", dict[str, Receipt | None])])
+        [gap] = result_gaps(outer)
+        self.assertIn("Receipt.account", gap)
+
+    def test_unresolved_field_behind_a_root_model(self):
+        [gap] = result_gaps(RootModel[list[Receipt]])
+        self.assertIn("Receipt.account", gap)
+
+    def test_unresolved_field_of_a_model(self):
+        class Model(BaseModel):
+            account: "Account"
+
+        [gap] = result_gaps(Model)
+        self.assertIn("Model.account", gap)
+
+    def test_field_that_is_never_sent_is_no_gap(self):
+        self.assertEqual(result_gaps(dataclasses.make_dataclass("Row", [("a", "Account", Field(exclude=True))])), [])
+
+    def test_generic_class_with_endless_variants(self):
+        self.assertEqual(result_gaps(Nest[int]), [])
+
+    def test_annotation_that_raises(self):
+        [gap] = result_gaps(dataclasses.make_dataclass("Row", [("a", "1 / 0")]))
+        self.assertIn("ZeroDivisionError", gap)
+
+    def test_type_that_is_defined_before_the_first_result_still_applies(self):
+        late = dataclasses.make_dataclass("Late", [("order", "LateOrder")])
+        self.assertEqual(len(result_gaps(late)), 1)
+        late.LateOrder = Order
+        self.assertIs(shape_of(late).field_shapes["order"].cls, Order)
+
+
+class StartTests(InProcessCase):
+    def refusal(self, **settings):
+        return str(self.assertRaises(ConfigError, self.start, defaults_version=2, **settings)).splitlines()
+
+    def test_version_1_warns_once(self):
+        with capturedLogs() as events:
+            self.start(defaults_version=1, **PLUGIN, **ROOM)
+        assert_each_once(self, PLUGIN_GAPS + ROOM_GAPS, map(formatEvent, events))
+
+    def test_version_2_refuses_a_plugin(self):
+        assert_each_once(self, PLUGIN_GAPS, self.refusal(**PLUGIN))
+
+    def test_version_2_refuses_a_room(self):
+        assert_each_once(self, ROOM_GAPS, self.refusal(**ROOM))
+
+    def test_version_2_refuses_the_parameter_of_asked(self):
+        [line] = self.refusal(**ASKING)
+        self.assertIn("Asking.asked: msgspec decodes its parameter value", line)
+        self.assertIn("handlers.strict_annotations", line)
+
+    def test_version_1_warns_of_a_clients_handler(self):
+        self.start(defaults_version=1)
+        lines = capture_log_lines(self)
+        self.wait(self.connect().register("show", show_receipt))
+        assert_each_once(self, ["show_receipt: the field Receipt.account is sent"], lines)
+
+    def test_version_2_refuses_a_clients_handler(self):
+        self.start(defaults_version=2)
+        error = self.assertRaises(ConfigError, self.wait, self.connect().register("show", show_receipt))
+        self.assertIn("show_receipt: the field Receipt.account is sent", str(error))
+
+
+class CheckTests(CommandCase):
+    def check(self, **settings):
+        return json.loads(self.run_command("check", "--json", self.file(json.dumps(settings))).stdout)
+
+    def test_version_1_has_notes(self):
+        assert_each_once(self, PLUGIN_GAPS + ROOM_GAPS, self.check(defaults_version=1, **PLUGIN, **ROOM)["notes"])
+
+    def test_version_2_has_errors(self):
+        assert_each_once(self, PLUGIN_GAPS + ROOM_GAPS, self.check(defaults_version=2, **PLUGIN, **ROOM)["problems"])
+
+    def test_unchecked_request_has_a_note(self):
+        assert_each_once(self, ["Asking.asked: players can pass anything"], self.check(**ASKING)["notes"])
