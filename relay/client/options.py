@@ -209,6 +209,11 @@ class ClientOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Set this to ``relay.client.tracing.Tracing()`` to propagate OpenTelemetry traces through messages."""
     strict_waits: bool = False
     """Whether a lock's ``wait_s`` and a watch's ``retry_for_s`` also cut short a request that is still unanswered."""
+    strict_access: bool = False
+    """Whether to fail safely after a slip that would admit everybody, instead of only warning.
+
+    An ``accept`` callback that returns None then declines, and an ``Exposure`` with ``to=[]`` raises ``ConfigError``.
+    """
     proxy: str = ""
     """The HTTP proxy for all connections to nodes, as ``http://[USER:PASSWORD@]HOST:PORT``.
 

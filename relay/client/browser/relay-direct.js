@@ -630,7 +630,8 @@ export class Directs extends Map {
     const isForFileReceiver = isForFiles && this._fileReceiver !== null;
     const { handler, accept } = (isForFileReceiver ? this._fileReceiver : this._application) ?? {};
     const verdict = accept ? await accept(ring) : false;
-    if (verdict === false) throw new RequestError("declined", CODES.refused, false, "not_done");
+    const isDeclined = this.client.options.strictAccess ? !verdict : verdict === false;
+    if (isDeclined) throw new RequestError("declined", CODES.refused, false, "not_done");
     if (!verdict && !this._hasWarnedOfVerdict) {
       this._hasWarnedOfVerdict = true;
       console.warn(

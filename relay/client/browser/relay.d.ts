@@ -45,6 +45,8 @@ export interface Options {
   heldMax?: number;
   /** How long a conversation without a working path waits for the clients to reconnect. The default is 60,000. */
   rejoinTimeoutMs?: number;
+  /** Whether every falsy result of the `accept` callback of `onDirect` declines. By default, only false does. */
+  strictAccess?: boolean;
   /** Called for each outgoing message to get its W3C Trace Context. */
   trace?(): { traceparent?: string; tracestate?: string } | undefined;
 }
@@ -411,7 +413,7 @@ export class Client extends EventTarget {
   /** Opens a peer-to-peer conversation, and resolves when the other client accepts. See docs/guides/peer-to-peer.md. */
   direct(target: string | { user: string; device?: string } | { session: string }, options?: { info?: Value }):
     Promise<Direct>;
-  /** Accepts peer-to-peer conversations. `accept` can decline one by returning false. Other falsy values accept, with a warning. */
+  /** Accepts peer-to-peer conversations. `accept` can decline one by returning false. Other falsy values accept with a warning, unless the client has `strictAccess`. */
   onDirect(handler: (direct: Direct) => void | Promise<void>, options?: { accept?(ring: Ring): boolean | Promise<boolean> }):
     Promise<void>;
   /**

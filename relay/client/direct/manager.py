@@ -170,7 +170,7 @@ class ConversationManager:
         verdict = acceptor.accept(invite)
         if inspect.isawaitable(verdict):
             verdict = await verdict
-        if verdict is False:
+        if verdict is False or (not verdict and self._driver.core.options.strict_access):
             raise Refused("declined")
         if not verdict and not self._has_warned_of_verdict:
             self._has_warned_of_verdict = True

@@ -15,7 +15,7 @@ from msgspec import Meta
 from relay.errors import ConfigError
 from relay.util import platforms
 from relay.wire._masked_repr import masked_repr
-from relay.wire.tunnels.messages import TunnelRequest, hash_password
+from relay.wire.tunnels.messages import Networks, TunnelRequest, hash_password
 
 LOOPBACK: Final = "127.0.0.1"
 LOOPBACK_6: Final = "::1"
@@ -78,8 +78,17 @@ def hosts_of(text: str | int) -> tuple[str, ...]:
     return (target_of(text).host,)
 
 
+class Omitted(tuple[str, ...]):
+    """The default of a list that restricts access. It equals ``()``, but shows that no empty list was given."""
+
+    __slots__ = ()
+
+
 class Exposure(TunnelRequest, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A local service to expose. The fields inherited from ``TunnelRequest`` are sent to the node.
+
+    Leave ``to`` and ``allow`` out to admit everybody. Their default equals ``()``, but an empty list that you pass gets
+    a warning, or is refused with the client's option ``strict_access``.
 
     Attributes:
         target: The service's address: ``PORT``, ``HOST:PORT``, ``unix:PATH`` or ``http://HOST:PORT``.
@@ -94,7 +103,8 @@ class Exposure(TunnelRequest, frozen=True, kw_only=True, forbid_unknown_fields=T
     proxy_protocol: Literal[0, 1, 2] = 0
     health_s: Annotated[float, Meta(ge=0, le=3600)] = 0.0
     health_path: Annotated[str, Meta(pattern=r"^(/[!-~]*)?\Z")] = ""
-    to: tuple[str, ...] = ()
+    allow: Networks = Omitted()
+    to: tuple[str, ...] = Omitted()
     password: str = ""
 
     def __repr__(self) -> str:
@@ -130,7 +140,7 @@ class Exposure(TunnelRequest, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 def describe_validation_error(error: msgspec.ValidationError, fields: Mapping[str, object]) -> ConfigError:
     """Convert an ``Exposure`` validation error to a readable message that does not quote a regular expression."""
-    field = str(error).rpartition("$.")[2].rstrip("`")
+    field = str(error).rpartition(" - at `$")[2].rstrip("`").rpartition(".")[2]
     expected = {
         "name": _NAME_HINT,
         "host": _NAME_HINT,

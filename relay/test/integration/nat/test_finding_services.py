@@ -165,6 +165,15 @@ class BesideAnApplicationTests(ServiceScene):
         (warning,) = logs.output
         self.assertIn("returned None, which admits the user 'ann'", warning)
 
+    @asyncio_test
+    async def test_strict_client_declines_unless_accept_returns_a_true_value(self):
+        callee = await self.relayed_client(self.owner, strict_access=True)
+        callee.on_direct(lambda direct: None, accept=lambda invitation: invitation.info)
+        ann = await self.relayed_client("ann")
+        for verdict in (None, 0, ""):
+            await self.refused(errors.Refused, "declined", ann.direct(self.owner, info=verdict))
+        self.assertEqual((await ann.direct(self.owner, info="yes")).user, self.owner)
+
 
 class SilentProviderTests(ServiceScene):
     @asyncio_test

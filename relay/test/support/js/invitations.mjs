@@ -8,8 +8,8 @@ const { connect } = await import(`${modules}/relay.js`);
 const { sendFile } = await import(`${modules}/relay-files.js`);
 
 const clients = [];
-async function clientOf(user) {
-  clients.push(await connect(url, { user }));
+async function clientOf(user, options = {}) {
+  clients.push(await connect(url, { user, ...options }));
   return clients.at(-1);
 }
 const ann = await clientOf("ann");
@@ -30,6 +30,12 @@ async function falsyVerdictAdmitsWithOneWarning() {
   for (const info of [true, undefined, undefined]) (await ann.direct("bob", { info })).close();
   assert.equal(warnings.length, 1);
   assert.match(warnings[0], /returned undefined, which admits the user "ann"/);
+}
+
+async function strictClientDeclinesAFalsyVerdict() {
+  await (await clientOf("kim", { strictAccess: true })).onDirect(() => {}, { accept: ({ info }) => info });
+  for (const info of [undefined, 0, ""]) await assert.rejects(ann.direct("kim", { info }), /declined/);
+  (await ann.direct("kim", { info: "yes" })).close();
 }
 
 async function fileDoesNotDisturbAnApplication() {
@@ -84,6 +90,7 @@ async function invitationOfALostSessionStartsNoConversation() {
 
 await invitationOfALostSessionStartsNoConversation();
 await falsyVerdictAdmitsWithOneWarning();
+await strictClientDeclinesAFalsyVerdict();
 await fileDoesNotDisturbAnApplication();
 await applicationKeepsAnInvitationThatMentionsAFile();
 await applicationIsSkippedForAReceiverThatDeclaresNothing();
