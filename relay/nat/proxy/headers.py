@@ -54,6 +54,10 @@ SET_BY_PROXY: Final = HOP_BY_HOP | {
 
 _SAFE_VALUE: Final = re.compile(rb"[\w.:=@/+-]{1,200}", re.ASCII)
 _BASIC_CREDENTIALS: Final = re.compile(rb"\r\nauthorization: basic\b[^\r]*", re.IGNORECASE)
+_SHARED_CACHE_CONTROLS: Final = re.compile(
+    rb"\r\n(?:x-accel-expires|surrogate-control|edge-control|[^:\r]*-cache-control):[^\r]*", re.IGNORECASE
+)
+"""The response headers that nginx or a CDN obeys in preference to ``Cache-Control``, as in RFC 9213."""
 RESPONSE_HEAD_END: Final = re.compile(rb"\n\r?\n")
 _TOKEN: Final = re.compile(rb"[\w!#$%&'*+.^`|~-]+")
 _RESPONSE_HEAD: Final = re.compile(
@@ -130,6 +134,11 @@ def with_prefix(request: RequestHeaders, prefix: bytes) -> RequestHeaders:
 def without_basic_credentials(request: RequestHeaders) -> RequestHeaders:
     """Return ``request`` without its ``Authorization`` headers of the scheme Basic."""
     return msgspec.structs.replace(request, lines=_BASIC_CREDENTIALS.sub(b"", request.lines))
+
+
+def forbid_shared_caching(lines: bytes) -> bytes:
+    """Return a response's status line and headers, changed so that no cache gives the response to another client."""
+    return _SHARED_CACHE_CONTROLS.sub(b"", lines) + b"Cache-Control: private\r\n"
 
 
 class ResponseHeaders(msgspec.Struct):

@@ -422,7 +422,7 @@ class RequestForwarder:
             lines = self._rewriter.rewrite(lines, target.name)
         if target.guard is not None:
             # The service does not know of the password, and may allow a shared cache to serve everybody.
-            lines += b"Cache-Control: private\r\n"
+            lines = headers.forbid_shared_caching(lines)
         return lines
 
     def _forbid_reuse(self) -> None:

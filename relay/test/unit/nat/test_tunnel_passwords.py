@@ -17,6 +17,9 @@ from relay.wire.tunnels.messages import hash_password
 PASSWORD = "marmot-walrus"
 RIGHT = authorization(PASSWORD)
 EXPOSURE = Exposure(kind="http", target=80, password=PASSWORD)
+OVERRIDING_HEADERS = (
+    b"X-Accel-Expires surrogate-control Edge-Control CDN-Cache-Control Vercel-CDN-Cache-Control".split()
+)
 
 
 class ProtectedCase(ProxyCase):
@@ -85,6 +88,21 @@ class CheckTests(ProtectedCase):
         client = self.get("/", RIGHT)
         self.backend_request()[1].send(OK)
         self.assertIn(b"\r\nCache-Control: private\r\n", client.take())
+
+    def headers_of_response(self, extra_headers):
+        client = self.get("/", RIGHT)
+        self.backend_request()[1].send(OK.replace(b"\r\n", b"\r\n" + extra_headers, 1))
+        return client.take()
+
+    def test_headers_that_override_cache_control_are_removed(self):
+        overriding = b"".join(b"%b: max-age=600\r\n" % name for name in OVERRIDING_HEADERS)
+        response = self.headers_of_response(overriding + b"Cache-Control: max-age=5\r\n")
+        self.assertNotIn(b"max-age=600", response)
+        self.assertIn(b"\r\nCache-Control: max-age=5\r\n", response)
+
+    def test_backend_without_a_password_keeps_its_headers_for_caches(self):
+        self.pool(A)
+        self.assertIn(b"\r\nX-Accel-Expires: 600\r\n", self.headers_of_response(b"X-Accel-Expires: 600\r\n"))
 
     def test_health_checks_of_a_pool_do_not_reach_the_service(self):
         self.pool("tunnel:shop", A, health={"path": "/"})
