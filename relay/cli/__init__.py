@@ -19,7 +19,8 @@ Commands:
     queue, queue_run, queue_purge       ``relay queue``
     files, files_run                    ``relay send`` and ``relay receive``
     tunnels, tunnels_run, nat           ``relay expose``, ``relay forward`` and ``relay nat``
-    tunnels_plan, tunnels_report        their file and their output
+    tunnels_file, tunnels_plan          their file, and the checks of their entries
+    tunnels_report                      their output
     tunnels_forever, token_file         ``relay expose --forever`` and ``--token-file``
     admin, admin_run                    the commands that are generated from the admin API's operations
     profile, profile_run                ``relay node profile``

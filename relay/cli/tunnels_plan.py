@@ -3,23 +3,17 @@
 from __future__ import annotations
 
 import ipaddress
-import os
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, Final
 
 import msgspec
 
 from relay.cli.client_run import Options
 from relay.cli.terminal import echo
 from relay.client.tunnels.options import Exposure, TunnelsFile, describe_validation_error, target_of
+from relay.client.tunnels.restrictions import find_empty_restrictions, find_unused_restrictions
 from relay.errors import ConfigError
-
-_EMPTY_RESTRICTIONS: Final = {
-    "to": "`to` is empty, which makes the service public; list its users, or remove `to` if it is for everybody",
-    "allow": "`allow` is empty, which admits every network; list the networks, or remove `allow` to admit all",
-}
 
 
 def read_plan(options: Options) -> TunnelsFile:
@@ -53,86 +47,63 @@ def _exposure_of(options: Options, is_strict: bool) -> Exposure:
     # The option that is called password is the login's, which visitors must never be asked for.
     flags = options | {"password": options["http_password"]}
     settings = {name: flags[name] for name in Exposure.__struct_fields__ if flags.get(name)}
-    exposure = _parse_exposure(settings, is_strict)
-    _check_restrictions(settings, "the command line", is_strict)
-    return exposure
-
-
-def _parse_exposure(settings: Any, is_strict: bool) -> Exposure:
     try:
         exposure = msgspec.convert(settings, Exposure)
     except msgspec.ValidationError as error:
         raise describe_validation_error(error, settings) from None
+    _check_exposure(exposure, is_strict)
+    _check_restrictions(exposure, "the command line", is_strict)
+    return exposure
+
+
+def _check_exposure(exposure: Exposure, is_strict: bool) -> None:
     exposure.wanted()  # This raises ConfigError for invalid options.
     _check_address(exposure.target, is_strict)
     if is_strict:
         _reject_what_every_node_refuses(exposure)
-    return exposure
 
 
-def _check_restrictions(settings: dict[str, Any], location: str, is_strict: bool) -> None:
+def _check_restrictions(exposure: Exposure, location: str, is_strict: bool) -> None:
     """Refuse an empty restriction if ``is_strict``. Otherwise only warn, because earlier releases accept it."""
-    problems = [text for name, text in _EMPTY_RESTRICTIONS.items() if name in settings and not settings[name]]
-    if "" in settings.get("to", ()):
+    problems = find_empty_restrictions(exposure)
+    if "" in exposure.to:
         problems.append("`to` has an empty name, which matches nobody; give the name of a user")
-    for problem in problems:
-        if is_strict:
-            raise ConfigError(f"{location}: {problem}")
+    if problems and is_strict:
+        raise ConfigError(f"{location}: {problems[0]}")
+    for problem in problems + find_unused_restrictions(exposure):
         echo(f"relay: warning: {location}: {problem}", err=True)
 
 
 @contextmanager
 def _errors_at(location: str) -> Iterator[None]:
-    """Put ``location`` in front of the block's validation errors."""
+    """Put ``location`` in front of the block's ``ConfigError``."""
     try:
         yield
-    except (ConfigError, msgspec.ValidationError) as error:
+    except ConfigError as error:
         raise ConfigError(f"{location}: {error}") from None
 
 
-def _read_file(path: str, is_strict: bool) -> TunnelsFile:
+def _read_file(file: str, is_strict: bool) -> TunnelsFile:
+    # Imported lazily: only a file needs the configuration's loader, which is slow to load.
+    from relay.cli.tunnels_file import read_tunnels_file
     from relay.config.loader.file_notes import yaml_file_notes
-    from relay.config.loader.parsers import read_file
 
-    for note in yaml_file_notes(path):
-        echo(f"relay: {path}: {note}", err=True)
-    tree, _ = read_file(path, settings=TunnelsFile)
-    entries = tree.get("expose")
-    if isinstance(entries, list):
-        with _errors_at(path):
-            _resolve_passwords(entries)
-        for index, entry in enumerate(entries):
-            location = f"{path}: expose[{index}]"
-            with _errors_at(location):
-                _parse_exposure(entry, is_strict)
-            _check_restrictions(entry, location, is_strict)
+    for note in yaml_file_notes(file):
+        echo(f"relay: {file}: {note}", err=True)
+    plan, locations = read_tunnels_file(file)
 
-    with _errors_at(path):
-        plan = msgspec.convert(tree, TunnelsFile)
+    for index, exposure in enumerate(plan.expose):
+        location = locations.entry_at("expose", index)
+        with _errors_at(location):
+            _check_exposure(exposure, is_strict)
+        _check_restrictions(exposure, location, is_strict)
     for index, forward in enumerate(plan.forward):
-        with _errors_at(f"{path}: forward[{index}].listen"):
+        with _errors_at(locations.entry_at("forward", index, "listen")):
             _check_address(forward.listen, is_strict)
     for index, target in enumerate(plan.allow):
-        with _errors_at(f"{path}: allow[{index}]"):
+        with _errors_at(locations.entry_at("allow", index)):
             _check_address(target, is_strict)
     return plan
-
-
-def _resolve_passwords(entries: list[Any]) -> None:
-    """Replace each reference to a variable or a file with the password, in entries that are not validated yet."""
-    from relay.config.loader.load import resolve_secret
-    from relay.config.types import Secret
-
-    for index, entry in enumerate(entries):
-        if not isinstance(entry, dict) or "password" not in entry:
-            continue
-        try:
-            secret = msgspec.convert(entry["password"], Secret)
-        except msgspec.ValidationError:
-            secret = ""
-        if not secret:
-            raise ConfigError(f"expose[{index}].password: expected text in quotes, {{env: NAME}} or {{file: PATH}}")
-        entry["password"] = resolve_secret(secret, ("expose", index, "password"), os.environ)
 
 
 def _reject_what_retries_cannot_fix(plan: TunnelsFile) -> None:

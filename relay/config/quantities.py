@@ -58,7 +58,7 @@ def parse_quantity(name: str, text: str) -> int | float | None:
 
 def _units(name: str) -> Mapping[str, Fraction]:
     words = name.split("_")
-    if "bytes" in words:
+    if "bytes" in words or name == "size_max":  # The latter is in the tunnels file.
         return _BYTES
     if "percent" in words:
         return {"%": Fraction(1)}

@@ -93,6 +93,13 @@ def split_location(error: msgspec.ValidationError) -> tuple[str, Path]:
     return location["what"], tuple(int(index) if index else name for name, index in _STEP.findall(known_steps))
 
 
+def path_of_error(error: msgspec.ValidationError) -> Path:
+    """Return the path of the value that ``error`` is about, or of the unknown key that it names."""
+    problem, path = split_location(error)
+    unknown = _UNKNOWN.fullmatch(problem)
+    return (*path, unknown[1]) if unknown else path
+
+
 def _non_text_keys(value: object) -> list[object]:
     if not isinstance(value, dict):
         return []

@@ -107,6 +107,54 @@ class EmptyRestrictionTests(FileCase):
         self.assertIn("matches nobody", str(error))
 
 
+class YamlFileTests(FileCase):
+    def read_yaml(self, text):
+        self.file = self.file.with_suffix(".yaml")
+        self.file.write_text(text)
+        return plan_of("--config", str(self.file), "--forever")
+
+    def test_values_have_the_forms_of_the_configuration(self):
+        typed = self.read_yaml(
+            'expose: [{kind: HTTP, target: 80, health_s: 2m, bytes_per_s_max: 1KiB, weight: "2", deny: 10.0.0.0/8},\n'
+            "         {kind: tcp, target: 22, to: office}]\n"
+            "receive: {directory: in, from: office, size_max: 10MiB}\n"
+        )
+        plain = self.read_yaml(
+            "expose: [{kind: http, target: 80, health_s: 120, bytes_per_s_max: 1024, weight: 2, deny: [10.0.0.0/8]},\n"
+            "         {kind: tcp, target: 22, to: [office]}]\n"
+            "receive: {directory: in, from: [office], size_max: 10485760}\n"
+        )
+        self.assertEqual(typed, plain)
+
+    def test_text_that_looks_like_a_number_stays_text(self):
+        (exposure,) = self.read_yaml('expose: [{kind: http, target: "80", name: "007", password: "1e3"}]').expose
+        self.assertEqual((exposure.target, exposure.name, exposure.password), ("80", "007", "1e3"))
+
+    def test_errors_name_the_line(self):
+        start = "expose:\n  - kind: http\n    target: 80\n"
+        for rest, words in (
+            ("    weight: heavy", "4: expose[0]: Expected `int`"),
+            ("    name: My_Home", "4: expose[0]: name: expected small letters"),
+            ("    pasword: sesame", "4: expose[0]: Object contains unknown field `pasword`"),
+            ("    password: {env: NO_SUCH_VARIABLE}", "4: expose[0].password"),
+            ("  - {kind: tcp, target: 99999}", "4: expose[1]: expected PORT"),
+            ("  - {kind: tcp, target: 22, to: []}", "4: expose[1]: `to` is empty"),
+            ("forward:\n  - {listen: abc, user: bob, name: ssh}", "5: forward[0].listen"),
+            ("receive:\n  directory: in\n  from: ann\n  size_max: 10 parsecs", "7: Expected `int | null`"),
+        ):
+            error = self.assertRaises(ConfigError, self.read_yaml, start + rest)
+            self.assertIn(f"{self.file}:{words}", str(error))
+
+    def test_file_that_is_a_list_is_refused(self):
+        self.assertRaises(ConfigError, self.read_yaml, "- {kind: tcp, target: 22}")
+
+    def test_networks_beside_users_are_a_warning(self):
+        with mock.patch.object(tunnels_plan, "echo") as echo:
+            plan = self.read_yaml("expose: [{kind: tcp, target: 22, to: [ann], allow: [10.0.0.0/8]}]")
+        self.assertEqual(plan.expose[0].allow, ("10.0.0.0/8",))
+        self.assertIn(":1: expose[0]: `allow` has no effect beside `to`", echo.call_args.args[0])
+
+
 class UrlTests(SynchronousTestCase):
     def test_variable_takes_two_urls_with_a_space(self):
         urls = ("tcp://a.example.org:8000?key=SHA256:a", "tcp://b.example.org:8000?key=SHA256:b")
