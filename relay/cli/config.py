@@ -37,7 +37,8 @@ def config() -> None:
 @click.argument("file", type=click.Path())
 @click.option("--json", "as_json", is_flag=True, help='Print {"valid": …, "problems": […]}, and "notes" if any.')
 @click.option("--connect", is_flag=True, help="Also try the servers that FILE names. This changes none of their data.")
-def check(file: str, as_json: bool, connect: bool) -> int:
+@click.option("--for-reload", is_flag=True, help="Check for a running node: refuse an empty FILE, and test no ports.")
+def check(file: str, as_json: bool, connect: bool, for_reload: bool) -> int:
     """Report every error in the configuration FILE, and exit with 2 if there are any.
 
     This also reads certificates, imports plugins and rooms, and tests directories and ports. Some problems, such as a
@@ -52,7 +53,7 @@ def check(file: str, as_json: bool, connect: bool) -> int:
     """
     from relay.cli.config_check import examine
 
-    problems, notes = examine(file, os.environ, connect, checks_models=True)
+    problems, notes = examine(file, os.environ, connect, checks_models=True, for_reload=for_reload)
     newer_defaults = {} if problems else config_load.changes_in_newest_defaults(file, os.environ)
     if as_json:
         report: dict[str, object] = {"valid": not problems, "problems": problems}

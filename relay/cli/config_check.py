@@ -38,6 +38,7 @@ from relay.node.checks.warnings import notes
 from relay.node.offline_handlers import methods_of
 from relay.node.plugins import add_config_directory_to_path, import_attribute, load_plugins
 from relay.node.process.directories import visit_working_directory
+from relay.node.reloading import reject_file_without_settings
 from relay.wire.typed.unenforced import refuse_gaps
 
 
@@ -47,15 +48,19 @@ def examine(
     connect: bool = False,
     requires_rooms: bool = False,
     checks_models: bool = False,
+    for_reload: bool = False,
 ) -> tuple[list[str], list[str]]:
     """Return the configuration's errors and notes.
 
     Notes are warnings. They are collected only if the file itself has no errors, and only then does ``connect`` try
     the servers that it names. A room's module that cannot be imported is only a note, since the game may be installed
     on the nodes alone, unless ``requires_rooms`` is true. ``checks_models`` allows calling the plugins' ``routes``.
+    ``for_reload`` means that a node is running with this file, so it holds the ports and would refuse an empty file.
     """
     try:
         config, errors, bad_paths, source = review(file, environ)
+        if for_reload and not errors:
+            reject_file_without_settings(file)
     except ConfigError as error:
         return str(error).splitlines(), []
 
@@ -89,7 +94,9 @@ def examine(
             warnings += _annotation_warnings(config, plugins)
         except ConfigError as error:
             return [f"{file}: {message}" for message in str(error).splitlines()], []
-    warnings += [*directory_warnings, *check_ports(config)]
+    warnings += directory_warnings
+    if not for_reload:
+        warnings += check_ports(config)
     if not connect:
         return [], warnings
 

@@ -49,8 +49,12 @@ def reject_emptied_file(path: str | None, running: Config, wanted: Config) -> No
 
     A failed ``render > relay.yaml`` leaves such a file, and the defaults require no authentication.
     """
-    if path is None or wanted == running:
-        return
+    if path is not None and wanted != running:
+        reject_file_without_settings(path)
+
+
+def reject_file_without_settings(path: str) -> None:
+    """Raise ``ConfigError`` if the file has no settings."""
     settings, _ = read_file(path)
     if not settings:
         raise ConfigError(

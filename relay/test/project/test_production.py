@@ -11,6 +11,7 @@ import json
 import re
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -224,6 +225,23 @@ class ProductionTests(SynchronousTestCase):
 
     def test_unit_signals_only_the_node(self) -> None:
         self.assertIn("KillMode=mixed", (SYSTEMD / "relay.service").read_text().splitlines())
+
+    def test_reload_fails_before_the_signal_for_a_file_that_the_node_refuses(self) -> None:
+        check, send_signal = re.findall(r"^ExecReload=(.*)", (SYSTEMD / "relay.service").read_text(), re.MULTILINE)
+        self.assertEqual(send_signal, "/bin/kill -HUP $MAINPID")
+        file = self.folder / "reloaded.yaml"
+        arguments = check.replace("/etc/relay/relay.yaml", str(file)).split()
+        self.assertEqual(arguments.pop(0), "/opt/relay/bin/relay")
+        for text, status in (("log: {level: warn}", 0), ("limitz: {}", 2), ("# Nothing is left.", 2)):
+            file.write_text(text)
+            self.assertEqual(run_relay(*arguments).returncode, status, text)
+
+    def test_check_for_a_reload_does_not_report_the_nodes_own_port(self) -> None:
+        file = self.folder / "reloaded.yaml"
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            file.write_text(f"listeners: [{{address: '127.0.0.1:{listener.getsockname()[1]}'}}]")
+            self.assertIn("is in use", run_relay("config", "check", str(file)).stderr)
+            self.assertNotIn("is in use", run_relay("config", "check", str(file), "--for-reload").stderr)
 
     def test_units_never_give_up(self) -> None:
         for name in ("relay.service", "relay-expose.service"):
