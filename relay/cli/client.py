@@ -98,6 +98,12 @@ _target_options = combine_options(
 )
 
 
+def _check_device(options: dict[str, Any]) -> None:
+    """Refuse a device that the node would ignore, because the message would then reach other devices."""
+    if options["to_device"] and not (options["to"] or options["session"]):
+        raise click.UsageError("--to-device selects one of a user's devices, so it needs --to USER")
+
+
 def _run(name: str, options: dict[str, Any]) -> NoReturn:
     from relay.cli.client_run import run
 
@@ -209,6 +215,7 @@ def push(**options: Any) -> None:
     targets = [key for key in ("to", "session", "procedure", "everybody") if options[key]]
     if len(targets) != 1:
         raise click.UsageError("give one of --to, --session, --procedure and --all")
+    _check_device(options)
     _run("push", options)
 
 
@@ -226,6 +233,7 @@ def call(**options: Any) -> None:
 
     If VALUE is "-", it is read from standard input.
     """
+    _check_device(options)
     _run("call", options)
 
 

@@ -21,7 +21,7 @@ _through_node_option = click.option(
     "paths", nargs=-1, required=True, metavar="FILE...", type=click.Path(exists=True, dir_okay=False, path_type=Path)
 )
 @click.option("--to", required=True, metavar="USER", help="The recipient.")
-@click.option("--to-device", default="", help="Only this device of the user.")
+@click.option("--to-device", default="", help="Only this device of the user, unless the file is stored.")
 @click.option("--name", default="", help="Send it under this name.")
 @click.option("--store", is_flag=True, help="Store it on the node if the user is offline.")
 @click.option("--always-store", is_flag=True, help="Store it on the node even if the user is online.")
@@ -44,6 +44,10 @@ def send(**options: Any) -> None:
     """
     if options["name"] and len(options["paths"]) > 1:
         raise click.UsageError("--name can be used with only one FILE")
+    if options["to_device"] and options["always_store"]:
+        raise click.UsageError(
+            "--to-device has no effect with --always-store, since any device can fetch a stored file"
+        )
     from relay.cli.files_run import run_send
 
     raise SystemExit(run_send(options))

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, Final
 
 import click
+from click.core import ParameterSource
 
 from relay.cli.admin import group
 from relay.cli.aliases import alias
@@ -64,10 +65,19 @@ def token(context: click.Context, /, user: str, **options: Any) -> None:
     issue" to have a running node sign one.
     """
     if context.invoked_subcommand is not None:
+        _reject_misplaced_restrictions(context)
         return
     if not user:
         raise click.UsageError("--user is needed; or use: relay token create USER")
     context.invoke(create, user=user, **options)
+
+
+def _reject_misplaced_restrictions(context: click.Context) -> None:
+    """Refuse a lifetime or permissions before a subcommand, which would sign a token without them."""
+    flags = {"lifetime_s": "--for"} | {_parameter_name(action): _flag(action) for action in ACTIONS}
+    for name, flag in flags.items():
+        if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
+            raise click.UsageError(f"{flag} has no effect before `{context.invoked_subcommand}`; put it at the end")
 
 
 token.params += _permission_options(hidden=True)

@@ -3,13 +3,30 @@
 from __future__ import annotations
 
 import os
-from typing import Any
+from typing import Any, Final
 
 import click
 from click.core import ParameterSource
 
 from relay.cli.client import connection
 from relay.cli.param_types import FiniteRange
+from relay.cli.terminal import echo
+
+_PUBLIC_RESTRICTIONS: Final = ("allow", "deny", "path")
+_RESTRICTIONS: Final = ("to", *_PUBLIC_RESTRICTIONS)
+_OTHER_TUNNEL_OPTIONS: Final = (
+    "name",
+    "port",
+    "host",
+    "host_header",
+    "rewrite_responses",
+    "balance",
+    "weight",
+    "bytes_per_s_max",
+    "proxy_protocol",
+    "health_s",
+    "health_path",
+)
 
 _drain = click.option(
     "--drain",
@@ -86,9 +103,12 @@ def expose(**options: Any) -> None:
     if not options["target"] and (options["kind"] or not (options["file"] or options["targets"])):
         raise click.UsageError("give a kind and a target, as in: relay expose http 3000")
     _check_http_password(options)
+    _check_tunnel_options(options)
     source_of = click.get_current_context().get_parameter_source
     if source_of("token") is ParameterSource.COMMANDLINE and source_of("token_file") is ParameterSource.ENVIRONMENT:
         options["token_file"] = None
+    if source_of("password") is ParameterSource.COMMANDLINE:
+        _check_login_password(options)
     if options["forever"]:
         from relay.cli.tunnels_forever import run_forever
 
@@ -110,6 +130,41 @@ def _check_http_password(options: dict[str, Any]) -> None:
             "--http-password or RELAY_HTTP_PASSWORD is only for: relay expose http TARGET; "
             "with --config, give each entry its own password"
         )
+
+
+def _check_tunnel_options(options: dict[str, Any]) -> None:
+    """Refuse a restriction that would apply to no tunnel, and warn of other such options."""
+    if options["kind"]:
+        flags = _given_flags(options, _PUBLIC_RESTRICTIONS)
+        if flags and options["to"]:
+            raise click.UsageError(f"{flags} would have no effect beside --to, which alone decides who may connect")
+        return
+
+    explanation = "no effect without a kind and a target; with --config, give each entry its own settings"
+    flags = _given_flags(options, _RESTRICTIONS)
+    if flags:
+        raise click.UsageError(f"{flags} would have {explanation}")
+    flags = _given_flags(options, _OTHER_TUNNEL_OPTIONS)
+    if flags:
+        echo(f"relay: warning: {flags} will have {explanation}", err=True)
+
+
+def _given_flags(options: dict[str, Any], names: tuple[str, ...]) -> str:
+    return ", ".join(option.opts[0] for option in expose.params if option.name in names and options[option.name])
+
+
+def _check_login_password(options: dict[str, Any]) -> None:
+    """Refuse a ``--password`` that was evidently meant for visitors, since a token is there for the login."""
+    has_token = options["token"] or options["token_file"]
+    if not options["password"] or not has_token or options["http_password"]:
+        return
+    problem = (
+        "--password is for the login, which has a token, and protects no tunnel; use --http-password for visitors, "
+        "or RELAY_PASSWORD if the login needs both"
+    )
+    if not options["user"]:
+        raise click.UsageError(problem)
+    echo(f"relay: warning: {problem}", err=True)  # Only the node knows whether this user logs in with a password.
 
 
 @click.command()
