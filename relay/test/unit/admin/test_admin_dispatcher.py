@@ -186,6 +186,20 @@ class SessionTests(OperationsCase):
         page = self.ask(operations.LIST_SESSIONS, ListSessions(idle_s=heartbeat_s))
         self.assertEqual([(session.user, session.client) for session in page.sessions], [("bob", "other/1")])
 
+    def test_each_filter_applies_to_each_operation_beside_each_way_of_selecting(self):
+        def count(operation, fields):
+            sessions = self.ask(operation, operation.request(**fields)).sessions
+            return sessions if isinstance(sessions, int) else len(sessions)
+
+        session = self.guest("ann", token="t1").connection.session
+        selections = [{"session": session.id}, {"user": "ann"}, {"token": "t1"}, {"method": "jwt"}]
+        for operation in (operations.LIST_SESSIONS, operations.REFRESH_SESSIONS, operations.END_SESSIONS):
+            everybody = {} if operation is operations.LIST_SESSIONS else {"everybody": True}
+            for selection in (*selections, everybody):
+                for name in operations.Sessions.__struct_fields__:
+                    self.assertEqual(count(operation, selection | {name: "192.0.2.99"}), 0, (operation.name, name))
+            self.assertEqual(count(operation, everybody), 1)
+
     def test_paging_is_stable_under_changes(self):
         guests = [self.guest(f"u{number}") for number in range(5)]
         page = self.ask(operations.LIST_SESSIONS, ListSessions(limit=2))
