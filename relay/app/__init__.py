@@ -23,6 +23,8 @@ Modules:
     decorators   ``@call``, ``@push``, ``@route``, ``@alias`` and ``@unknown``
     routing      maps the methods of a handler object to route names
     arguments    decodes a body into a method's arguments, and encodes its result
+    unknown_arguments
+                 reports the keys of a body that a key-value procedure does not take
     results      chooses how a handler's results are sent
     type_checks  finds the annotations that relay cannot honour
     schemas      collects the JSON Schemas of the annotations, and names their types

@@ -162,6 +162,10 @@ class Handlers(Section, frozen=True, kw_only=True):
     keep_empty_text: Annotated[
         bool, Meta(description="an empty text reaches a handler's only parameter, instead of selecting its default")
     ] = False
+    strict_key_arguments: Annotated[
+        bool,
+        Meta(description="`$raft` and the key groups refuse a call with an unknown argument, instead of only warning"),
+    ] = False
     costly_body_bytes_max: Annotated[
         Positive | None,
         Meta(

@@ -82,6 +82,7 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
         "handlers.costly_body_bytes_max": 16_384,
         "handlers.strict_annotations": True,
         "rooms.validate_requests": True,
+        "handlers.strict_key_arguments": True,
         "listeners.*.mqtt.payload_bytes_max": "auto",
         "standby_listeners.*.mqtt.payload_bytes_max": "auto",
         "listeners.*.mqtt.packet_items_max": 1000,

@@ -1,0 +1,58 @@
+"""Reports the unknown arguments of the key-value procedures, where an ignored condition would let a write through."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+import msgspec
+from twisted.internet.interfaces import IReactorTime
+from twisted.logger import Logger
+
+from relay.errors import BadBody
+from relay.util.log_throttle import LogThrottle, suppressed_suffix
+
+log = Logger(namespace="relay.app")
+
+SETTING: Final = "handlers.strict_key_arguments"
+WARNING_PERIOD_S: Final = 60.0
+NAME_CHARACTERS_MAX: Final = 60
+
+Decode = Callable[[bytes], Any]
+
+
+class UnknownArguments:
+    """Warns of one procedure's unknown arguments, or refuses them if ``is_strict``."""
+
+    def __init__(self, procedure: str, is_strict: bool, clock: IReactorTime) -> None:
+        self._procedure = procedure
+        self._is_strict = is_strict
+        self._throttle = LogThrottle(clock, WARNING_PERIOD_S)
+
+    def watch(self, decode: Callable[..., Any], body_type: type[msgspec.Struct]) -> Decode:
+        """Return a function that decodes a body as ``body_type`` with msgspec's ``decode``, and reports other keys."""
+        closed_type = msgspec.defstruct(body_type.__name__, [], bases=(body_type,), forbid_unknown_fields=True)
+
+        def decode_and_report(body: bytes) -> Any:
+            try:
+                return decode(body, type=closed_type)
+            except msgspec.ValidationError as error:
+                arguments = decode(body, type=body_type)  # This raises again unless an unknown key was the cause.
+                name = str(error).partition("`")[2].removesuffix("`")
+            self._report(name, body_type.__struct_fields__)
+            return arguments
+
+        return decode_and_report
+
+    def _report(self, name: str, known: tuple[str, ...]) -> None:
+        problem = f"{self._procedure} has no argument {name[:NAME_CHARACTERS_MAX]!r}; it takes {', '.join(known)}"
+        if self._is_strict:
+            raise BadBody(problem)
+        suppressed = self._throttle.check(self._procedure)
+        if suppressed is not None:
+            log.warn(
+                "{problem}. The argument was ignored; set {setting} to refuse such calls{more}",
+                problem=problem,
+                setting=SETTING,
+                more=suppressed_suffix(suppressed),
+            )
