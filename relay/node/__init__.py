@@ -8,6 +8,7 @@ Modules:
     deployment, single_process: Choose the services and stores that depend on how the node is deployed.
     stop_sequence, stop_deadline: The steps in which the services stop, and their time limits.
     data_layout: Says which data a node shares, and checks its data directory.
+    file_modes: Closes old data files to other users.
     sharing: Connects queues and sessions to other processes, for all deployments.
     storage, core, auth, http_hooks, handlers, rooms, admission, health, admin, listeners: Each defines one service.
     room_checkpoints: Stores the checkpoints of game rooms in the keys.

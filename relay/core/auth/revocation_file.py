@@ -24,7 +24,7 @@ from twisted.logger import Logger
 from relay.core.auth.revocation_entries import Revocation, decode_revocation
 from relay.errors import ConfigError
 from relay.util import platforms
-from relay.util.atomic_write import atomic_write, sync_directory
+from relay.util.atomic_write import PRIVATE_MODE, atomic_write, sync_directory
 
 FILE: Final = "revoked.jsonl"
 FORMAT: Final = 2
@@ -81,7 +81,9 @@ class RevocationFile:
         if not entries:
             return
         is_new = not self.path.exists()
-        if not is_new:
+        if is_new:
+            self.path.touch(PRIVATE_MODE)
+        else:
             self._remove_torn_line()
         with self.path.open("ab") as out:
             out.write(encode_lines(entries))
@@ -93,7 +95,7 @@ class RevocationFile:
 
     def replace(self, entries: list[Revocation]) -> None:
         """Replace the contents atomically."""
-        atomic_write(self.path, encode_lines(entries))
+        write_file(self.path, encode_lines(entries))
         self.line_count = len(entries)
 
     def _remove_torn_line(self) -> None:
@@ -104,12 +106,17 @@ class RevocationFile:
                 return
         complete, newline, last_line = self.path.read_bytes().rpartition(b"\n")
         # If the file were truncated instead, a worker could read the torn line followed by a part of the next one.
-        atomic_write(self.path, complete + newline + encode_lines(_salvage(last_line)))
+        write_file(self.path, complete + newline + encode_lines(_salvage(last_line)))
 
 
 def read_file(path: Path) -> Contents:
     """Decode a file, which may be missing. Raises ``OSError``, and the errors of ``decode_lines``."""
     return decode_lines(path.read_bytes() if path.exists() else b"")
+
+
+def write_file(path: Path, content: bytes) -> None:
+    """Replace a file atomically. It keeps its permissions, and a new one is private. Raises ``OSError``."""
+    atomic_write(path, content, mode=PRIVATE_MODE, permissions_of=path.stat() if path.exists() else None)
 
 
 def encode_lines(entries: Iterable[Revocation]) -> bytes:

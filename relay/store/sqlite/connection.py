@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import cache
 from typing import Any, Final
+
+from relay.util import platforms
+from relay.util.atomic_write import PRIVATE_MODE
 
 BUSY_MS: Final = 5000
 """How long to wait for another program's write lock. No other program should write to the file."""
@@ -40,6 +44,7 @@ def connect(
     """Open a connection in autocommit mode, usable from one thread at a time. Raises ``sqlite3.Error``.
 
     Args:
+        create: Create the file if it is missing, so that only its owner may read it and its journals.
         without_log: Read the main file only, ignoring its WAL. The file must not be open elsewhere.
     """
     if without_log:
@@ -48,6 +53,7 @@ def connect(
         mode = "ro"
     elif create:
         mode = "rwc"
+        _create_private_file(path)
     else:
         mode = "rw"
 
@@ -80,3 +86,14 @@ def connect(
         connection.close()
         raise
     return connection
+
+
+def _create_private_file(path: str) -> None:
+    """Create an empty database before SQLite does. Changing the umask instead would affect the other threads.
+
+    An existing file is not opened, because closing it would release this process's locks on it.
+    """
+    if path != ":memory:":
+        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
+        with suppress(OSError):  # Either it exists, or SQLite is about to fail too, with the error that callers expect.
+            os.close(os.open(os.path.realpath(path), flags | platforms.O_BINARY, PRIVATE_MODE))

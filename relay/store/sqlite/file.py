@@ -159,13 +159,10 @@ class StoreFile:
             self._lock = None
 
     def _connect(self) -> sqlite3.Connection:
-        old_mask = os.umask(0o077)  # only the owner may read the file
         try:
             connection = connect(self.path, self._cache_bytes, create=True)
         except sqlite3.Error as error:
             raise self.to_config_error(error) from None
-        finally:
-            os.umask(old_mask)
 
         try:
             prepare_schema(connection, self.path)

@@ -144,13 +144,10 @@ def copy_database(source: sqlite3.Connection, target: str, on_step: Callable[[],
     The new file's ID (lineage) is set to 0, which marks it as a backup. Raises ``ConfigError`` if the disk is full.
     """
     remove_database(target)
-    old_umask = os.umask(0o077)  # as with the store, only the owner may read it
     try:
         connection = connect(target, CACHE_BYTES, create=True)
     except sqlite3.Error as error:
         raise ConfigError(f"{target}: {error}") from None
-    finally:
-        os.umask(old_umask)
 
     try:
         source.execute("BEGIN")

@@ -7,9 +7,8 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final
 
-from relay.core.auth.revocation_file import FILE, Contents, decode_lines, encode_lines, read_file
+from relay.core.auth.revocation_file import FILE, Contents, decode_lines, encode_lines, read_file, write_file
 from relay.store.sqlite.tools.replace import DAMAGED_SUFFIX, unused_path
-from relay.util.atomic_write import atomic_write
 
 SCHEMA: Final = """
 DROP TABLE IF EXISTS revocation_file;
@@ -34,8 +33,8 @@ def repair_revocations(file: Path) -> list[str]:
     if not contents.damaged_lines:
         return []
     kept_as = Path(unused_path(f"{file}{DAMAGED_SUFFIX}"))
-    atomic_write(kept_as, file.read_bytes())
-    atomic_write(file, encode_lines(contents.entries))
+    write_file(kept_as, file.read_bytes())
+    write_file(file, encode_lines(contents.entries))
     advice = f"{FILE}: these lines are lost, so revoke their tokens or users again; the damaged file is {kept_as}"
     return [*_describe_damage(contents), advice]
 
@@ -59,7 +58,7 @@ def extract_revocations(copy_path: str, file: Path) -> None:
 
     entries += read_file(file).entries  # The node removes duplicates when it starts.
     file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    atomic_write(file, encode_lines(entries))
+    write_file(file, encode_lines(entries))
 
 
 def _read_backup(backup: sqlite3.Connection) -> Contents:

@@ -157,6 +157,13 @@ class RevocationTests(DamageTests, SideFileCase):
         self.assertIn("stolan", run_command("repair", self.data)[1])
         self.assertEqual(self.load_revocations(), revoked("first"))
 
+    def test_repair_keeps_the_mode_and_makes_a_private_copy(self):
+        damage(self.file, *self.change)
+        self.file.chmod(0o640)
+        run_command("repair", self.data)
+        modes = [path.stat().st_mode & 0o777 for path in sorted(self.data.glob(f"{self.file.name}*"))]
+        self.assertEqual(modes, [0o640, 0o600])
+
     def test_repair_separates_joined_lines(self):
         damage(self.file, b"\n", b"*")
         run_command("repair", self.data)

@@ -149,6 +149,12 @@ class ChecksumTests(SynchronousTestCase):
         repair(self.path)
         self.assertEqual(self.open().sessions.take(), [])
 
+    def test_repaired_file_is_private(self):
+        self.addCleanup(os.umask, os.umask(0o022))
+        self.flip_bit_in(b"PUBLICATION")
+        repair(self.path)
+        self.assertEqual(os.stat(self.path).st_mode & 0o077, 0)
+
     def test_repair_drops_damaged_messages(self):
         self.flip_bit_in(b"PUBLICATION")
         self.flip_bit_in(b"STATE")
