@@ -200,15 +200,15 @@ def token_allows(session: Session, action: Action, channel: str) -> bool:
 
 def subscriber_may(session: Session, action: str, channel: str) -> bool:
     """Return whether ``as_subscriber`` lists ``channel`` for ``action``, and ``deny`` does not."""
-    if session.identity.permissions.rules["subscribe"].overlaps_denied(channel) and names.is_pattern(channel):
+    permissions = session.identity.permissions
+    if permissions.rules["subscribe"].overlaps_denied(channel) and names.is_pattern(channel):
         return False  # The session is not a subscriber of every channel that this pattern matches.
-    permit = session.identity.permissions.permit
+    if action == "publish" and permissions.rules["publish"].overlaps_denied(channel):
+        return False
 
-    def lists_channel(section: object) -> bool:
-        patterns = [pattern for pattern in getattr(section, action, ()) if session.user or OWN_NAME not in pattern]
-        return any(covers(own_pattern(pattern, session.user), channel) for pattern in patterns)
-
-    return lists_channel(permit.as_subscriber) and not lists_channel(permit.deny)
+    listed = getattr(permissions.permit.as_subscriber, action, ())
+    patterns = [pattern for pattern in listed if session.user or OWN_NAME not in pattern]
+    return any(covers(own_pattern(pattern, session.user), channel) for pattern in patterns)
 
 
 # --- messages addressed to a user or session --------------------------------------------------------------------------

@@ -12,7 +12,8 @@ become ``%25``, ``%2E`` and ``%2A``, and a ``$`` at the start of the pattern bec
 ``**`` or ``$sys`` therefore gain no extra access. Patterns containing ``{user}`` allow nothing while the session has no
 user.
 
-``{room}`` expands to each room that the session is in (``relay.rooms``), for the actions in ``IN_ROOMS``.
+``{room}`` expands to each room that the session is in (``relay.rooms``), for the actions in ``IN_ROOMS`` and in
+``deny``.
 
 Some actions, such as a push, can be addressed to a user. For these, :meth:`Permissions.allows_user` matches the
 patterns against the segments of the target's user name, without escaping it. The bare pattern ``{user}`` matches the
@@ -325,6 +326,8 @@ class Permissions:
     def _build_rule(self, action: Action) -> Rule:
         denied, user_channels = _exceptions_of(self.permit, action)
         if denied or user_channels:
+            # The placeholder stays, so that a request which cannot skip denied names is refused before a join too.
+            denied += _expand_rooms(_denied_in_rooms(self.permit, action), self.rooms)
             return _RuleWithExceptions(self.patterns(action), self.user, denied, user_channels)
         return Rule(self.patterns(action), self.user)
 
@@ -366,9 +369,20 @@ class Permissions:
         """Return these permissions with ``{room}`` expanded to ``rooms``, or ``self`` if that changes nothing."""
         if rooms == self.rooms:
             return self
-        if any(OWN_ROOM in pattern for action in IN_ROOMS for pattern in _patterns_of(self.permit, action)):
+        has_grant = any(OWN_ROOM in pattern for action in IN_ROOMS for pattern in _patterns_of(self.permit, action))
+        if has_grant or denies_by_room(self.permit):
             return Permissions(self.permit, self.user, rooms)
         return self
+
+
+def denies_by_room(permit: Permit) -> bool:
+    """Return whether entering a room can take a right away, because ``deny`` contains ``{room}``."""
+    return bool(_denied_in_rooms(permit, "publish") or _denied_in_rooms(permit, "subscribe"))
+
+
+def _denied_in_rooms(permit: Permit, action: Action) -> tuple[str, ...]:
+    denied, _ = _exceptions_of(permit, action)
+    return tuple(pattern for pattern in denied if OWN_ROOM in pattern)
 
 
 def _deciding_action(permit: Permit, action: Action) -> Action:

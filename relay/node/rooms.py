@@ -71,7 +71,7 @@ class RoomService(NodeService):
             core.hub,
             core.node_api,
             core.router.channels,
-            gate.sessions.connections,
+            gate.sessions,
             classes,
             lambda: node.is_draining or (gate.draining.is_active and not self._is_standalone),
             os.urandom,

@@ -5,7 +5,7 @@ A *seat* is a member's place in a room. The room keeps it reserved for a while i
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
@@ -19,6 +19,7 @@ from twisted.python.failure import Failure
 from relay import app, errors
 from relay.core.authorization import authorize_async, is_allowed, session_may
 from relay.core.channel_access import grant_of, is_admitted, login_allows
+from relay.core.permissions import denies_by_room
 from relay.core.rooms import messages
 from relay.core.rooms.returning_users import has_verified_user
 from relay.core.rooms.room_types import RoomTypes
@@ -39,7 +40,7 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.identity import Identity
     from relay.core.rooms.checkpoints.lookups import RoomLookups
-    from relay.core.sessions.connection import Connection
+    from relay.core.sessions.manager import SessionManager
     from relay.core.sessions.session import Session
 
 log = Logger(namespace="relay.rooms")
@@ -102,7 +103,7 @@ class RoomGateway:
         hub: Hub,
         channels: Channels,
         nodes: RoomTransport,
-        connections: Mapping[Session, Connection],
+        sessions: SessionManager,
         accept_input: Callable[[str, str, Input], None],
         stored_rooms: RoomLookups | None = None,
     ) -> None:
@@ -111,7 +112,8 @@ class RoomGateway:
         self.locations: dict[Session, dict[str, RoomLocation]] = {}
         self._hub = hub
         self._channels = channels
-        self._connections = connections
+        self._connections = sessions.connections
+        self._rights = sessions.rights
         self._nodes = nodes
         self._barred: WeakKeyDictionary[Session, set[str]] = WeakKeyDictionary()
         """For each session, the rooms from which it was removed because it lost its permission.
@@ -132,6 +134,10 @@ class RoomGateway:
         for room in list(self.locations.get(session, ())):
             if is_allowed(before.permissions, "call", "room", room) and not session_may(session, "call", "room", room):
                 self.bar(session, room)
+
+        # The earlier permissions know of the session's rooms only if they contained ``{room}`` too.
+        if session in self.locations:
+            self._apply_rooms(session)
 
     def bar(self, session: Session, room: str) -> None:
         """Remove a session from a room, and keep it out until its permissions allow it to join that room."""
@@ -299,8 +305,16 @@ class RoomGateway:
 
     def _enter_room(self, session: Session, room: str) -> RoomLocation:
         location = self.locations.setdefault(session, {})[room] = RoomLocation(0)
-        self._update_permissions(session)
+        self._apply_rooms(session)
         return location
+
+    def _apply_rooms(self, session: Session) -> None:
+        """Expand ``{room}`` in a session's permissions, and end what ``deny`` then rules out."""
+        before = session.identity
+        self._update_permissions(session)
+        permissions = session.identity.permissions
+        if permissions is not before.permissions and denies_by_room(permissions.permit):
+            self._rights.recheck(session, before)
 
     def _leave_room(self, session: Session, room: str, left: Message) -> None:
         self._forget_room(session, room)

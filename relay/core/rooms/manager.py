@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from twisted.internet.defer import Deferred, DeferredLock
@@ -37,7 +37,7 @@ from relay.wire.message import Message
 if TYPE_CHECKING:
     from relay.core.channels.channels import Channels
     from relay.core.hub import Hub
-    from relay.core.sessions.connection import Connection
+    from relay.core.sessions.manager import SessionManager
     from relay.core.sessions.session import Session
 
 log = Logger(namespace="relay.rooms")
@@ -68,7 +68,7 @@ class RoomManager:
         hub: Hub,
         node: IConnectableNode,
         channels: Channels,
-        connections: Mapping[Session, Connection],
+        sessions: SessionManager,
         classes: RoomTypes,
         draining: Callable[[], bool],
         random_bytes: Callable[[int], bytes],
@@ -99,7 +99,7 @@ class RoomManager:
             lookups = self.checkpoints.lookups
         self._matching = Matchmaker(hub, nodes, random_id, lookups)
         self.host: RoomHost = RoomHost(environment, classes, draining, self.checkpoints)
-        self.gateway: RoomGateway = RoomGateway(hub, channels, nodes, connections, self.host.accept_input, lookups)
+        self.gateway: RoomGateway = RoomGateway(hub, channels, nodes, sessions, self.host.accept_input, lookups)
         self.procedures = RoomProcedures(hub, self.gateway, nodes, classes, random_id)
 
         hub.system_procedure_guards[rooms.PREFIX] = _check_access

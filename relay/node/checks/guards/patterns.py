@@ -76,7 +76,9 @@ def _placeholders_for(section: Struct, name: str) -> tuple[str, ...]:
     """Return the placeholders that relay expands in the setting ``name`` of ``section``."""
     if isinstance(section, Permit) and name != "user_channels":
         return (OWN_NAME, OWN_ROOM) if name in IN_ROOMS else (OWN_NAME,)
-    if isinstance(section, SubscriberPermit | DeniedChannels | Jwt | CallOut):
+    if isinstance(section, DeniedChannels):
+        return (OWN_NAME, OWN_ROOM)
+    if isinstance(section, SubscriberPermit | Jwt | CallOut):
         return (OWN_NAME,)
     return ()
 

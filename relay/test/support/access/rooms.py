@@ -4,6 +4,7 @@
   or a higher one, and closes a room with ``operate``.
 - A join without a key regains a seat only if the class allows it and the player is away. Both sessions must have
   proved to be the same user of one realm, and the new one must have the permission to join.
+- ``{room}`` in ``deny`` closes a channel of each room that the session is in.
 """
 
 import secrets
@@ -37,6 +38,7 @@ class Person(NamedTuple):
     proof: str = "token"
     realm: str = HOME
     may_join: bool = True
+    denied_channel: str = ""
 
 
 HOLDERS = (Person(), Person(proof="hello"), Person(proof="bind"), Person(user="", proof="hello"))
@@ -61,6 +63,8 @@ class RoomClient(RelayClient):
         super().__init__(person.user)
         if person.proof == "token":
             permissions = {"call": ["**"] if person.may_join else []}
+            if person.denied_channel:
+                permissions |= {"publish": ["**"], "deny": {"publish": [person.denied_channel]}}
             claims = {"sub": person.user, "realm": person.realm, "exp": time.time() + 3600, "permissions": permissions}
             self.log_in(node, Login(token=jwt.encode(claims, SECRET), realm=person.realm))
         elif person.proof == "hello":
@@ -144,3 +148,12 @@ class RoomMachine(RuleBasedStateMachine):
                 continue  # These clients confirm no states, so a slow machine makes them seem away.
             may_regain = kind == "personal" and leaves and holder == visitor == Person()
             self.compare("regaining a seat", may_regain, has_regained, (holder, visitor, leaves))
+
+    @rule(denied=choice("chat.{room}", "chat.{room}.{user}"), node=numbers)
+    def publish_beside_a_denial(self, denied, node):
+        self.create_room("keyed")
+        assert self.join(Person(denied_channel=denied), node, self.room) is not None
+        client = self.clients[-1]
+        for room in (self.room, "keyed.other"):
+            channel = denied.format(room=room, user="ann")
+            self.compare("publishing in a room", room != self.room, client.publish(channel, "hello"), (denied, channel))

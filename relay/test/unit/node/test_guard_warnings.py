@@ -235,7 +235,10 @@ class PatternTests(GuardCase):
         self.assert_warns("`%u`, which is not", auth=permitting(publish=["users.%u"]))
 
     def test_room_in_an_exception(self):
-        self.assert_warns("`{room}`, which is not", auth=permitting(publish=["**"], deny={"publish": ["{room}.staff"]}))
+        self.assert_silent(auth=permitting(publish=["**"], deny={"publish": ["{room}.staff"]}))
+
+    def test_room_for_subscribers(self):
+        self.assert_warns("`{room}`, which is not", auth=permitting(as_subscriber={"publish": ["{room}.staff"]}))
 
     def test_user_in_an_api_key(self):
         self.assert_warns("`{user}`, which is not", api={"keys": [{**API_KEY, "names": ["users.{user}"]}]})
