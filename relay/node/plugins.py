@@ -6,8 +6,8 @@
 3. The objects that an embedding application has passed to ``RelayService.add_plugin``.
 
 If a discovered module cannot be imported, the error is logged and the module is skipped. If a module listed in the
-configuration cannot be imported, the node does not start. A misspelled hook name also prevents start-up, because that
-hook would never be called.
+configuration cannot be imported, the node does not start. A misspelled hook would never be called, so it prevents
+start-up if its name has one of ``HOOK_PREFIXES``, and otherwise gets a warning.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from relay.config import Handlers
 from relay.errors import BadName, ConfigError
 from relay.hooks import HOOKS
 from relay.interfaces import IRelayPlugin
+from relay.node.checks.hook_names import misspelt_hook_warnings
 from relay.node.checks.plugin_settings import declaration_of
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
 from relay.wire.names import check_pattern
@@ -137,3 +138,5 @@ def _check_plugin(plugin: Any) -> None:
             similar_names = difflib.get_close_matches(attribute, HOOKS, 1)
             hint = f", did you mean {similar_names[0]!r}?" if similar_names else ""
             raise ConfigError(f"the plugin {name}: relay has no hook {attribute!r}{hint}")
+    for text in misspelt_hook_warnings(plugin):
+        log.warn("{sentence}", sentence=text)

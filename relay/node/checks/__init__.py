@@ -18,7 +18,7 @@ The sections of the configuration:
 The application:
     plugin_settings, model_shapes    a plugin's settings, as a struct or a pydantic model
     components, singletons           the ``components`` section, and whether elections can be held
-    declarations                     declarations that relay will not use
+    declarations, hook_names         declarations and misspelt hooks that relay will not use
 
 Valid settings with surprising effects:
     warnings, per_node               general warnings, and features that nodes do not share
