@@ -67,6 +67,24 @@ auth:                               # every client needs a token: relay token cr
 
 api:
   keys:                             # hashes of HTTP API keys; create another with: relay key api NAME
+{keys}
+channels:
+  - {{pattern: lobby, history: {{}}}}   # keep recent messages for later subscribers
+"""
+
+_KEYS: Final = """\
+    - name: backend                 # may only publish, push, enqueue, call and log users out, in the realm "default"
+      role: publish
+      hash: {backend_hash}
+      may_log_out: true
+    - name: operator                # may do everything, also in the console
+      role: admin
+      realm: ""                     # sees the sessions of all realms, and logs a user out in all
+      hash: {operator_hash}
+      session_listeners: [stream]   # where the relay command may use it as --token
+"""
+
+_KEYS_BEFORE_VERSION_2: Final = """\
     # Both keys act only in the realm "default". To log out other tenants' users, add realm: NAME, or realm: "" for all.
     - name: backend                 # may only publish, push, enqueue, call and log users out
       role: publish
@@ -76,9 +94,6 @@ api:
       role: admin
       hash: {operator_hash}
       session_listeners: [stream]   # where the relay command may use it as --token
-
-channels:
-  - {{pattern: lobby, history: {{}}}}   # keep recent messages for later subscribers
 """
 
 _BUDGET_OF_VERSION_1: Final = """\
@@ -210,13 +225,13 @@ def budget_sections(version: int) -> str:
     return _BUDGET_AND_LIMITS if version >= 2 else _BUDGET_OF_VERSION_1
 
 
-def access_sections(secret: str, keys: ApiKeys, read_only_channel: str = "") -> str:
+def access_sections(secret: str, keys: ApiKeys, version: int = 0, read_only_channel: str = "") -> str:
     """Return the sections that require a login. ``secret`` is the YAML value of the secret that signs tokens."""
+    key_entries = _KEYS if version >= 2 else _KEYS_BEFORE_VERSION_2
     return _ACCESS.format(
         secret=secret,
         read_only=f"{read_only_channel}, " if read_only_channel else "",
-        backend_hash=hash_of(keys.backend),
-        operator_hash=hash_of(keys.operator),
+        keys=key_entries.format(backend_hash=hash_of(keys.backend), operator_hash=hash_of(keys.operator)),
     )
 
 

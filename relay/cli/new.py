@@ -89,7 +89,7 @@ def _write_configuration(path: Path, version: int, keys: ApiKeys) -> None:
     sections = [
         generator.header(path.name, version),
         generator.node_sections(Node(), version, files="./public"),
-        generator.access_sections(init.reference_to(secret_file), keys, read_only_channel="chat"),
+        generator.access_sections(init.reference_to(secret_file), keys, version, read_only_channel="chat"),
         generator.budget_sections(version),
         PLUGIN_SECTION,
     ]

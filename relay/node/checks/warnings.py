@@ -28,6 +28,7 @@ from relay.node.checks.auth import access_warnings
 from relay.node.checks.components import component_warnings
 from relay.node.checks.guards.report import guard_warnings
 from relay.node.checks.limits import memory_budget_warnings, message_size_notes
+from relay.node.checks.logouts import logout_warnings
 from relay.node.checks.missing_access import refused_login_warnings
 from relay.node.checks.per_node import per_node_warnings
 from relay.node.checks.published_directories import published_directory_warnings
@@ -98,6 +99,8 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
     for text in unrestricted_credential_warnings(config):
         yield text, True
     for text in refused_login_warnings(config):
+        yield text, True
+    for text in logout_warnings(config):
         yield text, True
     for text in budget_warnings(config):
         yield text, True

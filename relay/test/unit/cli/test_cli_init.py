@@ -43,6 +43,14 @@ class InitCase(SynchronousTestCase):
 
 
 class DefaultsTests(InitCase):
+    def test_operator_covers_all_realms_with_version_2(self):
+        self.init("--defaults", "2")
+        self.assertEqual([key.realm for key in load(str(self.file), {}).api.keys], ["default", ""])
+
+    def test_keys_keep_to_one_realm_with_version_1(self):
+        self.init("--defaults", "1")
+        self.assertEqual([key.realm for key in load(str(self.file), {}).api.keys], ["default", "default"])
+
     def test_file_without_the_option_is_that_of_the_last_release(self):
         def without_secrets(path):
             return re.sub(r"(secret|hash): .*", "", path.read_text("utf-8"))
@@ -69,6 +77,11 @@ class NewProjectTests(InitCase):
     def test_project_has_the_newest_defaults(self):
         self.new()
         self.assertEqual(load(str(self.file), {}).defaults_version, NEWEST_VERSION)
+
+    def test_operator_covers_all_realms(self):
+        self.new()
+        realms = {key.name: key.realm for key in load(str(self.file), {}).api.keys}
+        self.assertEqual(realms, {"backend": "default", "operator": ""})
 
     def test_older_defaults_can_be_chosen(self):
         self.new("--defaults", "0")
