@@ -74,7 +74,8 @@ class ChatModeration:
         """Return a censored copy, or None to keep the message. This runs for every publication, so it must be fast."""
         if not message.name.startswith("room."):
             return None
-        if session.user in self._muted:
+        # A client may be able to clear session.user with an empty bind, but never acting_user.
+        if session.identity.acting_user in self._muted:
             raise Refused("you are muted")
         if message.fields is not None and kinds.FILTERS in message.fields:
             # Hooks see bodies as they were sent: a compressed one would bypass the word filter.

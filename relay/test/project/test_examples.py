@@ -90,6 +90,11 @@ class ChatModerationTests(ExampleTestCase):
         seq = self.root.send(kinds.SUBSCRIBE, "room.staff")
         self.assertEqual(self.root.reply_to(seq).kind, kinds.REPLY)
 
+    def test_muted_user_stays_muted_without_a_name(self):
+        self.root.send(kinds.PULL, "moderation.rooms.mute", {"user": "eve"})
+        self.assertEqual(self.body(self.eve.reply_to(self.eve.send(kinds.BIND, "", {})))["user"], "")
+        self.assertEqual(self.code(self.publish(self.eve, {"text": "but"})), Refused.code)
+
     def test_muted_user_cannot_publish(self):
         seq = self.eve.send(kinds.PULL, "moderation.rooms.mute", {"user": "ann"})
         self.assertEqual(self.code(self.eve.reply_to(seq)), 1403)
