@@ -476,6 +476,13 @@ class Auth(Section, frozen=True, kw_only=True):
             description="let `push` decide about queues if a login's permissions have no `enqueue`; false: allow none"
         ),
     ] = True
+    allow_empty_bind: Annotated[
+        bool,
+        Meta(
+            description="let every session drop its user with an empty `bind`; false: only if its permission `bind` "
+            "lists the user of its login"
+        ),
+    ] = True
     duplicate_device: Annotated[
         DuplicateDevice,
         Meta(

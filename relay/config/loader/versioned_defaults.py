@@ -79,6 +79,7 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
         "yaml_1_2_documents": True,
     },
     Version.TWO: {
+        "auth.allow_empty_bind": False,
         "handlers.costly_body_bytes_max": 16_384,
         "handlers.strict_annotations": True,
         "rooms.validate_requests": True,

@@ -1,10 +1,25 @@
 """Compares a running node with the model of access. ``relay.test.campaigns.access`` searches further."""
 
+from itertools import product
+
+from relay.test.support.access.clients import RelayClient
 from relay.test.support.access.comparison import run
 from relay.test.support.access.machine import AccessMachine, RestartMachine
+from relay.test.support.access.model import Configuration, Credential, Model, Policy
 from relay.test.support.access.model_case import ModelCase
 from relay.test.support.access.nodes import ChannelNodes
-from relay.test.support.access.strategies import NO_HOOKS, WIDE_HOOKS
+from relay.test.support.access.strategies import NO_HOOKS, PERMISSION_HOLDERS, USER_DENIAL, WIDE_HOOKS
+
+PLAIN_POLICY = Policy(
+    admits_guests=False,
+    proof="secret",
+    methods=None,
+    refused_user="eve",
+    approval={},
+    roles={},
+    authorized_roles=(),
+    role_claim="api_role",
+)
 
 
 class AccessModelTests(ModelCase):
@@ -20,6 +35,21 @@ class AccessModelTests(ModelCase):
         self.assertLessEqual({("defaults_version", version) for version in "012"}, self.search.counts.keys())
         self.assert_exercised("publish with an empty budget", "enqueue")
         self.assert_exercised("login with token", "subscribe", "publish")
+
+    def test_dropping_the_user(self):
+        """A short search seldom reaches a refusal, so this takes each combination that decides."""
+        no_permissions = {holder: {} for holder in PERMISSION_HOLDERS}
+        for version, setting in ((1, None), (1, False), (2, None), (2, True)):
+            configuration = Configuration(("jwt",), no_permissions, defaults_version=version, allow_empty_bind=setting)
+            machine = AccessMachine(self.search, NO_HOOKS)
+            machine.use_model(Model(configuration, NO_HOOKS, PLAIN_POLICY))
+            for bind, deny in product((["bob"], ["{user}"]), ({}, {"deny": USER_DENIAL})):
+                token = Credential("token", "ann", permissions={"subscribe": ["**"], "bind": bind, **deny})
+                machine.start_session(RelayClient, machine.issue(token), 0, ())
+                machine.bind_name(number=-1, user="")
+            machine.clients_get_exactly_what_they_may_read()
+            machine.teardown()
+        self.assert_exercised("empty bind", "subscribe")
 
     def test_restarts(self):
         run(RestartMachine, self.search, NO_HOOKS, seed=1, examples=3, steps=10)

@@ -79,6 +79,7 @@ class AccessMachine(Comparison):
             defaults_version=0,
             require_expiry=None,
             push_implies_enqueue=None,
+            allow_empty_bind=None,
             budget="",
         )
 
@@ -143,13 +144,16 @@ class AccessMachine(Comparison):
 
     # Logging in
 
+    def use_model(self, model):
+        self.model = model
+        self.nodes.configure(model)
+        self.search.counts["defaults_version", str(model.configuration.defaults_version)] += 1
+        self.note(None, f"{model.configuration}\n  {model.policy}\n  hooks {model.hooks}")
+
     @initialize(data=st.data(), configuration=draw.configurations)
     def start(self, data, configuration):
         policy = data.draw(draw.policies(self.search.release == "0.4"))
-        self.model = Model(self.for_release(configuration), self.hooks, policy)
-        self.nodes.configure(self.model)
-        self.search.counts["defaults_version", str(self.model.configuration.defaults_version)] += 1
-        self.note(None, f"{configuration}\n  {policy}\n  hooks {self.model.hooks}")
+        self.use_model(Model(self.for_release(configuration), self.hooks, policy))
         for node, protocol in enumerate(self.first_clients):
             self.log_in(data, protocol, node, data.draw(draw.name_lists))
 
@@ -347,7 +351,8 @@ class AccessMachine(Comparison):
         with self.pick(number, "bind") as actor:
             self.subscribe_to_the_rest(actor)
             expected = self.model.bind_name(actor.session, user)
-            self.compare(actor, "bind to name", repr(user), expected, actor.client.bind(user=user))
+            question = "bind to name" if user else "empty bind"
+            self.compare(actor, question, repr(user), expected, actor.client.bind(user=user))
 
     # Ending credentials
 

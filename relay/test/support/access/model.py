@@ -27,7 +27,7 @@ class Configuration:
         key: The number of the key with which tokens are verified.
         password: The number of the static user's password.
         guest_tokens: Whether the token issuer has ``guest_permissions``.
-        require_expiry, push_implies_enqueue: These settings, or None if ``defaults_version`` decides.
+        require_expiry, push_implies_enqueue, allow_empty_bind: These settings, or None if ``defaults_version`` decides.
         budget: ``ample``, ``empty`` if it has no room for any message, or "" if there is no ``user_budget``.
     """
 
@@ -39,6 +39,7 @@ class Configuration:
     defaults_version: int = 0
     require_expiry: bool | None = None
     push_implies_enqueue: bool | None = None
+    allow_empty_bind: bool | None = None
     budget: str = ""
 
     @property
@@ -48,6 +49,10 @@ class Configuration:
     @property
     def lets_push_enqueue(self):
         return self.defaults_version == 0 if self.push_implies_enqueue is None else self.push_implies_enqueue
+
+    @property
+    def lets_everybody_drop_the_user(self):
+        return self.defaults_version < 2 if self.allow_empty_bind is None else self.allow_empty_bind
 
 
 @dataclass(frozen=True)
@@ -190,7 +195,12 @@ class Permissions:
         value = self._section
         for key in path:
             value = value.get(key, {})
-        return [pattern.format(user=self._user) for pattern in value if self._user or "{user}" not in pattern]
+        if not self._user and path[0] != "deny":
+            value = [pattern for pattern in value if "{user}" not in pattern]
+        return [pattern.format(user=self._user) for pattern in value]
+
+    def denies_by_user(self):
+        return any("{user}" in pattern for patterns in self._section.get("deny", {}).values() for pattern in patterns)
 
     def lists(self, name, *path):
         return any_covers(self.patterns(*path), name)
@@ -327,10 +337,20 @@ class Model:
         return True
 
     def bind_name(self, session, user):
-        is_allowed = not user or self._permissions(session).lists(user, "bind")
+        is_allowed = self._permissions(session).lists(user, "bind") if user else self._may_drop_user(session)
         if is_allowed:
             session.user = user
         return is_allowed
+
+    def _may_drop_user(self, session):
+        """Decide about an empty ``bind`` (authentication.md, "Changing a session's token or user")."""
+        if not session.user:
+            return True
+        user = session.identity.user or session.user
+        permissions = self._permissions(replace(session, user=user))
+        if session.identity.user and permissions.denies_by_user():
+            return False
+        return self.configuration.lets_everybody_drop_the_user or permissions.lists(user, "bind")
 
     def check_again(self, session):
         """End the session, or those of its subscriptions, whose reason no longer holds."""

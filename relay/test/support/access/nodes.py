@@ -90,6 +90,8 @@ def auth_settings(model, url):
     }
     if configuration.push_implies_enqueue is not None:
         settings["push_implies_enqueue"] = configuration.push_implies_enqueue
+    if configuration.allow_empty_bind is not None:
+        settings["allow_empty_bind"] = configuration.allow_empty_bind
     if model.policy.methods is not None and "procedure" in configuration.order:
         settings["procedures"]["methods"] = model.policy.methods
     return settings

@@ -38,6 +38,8 @@ names = choice(*CHANNELS, *PATTERNS)
 name_lists = st.just(CHANNELS) | st.just(PATTERNS) | st.lists(names, min_size=1, max_size=3, unique=True)
 
 _LISTS = (["**"], ["**"], ["room.*", "dm.*", "news"], ["user.{user}", "room.*"], ["news", "room.a"], ["dm.*"], [])
+USER_DENIAL = {"subscribe": ["user.{user}"], "publish": ["user.{user}"]}
+_DENIALS = ({"subscribe": ["room.staff"]}, {"subscribe": ["user.*"], "publish": ["room.a"]}, USER_DENIAL)
 permissions = st.fixed_dictionaries(
     {
         "subscribe": choice(*_LISTS),
@@ -48,14 +50,15 @@ permissions = st.fixed_dictionaries(
         "push": choice(None, ["**"], ["**"]),
         "enqueue": choice(None, None, [QUEUE], []),
         "unmetered": choice(None, None, ["**"], ["user.{user}", "room.*"], ["news", QUEUE]),
-        "bind": choice(None, ["bob"]),
+        "bind": choice(None, ["bob"], ["bob", "{user}"]),
         "user_channels": choice(None, None, ["dm.*"]),
-        "deny": choice(None, None, {"subscribe": ["room.staff"]}, {"subscribe": ["user.*"], "publish": ["room.a"]}),
+        "deny": choice(None, None, None, *_DENIALS),
         "as_subscriber": choice(None, None, {"publish": ["room.*"]}, {"presence": ["**"], "history": ["room.*"]}),
     }
 ).map(without_none)
 
-permission_settings = st.fixed_dictionaries(dict.fromkeys(("jwt", "static", "http", "procedure", "guest"), permissions))
+PERMISSION_HOLDERS = ("jwt", "static", "http", "procedure", "guest")
+permission_settings = st.fixed_dictionaries(dict.fromkeys(PERMISSION_HOLDERS, permissions))
 orders = choice(
     ("static", "jwt", "procedure", "http"),
     ("static", "jwt", "procedure", "anonymous"),
@@ -74,6 +77,7 @@ configurations = st.builds(
     defaults_version=choice(0, 1, 2),
     require_expiry=choice(None, None, True, False),
     push_implies_enqueue=choice(None, None, True, False),
+    allow_empty_bind=choice(None, None, True, False),
     budget=budgets,
 )
 

@@ -182,8 +182,10 @@ class SiteMachine(SiteComparison):
         """An empty ``bind`` must not get a caller past disclosure."""
         actors = self.connected("bind")
         with self.acting(actors[number % len(actors)]) as actor:
-            self.compare(actor, "bind to name", "''", True, actor.client.bind(user=""))
-            for name in PROCEDURES if actor.session.identity.user else ():
+            has_user = bool(actor.session.identity.user)
+            may_hide = not has_user or self.model.settings.get("defaults_version") != 2  # No site grants ``bind``.
+            self.compare(actor, "bind to name", "''", may_hide, actor.client.bind(user=""))
+            for name in PROCEDURES if has_user and may_hide else ():
                 verdict = self.model.judge(actor.session, "call", name)
                 is_allowed = actor.client.call(name) is not None
                 self.compare(actor, "call without a name", name, verdict.allow and not verdict.disclose, is_allowed)
