@@ -172,7 +172,7 @@ class BusyPeerTests(ReactorTestCase):
         async def body():
             for _ in range(2):
                 deadlines.append((self.reactor.turn.read_deadline(), self.reactor.turn.read_deadline()))
-                await deferLater(self.reactor, 0.01)
+                await self.turns()
 
         self.drive(body)
         (first, again), (second, _) = deadlines
@@ -227,7 +227,7 @@ class TakingTurnsTests(ReactorTestCase):
                 peers.append(_connect_unix(port.getHost()))
                 while not protocol.connected:
                     await deferLater(self.reactor, 0.001)
-            await deferLater(self.reactor, 0.01)  # uvloop starts reading an iteration after accepting.
+            await self.turns()  # uvloop starts reading an iteration after accepting.
             if is_last_exempt:
                 protocols[-1].wire.takes_turns = False
             for peer, size in zip(peers, sizes, strict=True):
