@@ -24,7 +24,7 @@ from relay import errors
 from relay.admin.fanout.merge import merge_replies, set_origin
 from relay.admin.fanout.merge_pages import merge_node_pages
 from relay.admin.fanout.remote_requests import call_legacy_node, encode_request, send_request
-from relay.admin.schema.base import FromNodes, Missing, Operation, Reply, Request
+from relay.admin.schema.base import NO_LINK, FromNodes, Missing, Operation, Reply, Request
 from relay.admin.schema.sessions import RevokeToken, Sessions
 from relay.admin.schema.status import ClusterStatus
 from relay.util.node_ids import NodeId
@@ -316,7 +316,7 @@ class FanoutRequest:
         operation = self._operation
         caller = self._caller
         if not peer.bit:
-            return fail(errors.Unavailable("this node has no link to it"))
+            return fail(errors.Unavailable(NO_LINK))
         if ERRANDS not in peer.knows:
             return call_legacy_node(self._hub, peer.bit, operation, request, caller.realm)
 

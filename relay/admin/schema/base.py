@@ -140,12 +140,20 @@ NODE: Final = field(90, "the node it is on, by its number in `cluster.show`; emp
 NODES: Final = field(90, "the nodes it is on, by their numbers in `cluster.show`; empty on a standalone node", "all")
 """Annotations for the ``node`` and ``nodes`` fields of a row."""
 
+NO_LINK: Final = "this node has no link to it"
+"""The reason for which a node is missing if it could not be asked."""
+
 
 class Missing(Reply, frozen=True, kw_only=True):
     """A node that did not answer."""
 
     node: Annotated[str, field(1, "number of the node")]
     why: Annotated[str, field(2, "the reason, if known")]
+
+    @property
+    def was_linked(self) -> bool:
+        """False if the node already seemed to be down when the request began."""
+        return self.why != NO_LINK
 
 
 class FromNodes(Reply, frozen=True, kw_only=True):

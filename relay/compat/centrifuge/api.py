@@ -25,7 +25,7 @@ from relay.admin.auth import ApiKeyAuthenticator, with_trace_context
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.handlers.messages import published_of
 from relay.admin.schema import channels, messages, node, sessions
-from relay.admin.schema.base import PAGE_MAX, Codec, Failed
+from relay.admin.schema.base import PAGE_MAX, Codec, Failed, Missing
 from relay.compat.centrifuge.protocol import codes
 from relay.compat.centrifuge.protocol.channels import channel_of, name_of
 from relay.compat.centrifuge.protocol.client_info import client_info_of, publisher_info
@@ -333,42 +333,49 @@ class CentrifugoMethods:
         if not params.client:
             await self._dispatcher.execute(channels.UNSUBSCRIBE, channels.Member(channel=name, user=user), caller)
         request = channels.Remove(channel=name, user=user, session=params.client)
-        await self._dispatcher.execute(channels.REMOVE, request, caller)
+        removed = await self._dispatcher.execute(channels.REMOVE, request, caller)
+        _require_answers(_unchecked_nodes(params.client, removed.sessions, removed.missing))
         return {}
 
     async def _disconnect(self, params: ApiParams, caller: Caller) -> Json:
         """Disconnect one or all of a user's sessions, except those in the whitelist."""
         if not params.whitelist:
-            await self._end_sessions(params, params.client, caller)
+            _require_answers(await self._end_sessions(params, params.client, caller))
             return {}
 
+        # A node that does not answer must not spare the sessions on the others, so the request fails only at the end.
+        unchecked: list[Missing] = []
         after = ""
         while True:
             request = sessions.ListSessions(
                 user=_require_user(params), session=params.client, limit=PAGE_MAX, after=after
             )
             page = await self._dispatcher.execute(sessions.LIST_SESSIONS, request, caller)
+            unchecked += _unchecked_nodes(params.client, len(page.sessions), page.missing)
             for entry in page.sessions:
                 if entry.session not in params.whitelist:
-                    await self._end_sessions(params, entry.session, caller)
+                    unchecked += await self._end_sessions(params, entry.session, caller)
             after = page.next
             if not after:
+                _require_answers(unchecked)
                 return {}
 
-    async def _end_sessions(self, params: ApiParams, session: str, caller: Caller) -> None:
-        """Close one of the user's sessions, or all of them if ``session`` is empty."""
+    async def _end_sessions(self, params: ApiParams, session: str, caller: Caller) -> list[Missing]:
+        """Close one of the user's sessions, or all if ``session`` is empty. Return the nodes where one may remain."""
         disconnect = params.disconnect or Disconnect()
         end = sessions.EndSessions(
             user=_require_user(params), session=session, text=disconnect.reason[:REASON_MAX], code=disconnect.code
         )
-        await self._dispatcher.execute(sessions.END_SESSIONS, end, caller)
+        ended = await self._dispatcher.execute(sessions.END_SESSIONS, end, caller)
+        return _unchecked_nodes(session, ended.sessions, ended.missing)
 
     async def _refresh(self, params: ApiParams, caller: Caller) -> Json:
         """Require the client to present a new token by ``expire_at``, or immediately if ``expired`` is set."""
         within_s = 0.0 if params.expired else max(0.0, params.expire_at - self._wall())
         if params.expired or params.expire_at:
             request = sessions.RefreshSessions(user=_require_user(params), session=params.client, within_s=within_s)
-            await self._dispatcher.execute(sessions.REFRESH_SESSIONS, request, caller)
+            refreshed = await self._dispatcher.execute(sessions.REFRESH_SESSIONS, request, caller)
+            _require_answers(_unchecked_nodes(params.client, refreshed.sessions, refreshed.missing))
         return {}
 
     # --- the node ---------------------------------------------------------------------------------------------------
@@ -593,6 +600,26 @@ def _require_user(params: ApiParams) -> str:
     if not params.user:
         raise ApiError(codes.BAD_REQUEST, "user is needed")
     return params.user
+
+
+def _unchecked_nodes(session: str, found: int, missing: tuple[Missing, ...]) -> list[Missing]:
+    """Return the nodes that did not answer a request, and may have a session that it is for.
+
+    A node without a link counts as down, and so has no sessions.
+
+    Args:
+        session: The only session that the request is for, or "".
+        found: The number of sessions that the other nodes have found.
+    """
+    if session and found:
+        return []
+    return [entry for entry in missing if entry.was_linked]
+
+
+def _require_answers(unchecked: list[Missing]) -> None:
+    if unchecked:
+        first = unchecked[0]
+        raise errors.Unavailable(f"node {first.node} has not confirmed it: {first.why}; try again", outcome="unknown")
 
 
 def _publish_request(params: ApiParams, channel: str) -> messages.Publish:

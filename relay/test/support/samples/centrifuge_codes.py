@@ -1,6 +1,7 @@
 """Centrifuge's error and close codes, defined independently of the implementation under test."""
 
 # Errors
+INTERNAL = 100
 PERMISSION_DENIED = 103
 METHOD_NOT_FOUND = 104
 ALREADY_SUBSCRIBED = 105

@@ -9,6 +9,7 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.auth import ApiKeyAuthenticator
+from relay.admin.schema.sessions import END_SESSIONS
 from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.compat.centrifuge.api import CentrifugoApi, CentrifugoMethods
 from relay.config import Api
@@ -19,7 +20,7 @@ from relay.test.support.clusters.admin_requests import OPERATOR, ClusterDispatch
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.api import LOCAL_CLIENT
 from relay.test.support.fixtures.http import HttpConversation, parse_responses
-from relay.test.support.samples.centrifuge_codes import BAD_REQUEST
+from relay.test.support.samples.centrifuge_codes import BAD_REQUEST, INTERNAL
 from relay.wire import kinds
 
 FORMS = ("path", "legacy", "batch", "outbox")
@@ -40,6 +41,8 @@ class RestrictionCase(SynchronousTestCase):
 
     nodes = 2
     old_nodes = ()
+    api = None
+    reply_s = 0.2
 
     def setUp(self):
         self.cluster = MessageCluster(self.nodes)
@@ -49,7 +52,7 @@ class RestrictionCase(SynchronousTestCase):
             if node not in self.old_nodes:
                 core.add_collaborators(peer_requests=requests)
                 core.sessions.memberships.serve(requests)
-        self.dispatcher = ClusterDispatchers(self.cluster).by_node[1]
+        self.dispatcher = ClusterDispatchers(self.cluster, self.api).by_node[1]
         self.core = self.cluster.cores[1]
         self._user_numbers = count()
 
@@ -80,7 +83,7 @@ class RestrictionCase(SynchronousTestCase):
         talk.transport.feed(
             f"POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode()
         )
-        self.cluster.settle(0.2)
+        self.cluster.settle(self.reply_s)
         (response,) = parse_responses(talk.transport.take())
         return json.loads(response.body)
 
@@ -257,3 +260,67 @@ class OldNodeTests(RestrictionCase):
         clients = self.connect_new_user(3, 1)
         self.assertNotEqual(self.request("path", "subscribe", channel="private", expire_at=self.in_seconds(9)), 0)
         self.assertEqual(self.reached(clients), [0, 1])
+
+
+class SilentNodeTests(RestrictionCase):
+    """Node 3 fails. The requests are those that take access away."""
+
+    nodes = 3
+    api = Api(nodes_timeout_s=0.05)
+    reply_s = 0.5
+    requests = (
+        ("unsubscribe", {"channel": "open"}),
+        ("disconnect", {}),
+        ("disconnect", {"whitelist": ["another"]}),
+        ("refresh", {"expired": True}),
+    )
+
+    def connect_subscribers(self, *nodes):
+        clients = self.connect_new_user(*nodes)
+        for client in clients:
+            client.send(kinds.SUBSCRIBE, "open")
+        self.cluster.settle()
+        return clients
+
+    def request_while_silent(self, method, **params):
+        """Send a request that node 3 receives only after the reply."""
+        self.cluster.transports[1].held.add(3)
+        code = self.request("path", method, **params)
+        self.cluster.transports[1].held.clear()
+        self.cluster.transports[1].carry(3)
+        return code
+
+    def test_request_for_a_session_on_the_silent_node_fails(self):
+        for method, params in self.requests:
+            (client,) = self.connect_subscribers(3)
+            self.assertEqual(self.request_while_silent(method, client=id_of(client), **params), INTERNAL, params)
+
+    def test_request_for_a_session_on_another_node_succeeds(self):
+        for method, params in self.requests:
+            (client,) = self.connect_subscribers(2)
+            self.assertEqual(self.request_while_silent(method, client=id_of(client), **params), 0, params)
+
+    def test_request_for_a_user_fails_after_the_other_nodes_have_carried_it_out(self):
+        for method, params in self.requests[1:]:
+            on_node_2, _ = self.connect_subscribers(2, 3)
+            self.assertEqual(self.request_while_silent(method, **params), INTERNAL, params)
+            self.assertIsNotNone(on_node_2.peer.closed, params)
+
+    def test_disconnect_fails_if_a_node_falls_silent_after_it_has_listed_its_session(self):
+        self.connect_subscribers(3)
+        execute = self.dispatcher.execute
+
+        def silence_before_the_end(operation, request, caller):
+            if operation is END_SESSIONS:
+                self.cluster.transports[1].held.add(3)
+            return execute(operation, request, caller)
+
+        self.patch(self.dispatcher, "execute", silence_before_the_end)
+        self.assertEqual(self.request("path", "disconnect", whitelist=["another"]), INTERNAL)
+
+    def test_request_succeeds_if_the_node_is_down(self):
+        self.cluster.kill(3)
+        for method, params in self.requests:
+            clients = self.connect_subscribers(2)
+            self.assertEqual(self.request("path", method, **params), 0, params)
+            self.assertEqual(self.reached(clients, "open"), [0], params)
