@@ -33,7 +33,7 @@ from relay.test.campaigns.faults.retained import compare_values
 from relay.test.campaigns.faults.session_faults import revocation_problems
 from relay.test.campaigns.faults.settings import JOB_LEASE_S
 from relay.test.campaigns.faults.subscriptions import PatternSubscriber
-from relay.test.campaigns.faults.wills import check_statuses
+from relay.test.campaigns.faults.wills import check_statuses, check_testaments
 
 OPTIONS = LogOptions(
     segment_bytes=1 << 20,
@@ -524,3 +524,7 @@ class WillCheckTests(SynchronousTestCase):
 
     def test_will_after_a_reconnection(self):
         self.assertEqual(self.count_problems("online 1", "online 2", "offline 1", "offline 2"), 1)
+
+    def test_only_a_public_testament_may_be_in_the_history(self):
+        self.assertEqual(check_testaments([b'"public"']), [])
+        self.assertEqual(len(check_testaments([b'"private"', b'"public"'])), 1)

@@ -23,7 +23,7 @@ from relay.util.ports import free_port
 if TYPE_CHECKING:
     from relay.test.campaigns.faults.deployment import Deployment
 
-LISTENERS: Final = {"socket": "relay", "mqtt": "mqtt", "http": "http"}
+LISTENERS: Final = {"socket": "relay", "mqtt": "mqtt", "wamp": "wamp", "http": "http"}
 """The protocol of each Unix socket in a node's directory."""
 
 

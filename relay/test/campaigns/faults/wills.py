@@ -2,24 +2,36 @@
 
 Each device reports its status on a durable channel of its own: ``online N`` when its connection N is up, and
 ``offline N`` as the will of that connection. Half of the devices reconnect at once, and the others never do.
+
+WAMP sessions leave two testaments in another durable channel, of which the first is for one user only. A publication
+with restricted receivers is never added to a history, so one that appears there has lost its restriction.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
+import json
+import sys
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import closing, suppress
-from typing import Final
+from typing import Any, Final
 
 from relay.test.campaigns.faults.clients import WAIT_S, cancel, read_history
 from relay.test.campaigns.faults.workload import SITES, Workload
 from relay.test.support.fixtures.mqtt import connect, publish
+from relay.test.support.fixtures.wamp_socket import RAWSOCKET_JSON_HANDSHAKE
+from relay.test.support.samples.wamp_codes import CALL, HELLO, RESULT, WELCOME
 
 RECONNECT_S: Final = 0.02
 ACCEPTED: Final = b"\x20\x02\x00\x00"
 PUBACK_BYTES: Final = 4
+RAWSOCKET_HEADER_BYTES: Final = 4
+WAMP_SESSIONS: Final = 12
+"""Enough that each worker is likely to get some."""
+TESTAMENTS: Final = {"private": {"eligible_authid": ["heir"]}, "public": {}}
+"""The options of each testament, by its text."""
 
 
 def check_statuses(name: str, statuses: Sequence[str]) -> list[str]:
@@ -33,6 +45,19 @@ def check_statuses(name: str, statuses: Sequence[str]) -> list[str]:
     return problems
 
 
+def check_testaments(bodies: Sequence[bytes]) -> list[str]:
+    """Describe what is wrong with the history to which the testaments went. A crash of the whole node may lose them."""
+    leaked = sum(b"private" in body for body in bodies)
+    return [f"{leaked} testaments for one user were published to everybody"] if leaked else []
+
+
+async def _ask_wamp(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *message: Any) -> list[Any]:
+    data = json.dumps(message).encode()
+    writer.write(len(data).to_bytes(RAWSOCKET_HEADER_BYTES) + data)
+    size = int.from_bytes(await reader.readexactly(RAWSOCKET_HEADER_BYTES))
+    return json.loads(await reader.readexactly(size))
+
+
 class Wills(Workload):
     """Runs two devices for each site. At the end of a round, those that are still connected drop their connections."""
 
@@ -43,6 +68,12 @@ class Wills(Workload):
             is_online = asyncio.Event()
             self._devices[name] = self.spawn(self._run_device(name, site, is_online, reconnects=reconnects))
             await asyncio.wait_for(is_online.wait(), WAIT_S)
+
+        self._testament_channel = f"status.{tag}-testaments"
+        self._wamp_writers: list[asyncio.StreamWriter] = []
+        if self.options.nodes_python == sys.executable:  # Up to 0.8, a stored testament lost its receivers.
+            for site in range(WAMP_SESSIONS):  # One worker would accept them all if they connected at once.
+                await asyncio.wait_for(self._leave_testaments(site), WAIT_S)
 
     async def end(self) -> list[str]:
         await cancel(self._devices.values())
@@ -57,7 +88,26 @@ class Wills(Workload):
 
         problems = await self.converge(find_problems)
         self.counts["published"] += sum(status.startswith("offline") for status in itertools.chain(*statuses.values()))
-        return problems
+
+        # The sessions that survived are still open, so whatever has been published is due to the fault.
+        page = await read_history(client, self._testament_channel, after=0)
+        self.counts["testaments"] += len(page.events)
+        for writer in self._wamp_writers:
+            writer.close()
+        return problems + check_testaments([event.body for event in page.events])
+
+    async def _leave_testaments(self, site: int) -> None:
+        reader, writer = await self.dial_wamp(site)
+        self._wamp_writers.append(writer)
+        writer.write(RAWSOCKET_JSON_HANDSHAKE)
+        await reader.readexactly(len(RAWSOCKET_JSON_HANDSHAKE))
+        reply = await _ask_wamp(reader, writer, HELLO, "realm1", {"roles": {"caller": {}, "publisher": {}}})
+        assert reply[0] == WELCOME, reply
+
+        for request, (text, options) in enumerate(TESTAMENTS.items(), 1):
+            call = "wamp.session.add_testament", [self._testament_channel, [text], {}], {"publish_options": options}
+            reply = await _ask_wamp(reader, writer, CALL, request, {}, *call)
+            assert reply[0] == RESULT, reply
 
     async def _run_device(self, name: str, site: int, is_online: asyncio.Event, *, reconnects: bool) -> None:
         for number in itertools.count(1):

@@ -92,6 +92,10 @@ class Workload:
         """Open an MQTT connection to the node at ``site``."""
         return await asyncio.open_unix_connection(self._nodes_from(site)[0].folder / "mqtt")
 
+    async def dial_wamp(self, site: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Open a connection for WAMP over RawSocket to the node at ``site``."""
+        return await asyncio.open_unix_connection(self._nodes_from(site)[0].folder / "wamp")
+
     async def converge(self, find_problems: Callable[[], Awaitable[list[str]]]) -> list[str]:
         """Poll until there are no problems, or return those that remain after ``--patience`` seconds."""
         until_s = time.monotonic() + self.options.patience
