@@ -164,7 +164,7 @@ class Handlers(Section, frozen=True, kw_only=True):
     ] = False
     strict_key_arguments: Annotated[
         bool,
-        Meta(description="`$raft` and the key groups refuse a call with an unknown argument, instead of only warning"),
+        Meta(description="`$raft`, the key groups and `$config.put` refuse an unknown argument, instead of warning"),
     ] = False
     costly_body_bytes_max: Annotated[
         Positive | None,

@@ -156,6 +156,8 @@ class AppConfig:
         assumes_yaml_1_2: Whether a YAML text that names no version is read as YAML 1.2.
     """
 
+    __relay_reports_unknown_arguments__ = True  # A misspelt ``revision`` would make a write unconditional.
+
     def __init__(
         self,
         keys: KeyValueClient,

@@ -17,6 +17,7 @@ from relay.core.rpc.system_access import SystemProcedureGuard
 from relay.node.cluster.app_config import TEXT_LETTERS_MAX, AppConfig, Format, encode_entry
 from relay.test.support.fakes_raft import FakeCluster
 from relay.test.support.fixtures.core import Core, FakeClient
+from relay.test.support.fixtures.links import capture_log_lines
 from relay.wire import kinds
 
 
@@ -50,9 +51,12 @@ class FormatTests(SynchronousTestCase):
 
 class ProcedureTests(SynchronousTestCase):
     def setUp(self) -> None:
+        self.start(Handlers())
+
+    def start(self, handlers: Handlers) -> None:
         self.core = Core()
         cluster = FakeCluster(self.core.clock, watches_max=1)
-        application = Application(self.core.node, Handlers(), self.core.clock, Metrics())
+        application = Application(self.core.node, handlers, self.core.clock, Metrics())
         self.addCleanup(application.stop)
         application.add(AppConfig(cluster.keys[2], maybeDeferred), own=True)
         self.core.hub.add_local_providers(application.providers())
@@ -78,6 +82,20 @@ class ProcedureTests(SynchronousTestCase):
             self.call(self.ops, "get", name="shop"),
             {"name": "shop", "revision": revision, "format": "yaml", "text": "open: true", "value": {"open": True}},
         )
+
+    def test_misspelt_revision_is_ignored_with_a_warning(self):
+        log = capture_log_lines(self)
+        self.assertIn("revision", self.call(self.ops, "put", name="shop", text="1", revison=7))
+        self.assertIn("$config.put has no argument 'revison'", "".join(log))
+
+    def test_strict_node_refuses_a_misspelt_revision(self):
+        self.start(Handlers(strict_key_arguments=True))
+        self.assertEqual(self.call(self.ops, "put", name="shop", text="1", revison=7), errors.BadBody.code)
+
+    def test_revision_is_refused_where_it_would_have_no_effect(self):
+        self.call(self.ops, "put", name="shop", text="1")
+        for verb in ("get", "watch", "delete"):
+            self.assertEqual(self.call(self.ops, verb, name="shop", revision=7), errors.BadBody.code, verb)
 
     def test_many_clients_share_node_watches(self):
         """There are more watching clients than ``watches_max``."""
