@@ -59,7 +59,10 @@ def make(file: str, as_json: bool) -> int:
 @key.command()
 @click.argument("name")
 @click.option(
-    "--role", type=click.Choice(["read", "publish", "operate", "admin"]), default="publish", help="Role of the key."
+    "--role",
+    type=click.Choice(["read", "publish", "operate", "admin"]),
+    default="publish",
+    help="Role in the configuration that is printed or added. With --json alone, you write that entry yourself.",
 )
 @click.option("--add-to", "file", type=click.Path(dir_okay=False), help="Add the hash to this configuration file.")
 @click.option("--json", "as_json", is_flag=True, help='Print {"key": …, "hash": …}.')

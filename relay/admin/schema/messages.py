@@ -97,7 +97,7 @@ class Push(Content, frozen=True, kw_only=True):
     ]
     user: Annotated[str, name(21, "send it to all devices of this user")] = ""
     device: Annotated[str, field(22, "send it only to this device of the user")] = ""
-    session: Annotated[str, field(23, "send it to this session")] = ""
+    session: Annotated[str, field(23, "send it to this session, whatever `user` and `device` say")] = ""
     everybody: Annotated[bool, field(24, "send it to all sessions of the realm")] = False
     queue: Annotated[str, name(25, "enqueue it in this queue")] = ""
     level: Annotated[
@@ -157,7 +157,7 @@ class Call(Content, frozen=True, kw_only=True):
 
     name: Annotated[str, name(20, "the procedure", required=True)]
     user: Annotated[str, field(21, "call this user; the newest session answers")] = ""
-    session: Annotated[str, field(22, "call this session")] = ""
+    session: Annotated[str, field(22, "call this session, whatever `user` says")] = ""
     deadline_ms: Annotated[
         int, field(23, "time limit for the reply in ms; 0: the node's default", ge=0, le=WHOLE_MAX)
     ] = 0
