@@ -343,6 +343,8 @@ class NameTests(Scene):
         request = {"tunnel": "remote", "user": "device", "kind": "tcp"}
         other = {**request, "target": str(await self.service(echo))}
         await self.refused(errors.Denied, f"it allows 127.0.0.1:{target}", admin.pull("$admin.tunnel.open", other))
+        on_phone = {**request, "target": str(target), "device": "phone"}
+        await self.refused(errors.NotFound, "no client of device", admin.pull("$admin.tunnel.open", on_phone))
         forged = {"wanted": {"kind": "tcp"}, "target": str(target)}
         await self.refused(errors.RelayError, "", admin.pull("$tunnel.asked", forged, user="device"))
         self.assertEqual(tunnels.tunnels, {})
