@@ -12,7 +12,7 @@ from relay.test.support.access.discovery import DiscoveryMachine, DiscoveryNodes
 from relay.test.support.access.guests import GuestMachine, GuestNodes
 from relay.test.support.access.jobs import JobMachine, JobNodes
 from relay.test.support.access.keys import KeyMachine, KeyNodes
-from relay.test.support.access.machine import AccessMachine, RestartMachine
+from relay.test.support.access.machine import AccessMachine, OperatorMachine, RestartMachine
 from relay.test.support.access.nodes import TOPOLOGIES, ChannelNodes
 from relay.test.support.access.rooms import RoomMachine, RoomNodes
 from relay.test.support.access.sites.machine import ImportedSiteMachine, SiteMachine
@@ -56,7 +56,8 @@ def parse_arguments():
 
 def plan_runs(arguments):
     """Return the machines to run on each kind of nodes, with their numbers of examples and their arguments."""
-    by_hooks = ((AccessMachine, arguments.examples), (RestartMachine, arguments.restarts))
+    channel_machine = OperatorMachine if arguments.python == sys.executable else AccessMachine
+    by_hooks = ((channel_machine, arguments.examples), (RestartMachine, arguments.restarts))
     plan = {ChannelNodes: [(machine, examples, hooks) for hooks in HOOKS for machine, examples in by_hooks]}
     if arguments.release != "0.4":
         plan[partial(SiteNodes, has_plugin=not arguments.release)] = [

@@ -4,7 +4,7 @@ from itertools import product
 
 from relay.test.support.access.clients import RelayClient
 from relay.test.support.access.comparison import run
-from relay.test.support.access.machine import AccessMachine, RestartMachine
+from relay.test.support.access.machine import AccessMachine, OperatorMachine, RestartMachine
 from relay.test.support.access.model import Configuration, Credential, Model, Policy
 from relay.test.support.access.model_case import ModelCase
 from relay.test.support.access.nodes import ChannelNodes
@@ -50,6 +50,18 @@ class AccessModelTests(ModelCase):
             machine.clients_get_exactly_what_they_may_read()
             machine.teardown()
         self.assert_exercised("empty bind", "subscribe")
+
+    def test_subscription_of_one_session(self):
+        """It reaches no other session of the user, and ends when the session gets another user."""
+        configuration = Configuration(("jwt",), {holder: {} for holder in PERMISSION_HOLDERS})
+        machine = OperatorMachine(self.search, NO_HOOKS)
+        self.addCleanup(machine.teardown)
+        machine.use_model(Model(configuration, NO_HOOKS, PLAIN_POLICY))
+        machine.subscribe_one_session(number=0, channel="news", node=0)
+        machine.clients_get_exactly_what_they_may_read()
+        machine.bind(number=0, token=Credential("token", "bob"))
+        machine.clients_get_exactly_what_they_may_read()
+        self.assertEqual(self.search.counts["message", "delivered"], 1)
 
     def test_restarts(self):
         run(RestartMachine, self.search, NO_HOOKS, seed=1, examples=3, steps=10)

@@ -176,6 +176,10 @@ class RelayClient(WebSocketClient):
         self._welcome = self._hello(node, login, realm=login.realm, **credentials)
         return True
 
+    @property
+    def session_id(self):
+        return self._welcome["session"]
+
     def resume(self, node):
         """Continue the session on ``node``, without credentials, and return whether it still existed."""
         position = {"session": self._welcome["session"], "secret": self._welcome["secret"], "received": self._received}

@@ -448,6 +448,25 @@ class AccessMachine(Comparison):
             self.release_queued(actor)
 
 
+class OperatorMachine(AccessMachine):
+    """Also lets an operator subscribe single sessions, which earlier versions cannot do."""
+
+    @rule(number=draw.numbers, channel=draw.channels, node=draw.numbers)
+    def subscribe_one_session(self, number, channel, node):
+        """Subscribe a session while its user has a second one, which must not get the channel."""
+        with self.pick(number, "bind") as actor:
+            session = actor.session
+            if not session.user:
+                return
+            self.note(actor, f"an operator subscribes it to {channel}")
+            self.model.subscribe_as_operator(session, channel)
+            request = {"channel": channel, "user": session.user, "session": actor.client.session_id}
+            sibling = Credential("token", session.user, realm=session.realm, permissions={})
+            self.start_session(RelayClient, self.issue(sibling), node, ())
+            self.nodes.operate("channel.subscribe", session.realm, via=self.nodes[node], **request)
+            self.search.counts["subscription of one session", "made"] += 1
+
+
 class RestartMachine(AccessMachine):
     """Restarts the nodes once in each example, with other hooks and settings. Only stored sessions survive that."""
 

@@ -133,11 +133,12 @@ class Identity:
 
 @dataclass
 class Subscription:
-    """A subscription, with the token that admitted it or the user for whom a hook approved it, if any."""
+    """A subscription, with the token that admitted it, or the user for whom a hook approved or an operator made it."""
 
     token: Credential | None = None
     approved_for: str | None = None
     watches: bool = False
+    made_for: str | None = None
 
 
 @dataclass(eq=False)
@@ -367,6 +368,8 @@ class Model:
         self.check_again(session)
 
     def _still_holds(self, session, name, subscription):
+        if subscription.made_for is not None:
+            return subscription.made_for == session.user
         if not self._authorizer_approves(session, name):
             return False
         if subscription.watches and not self.sees_joins(session, name):
@@ -415,6 +418,10 @@ class Model:
             return False
         session.subscriptions[name] = subscription
         return True
+
+    def subscribe_as_operator(self, session, channel):
+        """Run ``channel.subscribe`` for one session, which keeps a subscription that it has (centrifuge.md)."""
+        session.subscriptions.setdefault(channel, Subscription(made_for=session.user))
 
     def watch(self, session, name):
         """Subscribe with presence events (presence.md)."""
@@ -499,7 +506,8 @@ class Model:
         permissions = self._permissions(session)
         subscription = session.subscriptions.get(name)
         has_token = subscription is not None and subscription.token is not None
-        if permissions.excludes(name) and not has_token:
+        is_by_operator = subscription is not None and subscription.made_for is not None
+        if permissions.excludes(name) and not (has_token or is_by_operator):
             return False
         if subscription is not None and not is_pattern(name) and permissions.lists(name, "as_subscriber", what):
             return True
