@@ -11,7 +11,7 @@ import msgspec
 from relay.core.authorization import session_may
 from relay.core.channel_access import NO_PERMISSIONS, SubscriptionGrant
 from relay.core.sessions.migration import outgoing
-from relay.core.sessions.persistence import CORE_PART
+from relay.core.sessions.persistence import CORE_PART, decode_core_state
 from relay.node.http_hooks import install_http_hooks
 from relay.test.support.clusters.migration import RaceTestCase
 from relay.test.support.clusters.stored_session_case import Qos2Case
@@ -63,8 +63,8 @@ class RestartCase(ChannelAccessCase):
         """Rewrite the stored session as version 0.4 wrote it, with each ``info`` as JSON within the options."""
         (record,) = self.disk.sessions.values()
         fields = msgspec.msgpack.decode(record.parts[CORE_PART])
-        _, _, subscriptions, *_, infos = fields
-        for name, info in infos.items():
+        _, _, subscriptions, *_ = fields
+        for name, info in decode_core_state(record.parts[CORE_PART]).infos.items():
             subscriptions[name] = {"info": msgspec.Raw(info), **subscriptions[name]}
         record.parts[CORE_PART] = msgspec.msgpack.encode(fields[:FIELDS_IN_VERSION_0_4])
 
