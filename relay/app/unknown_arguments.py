@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import msgspec
@@ -35,17 +35,24 @@ class UnknownArguments:
 
         def decode_and_report(body: bytes) -> Any:
             try:
-                return decode(body, type=closed_type)
+                arguments = decode(body, type=closed_type)
             except msgspec.ValidationError as error:
                 arguments = decode(body, type=body_type)  # This raises again unless an unknown key was the cause.
                 name = str(error).partition("`")[2].removesuffix("`")
-            self._report(name, body_type.__struct_fields__)
+                known = ", ".join(body_type.__struct_fields__)
+                self._report(f"{self._procedure} has no argument {name[:NAME_CHARACTERS_MAX]!r}; it takes {known}")
+            self._check_operands(getattr(arguments, "compare", None) or ())
             return arguments
 
         return decode_and_report
 
-    def _report(self, name: str, known: tuple[str, ...]) -> None:
-        problem = f"{self._procedure} has no argument {name[:NAME_CHARACTERS_MAX]!r}; it takes {', '.join(known)}"
+    def _check_operands(self, conditions: Iterable[Any]) -> None:
+        """Report a transaction's condition whose operand is in the wrong field, and so would count as 0."""
+        for condition in conditions:
+            if condition.what != "value" and (condition.value or condition.data):
+                self._report(f"{self._procedure} has no argument value or data for {condition.what}; it takes number")
+
+    def _report(self, problem: str) -> None:
         if self._is_strict:
             raise BadBody(problem)
         suppressed = self._throttle.check(self._procedure)

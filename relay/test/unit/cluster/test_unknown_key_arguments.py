@@ -46,6 +46,7 @@ ENCODERS = {
     kinds.WAMP: lambda arguments: msgspec.json.encode({"kwargs": arguments}),
 }
 WHEN = {"when": [{"key": "a", "what": "create", "number": 7}]}
+MISPLACED = {"compare": [{"key": "a", "what": "mod", "value": "7"}]}
 
 
 class UnknownArgumentTests(SynchronousTestCase):
@@ -101,6 +102,23 @@ class UnknownArgumentTests(SynchronousTestCase):
         self.assertTrue(decode_body(reply.body, reply.codec, Any)["succeeded"])
         (warning,) = self.warnings()
         self.assertIn("$raft.txn has no argument 'when'; it takes then, compare, otherwise", warning)
+
+    def test_operand_in_the_wrong_field_is_refused(self):
+        self.start(Handlers(strict_key_arguments=True))
+        for codec in ENCODERS:
+            self.assert_refused(self.call("txn", ARGUMENTS["txn"] | MISPLACED, codec), "it takes number")
+        self.assertIsNone(self.keys.state.keys.get("a"))
+
+    def test_operand_in_the_wrong_field_is_otherwise_ignored_with_a_warning(self):
+        self.start(Handlers())
+        self.call("txn", ARGUMENTS["txn"] | MISPLACED)
+        self.assertIsNotNone(self.keys.state.keys.get("a"))
+        self.assertEqual(len(self.warnings()), 1)
+
+    def test_empty_operand_beside_the_right_one_is_accepted(self):
+        self.start(Handlers(strict_key_arguments=True))
+        self.call("txn", ARGUMENTS["txn"] | {"compare": [{"key": "a", "what": "mod", "number": 0, "value": ""}]})
+        self.assertIsNotNone(self.keys.state.keys.get("a"))
 
     def test_warning_is_throttled_for_each_procedure(self):
         self.start(Handlers())
