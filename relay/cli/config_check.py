@@ -29,13 +29,14 @@ from relay.node.checks.config import problems
 from relay.node.checks.config_sources import code_overlaps
 from relay.node.checks.costly_models import costly_model_warnings
 from relay.node.checks.declarations import declaration_warnings
+from relay.node.checks.hook_names import misspelt_hook_warnings, misspelt_room_method_warnings
 from relay.node.checks.missing_access import omitted_permission_warnings
 from relay.node.checks.plugin_settings import located_settings_problems
 from relay.node.checks.preflight import check_ports, unwritable_directories
 from relay.node.checks.rooms import check_checkpoints
 from relay.node.checks.singletons import singleton_problems
 from relay.node.checks.warnings import notes
-from relay.node.offline_handlers import methods_of
+from relay.node.offline_handlers import handler_objects, methods_of
 from relay.node.plugins import add_config_directory_to_path, import_attribute, load_plugins
 from relay.node.process.directories import visit_working_directory
 from relay.node.reloading import reject_file_without_settings
@@ -89,6 +90,7 @@ def examine(
     warnings += [message for message, _ in notes(config)]
     warnings += omitted_permission_warnings(config, settings_left_to_version(file, environ))
     warnings += declaration_warnings(plugins, sys.modules.keys() - earlier_modules)
+    warnings += [text for plugin in plugins for text in misspelt_hook_warnings(plugin)]
     if checks_models:
         try:
             warnings += _annotation_warnings(config, plugins)
@@ -145,11 +147,13 @@ def _annotation_warnings(config: Config, plugins: list[Any]) -> list[str]:
     with visit_working_directory(config), redirect_stdout(sys.stderr):
         for plugin in plugins if may_call_routes else ():
             try:
-                for method in methods_of(plugin, config):
-                    types += ((method.where, each.annotation) for each in method.arguments.parameters)
-                    gaps.update(method.annotation_gaps())
+                instances = handler_objects(plugin, config)
             except ConfigError as error:  # Its ``routes`` may need something that only the node has.
                 warnings.append(f"the models of the plugin {plugin.name} were not checked: {error}")
+                continue
+            for method in methods_of(instances, config):
+                types += ((method.where, each.annotation) for each in method.arguments.parameters)
+                gaps.update(method.annotation_gaps())
         for reference in config.rooms.classes:
             with suppress(ConfigError):  # A missing module already has its note.
                 room_class = import_attribute(reference, "rooms.classes")
@@ -157,6 +161,7 @@ def _annotation_warnings(config: Config, plugins: list[Any]) -> list[str]:
                 types += room_types.parameter_types()
                 gaps.update(room_types.annotation_gaps())
                 warnings += room_types.request_warnings()
+                warnings += misspelt_room_method_warnings(room_class)
     if is_strict:
         refuse_gaps(sorted(gaps))
     return warnings + sorted(gaps) + costly_model_warnings(config.handlers, types)

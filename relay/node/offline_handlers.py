@@ -32,23 +32,23 @@ def load_handlers(file: str, environ: Mapping[str, str]) -> dict[str, Method]:
     methods: dict[str, Method] = {}
     with visit_working_directory(config):
         for plugin in load_plugins(config.handlers):
-            for spec in _route_specs(plugin, config):
+            for spec in _route_specs(handler_objects(plugin, config)):
                 if spec.pull and not spec.unknown:
                     methods |= dict.fromkeys(spec.names, Method(spec, config=config.handlers))
     return methods
 
 
-def methods_of(plugin: Any, config: Config) -> list[Method]:
-    """Return all the handlers of a plugin. Raises ``ConfigError``."""
-    return [Method(spec, config=config.handlers) for spec in _route_specs(plugin, config)]
+def methods_of(instances: list[Any], config: Config) -> list[Method]:
+    """Return all the handlers of these objects. Raises ``ConfigError`` if a node would refuse one."""
+    return [Method(spec, config=config.handlers) for spec in _route_specs(instances)]
 
 
-def _route_specs(plugin: Any, config: Config) -> Iterator[RouteSpec]:
-    for instance in _handler_objects(plugin, config):
+def _route_specs(instances: list[Any]) -> Iterator[RouteSpec]:
+    for instance in instances:
         yield from routes_of(instance, getattr(instance, "prefix", ""))
 
 
-def _handler_objects(plugin: Any, config: Config) -> list[Any]:
+def handler_objects(plugin: Any, config: Config) -> list[Any]:
     """Return the result of the plugin's ``routes``. Its settings must be valid only if that uses them."""
     if not hasattr(plugin, "routes"):
         return []

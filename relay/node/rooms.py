@@ -23,6 +23,7 @@ from relay.interfaces.problems import Problem
 from relay.node.admission import AdmissionService
 from relay.node.application_start import ApplicationStartService
 from relay.node.checks.costly_models import costly_model_warnings
+from relay.node.checks.hook_names import misspelt_room_method_warnings
 from relay.node.checks.rooms import check_checkpoints
 from relay.node.core import CoreService
 from relay.node.data_layout import has_other_nodes
@@ -64,6 +65,8 @@ class RoomService(NodeService):
         self._node = node
         self._type_warnings = classes.annotation_gaps() + classes.request_warnings()
         self._type_warnings += costly_model_warnings(handlers, classes.parameter_types())
+        for room_type in classes.by_pattern.values():
+            self._type_warnings += misspelt_room_method_warnings(room_type.room_class)
         self.overdue: set[object] = set()
         self._stop_deadline = node.stop_deadline
         self._is_standalone = not has_other_nodes(node.config)

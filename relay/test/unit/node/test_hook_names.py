@@ -1,14 +1,37 @@
 """Tests the warning about misspelt hooks."""
 
+import json
+
 from twisted.logger import capturedLogs, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Handlers
+from relay.node.checks.hook_names import misspelt_room_method_warnings
 from relay.node.plugins import load_plugins
+from relay.rooms import Room
+from relay.test.support.fixtures.in_process import InProcessCase
+from relay.test.support.scenarios.config_commands import CommandCase
+
+SITE = {"handlers": {"discover": False, "plugins": [f"{__name__}:Shop"]}, "rooms": {"classes": [f"{__name__}:Club"]}}
+SITE_SLIPS = ["the plugin shop: relay never calls 'acept'", "the room Club: relay never calls 'admitt'"]
 
 
 def method(self):
     pass
+
+
+class Shop:
+    name = "shop"
+    acept = method
+
+
+class Club(Room):
+    pattern = "club.*"
+    admitt = method
+
+
+def slips_in(texts):
+    return sorted(text.partition(";")[0] for text in texts if "relay never calls" in text)
 
 
 def warnings_about(**attributes):
@@ -44,3 +67,32 @@ class MisspeltHookTests(SynchronousTestCase):
 
     def test_attributes_that_are_not_methods(self):
         self.assertEqual(warnings_about(ACCEPT="text/html", Authenticate=dict), [])
+
+
+class MisspeltRoomMethodTests(SynchronousTestCase):
+    def warnings_about(self, *names):
+        return list(misspelt_room_method_warnings(type("Club", (Room,), dict.fromkeys(names, method))))
+
+    def test_slips(self):
+        for name, hook in (("admitt", "admit"), ("amdit", "admit"), ("veiw", "view")):
+            (warning,) = self.warnings_about(name)
+            self.assertIn(f"did you mean the hook {hook!r}?", warning)
+
+    def test_ordinary_helpers(self):
+        self.assertEqual(self.warnings_about("admin", "admits", "admitted", "views", "viewer", "review", "_view"), [])
+
+    def test_room_that_has_the_method(self):
+        self.assertEqual(self.warnings_about("admit", "admitt"), [])
+
+
+class StartTests(InProcessCase):
+    def test_each_slip_is_logged_once(self):
+        with capturedLogs() as events:
+            self.start(**SITE)
+        self.assertEqual(slips_in(map(formatEvent, events)), SITE_SLIPS)
+
+
+class CheckTests(CommandCase):
+    def test_each_slip_has_one_note(self):
+        report = json.loads(self.run_command("check", "--json", self.file(json.dumps(SITE))).stdout)
+        self.assertEqual(slips_in(report["notes"]), SITE_SLIPS)

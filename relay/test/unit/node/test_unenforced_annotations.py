@@ -56,6 +56,16 @@ class Shop:
         return [Orders()]
 
 
+class Accounts:
+    def show(self) -> "Account":
+        pass
+
+
+class Bank(Shop):
+    def routes(self):
+        return [Accounts()]
+
+
 class Table(Room):
     pattern = "table.*"
 
@@ -201,6 +211,10 @@ class CheckTests(CommandCase):
 
     def test_version_2_has_errors(self):
         assert_each_once(self, PLUGIN_GAPS + ROOM_GAPS, self.check(defaults_version=2, **PLUGIN, **ROOM)["problems"])
+
+    def test_handler_that_stops_the_start_is_an_error(self):
+        (problem,) = self.check(handlers={"discover": False, "plugins": [f"{__name__}:Bank"]})["problems"]
+        self.assertIn("its type annotations cannot be resolved", problem)
 
     def test_unchecked_request_has_a_note(self):
         assert_each_once(self, ["Asking.asked: players can pass anything"], self.check(**ASKING)["notes"])
