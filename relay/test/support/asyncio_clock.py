@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
-from twisted.internet.task import Clock
+from relay.test.support.finalizer_clock import FinalizerSafeClock
 
 
-class LoopClock(Clock):
+class LoopClock(FinalizerSafeClock):
     """A ``Clock`` whose time also drives an asyncio loop. Call ``close`` at the end of the test."""
 
     def __init__(self):
