@@ -40,7 +40,9 @@ class UnknownArguments:
                 arguments = decode(body, type=body_type)  # This raises again unless an unknown key was the cause.
                 name = str(error).partition("`")[2].removesuffix("`")
                 known = ", ".join(body_type.__struct_fields__)
-                self._report(f"{self._procedure} has no argument {name[:NAME_CHARACTERS_MAX]!r}; it takes {known}")
+                # The name is the caller's own text and may be a misplaced secret, so it stays out of the log.
+                label = repr(name[:NAME_CHARACTERS_MAX]) if self._is_strict else "of the name that a caller used"
+                self._report(f"{self._procedure} has no argument {label}; it takes {known}")
             self._check_operands(getattr(arguments, "compare", None) or ())
             return arguments
 

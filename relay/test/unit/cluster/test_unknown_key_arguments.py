@@ -101,7 +101,8 @@ class UnknownArgumentTests(SynchronousTestCase):
         reply = self.call("txn", ARGUMENTS["txn"] | WHEN)
         self.assertTrue(decode_body(reply.body, reply.codec, Any)["succeeded"])
         (warning,) = self.warnings()
-        self.assertIn("$raft.txn has no argument 'when'; it takes then, compare, otherwise", warning)
+        self.assertIn("$raft.txn has no argument of the name that a caller used; it takes then, compare", warning)
+        self.assertNotIn("when", warning)
 
     def test_operand_in_the_wrong_field_is_refused(self):
         self.start(Handlers(strict_key_arguments=True))
@@ -131,9 +132,10 @@ class UnknownArgumentTests(SynchronousTestCase):
         self.assertIn("and 2 more", self.warnings()[-1])
 
     def test_long_name_is_shortened(self):
-        self.start(Handlers())
-        self.call("range", {"x" * 1000: 1})
-        self.assertLess(len(self.warnings()[0]), 300)
+        self.start(Handlers(strict_key_arguments=True))
+        reply = self.call("range", {"x" * 1000: 1})
+        self.assert_refused(reply, "has no argument 'xxx")
+        self.assertLess(len(reply.body), 300)
 
     def test_invalid_argument_is_refused_without_a_warning(self):
         self.start(Handlers())

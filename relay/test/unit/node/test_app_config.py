@@ -86,7 +86,7 @@ class ProcedureTests(SynchronousTestCase):
     def test_misspelt_revision_is_ignored_with_a_warning(self):
         log = capture_log_lines(self)
         self.assertIn("revision", self.call(self.ops, "put", name="shop", text="1", revison=7))
-        self.assertIn("$config.put has no argument 'revison'", "".join(log))
+        self.assertIn("$config.put has no argument of the name that a caller used", "".join(log))
 
     def test_strict_node_refuses_a_misspelt_revision(self):
         self.start(Handlers(strict_key_arguments=True))
