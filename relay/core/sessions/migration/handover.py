@@ -125,8 +125,12 @@ class ShutdownHandover:
             if was_just_offered or isinstance(session.migration, OutgoingMigration):
                 continue
 
+            successor = self._choose_successor(session)
+            if not successor:
+                continue
+
             self.offered[session.id] = now_s
-            offer = Target(OFFER, session.id, node=self._choose_successor(session))
+            offer = Target(OFFER, session.id, node=successor)
             self._migrations.remote_nodes.send_message("-", offer, Message(0), None, None)
 
     def _choose_successor(self, session: Session) -> int:
@@ -135,7 +139,8 @@ class ShutdownHandover:
         The other worker processes of this node are not chosen, because they are stopping too.
 
         Some clients, such as MQTT clients, find their session by device rather than by session ID. Only worker 0 of
-        each node serves those clients, so their sessions are offered to worker 0 of another node.
+        each node serves those clients, so their sessions are offered to worker 0 of another node. If there is none, the
+        result is 0, and the session stays in the store. Any other worker would take it out of there, and lose it.
         """
         remote_nodes = self._migrations.remote_nodes
         is_persistent = session in self._migrations.dialects
@@ -145,6 +150,8 @@ class ShutdownHandover:
             if not is_sibling and not (is_persistent and worker_of(peer.node)):
                 eligible_mask |= peer.bit
         if not eligible_mask:
+            if is_persistent:
+                return 0
             eligible_mask = self._migrations.others_mask()
 
         while self._next_nodes and not self._next_nodes[0] & eligible_mask:

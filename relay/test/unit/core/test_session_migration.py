@@ -621,6 +621,23 @@ class MqttTests(MessageTestCase):
         self.all.settle(0.1)
         return client.receive()
 
+    def test_stopping_node_hands_a_stored_session_to_another_node(self):
+        self.connected(1, "ann", clean=False).lose()
+        left = migrations_of(self.all.cores[1]).hand_over(4.0)
+        self.all.settle(5.0)
+        self.assertEqual(self.successResultOf(left), 0)
+
+    def test_first_worker_keeps_a_stored_session_from_workers_that_are_not_stopping_yet(self):
+        self.patch(handover, "node_of", lambda process: 1)
+        self.patch(handover, "worker_of", lambda process: process - 1)
+        self.connected(1, "ann", clean=False).lose()
+
+        left = migrations_of(self.all.cores[1]).hand_over(4.0)
+        self.all.settle(5.0)
+
+        self.assertEqual(self.successResultOf(left), 1)
+        self.assertEqual(len(self.disks[1].sessions), 1)
+
     def test_migrated_sessions_share_a_broadcast(self):
         for name in ("ann", "eve"):
             client = self.connected(1, name, clean=False)
