@@ -162,6 +162,7 @@ class AdmissionService(NodeService):
         if hub.migrations is not None:
             remaining_s = max(calls.deadline_s - hub.clock.seconds(), timing.handover_s)
             remaining_s = min(remaining_s, node.stop_deadline.remaining_s())
+            hub.migrations.has_only_siblings = not has_other_nodes(node.config)
             migrated = hub.migrations.hand_over(timing.handover_s, remaining_s)
             await node.stop_deadline.wait_for("sessions to migrate", migrated, math.inf)
         await self._finish_http_requests(calls.deadline_s)

@@ -144,6 +144,9 @@ class ShutdownHandover:
         """
         remote_nodes = self._migrations.remote_nodes
         is_persistent = session in self._migrations.dialects
+        if is_persistent and self._migrations.has_only_siblings:
+            return 0
+
         eligible_mask = 0
         for peer in remote_nodes.describe_peers():
             is_sibling = node_of(peer.node) == node_of(remote_nodes.node_id)

@@ -77,6 +77,8 @@ class MigrationManager:
         """The client protocol of each session that other nodes can request by its device name."""
         self.member_list_waiters: dict[tuple[str, str], list[Callable[[], object]]] = {}
         """Callbacks waiting for a channel's member list, by realm and channel (see ``presence``)."""
+        self.has_only_siblings = False
+        """Whether all peers are this node's other workers, which a lone node numbers as if they were nodes."""
         self.migrated_in = self.migrated_out = 0
         self.departures = MigrationBarrier()
         self.arrivals = MigrationBarrier()

@@ -638,6 +638,17 @@ class MqttTests(MessageTestCase):
         self.assertEqual(self.successResultOf(left), 1)
         self.assertEqual(len(self.disks[1].sessions), 1)
 
+    def test_lone_node_keeps_a_stored_session_from_its_other_workers(self):
+        migrations = migrations_of(self.all.cores[1])
+        migrations.has_only_siblings = True
+        self.connected(1, "ann", clean=False).lose()
+
+        left = migrations.hand_over(4.0)
+        self.all.settle(5.0)
+
+        self.assertEqual(self.successResultOf(left), 1)
+        self.assertEqual(len(self.disks[1].sessions), 1)
+
     def test_migrated_sessions_share_a_broadcast(self):
         for name in ("ann", "eve"):
             client = self.connected(1, name, clean=False)
