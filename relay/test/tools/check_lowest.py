@@ -26,6 +26,7 @@ SCRIPTS = Path(sys.executable).parent
 PYDANTIC_MODULES = (
     "relay.app.pydantic_schemas",
     "relay.wire.typed.costly_shapes",
+    "relay.wire.typed.pydantic_bytes",
     "relay.wire.typed.pydantic_large_bodies",
 )
 """These are loaded only for an application that has brought pydantic. All others must work without it."""
