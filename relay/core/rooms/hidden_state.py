@@ -21,7 +21,7 @@ from twisted.logger import Logger
 from relay.core.rooms.mentions import names_used_by
 from relay.core.rooms.room_types import RoomType
 from relay.wire.bodies import encode_json
-from relay.wire.rooms import apply_delta, compute_delta
+from relay.wire.rooms import apply_delta, compute_delta, values_differ
 from relay.wire.typed.pydantic_bodies import CACHED_TYPES_MAX, is_model_class
 from relay.wire.typed.type_hints import parts_of
 from relay.wire.typed.value_differences import (
@@ -58,7 +58,7 @@ def create_supplement(room_type: RoomType, state: Any, shown: Any) -> Supplement
     completer = _Completer(room_type)
     try:
         complete = completer.complete(state, shown, room_type.state_models)
-        if complete == shown:
+        if not values_differ(shown, complete):
             return Supplement(b"", completer.skipped)
         removed: list[tuple[str, ...]] = []
         delta = compute_delta({"state": shown}, {"state": complete}, removed)

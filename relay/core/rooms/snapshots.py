@@ -15,7 +15,7 @@ from relay.rooms import Member
 from relay.wire import kinds
 from relay.wire.message import Fields, Message
 from relay.wire.rooms import STATE, UNCONFIRMED_MAX, State, StateUpdate
-from relay.wire.states.extension import compute_delta
+from relay.wire.states.extension import compute_delta, values_differ
 from relay.wire.text import is_shallow
 
 FLAGS: Final = kinds.UNRELIABLE | kinds.LATEST
@@ -150,6 +150,6 @@ class SnapshotEncoder:
         """Compare two states. Members who see the same state ask about the same pair, which is compared once."""
         last_old, last_new, differ = self._last_comparison
         if old is not last_old or new is not last_new:
-            differ = old is not new and old != new
+            differ = values_differ(old, new)
             self._last_comparison = (old, new, differ)
         return differ

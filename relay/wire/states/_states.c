@@ -15,7 +15,7 @@
 #include <stdbool.h>
 #include <structmember.h>
 
-#define VERSION 2 /* must match extension.py */
+#define VERSION 3 /* must match extension.py */
 #define ROW_FIELDS_MAX 32
 
 static PyObject *convert, *layout_of, *unset, *struct_base, *row_base; /* set by `prepare` */
@@ -288,6 +288,98 @@ static bool is_row(PyObject *value)
     return (PyObject *)Py_TYPE(value)->tp_base == row_base;
 }
 
+static int containers_differ(PyObject *old, PyObject *new);
+
+/* Return 1 if two values differ, 0 if not, or -1 after an error. Unlike with `!=`, a boolean equals no number. */
+static inline int differ(PyObject *old, PyObject *new)
+{
+    if (old == new)
+        return 0;
+    if (PyBool_Check(old) || PyBool_Check(new))
+        return 1;
+    if (is_scalar(new) || !Py_IS_TYPE(old, Py_TYPE(new)))
+        return PyObject_RichCompareBool(old, new, Py_NE);
+    return containers_differ(old, new);
+}
+
+/* Like `differ`, for borrowed references from containers that the comparison might change. */
+static inline int items_differ(PyObject *old, PyObject *new)
+{
+    if (old == new)
+        return 0;
+    Py_INCREF(old);
+    Py_INCREF(new);
+    const int status = differ(old, new);
+    Py_DECREF(old);
+    Py_DECREF(new);
+    return status;
+}
+
+static int sequences_differ(PyObject *old, PyObject *new)
+{
+    int status = Py_SIZE(old) != Py_SIZE(new);
+    for (Py_ssize_t index = 0; status == 0 && index < Py_SIZE(old) && index < Py_SIZE(new); index++)
+        status = items_differ(PySequence_Fast_GET_ITEM(old, index), PySequence_Fast_GET_ITEM(new, index));
+    return status;
+}
+
+static int dicts_differ(PyObject *old, PyObject *new)
+{
+    PyObject *key, *value, *old_key, *before;
+    Py_ssize_t position = 0, old_position = 0;
+    int status = PyDict_GET_SIZE(old) != PyDict_GET_SIZE(new);
+    while (status == 0 && PyDict_Next(new, &position, &key, &value)) {
+        if (PyDict_Next(old, &old_position, &old_key, &before) && old_key == key) {
+            status = items_differ(before, value);
+            continue;
+        }
+        Py_INCREF(key);
+        Py_INCREF(value);
+        before = PyDict_GetItemWithError(old, key);
+        status = before != NULL ? items_differ(before, value) : PyErr_Occurred() ? -1 : 1;
+        Py_DECREF(value);
+        Py_DECREF(key);
+    }
+    return status;
+}
+
+static int rows_differ(PyObject *old, PyObject *new)
+{
+    int status = 0;
+    for (const PyMemberDef *slot = Py_TYPE(new)->tp_members; status == 0 && slot->name != NULL; slot++)
+        status = differ(read_slot(old, slot), read_slot(new, slot));
+    return status;
+}
+
+/* Compare two values of one type, which is not a scalar's. */
+static int containers_differ(PyObject *old, PyObject *new)
+{
+    if (Py_EnterRecursiveCall(" while comparing states"))
+        return -1;
+    int status;
+    if (PyDict_CheckExact(new))
+        status = dicts_differ(old, new);
+    else if (PyList_CheckExact(new) || PyTuple_CheckExact(new))
+        status = sequences_differ(old, new);
+    else if (is_row(new))
+        status = rows_differ(old, new);
+    else
+        status = PyObject_RichCompareBool(old, new, Py_NE);
+    Py_LeaveRecursiveCall();
+    return status;
+}
+
+PyDoc_STRVAR(values_differ_doc, "values_differ(old, new)\n\nLike relay.wire.rooms.values_differ, for copies.");
+
+static PyObject *values_differ(PyObject *module, PyObject *args)
+{
+    PyObject *old, *new;
+    if (!PyArg_UnpackTuple(args, "values_differ", 2, 2, &old, &new))
+        return NULL;
+    const int status = differ(old, new);
+    return status < 0 ? NULL : PyBool_FromLong(status);
+}
+
 /* If two rows of one type differ, add a row whose unchanged fields are UNSET. Return -1 after an error. */
 static int add_row_change(PyObject *delta, PyObject *key, PyObject *old, PyObject *new)
 {
@@ -297,7 +389,7 @@ static int add_row_change(PyObject *delta, PyObject *key, PyObject *old, PyObjec
     bool has_changed = false;
     for (; count < ROW_FIELDS_MAX && slots[count].name != NULL; count++) {
         PyObject *before = read_slot(old, &slots[count]), *value = read_slot(new, &slots[count]);
-        const int differs = before == value ? 0 : PyObject_RichCompareBool(before, value, Py_NE);
+        const int differs = differ(before, value);
         if (differs < 0)
             return -1;
         values[count] = differs ? value : unset;
@@ -331,7 +423,7 @@ static int add_change(PyObject *delta, PyObject *before, PyObject *value, PyObje
         return status;
     }
     if (!PyDict_CheckExact(before) || !PyDict_CheckExact(value)) {
-        const int differs = PyObject_RichCompareBool(before, value, Py_NE);
+        const int differs = differ(before, value);
         return differs > 0 ? PyDict_SetItem(delta, path->key, value) : differs;
     }
     PyObject *inner = delta_of(before, value, gone, path);
@@ -442,6 +534,7 @@ static PyObject *search_cell(PyObject *module, PyObject *args)
 static PyMethodDef methods[] = {
     {"prepare", prepare, METH_VARARGS, prepare_doc},
     {"copy_state", copy_state, METH_VARARGS, copy_state_doc},
+    {"values_differ", values_differ, METH_VARARGS, values_differ_doc},
     {"compute_delta", compute_delta, METH_VARARGS, compute_delta_doc},
     {"search_cell", search_cell, METH_VARARGS, search_cell_doc},
     {NULL, NULL, 0, NULL},

@@ -4,6 +4,7 @@ import contextlib
 import dataclasses
 import enum
 import gc
+import itertools
 import math
 import sys
 from collections import OrderedDict, namedtuple
@@ -222,6 +223,8 @@ class AgreementTests(ExtensionCase):
         delta, gone = changes(extension, old, new)
         expected = changes(rooms, expanded(old), expanded(new))
         self.assertEqual(repr((expanded(delta), gone)), repr(expected))
+        self.assertIs(extension.values_differ(expanded(old), expanded(new)), any(expected))
+        self.assertIs(rooms.values_differ(expanded(old), expanded(new)), any(expected))
         self.assertEqual(outcome(msgspec.json.encode, (delta, gone)), outcome(msgspec.json.encode, expected))
 
     @given(st.dictionaries(NAMES, VALUES), st.lists(EDITS, min_size=3, max_size=8))
@@ -267,6 +270,22 @@ class AgreementTests(ExtensionCase):
         for value in (*SCALARS, *ODDITIES, *ENTITIES):
             for state in (value, dict.fromkeys(map(str, range(20)), value)):
                 self.assertEqual(outcome(to_json_state, state), outcome(copy_in_python, state))
+
+    def test_boolean_differs_from_the_equal_number_at_any_depth(self):
+        shapes = [lambda x: x, Plain, lambda x: [x], lambda x: (2**70, {"b": [x]}), lambda x: {"b": Plain(x)}]
+        pairs = [(0, False), (False, 0), (1, True), (True, 1.0)]
+        for shape, (before, value) in itertools.product(shapes, pairs):
+            old = to_json_state({"a": shape(before)})
+            new = to_json_state({"a": shape(value)}, old)
+            self.assertTrue(extension.values_differ(old, new))
+            self.assert_same_changes(old, new)
+            delta, _ = changes(extension, old, new)
+            self.assertEqual(repr(rooms.apply_delta(expanded(old), expanded(delta))), repr(expanded(new)))
+
+    def test_equal_numbers_and_reordered_keys_are_no_change(self):
+        old, new = {"a": [{"b": 1, "c": True}]}, {"a": [{"c": True, "b": 1.0}]}
+        for module in (extension, rooms):
+            self.assertEqual((module.values_differ(old, new), changes(module, old, new)), (False, ({}, [])))
 
     def test_deep_state(self):
         old = to_json_state(nested(200, {"x": 1, "y": 1}))
@@ -321,6 +340,13 @@ class MemoryTests(ExtensionCase):
             state[str(1234)] = {"a": Meddler([old, new]), "b": [state is new]}
         delta, _ = changes(extension, old, new)
         self.assertEqual(delta["1234"]["b"], [True])
+
+    def test_comparison_frees_the_items_of_a_list(self):
+        old, new = [], []
+        for items in (old, new):
+            items += [{str(1234): Meddler([old, new]), "b": [1.5]}, [2.5]]
+        extension.values_differ(old, new)
+        self.assertEqual((old, new), ([], []))
 
     def test_hashing_frees_an_added_key(self):
         victims = []

@@ -217,6 +217,15 @@ class PlayTests(RoomCase):
         self.wait(15)
         self.assertEqual(self.ann.client.receive(kinds.PUSH), [])
 
+    def test_change_from_zero_to_false_alone_is_sent(self):
+        self.start_room(properties={"still": True})
+        self.ann.read()
+        self.wait(0.2)
+        [runner] = [runner for node in self.nodes for runner in node.rooms.host.runners.values()]
+        runner.room.state.points["ann"] = False
+        self.wait(0.2)
+        self.assertIs(self.ann.read()["points"]["ann"], False)
+
     def test_only_newest_input_counts(self):
         for seq, value in ((1, 1), (3, 4), (2, 2)):
             self.ann.send(seq=seq, value=value)
