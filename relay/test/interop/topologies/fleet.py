@@ -143,13 +143,29 @@ class Fleet:
             self.a = self.b = self.c = await self.add_node()
         else:
             self.a, self.b, self.c = await asyncio.gather(*(self.add_node() for _ in range(FOUNDERS)))
-            await self.wait_for_links()
-            await until_response(lambda: self.a.api("cluster.status"), lambda status: status["well"])
-            await when_available(lambda: self.b.history("durable.probe"))
+            await self._wait_until_well()
         if "workers" in self._settings:
-            self.a = await self.worker(self.a.node, self.a.node.child_pids()[0])
-            self.b = await self.worker(self.b.node, self.b.node.child_pids()[-1])
-            self.c = await self.worker(self.c.node, self.c.node.pid)
+            self.a, self.b, self.c = [await self.worker(endpoint.node, pid) for endpoint, pid in self._choose_pids()]
+
+    async def start_again(self):
+        """Start the nodes after all of them have ended, and point the endpoints at the new processes."""
+        await asyncio.gather(*(asyncio.to_thread(node.start) for node in self.nodes))
+        for endpoint, pid in self._choose_pids():
+            endpoint.pid = pid
+        if self.topology not in SINGLE_NODE:
+            await self._wait_until_well()
+
+    def _choose_pids(self):
+        """Pair each endpoint with a process of its node."""
+        a, b, c = self.endpoints
+        if "workers" in self._settings:
+            return [(a, a.node.child_pids()[0]), (b, b.node.child_pids()[-1]), (c, c.node.pid)]
+        return [(endpoint, endpoint.node.pid) for endpoint in self.endpoints]
+
+    async def _wait_until_well(self):
+        await self.wait_for_links()
+        await until_response(lambda: self.a.api("cluster.status"), lambda status: status["well"])
+        await when_available(lambda: self.b.history("durable.probe"))
 
     async def worker(self, node, pid):
         return await WorkerEndpoint(Endpoint(node, self.cleanup), pid).start()

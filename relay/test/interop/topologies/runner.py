@@ -8,7 +8,7 @@ import traceback
 
 from relay.node.checks.per_node import per_node_warnings
 from relay.node.data_layout import has_separate_stores
-from relay.test.interop.topologies import admin, changes, features, following, ice, routing, steady, tunnels
+from relay.test.interop.topologies import admin, changes, features, following, ice, promises, routing, steady, tunnels
 from relay.test.interop.topologies.behaviour import SETTLE_S, Behaviour
 from relay.test.interop.topologies.fleet import SINGLE_NODE, Fleet, config_of
 from relay.test.support.polling import until
@@ -18,7 +18,7 @@ def behaviours_in(*modules):
     return {name: value for module in modules for name, value in vars(module).items() if isinstance(value, Behaviour)}
 
 
-BEHAVIOURS = behaviours_in(steady, routing, features, admin, ice, tunnels, changes, following)
+BEHAVIOURS = behaviours_in(steady, routing, features, admin, ice, tunnels, changes, following, *promises.MODULES)
 PARALLEL_MAX = 6
 MALFORMED_RECORD = "a record from another process cannot be read"
 STEP_TIMEOUT_S = 60
@@ -65,6 +65,10 @@ class Runner:
         await self._run_in_sequence("exclusive")
 
         phases = {behaviour.phase for behaviour in self._behaviours.values()}
+        if "restart" in phases:
+            await self._restart_nodes()
+        if "outage" in phases:
+            await self._cause_outage()
         # A crashed node stays missing, which would mask what the frozen one causes.
         if freeze and "freeze" in phases and self._fleet.topology not in SINGLE_NODE:
             await self._freeze_node()
@@ -84,6 +88,23 @@ class Runner:
     async def _run_in_sequence(self, phase):
         for name, check in self._create_checks(phase).items():
             await self._run_step(name, check)
+
+    async def _restart_nodes(self):
+        async with self._phase("restart"):
+            await asyncio.gather(*(asyncio.to_thread(node.stop) for node in self._fleet.nodes))
+            await self._fleet.start_again()
+
+    async def _cause_outage(self):
+        nodes = self._fleet.nodes
+        async with self._phase("outage"):
+            # No process may live long enough to react to the death of another.
+            pids = [pid for node in nodes for pid in (node.pid, *node.child_pids())]
+            for number in (signal.SIGSTOP, signal.SIGKILL):
+                for pid in pids:
+                    os.kill(pid, number)
+            await asyncio.gather(*(asyncio.to_thread(node.kill) for node in nodes))
+            await until(lambda: not any(map(_has_descriptors, pids)), "the workers to end")
+            await self._fleet.start_again()
 
     async def _replace_worker(self):
         fleet = self._fleet
@@ -164,3 +185,10 @@ class Runner:
 def _signal_all(node, number):
     for pid in (node.pid, *node.child_pids()):
         os.kill(pid, number)
+
+
+def _has_descriptors(pid):
+    try:
+        return bool(os.listdir(f"/proc/{pid}/fd"))
+    except (FileNotFoundError, ProcessLookupError):
+        return False
