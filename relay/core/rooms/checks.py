@@ -40,7 +40,7 @@ DYNAMIC_ACCESS: Final = frozenset(("setattr", "vars", "__dict__"))
 INVALID_STATE: Final = "self.state cannot migrate; it must be JSON-compatible and fit its annotation"
 LARGE_SUPPLEMENT: Final = (
     "large supplement",
-    "self.state migrates only as players see it, because it is too large otherwise; raise rooms.move_bytes_max",
+    "self.state is too large to migrate with its hidden fields; raise rooms.move_bytes_max",
 )
 
 
@@ -72,10 +72,6 @@ class RoomChecker:
         """Log what a state with models is about to lose. The periodic check may never have sampled this room."""
         if self._hub.config.rooms.warnings:
             self._warn(room_type, _check_round_trip(room_type, state, shown, supplement))
-
-    def report_large_supplement(self, room_type: RoomType) -> None:
-        """Warn that a room migrates without its hidden fields, because they would exceed the size limit."""
-        self._warn(room_type, [LARGE_SUPPLEMENT])
 
     def report_ignored_refusal(self, room_type: RoomType, method: str, verdict: object) -> None:
         """Warn that a callback has returned a false value, which has not kept the client out."""

@@ -19,7 +19,7 @@ from relay.wire.typed.stored_values import check_stored_value
 def serialize_room(runner: RoomRunner, is_checkpoint: bool = False) -> PrepareMigration:
     """Serialize a room. Raises ``RelayError`` if it is too large or the application's code fails.
 
-    A checkpoint is too frequent to be checked for losses, and never goes without its hidden fields to save space.
+    A checkpoint is too frequent to be checked for losses.
     """
     room = runner.room
     checker = runner.environment.checker
@@ -73,10 +73,12 @@ def serialize_room(runner: RoomRunner, is_checkpoint: bool = False) -> PrepareMi
         raise errors.LimitExceeded(f"its state exceeds {bytes_max} bytes (rooms.move_bytes_max)")
 
     if supplement:
-        complete_transfer = msgspec.structs.replace(transfer, supplement=supplement)
-        if is_checkpoint or len(msgspec.msgpack.encode(complete_transfer)) <= bytes_max:
-            return complete_transfer
-        checker.report_large_supplement(runner.room_type)
+        transfer = msgspec.structs.replace(transfer, supplement=supplement)
+        # The store has its own limit for a checkpoint.
+        if not is_checkpoint and len(msgspec.msgpack.encode(transfer)) > bytes_max:
+            raise errors.LimitExceeded(
+                f"with its hidden fields, its state exceeds {bytes_max} bytes (rooms.move_bytes_max)"
+            )
     return transfer
 
 
