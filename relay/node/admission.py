@@ -17,7 +17,6 @@ from relay.core.sessions.call_drain import STOPPING, CallDrain
 from relay.core.sessions.memory_budget import MemoryBudget
 from relay.node.auth import AuthService
 from relay.node.core import CoreService
-from relay.node.data_layout import has_other_nodes
 from relay.node.service import POLL_S, NodeService, NodeServices
 from relay.protocols.http.server import HttpServer
 from relay.util.process_limits import resident_bytes
@@ -145,7 +144,6 @@ class AdmissionService(NodeService):
         timing = hub.config.timing
         calls = self._calls = CallDrain(
             self.admission,
-            has_other_nodes=has_other_nodes(node.config),
             is_streaming=node[CoreService].application.is_streaming,
             are_others_busy=lambda: self._others_stage == StopStage.AWAITING_CALLS,
             are_jobs_running=self._are_jobs_running,
@@ -162,7 +160,6 @@ class AdmissionService(NodeService):
         if hub.migrations is not None:
             remaining_s = max(calls.deadline_s - hub.clock.seconds(), timing.handover_s)
             remaining_s = min(remaining_s, node.stop_deadline.remaining_s())
-            hub.migrations.has_only_siblings = not has_other_nodes(node.config)
             migrated = hub.migrations.hand_over(timing.handover_s, remaining_s)
             await node.stop_deadline.wait_for("sessions to migrate", migrated, math.inf)
         await self._finish_http_requests(calls.deadline_s)

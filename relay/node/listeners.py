@@ -31,7 +31,6 @@ from relay.node.admin import AdminService
 from relay.node.admission import AdmissionService
 from relay.node.auth import AuthService
 from relay.node.core import CoreService
-from relay.node.data_layout import has_other_nodes
 from relay.node.endpoints import parse_endpoint
 from relay.node.grpc import LazyGrpcService
 from relay.node.health import READY, HealthService
@@ -112,7 +111,7 @@ class ListenersService(NodeService, MultiService):
     def has_successors(self) -> bool:
         """Return whether other nodes can take over this one's sessions."""
         migrations = self._core.hub.migrations
-        return has_other_nodes(self._node.config) and migrations is not None and migrations.has_successors()
+        return migrations is not None and migrations.has_successors()
 
     async def _queue_new_connections(self) -> None:
         """Leave new clients to the restarted node, and give those that this one has accepted time to log in."""

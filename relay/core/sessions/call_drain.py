@@ -74,7 +74,6 @@ class CallDrain:
     """Holds the connections of a stopping process until their calls are answered, or ``deadline_s`` has come.
 
     Args:
-        has_other_nodes: False if the other processes are only this node's workers, which are stopping too.
         is_streaming: Returns whether the handler for a name streams its replies, even if it has sent none yet.
         are_others_busy: Returns whether another worker still awaits calls, which may need this one's providers.
         are_jobs_running: Returns whether the node waits for any job, in any of its workers.
@@ -85,7 +84,6 @@ class CallDrain:
     def __init__(
         self,
         admission: ConnectionAdmission,
-        has_other_nodes: bool = True,
         is_streaming: Callable[[str], bool] = lambda name: False,
         are_others_busy: Callable[[], bool] = lambda: False,
         are_jobs_running: Callable[[], bool] = lambda: False,
@@ -95,7 +93,6 @@ class CallDrain:
         self._admission = admission
         self._hub = admission.hub
         self._router = admission.router
-        self._has_other_nodes = has_other_nodes
         self._is_streaming = is_streaming
         self._are_others_busy = are_others_busy
         self._find_running_jobs = are_jobs_running
@@ -195,7 +192,7 @@ class CallDrain:
 
     def _can_migrate(self, session: Session) -> bool:
         migrations = self._hub.migrations
-        if migrations is None or not self._has_other_nodes or not self._hub.config.timing.handover_s:
+        if migrations is None or not self._hub.config.timing.handover_s:
             return False
         return migrations.can_migrate(session) and migrations.has_successors()
 

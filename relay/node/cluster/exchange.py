@@ -22,6 +22,7 @@ from relay.core.lifecycle_subjects import SubjectFinder
 from relay.core.sessions.remote_counts import RemoteSessionCounts
 from relay.interfaces import INodeTransport
 from relay.node.core import CoreService, node_id_of_prefix
+from relay.node.data_layout import has_other_nodes
 from relay.node.service import NodeServices
 
 
@@ -55,6 +56,7 @@ class NodeConnector:
         hub = self._hub = core.hub
         local = LocalNode(hub, core.router, core.sessions, core.prefix)
         self.migrations = local.migrations
+        self.migrations.has_only_siblings = not has_other_nodes(node.config)
         create_exchange: Callable[..., MessageExchange] = MessageExchange
         if name_table is not None:
             create_exchange = partial(LookupExchange, name_table, core.router.presence.deliver_occupancy)

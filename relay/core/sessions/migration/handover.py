@@ -16,7 +16,7 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from relay.core.sessions.migration.outgoing import OutgoingMigration
-from relay.wire.internode import OFFER, DeliveryTally, Target, node_of, worker_of
+from relay.wire.internode import OFFER, DeliveryTally, Target, worker_of
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -88,12 +88,7 @@ class ShutdownHandover:
         has_timed_out = is_stalled or now_s >= self._until_s
         is_over = self._is_last_node or self._idle_rounds >= IDLE_ROUNDS or has_timed_out
         if is_over or not self._query_nodes(idle=not is_busy):
-            if waiting:
-                log.warn(
-                    "{count} sessions could not be handed over (timing.handover_s, handover_max_s): their clients "
-                    "must start new ones",
-                    count=len(waiting),
-                )
+            self._warn_of_lost_sessions(waiting)
             self.done.callback(len(waiting))
             return
 
@@ -102,6 +97,17 @@ class ShutdownHandover:
         if now_s >= self._offer_from_s:
             self._offer(waiting, now_s)
         self._migrations.hub.wheel.call_later(POLL_S, self._poll)
+
+    def _warn_of_lost_sessions(self, remaining: list[Session]) -> None:
+        if self._is_last_node or not self._migrations.has_successors():
+            # No node is left at which their clients could miss them, and the next start restores them.
+            remaining = [session for session in remaining if session.persistent is None]
+        if remaining:
+            log.warn(
+                "{count} sessions could not be handed over (timing.handover_s, handover_max_s): their clients "
+                "must start new ones",
+                count=len(remaining),
+            )
 
     def _query_nodes(self, idle: bool) -> bool:
         """Ask the other nodes whether they will keep running. Return False if there are none."""
@@ -142,15 +148,10 @@ class ShutdownHandover:
         each node serves those clients, so their sessions are offered to worker 0 of another node. If there is none, the
         result is 0, and the session stays in the store. Any other worker would take it out of there, and lose it.
         """
-        remote_nodes = self._migrations.remote_nodes
         is_persistent = session in self._migrations.dialects
-        if is_persistent and self._migrations.has_only_siblings:
-            return 0
-
         eligible_mask = 0
-        for peer in remote_nodes.describe_peers():
-            is_sibling = node_of(peer.node) == node_of(remote_nodes.node_id)
-            if not is_sibling and not (is_persistent and worker_of(peer.node)):
+        for peer in self._migrations.find_successors():
+            if not (is_persistent and worker_of(peer.node)):
                 eligible_mask |= peer.bit
         if not eligible_mask:
             if is_persistent:

@@ -309,10 +309,15 @@ class MigrationManager:
 
     def has_successors(self) -> bool:
         """Return whether any other node can take over this node's sessions. This node's other workers do not count."""
+        return bool(self.find_successors())
+
+    def find_successors(self) -> list[internode.NodeInfo]:
+        """Return the reachable processes of the other nodes."""
+        if self.has_only_siblings:
+            return []
         this_node = internode.node_of(self.remote_nodes.node_id)
-        return any(
-            peer.bit and internode.node_of(peer.node) != this_node for peer in self.remote_nodes.describe_peers()
-        )
+        peers = self.remote_nodes.describe_peers()
+        return [peer for peer in peers if peer.bit and internode.node_of(peer.node) != this_node]
 
     def congestion_check(self) -> Callable[[], bool]:
         """Return a function that reports whether outgoing migrations are backed up.

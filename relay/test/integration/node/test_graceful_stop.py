@@ -53,6 +53,9 @@ class Plugin:
 
     def routes(self):
         return [self.home]
+
+    def session_ended(self, session, reason):
+        print(f"the plugin saw {session.user} leave", flush=True)
 """
 SETTINGS = {
     "handlers": {"plugins": ["home:Plugin"]},
@@ -178,6 +181,28 @@ class DeploymentTests(StopCase):
 
     def test_cluster_that_stops_as_a_whole_answers_running_calls(self):
         self.check_cluster(stopped_count=2)
+
+
+class SessionHookTests(StopCase):
+    def check_session_hooks(self, node):
+        users = [f"user{number}" for number in range(CLIENT_COUNT)]
+        options = ClientOptions(close_timeout_s=0.1)
+
+        async def run():
+            async with AsyncExitStack() as stack:
+                for user in users:
+                    await stack.enter_async_context(await connect(node.tcp, user=user, options=options))
+                node.signal()
+                await exit_status(node)
+
+        asyncio.run(run())
+        self.assertEqual([node.log.count(f"the plugin saw {user} leave") for user in users], [1] * CLIENT_COUNT)
+
+    def test_single_node_reports_the_end_of_resumable_sessions(self):
+        self.check_session_hooks(self.start())
+
+    def test_workers_report_the_end_of_resumable_sessions(self):
+        self.check_session_hooks(self.start({"workers": 2}))
 
 
 class SingleNodeTests(StopCase):

@@ -24,6 +24,7 @@ from relay.test.support.clusters.message_cases import MessageTestCase
 from relay.test.support.clusters.migration import MigratingClient, migrations_of
 from relay.test.support.clusters.queue_cluster import Cluster
 from relay.test.support.fixtures.core import FakeClient
+from relay.test.support.fixtures.links import capture_log_lines
 from relay.test.support.fixtures.mqtt import (
     CONFIG,
     PUBREC,
@@ -36,7 +37,7 @@ from relay.test.support.fixtures.mqtt import (
     subscribe,
 )
 from relay.test.support.fixtures.session_store import FakeSessionStore
-from relay.wire import kinds
+from relay.wire import internode, kinds
 from relay.wire.handshake import Member, Members, Resume, Welcome, read, write
 from relay.wire.message import Message
 
@@ -628,7 +629,7 @@ class MqttTests(MessageTestCase):
         self.assertEqual(self.successResultOf(left), 0)
 
     def test_first_worker_keeps_a_stored_session_from_workers_that_are_not_stopping_yet(self):
-        self.patch(handover, "node_of", lambda process: 1)
+        self.patch(internode, "node_of", lambda process: 1)
         self.patch(handover, "worker_of", lambda process: process - 1)
         self.connected(1, "ann", clean=False).lose()
 
@@ -648,6 +649,18 @@ class MqttTests(MessageTestCase):
 
         self.assertEqual(self.successResultOf(left), 1)
         self.assertEqual(len(self.disks[1].sessions), 1)
+
+    def test_stored_session_of_a_lone_node_is_not_reported_as_lost(self):
+        lines = capture_log_lines(self)
+        migrations = migrations_of(self.all.cores[1])
+        migrations.has_only_siblings = True
+        self.connected(1, "ann", clean=False).lose()
+
+        left = migrations.hand_over(4.0)
+        self.all.settle(5.0)
+
+        self.assertEqual(self.successResultOf(left), 1)
+        self.assertEqual([line for line in lines if "could not be handed over" in line], [])
 
     def test_migrated_sessions_share_a_broadcast(self):
         for name in ("ann", "eve"):
