@@ -346,4 +346,7 @@ def from_wire(number: int, message: str, *, temporary: bool, outcome: Outcome, d
         return RemoteError(message, number, temporary=temporary, outcome=outcome)
     if error_class is Unavailable and data == RoomSetAside.data:
         error_class = RoomSetAside
-    return error_class(message, temporary=temporary, outcome=outcome)
+    error = error_class(message, temporary=temporary, outcome=outcome)
+    if error_class in (NotFound, Gone) and isinstance(data, dict) and data.get("reason") == "closed":
+        vars(error)["data"] = data  # A join with the key of a finished match reports its result in this way.
+    return error

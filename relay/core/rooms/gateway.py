@@ -33,7 +33,7 @@ from relay.wire.bodies import check_nesting
 from relay.wire.internode import ROOM, Target
 from relay.wire.message import Message
 from relay.wire.pinned_errors import NOT_SEATED
-from relay.wire.rooms import Input, JoinCriteria, Name, Properties, RoomEvent, RoomListing, Seat
+from relay.wire.rooms import Input, JoinCriteria, Name, Properties, RoomEvent, RoomListing, Seat, StateUpdate
 
 if TYPE_CHECKING:
     from relay.core.channels.channels import Channels
@@ -57,6 +57,8 @@ JOIN_RETRY_DELAY_S: Final = 0.25
 """The time for all nodes to notice that a node has left, before a join that it interrupted is retried."""
 FRAME_OVERHEAD_BYTES: Final = 240
 """The bytes that a frame needs in addition to its body, for the message name and the room name."""
+ENDING_OVERHEAD_BYTES: Final = 512
+"""The bytes that a frame needs in addition to a final state, for the room's name and the text of an error."""
 PIECE_OVERHEAD_BYTES: Final = 48
 PIECE_BYTES_MIN: Final = 100
 
@@ -186,6 +188,26 @@ class RoomGateway:
         if is_connected == (action == messages.HEARTBEAT_AWAY):
             correction = messages.BACK if is_connected else messages.AWAY
             self._nodes.to_room(node, session, room, Message(kinds.PUSH, correction))
+
+    def deliver_ending(self, session: Session, room: str, ending: messages.Ending) -> dict[str, object]:
+        """Send a returning member the last messages of a closed room, and return the data for its join's error.
+
+        A client that still has the membership takes the messages. A reloaded page has only the error.
+        """
+        data: dict[str, object] = {"reason": "closed", "interruption": ending.interruption}
+        needed_bytes = len(ending.state) + ENDING_OVERHEAD_BYTES
+        bytes_max = self._hub.config.limits.frame_bytes_max
+        if ending.state and needed_bytes <= bytes_max:
+            state = msgspec.Raw(ending.state)
+            update = StateUpdate(room, ending.member, ending.tick, ending.time, state, input=ending.input)
+            self._deliver(session, Message(kinds.PUSH, rooms.STATE, msgspec.json.encode(update), kinds.JSON))
+            if needed_bytes <= (getattr(session.peer, "fits", 0) or bytes_max):  # An error cannot be sent in pieces.
+                data["state"] = state
+
+        details = {"interruption": ending.interruption} if ending.interruption else None
+        body = msgspec.json.encode(RoomEvent(room, ending.member, "closed", details))
+        self._hub.deliver(Message(kinds.PUSH, rooms.LEFT, body, kinds.JSON), (session,))
+        return data
 
     def input(self, session: Session, message: Message) -> None:
         """Forward a push to ``$room.input`` to its room. Raises ``RelayError`` if it is invalid.
@@ -404,7 +426,10 @@ class RoomProcedures:
                 log.failure("a cancelled room join failed", result)
 
         self._seats.start_join(session, wish.room)
-        matching = self._request_seat(session.realm.name, pattern, match)
+        if wish.key:
+            matching = self._reclaim_seat(session, pattern, match)
+        else:
+            matching = self._request_seat(session.realm.name, pattern, match)
         start_coroutine(matching).addBoth(finished)
         return await PortableDeferred(seat)  # A failure that stayed in ``seat`` would be in a cycle with this frame.
 
@@ -447,6 +472,22 @@ class RoomProcedures:
         """Return the room's response. A checkpointed room outlives its node, so it is only unavailable without it."""
         unreachable = errors.Unavailable if self._room_types.is_checkpointed(request.room) else errors.NoReceiver
         return await self._nodes.request(location.node, session.realm.name, request, response_type, 2, unreachable)
+
+    async def _reclaim_seat(self, session: Session, pattern: str, match: messages.MatchRequest) -> Seat:
+        """Ask for the seat that a key names. If its match has ended, tell the session how, before the join fails."""
+        realm = session.realm.name
+        room = match.wish.room
+        try:
+            return await self._request_seat(realm, pattern, match)
+        except (errors.NotFound, errors.Gone) as error:  # It is ``Gone`` if another room has the name by now.
+            find = messages.FindRequest(JoinCriteria(room, key=match.wish.key), ending_for=match.user)
+            responses = (await self._nodes.search.ask_all(realm, find)).values()
+            ending = next((response.ending for response in responses if response.ending is not None), None)
+            if ending is None and any(response.is_ending for response in responses):
+                raise errors.Unavailable(f"the end of the match in {room} is being stored; try again") from None
+            if ending is not None and session.user == match.user and session_may(session, "call", "room", room):
+                vars(error)["data"] = self._gateway.deliver_ending(session, room, ending)
+            raise
 
     async def _request_seat(self, realm: str, pattern: str, match: messages.MatchRequest) -> Seat:
         """Ask the matchmaker for a seat, and retry if a node that handles the join leaves meanwhile."""

@@ -137,6 +137,9 @@ class RoomHost:
 
     def find(self, realm: str, find: FindRequest) -> FindResponse:
         """Return this node's rooms that match the request, and the node's load."""
+        if find.ending_for is not None:
+            return self._find_ending(realm, find.wish.room, find.ending_for, find.wish.key)
+
         criteria = find.wish
         limits = self._environment.hub.config.rooms
         is_set_aside = self._checkpoints is not None and (realm, criteria.room) in self._checkpoints.set_aside
@@ -157,6 +160,12 @@ class RoomHost:
         chosen_room = self._find_chosen_room(realm, find)
         keeps_crashing = self._checkpoints is not None and (realm, criteria.room) in self._checkpoints.set_aside.held
         return FindResponse(listings, load, chosen_room, held_room, active_rooms, is_set_aside, keeps_crashing)
+
+    def _find_ending(self, realm: str, room: str, user: str, key: str) -> FindResponse:
+        runner = self.runners.get((realm, room))
+        if runner is not None and runner.closing and runner.has_seat(user, key):
+            return FindResponse([], None, is_ending=True)
+        return FindResponse([], None, ending=self._environment.endings.find(realm, room, user, key))
 
     def _is_active(self, key: Key) -> bool:
         runner = self.runners.get(key)

@@ -19,6 +19,7 @@ from relay.core.rooms.backend_requests import send_backend_request
 from relay.core.rooms.checkpoints.keeper import CheckpointKeeper
 from relay.core.rooms.checkpoints.requests import SendRequest
 from relay.core.rooms.checks import RoomChecker
+from relay.core.rooms.endings import Endings
 from relay.core.rooms.gateway import MATCH_TIMEOUT_FACTOR, RoomGateway, RoomProcedures
 from relay.core.rooms.host import RoomHost
 from relay.core.rooms.matchmaking import Matchmaker
@@ -87,7 +88,10 @@ class RoomManager:
         self._moving = DeferredLock()
         self._next: IDelayedCall | None = None
         self.problems = RoomProblems(hub.clock)
-        environment = RoomEnvironment(hub, node, nodes, operations, random_id, RoomChecker(hub), self.problems)
+        self._endings = Endings(hub.clock)
+        environment = RoomEnvironment(
+            hub, node, nodes, operations, random_id, RoomChecker(hub), self.problems, self._endings
+        )
         self.hang_watch = environment.hang_watch
         for room_type in classes.by_pattern.values():
             environment.entry_for(room_type.room_class, "admit")  # This refuses @use_asyncio without an event loop.
@@ -115,6 +119,7 @@ class RoomManager:
         self.host.send_heartbeats(is_full_second)
         if is_full_second:
             self.gateway.check_heartbeats()
+            self._endings.prune()
             if self.host.runners and not self._moving.locked and self._draining():
                 self.move().addErrback(lambda failure: log.failure("moving rooms", failure))
 

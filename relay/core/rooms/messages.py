@@ -76,6 +76,7 @@ class FindRequest(RoomRequest, frozen=True, tag="Find"):
 
     ``session`` is the ID of the session that wants to join, or "" if the rooms are only being listed.
     ``join_id`` is set if the join is being retried. ``own_rooms`` have a stored seat for ``returning_user``.
+    ``ending_for`` is a user who asks how the match ended for the seat whose key is in ``wish``.
     """
 
     wish: JoinCriteria
@@ -83,6 +84,18 @@ class FindRequest(RoomRequest, frozen=True, tag="Find"):
     join_id: str = ""
     returning_user: str = ""
     own_rooms: list[str] = []
+    ending_for: str | None = None
+
+
+class Ending(msgspec.Struct, frozen=True):
+    """How a match ended for one member. ``state`` is the final state as JSON, or empty if there is none."""
+
+    member: str
+    interruption: str
+    tick: int
+    time: float
+    input: int
+    state: bytes
 
 
 class FindResponse(msgspec.Struct, frozen=True):
@@ -94,6 +107,7 @@ class FindResponse(msgspec.Struct, frozen=True):
     ``active_rooms`` are those of its ``own_rooms`` that are playing or closing on this node.
     ``is_set_aside`` says that this node holds the named room after crashes, or has failed to restore it.
     ``keeps_crashing`` says that it is the former, so that no other node will resume the room either.
+    ``ending`` answers the request's ``ending_for``, and ``is_ending`` says that the answer is still being stored.
     """
 
     rooms: list[RoomListing]
@@ -103,6 +117,8 @@ class FindResponse(msgspec.Struct, frozen=True):
     active_rooms: list[str] = []
     is_set_aside: bool = False
     keeps_crashing: bool = False
+    ending: Ending | None = None
+    is_ending: bool = False
 
 
 class JoinRequest(RoomRequest, frozen=True, tag="Enter"):

@@ -33,12 +33,14 @@ class MemberState:
         is_user_verified: Whether the user was authenticated when the seat was taken.
         since: When the member disconnected.
         base: The tick of the latest snapshot that the member's client has acknowledged.
+        final_view: What the member sees of the final state, once the room is closing.
     """
 
     __slots__ = (
         "applied_seq",
         "base",
         "changed_tick",
+        "final_view",
         "is_user_verified",
         "join_id",
         "key",
@@ -60,6 +62,7 @@ class MemberState:
         self.is_user_verified = False
         self.since = 0.0
         self.value: Any = None
+        self.final_view: State | None = None
         self.seq = self.applied_seq = self.base = 0
         self.sent: dict[int, State] = {}
         """The acknowledged snapshot and all later ones, by tick."""

@@ -292,10 +292,6 @@ class CheckpointedRunner(RoomRunner):
             return  # The room's ``view`` may be what hangs.
         self.tick += 1
         self.notify("view", self.environment.hub.clock.seconds() - self.started_at, function=self._show_state)
-        # After a partition, a member may be reachable before the room knows it, and would keep a state that was undone.
-        for occupant in list(self.occupants.values()):
-            if occupant.member.away:
-                self.notify("view", occupant, function=super()._send_first_snapshot)
 
     def dismiss_members(self) -> None:
         self.stop()

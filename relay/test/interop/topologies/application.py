@@ -20,6 +20,12 @@ class Table(Room):
     def joined(self, player):
         self.state[player.user] = 1
 
+    @backend_method
+    def declare(self, winner, is_final: bool = False):
+        self.state["winner"] = winner
+        if is_final:
+            self.close()
+
 
 class Tournament(Table):
     pattern = "tournament.*"

@@ -51,6 +51,22 @@ test("the state of tick 0 completes a join", async () => {
 
 test("a missing room is lost", async () => assert.equal(await reasonAfterFailedRejoin(NOT_FOUND), "lost"));
 
+test("the ending that precedes a failed rejoin counts", async () => {
+  let onLeft;
+  const left = new Promise((resolve) => (onLeft = resolve));
+  const { client, handlers, room } = await joinRoom({ onLeft });
+  const seat = { room: room.name, member: room.member };
+  client.call = async () => {
+    handlers.get("$room.state")({ value: { ...seat, tick: 9, time: 1, state: { winner: "bob" } } });
+    handlers.get("$room.left")({ value: { ...seat, name: "closed", value: { interruption: "operator" } } });
+    throw Object.assign(new Error("there is no room"), { code: NOT_FOUND });
+  };
+  client.session = "second";
+  await left;
+  await new Promise(setImmediate);
+  assert.deepEqual([room.reason, room.interruption, room.state], ["closed", "operator", { winner: "bob" }]);
+});
+
 test("a missing seat has expired", async () => assert.equal(await reasonAfterFailedRejoin(GONE), "expired"));
 
 /** Joins a room whose client gets a new session at its next call. `received` has what then reaches the room. */

@@ -576,6 +576,26 @@ class FinishTests(CheckpointCase):
         runner.room.asked(occupant.member, "win", None)
         self.assertEqual(self.moves(), ["win"])
 
+    def return_with_key(self, error_class):
+        return self.assertRaises(error_class, self.player("ann").call, "join", room=ROOM, key=self.ann.seat["key"])
+
+    def test_player_with_a_new_session_learns_the_result(self):
+        self.ann.ask("win")
+        self.wait(Match.hold_s / 2)
+        self.assertEqual(self.return_with_key(errors.NotFound).data["state"], {"moves": ["win"]})
+
+    def test_returning_player_waits_for_a_result_that_only_closed_can_store(self):
+        stored = Deferred()
+        self.store_result = lambda result: stored
+        room = self.home.rooms.host.runners["default", ROOM].room
+        room.save = lambda: 1 / 0
+        room.asked(None, "win", None)
+        self.wait(0.5)
+        self.return_with_key(errors.Unavailable)
+        stored.callback(None)
+        self.assertEqual(self.return_with_key(errors.NotFound).data["state"], {"moves": ["win"]})
+        self.flushLoggedErrors(ZeroDivisionError)
+
     def test_nobody_learns_of_an_end_that_is_not_stored(self):
         self.cut.add(self.home.links.node_id)
         self.assertEqual(self.assertRaises(errors.Unavailable, self.ann.ask, "win").outcome, "unknown")

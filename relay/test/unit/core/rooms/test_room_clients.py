@@ -72,6 +72,16 @@ class ReconnectTests(InProcessCase):
 
         return self.patch(RoomRunner, "reclaim_seat", refuse)
 
+    def test_player_who_was_away_gets_the_final_state_and_the_reason(self):
+        self.disconnect()
+        self.race.state["speed"] = 9
+        self.race.runner.close("operator")
+        self.race.runner.step()
+        self.wait_until(lambda: self.room.reason)
+        self.assertEqual(
+            (self.room.reason, self.room.interruption, self.room.state["speed"]), ("closed", "operator", 9)
+        )
+
     def test_moves_wait_for_the_seat_and_keep_their_order_and_values(self):
         self.disconnect()
         value = [1]
