@@ -18,6 +18,7 @@ application's classes, and ``migration`` serializes rooms, with ``hidden_state``
 ``reservations`` holds seats during an asynchronous ``admit``. ``problems`` reports failed saves and restorations.
 ``checkpoints`` lets a room outlive its process, and ``hang_watch`` names such a room if it hangs.
 ``returning_users`` gives back a seat without its key, and ``seat_count`` counts the rooms of a session.
+``endings`` keeps the results of matches for members who were away.
 ``request_types`` checks the requests of members against their annotations.
 ``backend_requests`` calls and closes rooms for a back end, and ``backend_methods`` finds the methods that it may call.
 """
