@@ -27,8 +27,8 @@ RETRY_S = 0.1
 class QueueRunner(Protocol):
     """The component that runs queues, implemented in ``relay.core.queues.cluster.failover``."""
 
-    def take_over(self, states: Sequence[QueueState]) -> None:
-        """Start running these queues."""
+    def take_over(self, states: Sequence[QueueState], term: int) -> None:
+        """Start running these queues, whose group this node leads in ``term``."""
 
     def hand_over(self, theirs: Callable[[str, str], bool]) -> None:
         """Stop running the queues for which ``theirs(realm, name)`` is true."""
@@ -95,7 +95,7 @@ class LedQueues:
                 return
 
             self.running_groups.add(slot.number)
-            self._runner.take_over(states)
+            self._runner.take_over(states, slot.group.term)
             self._runner.check_leaders()
 
         slot.catch_up(caught_up)

@@ -83,6 +83,7 @@ def _may_be_running(entry: WindowEntry) -> bool:
 async def _mark_cancelled(queue: Queue, entry: WindowEntry) -> dict[str, Any]:
     # This precedes the write, because a failure of the attempt meanwhile would replace the mark with its own error.
     entry.is_cancelled = True
+    queue.note_cancelled(entry.number)
     if entry.state != LEASED:
         queue.registry.settlement_handler.wait_for_stop(entry)
     mark = QueueSettlement(queue.realm, queue.name, entry.number, RETRY, entry.deliveries, reason=CANCELLED_MARK)
@@ -103,7 +104,7 @@ async def _delete(queue: Queue, item: QueueItem) -> dict[str, Any]:
     if digest:
         # A record before the deletion could outlive a crash, and would then describe a job that runs after all.
         recorded: Deferred[None] = Deferred()
-        end = JobEnd(item.number, digest, "cancelled", deliveries, follows_deletion=True)
+        end = JobEnd(item.number, digest, "cancelled", deliveries, is_confirmed=True)
         job_bytes = len(item.frame) + OVERHEAD_BYTES
         queue.registry.job_ends.record(queue, end, job_bytes, lambda error: recorded.callback(None))
         await recorded

@@ -39,6 +39,7 @@ class Consumer:
     __slots__ = (
         "claimed",
         "credits",
+        "doubtful",
         "excused",
         "has_lost_node",
         "held",
@@ -64,6 +65,8 @@ class Consumer:
 
         The consumer may acknowledge these messages even if another consumer now holds them. See ``cluster.claims``.
         """
+        self.doubtful: Container[int] = ()
+        """The claimed messages that it got before its node was paused. Another consumer may have a newer attempt."""
         self.in_rotation = False
         """Whether the consumer is in the queue's round-robin list of consumers that are waiting for a message."""
         self.stopped = False

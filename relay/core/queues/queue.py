@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from twisted.logger import Logger
 
@@ -25,6 +25,7 @@ from relay.core.queues.expiry import NEVER_MS, UNKNOWN_MS
 from relay.core.queues.limiter import StartLimiter
 from relay.core.queues.window import LEASED, OVERHEAD_BYTES, READY, RETRYING, STATES, QueueWindow, WindowEntry
 from relay.interfaces.records import ACKED
+from relay.util.bounded_table import BoundedTable
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
 from relay.util.scheduler import SLICE_S
 
@@ -42,6 +43,8 @@ if TYPE_CHECKING:
 
 log = Logger(namespace="relay.core.queue")
 
+CANCELLED_JOBS_MAX: Final = 1000
+
 
 class Queue:
     """Delivers one queue's messages to its consumers in round-robin order.
@@ -58,6 +61,7 @@ class Queue:
         "alarm",
         "alarm_due_ms",
         "bytes",
+        "cancelled",
         "claims",
         "confirmed_at_s",
         "consumers",
@@ -84,6 +88,7 @@ class Queue:
         "shutdowns",
         "survey_cursor",
         "takeover",
+        "term",
         "unsent",
         "waiting",
         "window",
@@ -111,6 +116,10 @@ class Queue:
         """The latest time at which this node is known to have led the queue; see ``cluster.freshness``."""
         self.takeover: Takeover | None = None
         """Set after a leader change, until it is certain that all workers have reported the jobs that they hold."""
+        self.term = 0
+        """The Raft term in which this node took the queue over. It is 0 if no replaced leader can still write to it."""
+        self.cancelled: BoundedTable[int, None] | None = None
+        """If there is a ``term``, the latest jobs that are stored with ``CANCELLED_MARK``, which must not be lost."""
         self.claims: dict[int, Consumer] | None = None
         """The messages that must be loaded because a consumer held them before a leader change.
 
@@ -194,6 +203,12 @@ class Queue:
         """Return a message if it is in memory, even if it is being settled."""
         window = self.window
         return None if window is None else window.entries.get(number) or window.settling.get(number)
+
+    def note_cancelled(self, number: int) -> None:
+        """Remember that a job is marked as cancelled, because a replaced leader's late retry can overwrite the mark."""
+        if self.term:
+            self.cancelled = self.cancelled or BoundedTable(CANCELLED_JOBS_MAX)
+            self.cancelled.put_newest(number, None)
 
     # --- incoming messages --------------------------------------------------------------------------------------------
 

@@ -398,7 +398,7 @@ class QueueRegistry:
             if error is None:
                 queue.confirmed_at_s = sent_at_s
                 if entry.may_be_tracked and settlement.action == ACKED:
-                    self.job_ends.recent.note_deleted(queue, entry.number)
+                    self.job_ends.on_deleted(entry)
             elif not isinstance(error, errors.NotFound):
                 _log_settlement_error(self._throttle, queue, error)
                 if error.temporary and done is None and settlement.action != RETRY:

@@ -219,7 +219,12 @@ class QueueSessions:
         _start_consuming(self._hub, self._add_or_update_consumer(session, message), message.seq)
 
     def register_consumer(
-        self, session: Session, message: Message, held: Sequence[int], refuse: Callable[[errors.RelayError], object]
+        self,
+        session: Session,
+        message: Message,
+        held: Sequence[int],
+        refuse: Callable[[errors.RelayError], object],
+        doubtful: Sequence[int] = (),
     ) -> None:
         """Register a consumer in a cluster. ``held`` lists all the messages that its client currently holds.
 
@@ -228,12 +233,15 @@ class QueueSessions:
 
         Messages that are leased to the consumer but missing from ``held`` are requeued. They cannot still be in transit
         to the client, because the client's node forwards no deliveries while it waits for this reply.
+
+        The claims of the ``doubtful`` messages yield to those of other consumers.
         """
         consumer = self._add_or_update_consumer(session, message)
         queue = consumer.queue
         credits = consumer.credits
         consumer.credits = 0
         consumer.claimed = None
+        consumer.doubtful = frozenset(doubtful) or ()
         consumer.is_dismissed = consumer.is_dismissed and session.peer is None  # It may have resumed on another node.
         consumer.request = message
         queue.join(consumer)

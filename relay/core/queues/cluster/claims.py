@@ -9,6 +9,9 @@ A claim can arrive too late for that:
 - If the message has been delivered to another consumer, an acknowledgement from either consumer is accepted
   (``reassign``).
 - If the message has already been settled, the consumer's acknowledgement succeeds but changes nothing.
+
+Two consumers claim the same message if one's node was paused, and the other got the message meanwhile. The newer
+attempt then gets the lease, whichever claim arrives first.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.core.queues.crashes.marks import CrashMark
-from relay.core.queues.window import READY, RETRYING, WindowEntry
+from relay.core.queues.window import LEASED, READY, RETRYING, WindowEntry
 from relay.interfaces.records import is_end
 
 if TYPE_CHECKING:
@@ -47,11 +50,25 @@ def claim(queue: Queue, consumer: Consumer, number: int) -> None:
 
     window = queue.window
     assert window is not None
-    if number in window.entries:
-        restore_lease(window.entries[number], consumer)
-    elif not window.knows(number):
+    entry = window.entries.get(number)
+    if entry is None and not window.knows(number):
         queue.claims = queue.claims or {}
-        queue.claims[number] = consumer
+        if number not in queue.claims or number not in consumer.doubtful:
+            queue.claims[number] = consumer
+    elif entry is not None and _has_newer_attempt(consumer, entry):
+        reassign(entry, consumer)
+        consumer.hold(entry)
+        queue.registry.settlement_handler.extend(consumer, number)
+    elif entry is not None:
+        restore_lease(entry, consumer)
+
+
+def _has_newer_attempt(consumer: Consumer, entry: WindowEntry) -> bool:
+    """Return whether a message is leased to another consumer only because of a doubtful claim."""
+    holder = entry.consumer
+    if entry.state != LEASED or holder is None or entry.number in consumer.doubtful:
+        return False
+    return entry.number in holder.doubtful and entry.number in (holder.claimed or ())
 
 
 def restore_lease(entry: WindowEntry, consumer: Consumer) -> None:

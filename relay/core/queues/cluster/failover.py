@@ -6,7 +6,8 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from relay.core.queues.cluster.holders import Takeover
-from relay.interfaces.records import ACKED, DEAD, END_LOG_PREFIX, QueuePut, QueueSettlement, QueueState
+from relay.core.queues.window import CANCELLED_MARK
+from relay.interfaces.records import ACKED, DEAD, END_LOG_PREFIX, RETRY, QueuePut, QueueSettlement, QueueState
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -37,13 +38,14 @@ class QueueFailover:
         self._host = host
         self.check_leaders = clients.schedule_check
 
-    def take_over(self, states: Sequence[QueueState]) -> None:
-        """Start leading the queues in ``states``. Delivery starts after ``CLAIMS_S``."""
+    def take_over(self, states: Sequence[QueueState], term: int = 0) -> None:
+        """Start leading the queues in ``states``, in a Raft ``term`` if any. Delivery starts after ``CLAIMS_S``."""
         registry = self._queues.registry
         last_numbers = {(state.realm, state.queue): state.last for state in states}
         taken = registry.take_over(states)
         for queue in taken:
             queue.is_awaiting_claims = True
+            queue.term = term
             queue.takeover = Takeover(
                 registry.clock.seconds(), registry.now_ms(), last_numbers[queue.realm, queue.name]
             )
@@ -76,7 +78,7 @@ class QueueFailover:
     def on_late_put(self, put: QueuePut) -> None:
         """Add a message that the previous leader enqueued, but that was stored only after this node took over."""
         if put.queue.startswith(END_LOG_PREFIX):
-            self._queues.registry.job_ends.recent.clear()
+            self._queues.registry.job_ends.on_late_record(put)
         else:
             self._queues.registry.get(put.realm, put.queue).stored(put)
 
@@ -100,6 +102,11 @@ class QueueFailover:
         if queue is None:
             return
         self._queues.registry.followers.notify(queue, settle.number)
+        if settle.action == RETRY and settle.number in (queue.cancelled or ()):
+            mark = QueueSettlement(
+                queue.realm, queue.name, settle.number, RETRY, settle.deliveries, reason=CANCELLED_MARK
+            )
+            self._queues.registry.store.settle([mark], None)
         if settle.action not in (ACKED, DEAD):
             return
         queue.waiting = max(0, queue.waiting - 1)

@@ -70,6 +70,7 @@ class RemoteConsumer:
         "away",
         "consume_request",
         "deliveries",
+        "deliveries_before_pause",
         "ended",
         "has_outdated_claims",
         "held",
@@ -93,6 +94,8 @@ class RemoteConsumer:
         self.consume_request = consume
         self.held: dict[int, int] = {}
         self.deliveries = 0
+        self.deliveries_before_pause = 0
+        """The value of ``deliveries`` when this process was last paused, as of the latest registration."""
         self.lease_s = 0.0
         self.renewed_at_s = 0.0
         """When the latest lease began or was renewed. Only the leader knows exactly which leases have expired."""

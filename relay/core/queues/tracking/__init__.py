@@ -19,6 +19,7 @@
 Invariants:
     - The queue is the only source of a job's state. Its end record counts only once the job has left the queue, so a
       crash between the two writes shows a follower nothing that could later be taken back.
+    - A cancelled job that stays in a shared queue is shown as ``cancelled`` only once an irrevocable record says so.
     - A result is stored before its job is deleted. It may use the job's space already, so that a full store drains.
     - Progress and results arrive in the frames that renew and acknowledge a job, which only its holder can send. They
       are never published, so no subscriber, bridge or webhook of any version can get them.

@@ -9,7 +9,7 @@ leader, and their writes are stored in the order in which it made them.
 
 A record is a frame whose name is the job's final state, whose body is its result in JSON, and whose fields are the
 job's offset, deliveries and tracking label. If a job has run twice, its last record counts, unless an earlier one
-``is_irrevocable``.
+``overrules`` it. That is needed because Raft still stores what a replaced leader writes when it wakes from a pause.
 
 A store finds messages only by their own numbers, so the leader indexes a log when a follower first needs it. The index
 takes 16 bytes for each record.
@@ -27,12 +27,23 @@ from zlib import crc32
 from twisted.internet.defer import Deferred, DeferredLock
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
+from twisted.python.failure import Failure
 
 from relay import errors
 from relay.core.queues.reads import read_item, read_items
+from relay.core.queues.tracking.labels import handle_digest_of
 from relay.core.queues.tracking.recent_ends import RecentEnds
 from relay.core.queues.tracking.refusals import RefusedResults
-from relay.interfaces.records import END_LOG_PREFIX, PRIORITY_DEFAULT, QueueItem, QueuePut, is_end
+from relay.interfaces.records import (
+    ACKED,
+    END_LOG_PREFIX,
+    PRIORITY_DEFAULT,
+    QueueItem,
+    QueuePut,
+    QueueSettlement,
+    is_end,
+)
+from relay.util.coroutines import start_coroutine
 from relay.util.log_throttle import LogThrottle
 from relay.util.timer_wheel import TimerCall
 from relay.wire import kinds
@@ -43,13 +54,15 @@ from relay.wire.message import Message
 if TYPE_CHECKING:
     from relay.core.queues.queue import Queue
     from relay.core.queues.registry import QueueRegistry
+    from relay.core.queues.window import WindowEntry
 
 log = Logger(namespace="relay.core.queues")
 
 PLACEMENT_MASK: Final = 0xFF
 """The bits of a name's CRC-32 that select its slot in a cluster and its partition in Redis."""
-DELETED_LABEL: Final = "deleted"
-"""The metadata key that stores ``JobEnd.follows_deletion``. Earlier versions ignore it."""
+CONFIRMED_LABEL: Final = "deleted"
+TERM_LABEL: Final = "term"
+"""The metadata keys that store ``JobEnd.is_confirmed`` and ``JobEnd.term``. Versions that lack one ignore it."""
 PAGE_RECORDS: Final = 250
 SWEEP_S: Final = 60.0
 WARNING_INTERVAL_S: Final = 60.0
@@ -63,7 +76,8 @@ class JobEnd(NamedTuple):
 
     Attributes:
         result: JSON, or empty if there is none.
-        follows_deletion: Whether the queue's leader had already deleted the job when it wrote this record.
+        is_confirmed: Whether a cancellation is final: the job had been deleted, or followers are told so in advance.
+        term: The ``Queue.term`` of the leader that wrote this record.
     """
 
     number: int
@@ -71,22 +85,28 @@ class JobEnd(NamedTuple):
     state: str
     deliveries: int
     result: bytes = b""
-    follows_deletion: bool = False
+    is_confirmed: bool = False
+    term: int = 0
 
     @property
     def is_irrevocable(self) -> bool:
-        """Whether this is a cancellation that was recorded after the job's deletion.
+        """Whether this is a cancellation that no late acknowledgement can undo.
 
-        A later record then comes from a replaced leader, which has accepted an acknowledgement after a pause. Earlier
-        versions do not store ``follows_deletion``, but it is true of every cancellation without deliveries.
+        Earlier versions do not store ``is_confirmed``, but it is true of every cancellation without deliveries.
         """
-        return self.state == "cancelled" and (self.follows_deletion or self.deliveries == 0)
+        return self.state == "cancelled" and (self.is_confirmed or self.deliveries == 0)
+
+    def overrules(self, later: JobEnd) -> bool:
+        """Return whether this end still counts after another record of the same job has been stored."""
+        return self.is_irrevocable or later.term < self.term
 
     def encode(self) -> bytes:
         """Return the stored form."""
         labels = {TRACKING_LABEL: self.digest}
-        if self.follows_deletion:
-            labels[DELETED_LABEL] = "1"
+        if self.is_confirmed:
+            labels[CONFIRMED_LABEL] = "1"
+        if self.term:
+            labels[TERM_LABEL] = str(self.term)
         fields = {kinds.OFFSET: self.number, kinds.DELIVERIES: self.deliveries, kinds.METADATA: labels}
         return encode_frame(Message(kinds.PUSH, self.state, self.result, kinds.JSON, fields=fields))
 
@@ -97,13 +117,17 @@ class JobEnd(NamedTuple):
         labels = record.get(kinds.METADATA, {})
         if TRACKING_LABEL not in labels or record.get(kinds.OFFSET) is None:
             raise errors.RemoteProtocolError("it names no job")
+        term = labels.get(TERM_LABEL, "0")
+        if not term.isdecimal():
+            raise errors.RemoteProtocolError("its term is not a number")
         return cls(
             number=record.get(kinds.OFFSET),
             digest=labels[TRACKING_LABEL],
             state=record.name,
             deliveries=record.get(kinds.DELIVERIES, 0),
             result=record.body,
-            follows_deletion=DELETED_LABEL in labels,
+            is_confirmed=CONFIRMED_LABEL in labels,
+            term=int(term),
         )
 
 
@@ -172,6 +196,7 @@ class JobEnds:
     def __init__(self, registry: QueueRegistry) -> None:
         self._registry = registry
         self._indexes: dict[tuple[str, str], _LogIndex] = {}
+        self._declaring: set[tuple[Queue, int]] = set()
         self._sweeps = TimerCall(self._sweep)
         self._throttle = LogThrottle(registry.clock, WARNING_INTERVAL_S, WARNINGS_MAX)
         self.writing = 0
@@ -195,7 +220,7 @@ class JobEnds:
         put = QueuePut(
             queue.realm,
             end_log_of(queue.realm, queue.name),
-            end.encode(),
+            end._replace(term=queue.term).encode(),
             now_ms,
             expires_ms,
             expires_ms,
@@ -224,6 +249,47 @@ class JobEnds:
         self.writing += 1
         self._registry.store.put([put], stored)
 
+    async def declare_cancelled(self, queue: Queue, end: JobEnd, job_bytes: int) -> None:
+        """Try to store the cancellation of a job that is still in its queue, unless another request is doing that."""
+        key = queue, end.number
+        if key in self._declaring:
+            return
+        self._declaring.add(key)
+        written: Deferred[errors.RelayError | None] = Deferred()
+        self.record(queue, end, job_bytes, written.callback)
+        error = await written
+        self._declaring.remove(key)
+        if error is None:
+            self._registry.followers.notify(queue, end.number)
+
+    def on_deleted(self, entry: WindowEntry) -> None:
+        """Let the record that was written for a job count, now that the job has left the store."""
+        queue = entry.queue
+        if not entry.is_cancelled or self._registry.freshness is None:
+            self.recent.note_deleted(queue, entry.number)
+        elif digest := handle_digest_of(queue.name, entry.frame):
+            # An earlier record may have declared it cancelled.
+            self.delete_overruled(queue.realm, queue.name, entry.number, digest)
+
+    def on_late_record(self, put: QueuePut) -> None:
+        """Handle a former leader's record that was stored only after this node took over."""
+        self.recent.clear()
+        queue = put.queue.removeprefix(END_LOG_PREFIX).rpartition(".")[0]
+        try:
+            end = JobEnd.decode(put.frame)
+        except errors.RemoteProtocolError:
+            return  # The index logs and skips it.
+        self.delete_overruled(put.realm, queue, end.number, end.digest)
+
+    def delete_overruled(self, realm: str, queue: str, number: int, digest: str) -> None:
+        """Start deleting a job's overruled records, which would otherwise outlive the one that counts."""
+
+        def failed(failure: Failure) -> None:
+            failure.trap(errors.RelayError)
+            log.warn("queue {queue}: a late result cannot be checked: {error}", queue=queue, error=str(failure.value))
+
+        start_coroutine(self.find(realm, queue, number, digest)).addErrback(failed)
+
     def _log_failure(self, queue: Queue, error: errors.RelayError) -> None:
         suppressed = self._throttle.check((queue.realm, queue.name, type(error)))
         if suppressed is not None:
@@ -248,7 +314,10 @@ class JobEnds:
         return outcome
 
     async def find(self, realm: str, queue: str, number: int, digest: str) -> JobEnd | None:
-        """Return the end of the job with this number and handle, or None. Raises ``RelayError``."""
+        """Return the end of the job with this number and handle, or None, and delete its overruled records.
+
+        Raises ``RelayError``.
+        """
         name = end_log_of(realm, queue)
         if not self._indexes:
             self._registry.wheel.add(self._sweeps, SWEEP_S)
@@ -260,13 +329,15 @@ class JobEnds:
             if not index.pages:
                 self._drop_index((realm, queue))
 
-        last_end = None
+        last_end: JobEnd | None = None
         for record in index.records_of(number):
             item = await read_item(self._registry.store, realm, name, record)
             end = None if item is None else JobEnd.decode(item.frame)
-            if end is not None and (end.number, end.digest) == (number, digest):
-                if end.is_irrevocable:
-                    return end
+            if end is None or (end.number, end.digest) != (number, digest):
+                continue
+            if last_end is not None and last_end.overrules(end):
+                self._registry.store.settle([QueueSettlement(realm, name, record, ACKED)], None)
+            else:
                 last_end = end
         return last_end
 

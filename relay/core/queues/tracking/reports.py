@@ -62,5 +62,5 @@ def confirm_cancellation(entry: WindowEntry) -> None:
     """
     queue = entry.queue
     digest = handle_digest_of(queue.name, entry.frame)
-    end = JobEnd(entry.number, digest, "cancelled", entry.deliveries, follows_deletion=True)
+    end = JobEnd(entry.number, digest, "cancelled", entry.deliveries, is_confirmed=True)
     queue.registry.job_ends.record(queue, end, entry.size)

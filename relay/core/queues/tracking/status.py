@@ -20,15 +20,15 @@ from msgspec import Raw
 
 from relay import errors
 from relay.core.queues._job_listing import holder_of, load_item, state_of
+from relay.core.queues.tracking.ends import JobEnd
 from relay.core.queues.tracking.labels import handle_digest_of
 from relay.core.queues.tracking.messages import message_of
-from relay.core.queues.window import CANCELLED_MARK, LEASED
+from relay.core.queues.window import CANCELLED_MARK, LEASED, OVERHEAD_BYTES
 from relay.wire.job_tracking import FINAL_STATES, WAIT_S_MAX
 
 if TYPE_CHECKING:
     from relay.core.queues.queue import Queue
     from relay.core.queues.registry import QueueRegistry
-    from relay.core.queues.tracking.ends import JobEnd
     from relay.core.queues.tracking.followers import LogPosition
     from relay.interfaces.records import QueueItem
 
@@ -49,6 +49,7 @@ class Status:
             the short-lived states in which it can, such as that of a job whose lease has expired.
         is_in_backlog: Whether the job has not started, and its queue is long.
         position: If the job has been marked as idle, the place in the change log after which its next change will be.
+        job_bytes: The size of a cancelled job that is still stored.
     """
 
     reply: dict[str, Any]
@@ -56,6 +57,7 @@ class Status:
     steady_until_ms: float = 0
     is_in_backlog: bool = False
     position: LogPosition | None = None
+    job_bytes: int = 0
 
 
 @attrs.frozen
@@ -132,13 +134,40 @@ class TrackedJob:
     async def _search(self) -> Status | None:
         queue = self._find_queue()
         if queue is not None:
-            status = self._search_window(queue) or await self._search_store(queue)
+            status = await self._search_queue(queue)
             if status is not None:
                 return status
             await self._wait_for_cancellation(queue)
 
-        end = await self.registry.job_ends.find(self.realm, self.name, self.number, self.digest)
+        end = await self._find_end()
         return None if end is None else _describe(end.state, end.deliveries, result=end.result)
+
+    async def _find_end(self) -> JobEnd | None:
+        return await self.registry.job_ends.find(self.realm, self.name, self.number, self.digest)
+
+    async def _search_queue(self, queue: Queue) -> Status | None:
+        """Describe the job if it is still in its queue, or among the dead letters."""
+        if self.registry.freshness is None:
+            return self._search_window(queue) or await self._search_store(queue)
+
+        # In a shared queue, a consumer that was out of reach can still claim a cancelled job, and complete it.
+        with self.registry.followers.watching(self.realm, self.name, self.number) as watch:
+            status = self._search_window(queue) or await self._search_store(queue)
+            if status is None or status.reply["state"] not in ("stopping", "cancelled", "dead"):
+                return status
+            end = await self._find_end()
+        if end is not None and end.is_irrevocable:
+            return _describe("cancelled", end.deliveries)
+        if status.reply["state"] != "cancelled":
+            return status
+
+        deliveries = status.reply["deliveries"]
+        if not watch.has_changed:
+            queue.note_cancelled(self.number)
+            end = JobEnd(self.number, self.digest, "cancelled", deliveries, is_confirmed=True)
+            await self.registry.job_ends.declare_cancelled(queue, end, status.job_bytes)
+            end = await self._find_end()  # The record is overruled if this node has been replaced meanwhile.
+        return _describe("cancelled" if end is not None and end.is_irrevocable else "stopping", deliveries)
 
     def _search_window(self, queue: Queue) -> Status | None:
         """Describe the job if it is running. The store would hide one that has expired since it started."""
@@ -170,7 +199,9 @@ class TrackedJob:
         takeover = queue.takeover
         is_new_leader = takeover is not None and self.registry.clock.seconds() - takeover.at_s < queue.rule.lease_s
         may_be_claimed = is_new_leader or holder_of(queue, self.number) is not None
-        return _describe("stopping" if may_be_claimed else "cancelled", item.deliveries)
+        status = _describe("stopping" if may_be_claimed else "cancelled", item.deliveries)
+        status.job_bytes = len(item.frame) + OVERHEAD_BYTES
+        return status
 
     async def _wait_for_cancellation(self, queue: Queue) -> None:
         """Wait while the job may have been deleted by a cancellation that has not been recorded yet."""

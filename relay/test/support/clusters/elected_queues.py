@@ -1,5 +1,7 @@
 """Three cores that share a queue store, and whose leader a test elects."""
 
+from functools import partial
+
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
@@ -54,6 +56,7 @@ class Cluster(MessageCluster):
         others = [QueueCore(RULE, clock=first.clock, store=first.queue_store, prefix=f"s{node}") for node in (2, 3)]
         super().__init__(3, made=[first, *others])
         self.leader = 1
+        self.term = 1
         self.members = ()
         self.confirmation_s = 0
         self.routing = {}
@@ -68,7 +71,8 @@ class Cluster(MessageCluster):
 
     def elect(self, leader, unaware=()):
         self.leader = leader
-        self.cores[leader].queue_store.states(self.failover[leader].take_over)
+        self.term += 1
+        self.cores[leader].queue_store.states(partial(self.failover[leader].take_over, term=self.term))
         for node in self.cores.keys() - set(unaware):
             self.inform(node)
         self.settle(1)

@@ -16,10 +16,11 @@ from relay.core.queues.cluster.holders import MIGRATION_S
 from relay.core.queues.cluster.leader import PROXY_GRACE_S
 from relay.core.queues.cluster.requests import ACCEPT_TIMEOUT_S
 from relay.core.queues.migration import export_consumers
+from relay.core.queues.reads import read_items
 from relay.core.queues.tracking.ends import JobEnd, end_log_of
 from relay.core.queues.tracking.recent_ends import KEEP_S
 from relay.core.queues.tracking.status import TrackedJob
-from relay.interfaces.records import ACKED, QueuePut, QueueSettlement
+from relay.interfaces.records import ACKED, RETRY, QueuePut, QueueSettlement
 from relay.test.support.clusters.elected_queues import LEASE_S, RULE, Cluster
 from relay.test.support.fixtures.queue import DelayedQueueStore
 from relay.wire import internode, kinds
@@ -177,6 +178,23 @@ class PausedNodeTests(FaultCase):
         self.cluster.settle(1)
         jobs = [(job.get(kinds.OFFSET), job.get(kinds.DELIVERIES)) for job in worker.receive(kinds.PUSH)]
         self.assertEqual(jobs, [(offset, 1)])
+
+    def test_attempt_from_before_a_pause_does_not_displace_a_newer_one(self):
+        old = self.start_worker(1)
+        offset = self.enqueue()
+        self.cluster.partition(1)
+        self.cluster.elect(2, unaware=[1])
+        new = self.start_worker(3)
+        self.assertEqual(self.received(new), [offset])
+
+        self.patch(self.cluster.routing[1], "was_paused_since", lambda time_s: True)
+        self.cluster.join(1)
+        self.cluster.inform(1)
+        self.cluster.elect(1)
+        old.send(kinds.NACK, "jobs", offset=offset)
+        seq = new.send(kinds.RENEW, "jobs", {"offsets": [offset]})
+        self.cluster.settle(0.2)
+        self.assertEqual((new.reply_to(seq).body, self.cluster.cores[1].hub.metrics.queue_returned), (b"", 0))
 
     def test_job_that_never_arrived_is_not_reported_as_running(self):
         self.start_worker(2)
@@ -510,6 +528,67 @@ class TrackedJobTests(FaultCase):
         worker.send(kinds.ACK, "jobs", {"result": 7}, offset=handle.offset)
         self.pass_on_writes(store)
         self.assertEqual(self.ask(handle)["state"], "cancelled")
+
+    def finish_on_both_leaders(self):
+        """Return the handle of a job that node 2 has finished, and the store with the late result of node 1."""
+        worker = self.start_worker(1)
+        handle = self.enqueue_tracked()
+        store = self.replace_leader_unnoticed()
+        self.start_worker(3).send(kinds.ACK, "jobs", {"result": "first"}, offset=handle.offset)
+        self.cluster.settle(0.2)
+        self.assertEqual(self.ask(handle)["result"], "first")
+        worker.send(kinds.ACK, "jobs", {"result": "late"}, offset=handle.offset)
+        return handle, store
+
+    def test_late_result_does_not_replace_the_first(self):
+        handle, store = self.finish_on_both_leaders()
+        self.pass_on_writes(store)
+        self.assertEqual(self.ask(handle)["result"], "first")
+
+    def test_late_result_is_deleted_so_that_it_does_not_outlive_the_first(self):
+        _, store = self.finish_on_both_leaders()
+        self.pass_on_writes(store)
+        log = end_log_of("default", "jobs")
+        read_log = partial(read_items, self.cluster.cores[2].queue_store, "default", log, 0, 10)
+        first, late = self.successResultOf(read_log())
+        self.cluster.failover[2].on_late_put(QueuePut("default", log, late.frame, at_ms=0))
+        self.cluster.settle()
+        self.assertEqual(self.successResultOf(read_log()), [first])
+
+    def cancel_job_of_a_missing_worker(self):
+        """Return the worker and the handle, once that shows ``cancelled`` although the job is still stored."""
+        worker = self.start_worker(3)
+        handle = self.enqueue_tracked(ordering_key="ann")
+        self.cluster.elect(2)
+        self.assertEqual(self.ask(handle, "cancel")["outcome"], "stopping")
+        self.cluster.partition(3)
+        self.cluster.settle(PROXY_GRACE_S + 1)
+        return worker, handle
+
+    def test_cancelled_job_stays_so_when_its_worker_returns_and_completes_it(self):
+        worker, handle = self.cancel_job_of_a_missing_worker()
+        states = [self.ask(handle, node=2)["state"]]
+        self.cluster.join(3)
+        self.cluster.settle(2)
+        states.append(self.ask(handle)["state"])
+        seq = worker.send(kinds.ACK, "jobs", {"result": 7}, offset=handle.offset)
+        for wait_s in (0.2, KEEP_S):
+            self.cluster.settle(wait_s)
+            states.append(self.ask(handle)["state"])
+        self.assertEqual((worker.reply_to(seq).kind, states), (kinds.REPLY, 4 * ["cancelled"]))
+
+    def test_job_is_stopping_while_its_cancellation_cannot_be_recorded(self):
+        _, handle = self.cancel_job_of_a_missing_worker()
+        ends = self.cluster.cores[2].queues.registry.job_ends
+        self.patch(ends, "record", lambda queue, end, size, done: done(errors.Full("no room")))
+        self.assertEqual(self.ask(handle, node=2)["state"], "stopping")
+
+    def test_late_failure_from_a_replaced_leader_does_not_revive_a_cancelled_job(self):
+        _, handle = self.cancel_job_of_a_missing_worker()
+        retry = QueueSettlement("default", "jobs", handle.offset, RETRY, 1, reason="refused")
+        self.cluster.cores[2].queue_store.settle([retry], None)
+        self.cluster.failover[2].on_late_settlement(retry)
+        self.assertEqual((self.received(self.start_worker(2)), self.ask(handle, node=2)["state"]), ([], "cancelled"))
 
     def test_cancellation_is_not_confirmed_if_another_node_has_completed_the_job(self):
         worker = self.start_worker(3)
