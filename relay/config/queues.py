@@ -32,6 +32,13 @@ class QueueRule(Section, frozen=True, kw_only=True):
     deliveries_max: Annotated[
         Positive, Meta(description="failed deliveries after which a message becomes a dead letter")
     ] = 16
+    count_stops: Annotated[
+        bool,
+        Meta(
+            description="whether a delivery that is cut short by a stop of its consumer, or by a stop or loss of that "
+            "consumer's node, counts towards `deliveries_max`"
+        ),
+    ] = False
     backoff_s_min: Annotated[
         Seconds, Meta(description="delay before the first retry; doubles with each further retry")
     ] = 1.0

@@ -17,6 +17,7 @@ from relay.core.sessions.call_drain import STOPPING, CallDrain
 from relay.core.sessions.memory_budget import MemoryBudget
 from relay.node.auth import AuthService
 from relay.node.core import CoreService
+from relay.node.data_layout import has_other_nodes
 from relay.node.service import POLL_S, NodeService, NodeServices
 from relay.protocols.http.server import HttpServer
 from relay.util.process_limits import resident_bytes
@@ -177,7 +178,9 @@ class AdmissionService(NodeService):
             self._calls.close_all()
         for connection in remaining:
             self.admission.disconnect(connection, STOPPING)
-        return deferLater(self._node.reactor, POLL_S if remaining else 0)
+        take_back = self.admission.router.queues.hosted.take_back_unfinished
+        are_all_stopping = not has_other_nodes(self._node.config)
+        return deferLater(self._node.reactor, POLL_S if remaining else 0, take_back, are_all_stopping)
 
     async def _finish_http_requests(self, deadline_s: float) -> None:
         """Start no more HTTP requests, and answer those that have begun. The reverse proxy has a drain of its own."""

@@ -19,6 +19,7 @@
     recount         recounts a queue that appears to be full
     expiry          forgets idle queues whose messages have expired
     settlement      acknowledgements, retries and lease expiry
+    refunds         stores how many of a job's deliveries a stop has cut short
     crashes         sets aside a job that keeps ending the process of a plugin
     dead_letters    publishes dead letters
     registry        the node's queues, and batched writes to the store

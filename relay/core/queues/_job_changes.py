@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 from twisted.internet.defer import Deferred
 
 from relay import errors
-from relay.core.queues._job_listing import holder_of, load_item
+from relay.core.queues._job_listing import holder_of, load_item, refunds_of
 from relay.core.queues.skipped_delays import SkippedDelays
 from relay.core.queues.tracking.ends import JobEnd
 from relay.core.queues.tracking.labels import handle_digest_of
@@ -86,7 +86,7 @@ async def _mark_cancelled(queue: Queue, entry: WindowEntry) -> dict[str, Any]:
     queue.note_cancelled(entry.number)
     if entry.state != LEASED:
         queue.registry.settlement_handler.wait_for_stop(entry)
-    mark = QueueSettlement(queue.realm, queue.name, entry.number, RETRY, entry.deliveries, reason=CANCELLED_MARK)
+    mark = QueueSettlement(queue.realm, queue.name, entry.number, RETRY, entry.all_deliveries, reason=CANCELLED_MARK)
     try:
         await _store(queue, mark)
     except errors.RelayError as error:
@@ -104,7 +104,7 @@ async def _delete(queue: Queue, item: QueueItem) -> dict[str, Any]:
     if digest:
         # A record before the deletion could outlive a crash, and would then describe a job that runs after all.
         recorded: Deferred[None] = Deferred()
-        end = JobEnd(item.number, digest, "cancelled", deliveries, is_confirmed=True)
+        end = JobEnd(item.number, digest, "cancelled", deliveries + refunds_of(item), is_confirmed=True)
         job_bytes = len(item.frame) + OVERHEAD_BYTES
         queue.registry.job_ends.record(queue, end, job_bytes, lambda error: recorded.callback(None))
         await recorded

@@ -18,6 +18,7 @@ from relay.core.queues.cluster.leader import RemoteSessionProxy
 from relay.core.queues.consumers import Consumer, SessionConsumer
 from relay.core.queues.crashes.marks import split_mark
 from relay.core.queues.reads import read_item, read_items
+from relay.core.queues.refunds import split_refunds
 from relay.core.queues.window import SETTLING
 from relay.interfaces.records import QueueItem, is_end
 from relay.wire import kinds
@@ -153,8 +154,19 @@ def _describe_job(queue: Queue, item: QueueItem, state: str) -> dict[str, Any]:
 
 
 def _last_error_of(item: QueueItem) -> str:
-    _mark, last_error = split_mark(item.last_error)
+    _refunds, last_error = _split_stored_error(item)
     return last_error
+
+
+def refunds_of(item: QueueItem) -> int:
+    """Return how many of a waiting job's deliveries were cut short without counting as failures."""
+    refunds, _last_error = _split_stored_error(item)
+    return refunds
+
+
+def _split_stored_error(item: QueueItem) -> tuple[int, str]:
+    _mark, text = split_mark(item.last_error)
+    return split_refunds(text)
 
 
 def _senders_metadata(item: QueueItem) -> dict[str, str]:

@@ -179,10 +179,7 @@ class SessionConsumer(Consumer):
         entry.may_be_tracked = kinds.METADATA in fields and TRACKING_LABEL in fields[kinds.METADATA]
         fields[kinds.QUEUE] = self.name
         fields[kinds.OFFSET] = entry.number
-        fields[kinds.DELIVERIES] = entry.deliveries
-        if self.queue.shutdowns:
-            # A delivery that a stop has cut short uses up no attempt, but the handler must know that it took place.
-            fields[kinds.DELIVERIES] += self.queue.shutdowns.get(entry.number, 0)
+        fields[kinds.DELIVERIES] = entry.deliveries + entry.refunds
         fields[kinds.LEASE_MS] = int(self.lease_s * 1000)
         fields[kinds.ACCEPTED_AT] = entry.at_ms
         session = self.session

@@ -85,7 +85,7 @@ def dead_letter(channel: str, queue: str, entry: WindowEntry, reason: str, own: 
             "dead.queue": queue,
             "dead.offset": str(entry.number),
             "dead.name": stored.name,
-            "dead.deliveries": str(entry.deliveries),
+            "dead.deliveries": str(entry.all_deliveries),
             "dead.user": stored.get(kinds.FROM_USER, ""),
         }
     )

@@ -471,6 +471,7 @@ class Queue:
                 restored = consumer.held[number]
                 if restored is not None and number in consumer.excused and not restored.is_cancelled:
                     restored.deliveries += 1  # The refunded attempt goes on after all.
+                    restored.refunds = max(0, restored.refunds - 1)
             elif entry.state == LEASED:
                 self.registry.wheel.add(entry, consumer.lease_s)
         consumer.excused = ()

@@ -112,6 +112,18 @@ class QueueSessions:
         for consumer in self.sessions.get(session, _NO_CONSUMERS).values():
             consumer.is_dismissed = True
 
+    def take_back_unfinished(self, are_all_stopping: bool) -> None:
+        """Store the deliveries that this stop has cut short, for the outside clients that it has disconnected.
+
+        Their sessions await a resumption, so they do not end before the process does. ``are_all_stopping`` says that
+        the same is true of the sessions in other processes.
+        """
+        for session, consumers in list(self.sessions.items()):
+            for name, consumer in list(consumers.items()):
+                is_cut_off = consumer.is_dismissed and session.peer is None and not consumer.is_in_process
+                if is_cut_off and name != INBOX and (are_all_stopping or not consumer.is_remote):
+                    self.remove_consumer(session, name, "its consumer's node has stopped")
+
     def holds_jobs(self, session: Session) -> bool:
         """Return whether a connected session has a job whose lease has not expired, or is settling one."""
         if session.peer is None:
@@ -159,7 +171,7 @@ class QueueSessions:
     def excuse_jobs(self, session: Session) -> None:
         """Keep the loss of a session's node from counting against its jobs, unless the client had crashed before."""
         for consumer in self.sessions.get(session, _NO_CONSUMERS).values():
-            if not consumer.lost_connection:
+            if not consumer.lost_connection and not consumer.queue.rule.count_stops:
                 consumer.excused = {number for number, entry in consumer.held.items() if entry is not None}
 
     def suspect_jobs(self, sessions: Sequence[Session]) -> None:
@@ -429,7 +441,7 @@ class QueueSessions:
                     outcomes.ack(
                         consumer, number, reply.settled, result if number == message.get(kinds.OFFSET) else b""
                     )
-                elif settlement.released and settlement.shutdown and not consumer.is_dismissed:
+                elif settlement.released and settlement.shutdown:
                     outcomes.release_for_shutdown(consumer, number, reply.settled)
                 elif settlement.released:
                     outcomes.release(consumer, number, delay_s or 0.0, reply.settled)

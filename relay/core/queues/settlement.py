@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Final
 
 from relay import errors
 from relay.core.queues.cluster.claims import reassign
-from relay.core.queues.crashes.marks import add_mark
 from relay.core.queues.tracking.reports import confirm_cancellation, finish_job
 from relay.core.queues.window import CANCELLED_MARK, DELAYED, LEASED, READY, RETRYING, SETTLING, WindowEntry
 from relay.interfaces.records import ACKED, DEAD, RETRY, QueueSettlement
@@ -85,26 +84,37 @@ class SettlementHandler:
         elif done is not None:
             done(None)  # the lease had expired, so the message is already awaiting redelivery
 
-    def release(self, consumer: Consumer, number: int, delay_s: float = 0.0, done: Done | None = None) -> None:
+    def release(
+        self, consumer: Consumer, number: int, delay_s: float = 0.0, done: Done | None = None, is_refund: bool = False
+    ) -> None:
         """Requeue a message after ``delay_s`` seconds, without counting this delivery as a failed attempt.
 
-        Raises ``NotFound`` if the consumer does not hold the message.
+        With ``is_refund``, the next handler is told of this delivery. Raises ``NotFound`` if the consumer does not hold
+        the message.
         """
         entry = self._take_held_entry(consumer, number)
         if entry.is_cancelled:
             finish_job(entry, "cancelled", done)
         elif entry.state == LEASED:
             entry.deliveries -= 1
+            entry.refunds += is_refund
             self.retry(entry, delay_s, "", done)
         elif done is not None:
             done(None)
 
     def release_for_shutdown(self, consumer: Consumer, number: int, done: Done | None = None) -> None:
-        """Release a job that its consumer's stop has cut short, or fail it if that has happened too often.
+        """Release a job that a stop has cut short, or fail it if its queue counts stops or there were too many.
 
         The job may be the cause of the stops, as when a supervisor restarts each worker that hangs or grows too large.
         """
         queue = consumer.queue
+        if queue.rule.count_stops:
+            self.nack(consumer, number, 0.0, False, "its consumer was stopped", done)
+            return
+        if consumer.is_dismissed:  # Its node is stopping, which says nothing about the job.
+            self.release(consumer, number, 0.0, done, is_refund=True)
+            return
+
         counts = queue.shutdowns or BoundedTable(SHUTDOWN_JOBS_MAX)
         count = counts.get(number, 0)
         if count >= FREE_SHUTDOWNS_MAX:
@@ -112,7 +122,7 @@ class SettlementHandler:
             self.nack(consumer, number, 0.0, False, reason, done)
             return
 
-        self.release(consumer, number, 0.0, done)
+        self.release(consumer, number, 0.0, done, is_refund=True)
         counts[number] = count + 1
         queue.shutdowns = counts
 
@@ -214,13 +224,16 @@ class SettlementHandler:
         elif consumer.has_lost_node and not consumer.is_dismissed:
             self._registry.crash_guard.count_crash(entry)
 
-        if (consumer.is_dismissed or is_unsent) and not entry.is_cancelled:
+        is_spared = consumer.is_dismissed and not entry.queue.rule.count_stops
+        if (is_spared or is_unsent) and not entry.is_cancelled:
             entry.deliveries -= 1
+            entry.refunds += not is_unsent
             entry.consumer = None  # Otherwise it could restore its lease, and get the same attempt refunded again.
             reason = ""
         elif entry.number in consumer.excused and not entry.is_cancelled:
             # Its node may only be cut off, so it remains the job's holder. ``Queue.renew`` undoes the refund.
             entry.deliveries -= 1
+            entry.refunds += 1
             reason = ""
         self.retry(entry, 0.0, reason)
 
@@ -274,8 +287,8 @@ class SettlementHandler:
         # A reason can quote a sender's text, which must not pass for a cancellation.
         last_error = repr(reason) if reason == CANCELLED_MARK else reason[:REASON_CHARS_MAX]
         entry.last_error = last_error or entry.last_error
-        if last_error or entry.crash_mark is not None:
-            last_error = add_mark(entry.crash_mark, entry.last_error)
+        if last_error or entry.refunds or entry.crash_mark is not None:
+            last_error = entry.stored_error(entry.crash_mark)
         settlement = QueueSettlement(
             queue.realm, queue.name, entry.number, RETRY, entry.deliveries, entry.due_ms, last_error
         )
@@ -297,7 +310,9 @@ class SettlementHandler:
         unblocked = queue.window.settle(entry)
         is_unawaited_ack = action == ACKED and done is None
         may_wait = is_unawaited_ack and (unblocked is not None or self._registry.may_ack_wait_for_put(queue))
-        settlement = QueueSettlement(queue.realm, queue.name, entry.number, action, entry.deliveries, 0, reason)
+        settlement = QueueSettlement(
+            queue.realm, queue.name, entry.number, action, entry.deliveries + entry.refunds, 0, reason
+        )
         self.submit(settlement, entry, done, may_wait)
 
     def submit(

@@ -35,7 +35,8 @@ from collections import deque
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
-from relay.core.queues.crashes.marks import CrashMark, split_mark
+from relay.core.queues.crashes.marks import CrashMark, add_mark, split_mark
+from relay.core.queues.refunds import add_refunds, split_refunds
 from relay.core.queues.skipped_delays import SkippedDelays
 from relay.interfaces.records import PRIORITIES, QueueItem
 from relay.util.timer_wheel import TimerEntry
@@ -87,6 +88,7 @@ class WindowEntry(TimerEntry):
         "priority",
         "progress",
         "queue",
+        "refunds",
         "size",
         "state",
     )
@@ -111,6 +113,7 @@ class WindowEntry(TimerEntry):
         self.expires_ms = expires_ms
         self.priority = priority
         self.deliveries = deliveries
+        self.refunds = 0
         self.key = key
         self.frame = frame
         self.size = len(frame) + OVERHEAD_BYTES
@@ -138,8 +141,18 @@ class WindowEntry(TimerEntry):
         )
         if item.last_error:
             entry.is_cancelled = item.last_error == CANCELLED_MARK
-            entry.crash_mark, entry.last_error = split_mark(item.last_error)
+            entry.crash_mark, text = split_mark(item.last_error)
+            entry.refunds, entry.last_error = split_refunds(text)
         return entry
+
+    @property
+    def all_deliveries(self) -> int:
+        """The number of deliveries that handlers and followers are told, which includes the ``refunds``."""
+        return self.deliveries + self.refunds
+
+    def stored_error(self, mark: CrashMark | None) -> str:
+        """Return the text to store as the last error, with the refunds and a crash mark."""
+        return add_mark(mark, add_refunds(self.refunds, self.last_error))
 
     def __lt__(self, other: WindowEntry) -> bool:
         return self.number < other.number

@@ -14,7 +14,7 @@ from twisted.logger import Logger
 from relay import errors
 from relay.core.queues.crashes.evidence import CrashEvidence
 from relay.core.queues.crashes.isolation import Isolation
-from relay.core.queues.crashes.marks import CrashMark, add_mark
+from relay.core.queues.crashes.marks import CrashMark
 from relay.core.queues.window import LEASED, RETRYING
 from relay.interfaces.records import RETRY, QueueSettlement
 
@@ -122,7 +122,7 @@ class CrashGuard:
             stored(None)
             return
         assert entry.crash_mark is not None
-        text = add_mark(CrashMark(entry.crash_mark.crashes, is_running=True), entry.last_error)
+        text = entry.stored_error(CrashMark(entry.crash_mark.crashes, is_running=True))
         settlement = QueueSettlement(
             queue.realm, queue.name, entry.number, RETRY, entry.deliveries - 1, entry.due_ms, text
         )

@@ -38,7 +38,7 @@ def finish_job(entry: WindowEntry, state: str, done: Done | None, result: bytes 
     queue = entry.queue
     registry = queue.registry
     digest = handle_digest_of(queue.name, entry.frame)
-    end = JobEnd(entry.number, digest, state, entry.deliveries, result)
+    end = JobEnd(entry.number, digest, state, entry.all_deliveries, result)
     if not digest:
         registry.settlement_handler.settle(entry, ACKED, done)
     elif not result:
@@ -62,5 +62,5 @@ def confirm_cancellation(entry: WindowEntry) -> None:
     """
     queue = entry.queue
     digest = handle_digest_of(queue.name, entry.frame)
-    end = JobEnd(entry.number, digest, "cancelled", entry.deliveries, is_confirmed=True)
+    end = JobEnd(entry.number, digest, "cancelled", entry.all_deliveries, is_confirmed=True)
     queue.registry.job_ends.record(queue, end, entry.size)

@@ -80,7 +80,7 @@ def _settle_job(entry: WindowEntry, done: Done | None, error: errors.RelayError 
         _run_again(entry, done, errors.Unavailable("the queue's leader changed during the request", outcome="unknown"))
         return
 
-    settlement = QueueSettlement(queue.realm, queue.name, entry.number, ACKED, entry.deliveries)
+    settlement = QueueSettlement(queue.realm, queue.name, entry.number, ACKED, entry.all_deliveries)
     settlement.context = (entry, done)
     if isinstance(error, errors.Full):
         # A retry would repeat the work, and most likely fail in the same way.

@@ -19,7 +19,7 @@ import attrs
 from msgspec import Raw
 
 from relay import errors
-from relay.core.queues._job_listing import holder_of, load_item, state_of
+from relay.core.queues._job_listing import holder_of, load_item, refunds_of, state_of
 from relay.core.queues.tracking.ends import JobEnd
 from relay.core.queues.tracking.labels import handle_digest_of
 from relay.core.queues.tracking.messages import message_of
@@ -174,7 +174,8 @@ class TrackedJob:
         entry = queue.find_entry(self.number)
         if entry is None or holder_of(queue, self.number) is None or not self._is_mine(entry.frame):
             return None
-        status = _describe("stopping" if entry.is_cancelled else "running", entry.deliveries, progress=entry.progress)
+        state = "stopping" if entry.is_cancelled else "running"
+        status = _describe(state, entry.all_deliveries, progress=entry.progress)
         if entry.state == LEASED and not entry.is_cancelled:
             status.steady_until_ms = math.inf
         return status
@@ -218,7 +219,7 @@ class TrackedJob:
 
 def _describe_stored(queue: Queue, item: QueueItem, now_ms: int) -> Status:
     state = state_of(queue, item, now_ms)
-    status = _describe(state, item.deliveries)
+    status = _describe(state, item.deliveries + refunds_of(item))
     if state != "running":
         due_ms = item.due_ms if item.due_ms > now_ms else math.inf
         expires_ms = item.expires_ms or math.inf

@@ -56,6 +56,11 @@ def settings_of(topology):
             {"pattern": "lobby.**", "presence_grace_s": 600},
         ],
         "limits": {"sessions_per_user_max": 2},
+        "queues": [
+            {"pattern": "once.*", "deliveries_max": 1},
+            {"pattern": "strict.*", "deliveries_max": 1, "count_stops": True},
+            {"pattern": "brief.*", "lease_s": 5},
+        ],
         "schedules": [{"name": "due", "cron": this_minute, "queue": "jobs.due", "value": "due", "missed_s": 1800}],
         "rooms": {"classes": [f"{APPLICATION}:Table", f"{APPLICATION}:Tournament", f"{APPLICATION}:Ticker"]},
         "handlers": {"plugins": [f"{APPLICATION}:ShopPlugin"]},

@@ -6,6 +6,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
 from relay.cluster.routing.queue_transport import BACKLOG_QUEUES, QueueTransport
+from relay.config.queues import QueueRule
 from relay.core.queues.cluster.leader import QueueLeader
 from relay.core.queues.cluster.proxy import QueueProxy
 from relay.core.queues.migration import export_consumers, import_consumers
@@ -56,6 +57,12 @@ class Cluster(MessageCluster):
         return BoundedTransport(self, node)
 
 
+def counted_attempts(cluster, delivery):
+    """Return how many of ``deliveries_max`` a job has used, including this delivery."""
+    queue = cluster.cores[1].queues.registry.find("default", "jobs")
+    return queue.find_entry(delivery.get(kinds.OFFSET)).deliveries
+
+
 class StoppingTests(SynchronousTestCase):
     """Bob has one job, on a stopping node that does not lead the queue."""
 
@@ -101,7 +108,13 @@ class StoppingTests(SynchronousTestCase):
     def attempts_of_next_delivery(self):
         self.ann.send(kinds.CONSUME, "jobs")
         self.cluster.settle(60)
-        return self.ann.receive(kinds.PUSH)[0].get(kinds.DELIVERIES)
+        return counted_attempts(self.cluster, self.ann.receive(kinds.PUSH)[0])
+
+    def test_next_handler_sees_the_delivery_that_the_stop_cut_short(self):
+        self.cluster.leaders[1].lost(2)
+        self.ann.send(kinds.CONSUME, "jobs")
+        self.cluster.settle(60)
+        self.assertEqual(self.ann.receive(kinds.PUSH)[0].get(kinds.DELIVERIES), 2)
 
     def test_end_of_the_session_is_not_counted(self):
         (session,) = self.consumers.sessions
@@ -153,7 +166,9 @@ class LostNodeTests(SynchronousTestCase):
     def next_attempts(self, within_s=7):
         self.ann.send(kinds.CONSUME, "jobs")
         self.cluster.settle(within_s)
-        return [job.get(kinds.DELIVERIES) for job in self.ann.receive(kinds.PUSH)]
+        jobs = self.ann.receive(kinds.PUSH)
+        self.numbers = [job.get(kinds.DELIVERIES) for job in jobs]
+        return [counted_attempts(self.cluster, job) for job in jobs]
 
     def cut_off_and_return(self):
         self.cluster.partition(2)
@@ -178,6 +193,26 @@ class LostNodeTests(SynchronousTestCase):
         self.start_job()
         self.cluster.kill(2)
         self.assertEqual(self.next_attempts(), [1])
+
+    def test_next_handler_sees_the_delivery_that_a_nodes_crash_cut_short(self):
+        self.start_job()
+        self.cluster.kill(2)
+        self.next_attempts()
+        self.assertEqual(self.numbers, [2])
+
+    def test_attempt_that_goes_on_after_a_cut_is_numbered_once(self):
+        self.start_job()
+        self.cut_off_and_return()
+        self.bob.disconnect()
+        self.next_attempts()
+        self.assertEqual(self.numbers, [2])
+
+    def test_queue_can_count_the_crash_of_an_outside_consumers_node(self):
+        self.start_job()
+        queue = self.cluster.cores[1].queues.registry.find("default", "jobs")
+        queue.set_rule(QueueRule(pattern="jobs", count_stops=True))
+        self.cluster.kill(2)
+        self.assertEqual(self.next_attempts(), [2])
 
     def test_crash_of_a_plugins_process_is_counted(self):
         self.start_job(is_in_process=True)

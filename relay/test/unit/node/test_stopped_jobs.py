@@ -20,11 +20,12 @@ class Plugin:
 
 
 class StoppedJobCase(InProcessCase):
-    def start_node(self, stop=None, **settings):
+    def start_node(self, stop=None, count_stops=False, **settings):
         self.events = []
         self.pool = Deferred()
         plugin = Plugin(stop or (lambda: self.events.append("stop")))
-        self.start(plugin, queues=[{"pattern": "*", "deliveries_max": 1}], timing={"unready_s": 0}, **settings)
+        rule = {"pattern": "*", "deliveries_max": 1, "count_stops": count_stops}
+        self.start(plugin, queues=[rule], timing={"unready_s": 0}, **settings)
 
     def begin_job(self, client, handler, **options):
         consumer = self.wait(client.consume("jobs", handler, **options))
@@ -119,6 +120,16 @@ class OutsideTests(StoppedJobCase):
         self.settle()
         self.assert_released()
 
+    def test_next_handler_sees_the_delivery_that_a_drain_cut_short(self):
+        self.start_node()
+        consumer = self.begin_job(self.connect_outside(ClientOptions(resume=False)), Gate())
+        self.wait(consumer.stop())
+        self.send_clients_away()
+        self.settle()
+        self.wait(self.connect().consume("jobs", lambda job: self.events.append(job.deliveries)))
+        self.pass_time(0.1)
+        self.assertEqual(self.events, [2])
+
     def test_session_that_has_resumed_is_counted_again(self):
         self.start_node()
         client = self.connect_outside()
@@ -154,6 +165,43 @@ class OutsideTests(StoppedJobCase):
         self.settle()
         self.assertEqual(self.hub.metrics.queue_dead, 1)
         self.assertEqual(self.events, [])
+
+
+class CountedStopTests(StoppedJobCase):
+    def setUp(self):
+        super().setUp()
+        self.start_node(count_stops=True)
+
+    def assert_dead_letters(self, count):
+        self.settle()
+        self.assertEqual(self.hub.metrics.queue_dead, count)
+
+    def test_stop_of_a_worker_counts(self):
+        client = self.connect_outside()
+        self.begin_job(client, self.work, cancellable=True)
+        self.wait(client.close(release_jobs=True))
+        self.assert_dead_letters(1)
+
+    def test_stop_of_a_plugin_s_node_counts(self):
+        self.begin_job(self.connect(), self.work)
+        self.stop()
+        self.assert_dead_letters(1)
+
+    def test_stop_that_ends_a_worker_s_session_counts(self):
+        self.begin_job(self.connect_outside(ClientOptions(resume=False)), Gate())
+        self.stop()
+        self.assert_dead_letters(1)
+
+    def test_stop_counts_although_the_worker_s_session_is_resumable(self):
+        self.begin_job(self.connect_outside(), Gate())
+        self.stop()
+        self.assert_dead_letters(1)
+
+    def test_job_that_no_handler_has_seen_does_not_count(self):
+        client = self.connect_outside()
+        self.begin_job(client, None)
+        self.wait(client.close(release_jobs=True))
+        self.assert_dead_letters(0)
 
 
 class RepeatedStopTests(StoppedJobCase):

@@ -128,7 +128,7 @@ class NodeTests(QueueClusterCase):
         self.cluster.run(1)
         self.assertEqual(self.deliveries(eve), [])
         self.cluster.run(2)
-        self.assertEqual(self.deliveries(eve), [(1, b"1", 1)])
+        self.assertEqual(self.deliveries(eve), [(1, b"1", 2)])
 
     def test_inbox_is_same_on_all_nodes(self):
         ann, bob = self.connect(2, "ann"), self.connect(3, "bob")

@@ -237,15 +237,16 @@ class SharedQueueTests(QueueClusterCase):
         self.cluster.run(1)
         self.cluster.begin(node)
 
-    def assert_only_the_isolated_job_is_dead(self):
+    def assert_only_the_isolated_job_is_dead(self, next_number=1):
         (healthy,) = {1, 2}.difference(self.last_running)
-        self.assertEqual(self.deliveries(self.start_plugin(3)), [(healthy, b"job", 1)])
+        self.assertEqual(self.deliveries(self.start_plugin(3)), [(healthy, b"job", next_number)])
+        self.assertEqual([item.deliveries for item in stored_jobs(self.cluster.store)], [0])
         self.assertEqual([item.reason for item in stored_jobs(self.cluster.store, dead=True)], [DEAD_REASON])
 
     def test_job_that_kills_other_processes(self):
         for _ in range(CRASHES_MAX + 1):
             self.crash(2)
-        self.assert_only_the_isolated_job_is_dead()
+        self.assert_only_the_isolated_job_is_dead(next_number=4)
 
     def test_job_that_kills_each_leader(self):
         for leader, successor in [(1, 2), (2, 3), (3, 1), (1, 2)]:

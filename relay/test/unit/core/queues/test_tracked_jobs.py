@@ -13,6 +13,7 @@ from relay.cluster.slots.manager import slot_number
 from relay.config import Config
 from relay.config.queues import QueueLimits
 from relay.core.authorization import access_requests_of
+from relay.core.queues.refunds import add_refunds
 from relay.core.queues.tracking import ends, recent_ends, refusals, results
 from relay.core.queues.window import CANCELLED_MARK
 from relay.node.deployment import choose_deployment
@@ -211,6 +212,50 @@ class StatusTests(TrackedCase):
         self.request(self.track())
         counts = self.core.queues._handle_requests._forwarder.counts
         self.assertEqual([*counts.by_client, *counts.by_user], [])
+
+
+class RefundTests(TrackedCase):
+    def setUp(self):
+        super().setUp()
+        self.job = self.start_job()
+        self.worker.send(kinds.UNCONSUME, "jobs")
+        self.report(kinds.NACK, self.job, released=True, shutdown=True)
+
+    def shown(self):
+        status = self.request(self.job)
+        return status["state"], status["deliveries"]
+
+    def test_waiting_job_counts_the_delivery_that_a_stop_cut_short(self):
+        self.assertEqual(self.shown(), ("waiting", 1))
+
+    def test_count_survives_a_restart(self):
+        self.restart()
+        (delivery,) = self.core.worker().receive(kinds.PUSH)
+        self.assertEqual((delivery.get(kinds.DELIVERIES), self.shown()), (2, ("running", 2)))
+
+    def test_finished_job_counts_it(self):
+        self.worker = self.core.worker()
+        self.report(kinds.ACK, self.job, result=1)
+        self.assertEqual(self.shown(), ("done", 2))
+
+    def test_dead_letter_counts_it(self):
+        self.worker = self.core.worker()
+        self.report(kinds.NACK, self.job, dead=True)
+        self.assertEqual(self.shown(), ("dead", 2))
+
+    def test_cancelled_job_counts_it(self):
+        self.request(self.job, "cancel")
+        self.assertEqual(self.shown(), ("cancelled", 1))
+
+    def test_operator_sees_no_error(self):
+        self.assertEqual(self.execute("queue.job", offset=self.job.offset).job.last_error, "")
+
+    def test_reason_of_a_failure_cannot_pass_for_the_count(self):
+        self.worker = self.core.worker()
+        self.job = self.track()
+        self.report(kinds.NACK, self.job, reason=add_refunds(7, ""))
+        self.restart()
+        self.assertEqual(self.shown(), ("retrying", 1))
 
 
 class AccessTests(TrackedCase):

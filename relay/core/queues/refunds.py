@@ -1,0 +1,27 @@
+"""Stores a job's number of refunds as a prefix of its last error, as ``crashes.marks`` does for its crashes.
+
+A *refund* is a delivery that a stop or the loss of a node has cut short. It uses none of ``deliveries_max``, so the
+store's count omits it. The next handler must still be told that it took place, also after a restart.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+PREFIX: Final = "$cut short: "
+_PREFIXED_ERROR: Final = re.compile(re.escape(PREFIX) + r"([0-9]{1,9}); (.*)", re.DOTALL)
+
+
+def add_refunds(refunds: int, last_error: str) -> str:
+    """Return a job's last error with its number of refunds."""
+    if refunds:
+        return f"{PREFIX}{refunds}; {last_error}"
+    # An error can quote a sender's text, which must not pass for the prefix.
+    return repr(last_error) if last_error.startswith(PREFIX) else last_error
+
+
+def split_refunds(text: str) -> tuple[int, str]:
+    """Return a job's number of refunds, and its real last error."""
+    match = _PREFIXED_ERROR.fullmatch(text)
+    return (0, text) if match is None else (int(match[1]), match[2])
