@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from math import inf
 from typing import TYPE_CHECKING, Final
 
@@ -21,12 +22,13 @@ OUTBOUND: Final = 1
 class MeteredStream:
     """Opens a tunnel ``Stream`` and wraps it to count and throttle its data. The constructor raises ``Full``."""
 
-    __slots__ = ("_full", "_paused", "_sink", "_stream", "_throttle_timers", "_tunnel")
+    __slots__ = ("_full", "_opened_at_s", "_paused", "_sink", "_stream", "_throttle_timers", "_tunnel")
 
     def __init__(self, tunnel: Tunnel, opening: StreamOpenInfo, sink: Sink) -> None:
         self._stream = tunnel.mux_session.mux.open(opening, self)
         self._tunnel: Tunnel | None = tunnel
         self._sink = sink
+        self._opened_at_s = tunnel.wheel.clock.seconds()
         self._full = self._paused = False
         self._throttle_timers: list[TimerCall | None] = [None, None]
         """For each direction, the timer that ends a rate limit pause."""
@@ -56,6 +58,25 @@ class MeteredStream:
         self._release_quota()
         self._stream.reset(reason)
         self._sink = NOBODY
+
+    def end_if_replaced(self, has_connected_client: Callable[[str], bool]) -> None:
+        """Close both sides if another client serves the tunnel's name. Call this while its own is disconnected.
+
+        If the two clients share that name, a stream that may have reached its own keeps waiting for it.
+        """
+        tunnel = self._tunnel
+        if tunnel is None:
+            return
+        carrier = tunnel.mux_session
+        is_tunnel_closed = carrier.tunnels.get(tunnel.number) is not tunnel
+        has_only_waited = self._opened_at_s > carrier.lost_at
+        if (is_tunnel_closed or has_only_waited) and has_connected_client(tunnel.request.name):
+            self._abort("the tunnel's client is disconnected, and another has replaced it")
+
+    def _abort(self, reason: str) -> None:
+        sink = self._sink
+        self.reset(reason)
+        sink.closed(reason)
 
     def pause(self) -> None:
         """Pause delivery to the external client."""
@@ -100,9 +121,7 @@ class MeteredStream:
         tunnel = self._tunnel
         assert tunnel is not None
         if wait_s == inf:
-            sink = self._sink
-            self.reset(tunnel.account.daily_quota_error)
-            sink.closed(tunnel.account.daily_quota_error)
+            self._abort(tunnel.account.daily_quota_error)
             return False
 
         previous_timer = self._throttle_timers[direction]

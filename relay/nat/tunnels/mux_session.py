@@ -51,6 +51,7 @@ class ServerMuxSession:
         label: An identifier that is safe to display, unlike the secret ticket with which the client resumes the
             carrier.
         owner: The realm and the user name. For an anonymous client, a unique placeholder replaces the user name.
+        lost_at: When the latest connection was lost, or else when the carrier was created.
     """
 
     def __init__(
@@ -71,7 +72,7 @@ class ServerMuxSession:
         self._now = now
         self._ended = ended
         self._connection: MuxConnection | None = None
-        self._lost_at = self._pinged_at = now()
+        self.lost_at = self._pinged_at = now()
 
     @property
     def attached(self) -> bool:
@@ -104,7 +105,7 @@ class ServerMuxSession:
         """Close the current connection but keep the streams."""
         connection, self._connection = self._connection, None
         if connection is not None:
-            self._lost_at = self._now()
+            self.lost_at = self._now()
             self.mux.pipe.detach()
             connection.cut(graceful)
             self._notify_ingresses()
@@ -119,7 +120,7 @@ class ServerMuxSession:
         """Send keep-alives, and enforce the idle and reconnect timeouts."""
         now = self._now()
         if self._connection is None:
-            if now - self._lost_at > self.lease.away_s:
+            if now - self.lost_at > self.lease.away_s:
                 self.close("the client was disconnected for too long (tunnels.away_s)")
         elif now - self.mux.heard_at > SILENCE_S:
             self.cut()

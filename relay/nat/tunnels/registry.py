@@ -2,14 +2,14 @@
 
 A name or HTTP host belongs to one user for as long as one of that user's tunnels uses it. If another client of the same
 user requests the name, the new client takes the name over. If the tunnels request load balancing (``balance``), the two
-clients share the name instead. In both cases, open streams are not affected.
+clients share the name instead. In both cases, open streams continue while their own client is connected.
 """
 
 from __future__ import annotations
 
 import ipaddress
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -18,6 +18,7 @@ from relay.config.tunnels import Tunnels
 from relay.core.authorization import allows_anything, authorize, session_may
 from relay.nat.tunnels.default_names import tunnel_name
 from relay.nat.tunnels.endpoints import AnyTunnel, Ingress, Tunnel, TunnelEndpoint
+from relay.nat.tunnels.metered_stream import MeteredStream
 from relay.nat.tunnels.mux_session import ServerMuxSession
 from relay.nat.tunnels.ownership import SETTINGS_DIFFER, shared_settings
 from relay.nat.tunnels.quotas import Account, Accounts
@@ -34,6 +35,9 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
     from relay.interfaces import INode
     from relay.util.timer_wheel import TimerWheel
+
+REPLACED_AWAY_S: Final = 3.0
+"""How long streams wait for a disconnected client that another has replaced. It is enough for a quick reconnect."""
 
 MakeIngress = Callable[[TunnelEndpoint, Iterable[int] | int], Ingress]
 """Creates an ingress: the port or proxy route at which external clients reach a tunnel. Raises ``RelayError``.
@@ -238,6 +242,17 @@ class TunnelRegistry:
             if mux_session.session is None and not mux_session.tunnels and not mux_session.mux.streams:
                 mux_session.close("its session has ended")
             mux_session.tick()
+            if not mux_session.attached and self._wheel.clock.seconds() - mux_session.lost_at > REPLACED_AWAY_S:
+                self._end_replaced_streams(mux_session)
+
+    def _end_replaced_streams(self, mux_session: ServerMuxSession) -> None:
+        for stream in list(mux_session.mux.streams.values()):
+            if isinstance(stream.sink, MeteredStream):
+                stream.sink.end_if_replaced(self._has_connected_client)
+
+    def _has_connected_client(self, name: str) -> bool:
+        endpoint = self.endpoints.get(name)
+        return endpoint is not None and any(tunnel.is_attached for tunnel in endpoint.all_tunnels())
 
     def session_ended(self, session: CarrierSession, text: str) -> None:
         """Disconnect the carrier of a session that has ended. This is a plugin hook.

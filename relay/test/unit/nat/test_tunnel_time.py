@@ -17,7 +17,7 @@ from relay.core.identity import Identity
 from relay.core.permissions import Permissions
 from relay.nat.tunnels.metered_stream import INBOUND, MeteredStream
 from relay.nat.tunnels.quotas import DAY_S
-from relay.nat.tunnels.registry import TunnelRegistry
+from relay.nat.tunnels.registry import REPLACED_AWAY_S, TunnelRegistry
 from relay.node.nat.tunnels import udp
 from relay.test.support.fixtures.tunnel_ends import MuxEnd, RecordingSink
 from relay.util.timer_wheel import TimerWheel
@@ -98,6 +98,40 @@ class OutageTests(SynchronousTestCase):
         stream = self.tunnel.open(visitor)
         self.run_for(STEP_S)
         return stream, visitor, self.client.sinks[-1]
+
+    def start_successor(self, **options: Any) -> None:
+        session = cast(Any, FakeSession())
+        carrier = self.registry.mux_sessions[self.registry.lease(session, "").ticket]
+        carrier.attach(cast(Any, SimpleNamespace(write=len, cut=bool)), 0)
+        self.registry.open_authorized(session, 1, TunnelRequest(kind="tcp", name="demo", **options))
+
+    def test_visitor_does_not_wait_for_a_disconnected_client_that_was_replaced(self) -> None:
+        self.open_tunnel()
+        self.open_stream()
+        self.mux_session.cut()
+        self.start_successor()
+        self.run_for(REPLACED_AWAY_S - 1)
+        self.assertEqual(self.tunnel.streams, 1)
+        self.run_for(2)
+        self.assertEqual(self.tunnel.streams, 0)
+
+    def test_stream_of_a_replaced_client_continues_while_it_is_connected(self) -> None:
+        self.open_tunnel()
+        self.open_stream()
+        self.start_successor()
+        self.run_for(REPLACED_AWAY_S + 1)
+        self.assertEqual(self.tunnel.streams, 1)
+
+    def test_client_that_shares_its_name_loses_only_the_visitors_who_never_reached_it(self) -> None:
+        self.open_tunnel(balance="round_robin")
+        stream, _, service = self.open_stream()
+        self.mux_session.cut()
+        self.run_for(1)
+        self.tunnel.open(RecordingSink())
+        self.start_successor(balance="round_robin")
+        self.run_for(REPLACED_AWAY_S)
+        self.assertEqual((self.tunnel.streams, list(self.mux_session.mux.streams)), (1, [service.stream.id]))
+        stream.close()
 
     def test_stream_survives_40_s_outage(self) -> None:
         self.open_tunnel()

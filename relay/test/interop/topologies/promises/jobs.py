@@ -1,10 +1,13 @@
-"""The promises about how a job ends, and about the deliveries that a stop cuts short."""
+"""The promises about how a job ends, the deliveries that a stop cuts short, and work whose owner is replaced."""
 
 import asyncio
+import contextlib
 
 from relay.client import ClientOptions
 from relay.test.interop.topologies.behaviour import SETTLE_S, TIMEOUT_S, assert_equal, assert_receives, behaviour
+from relay.test.interop.topologies.endpoints import Balancer, new_user
 from relay.test.interop.topologies.fleet import SINGLE_NODE
+from relay.test.interop.topologies.tunnels import expose, visit
 from relay.test.support.polling import until
 
 QUEUES = "queues and inboxes"
@@ -146,3 +149,27 @@ async def first_result_stays_the_result_when_a_node_thaws(fleet):
     yield
     await asyncio.sleep(10)  # The thawed node's writes leave no trace for which a client could wait.
     assert_equal({(await end_of(fleet.a, handle)).result for _, handle, _ in jobs}, {"first"})
+
+
+@behaviour("tunnels")
+async def visitor_does_not_wait_for_a_client_that_was_replaced(fleet):
+    class BreakableBalancer(Balancer):
+        is_broken = False
+
+        async def open_connection(self):
+            if self.is_broken:
+                raise ConnectionRefusedError
+            return await super().open_connection()
+
+    user = new_user()
+    network = await BreakableBalancer(fleet.a).start()
+    old = await expose(fleet, await network.client(user), b"1", name="abandoned")
+    reader, _ = await visit(fleet.c, old)
+    assert_equal(await reader.read(1), b"1")
+
+    network.is_broken = True
+    network.cut_connections()
+    await expose(fleet, await fleet.b.client(user), b"2", name="abandoned")
+    with contextlib.suppress(ConnectionError):
+        async with asyncio.timeout(30):  # Less than tunnels.away_s.
+            assert_equal(await reader.read(), b"")
