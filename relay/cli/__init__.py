@@ -7,6 +7,7 @@ implementation.
 Commands:
     server, reloader                    ``relay run``, and the supervisor of ``--reload``
     restart_run                         waits for a node that ``relay node restart`` has restarted
+    bounded_exit                        ends a check whose imports have left threads running
     restart_check                       the program with which a running node checks that it could restart
     new, project_template/              ``relay new``
     init, raft_init, _config_generator  ``relay init`` and ``relay cluster init``

@@ -55,7 +55,8 @@ def examine(
 
     Notes are warnings. They are collected only if the file itself has no errors, and only then does ``connect`` try
     the servers that it names. A room's module that cannot be imported is only a note, since the game may be installed
-    on the nodes alone, unless ``requires_rooms`` is true. ``checks_models`` allows calling the plugins' ``routes``.
+    on the nodes alone. ``requires_rooms`` makes it an error, unless the running node may be the cause.
+    ``checks_models`` allows calling the plugins' ``routes``.
     ``for_reload`` means that a node is running with this file, so it holds the ports and would refuse an empty file.
     """
     try:
@@ -69,7 +70,7 @@ def examine(
     earlier_modules = set(sys.modules)
     plugins, plugin_errors, class_errors, missing_rooms = _import_application(config, os.path.abspath(file))
     if requires_rooms:
-        class_errors += missing_rooms
+        class_errors += [str(error) for error in missing_rooms if not _may_be_in_use(error)]
     check_errors = [*check_errors, *plugin_errors, *singleton_problems(config, plugins), *class_errors]
     check_errors += code_overlaps(config)
     check_errors = _without_side_effects(check_errors, bad_paths)
@@ -86,7 +87,7 @@ def examine(
         return errors, []
 
     warnings = [*file_notes(file), *variable_notes(environ)]
-    warnings += [f"{message}; a node would not start here" for message in missing_rooms]
+    warnings += [f"{error}; a node would not start here" for error in missing_rooms]
     warnings += [message for message, _ in notes(config)]
     warnings += omitted_permission_warnings(config, settings_left_to_version(file, environ))
     warnings += declaration_warnings(plugins, sys.modules.keys() - earlier_modules)
@@ -132,6 +133,16 @@ def find_import_conflicts(text: str) -> list[str]:
     return [error for error in errors if not isinstance(error, MissingResource)]
 
 
+def _may_be_in_use(failed_import: ConfigError) -> bool:
+    """Return whether a module may have failed only because the running node holds its port, file or lock."""
+    cause = failed_import.__cause__
+    if isinstance(cause, ImportError):
+        return False
+    if cause is not None and not isinstance(cause, OSError):
+        cause = cause.__cause__ or cause.__context__  # Libraries such as Twisted wrap the system's error.
+    return isinstance(cause, OSError) and not isinstance(cause, FileNotFoundError)
+
+
 def _without_side_effects(errors: list[str], bad_paths: list[Path]) -> list[str]:
     """Drop the errors that are only consequences of an invalid setting that was replaced by its default."""
     return [error for error in errors if not any(is_caused_by_placeholder(error, path) for path in bad_paths)]
@@ -167,7 +178,7 @@ def _annotation_warnings(config: Config, plugins: list[Any]) -> list[str]:
     return warnings + sorted(gaps) + costly_model_warnings(config.handlers, types)
 
 
-def _import_application(config: Config, file: str) -> tuple[list[Any], list[str], list[str], list[str]]:
+def _import_application(config: Config, file: str) -> tuple[list[Any], list[str], list[str], list[ConfigError]]:
     """Import the application in its working directory.
 
     Return the plugins, their errors, the errors of other classes, and the failures to import the modules of rooms.
@@ -202,7 +213,7 @@ def _import_components(config: Config) -> list[str]:
     return errors
 
 
-def _import_rooms(config: Config) -> tuple[list[str], list[str]]:
+def _import_rooms(config: Config) -> tuple[list[str], list[ConfigError]]:
     """Build the room types, and return their errors and the failed imports. Call this after ``_import_plugins``."""
     valid_classes: list[object] = []
     errors = []
@@ -214,7 +225,7 @@ def _import_rooms(config: Config) -> tuple[list[str], list[str]]:
             if error.__cause__ is None:  # The reference itself is wrong.
                 errors.append(str(error))
             else:
-                failed_imports.append(str(error))
+                failed_imports.append(error)
             continue
 
         try:

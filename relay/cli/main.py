@@ -231,4 +231,10 @@ def main() -> None:
         from relay.util import platforms  # Imported lazily: it loads asyncio, and --help should stay fast.
 
         platforms.use_utf8_streams()
-    sys.exit(run(sys.argv[1:]))
+    arguments = sys.argv[1:]
+    status = run(arguments)
+    if arguments[:2] == ["config", "check"]:
+        from relay.cli.bounded_exit import exit_in_time
+
+        exit_in_time(status)
+    sys.exit(status)
