@@ -25,6 +25,9 @@ type HistoryQuery struct {
 	Limit int
 	// Epoch, if it is set, makes the request fail with [ErrGone] unless the history still has this epoch.
 	Epoch string
+	// OnStale, if it is set, is called for each page that is [HistoryPage.Stale], before its messages are returned.
+	// It tells a caller of [Client.HistoryAll] that recent messages may be missing.
+	OnStale func()
 }
 
 // HistoryPage is one page of a channel's history.
@@ -69,6 +72,9 @@ func (c *Client) History(ctx context.Context, channel string, q HistoryQuery) (*
 	}
 	if q.Epoch != "" && q.Epoch != end.Epoch && len(frames) == 0 {
 		return nil, rejection(ErrGone, "the history of %q has been reset; read it again without an epoch", channel)
+	}
+	if end.Stale && q.OnStale != nil {
+		q.OnStale()
 	}
 	page := &HistoryPage{Epoch: end.Epoch, First: end.First, Last: end.Last, Stale: end.Stale}
 	for _, f := range frames {

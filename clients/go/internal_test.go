@@ -107,6 +107,30 @@ func TestStaleHistoryPage(t *testing.T) {
 	}
 }
 
+func TestHistoryAllReportsAnEmptyStalePage(t *testing.T) {
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	dialer, accept := scriptedDialer(t)
+	isStale := make(chan bool, 1)
+	go func() {
+		defer close(isStale)
+		if c, err := Connect(ctx, "tcp://server.invalid", dialer, OnError(nil)); err == nil {
+			defer c.Close()
+			for range c.HistoryAll(ctx, "news", HistoryQuery{OnStale: func() { isStale <- true }}) {
+			}
+		}
+	}()
+
+	s := accept()
+	s.write(jsonFrame(wire.Welcome, "", map[string]string{"session": "s1", "secret": "x"}))
+	end := jsonFrame(wire.Reply, "", map[string]any{"epoch": "e", "stale": true})
+	end.Seq = s.expect(wire.History).Seq
+	s.write(end)
+	if !<-isStale {
+		t.Error("OnStale was not called")
+	}
+}
+
 // scriptedDialer returns an option that dials in memory, and a function that accepts a connection and reads its hello.
 func scriptedDialer(t *testing.T) (Option, func() scriptedServer) {
 	conns := make(chan net.Conn, 2)

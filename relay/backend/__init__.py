@@ -20,7 +20,17 @@ It needs no event loop and no Twisted. ``docs/guides/backend.md`` is the guide.
     _signals    stops workers on SIGTERM and SIGINT
 """
 
-from relay.backend.api import Backend, Cancellation, CreatedRoom, Enqueued, LoggedOut, Published, Pushed, RoomSummary
+from relay.backend.api import (
+    Backend,
+    Cancellation,
+    CreatedRoom,
+    Enqueued,
+    LoggedOut,
+    Published,
+    Pushed,
+    RoomList,
+    RoomSummary,
+)
 from relay.backend.outbox import Outbox
 from relay.backend.webhooks import verify_webhook
 from relay.backend.worker import Job, Worker
@@ -41,6 +51,7 @@ __all__ = [
     "Published",
     "Pushed",
     "RetryJob",
+    "RoomList",
     "RoomSummary",
     "Worker",
     "to_segment",

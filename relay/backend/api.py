@@ -144,6 +144,20 @@ class RoomSummary(msgspec.Struct, frozen=True):
     set_aside: str = ""
 
 
+class RoomList(list[RoomSummary]):
+    """The rooms that ``list_rooms`` has found.
+
+    Attributes:
+        missing: A description of each node that did not respond. Unless it is empty, the list may lack rooms.
+    """
+
+    missing: tuple[str, ...] = ()
+
+
+def _describe_missing_nodes(reply: Mapping[str, Any]) -> tuple[str, ...]:
+    return tuple(f"node {entry['node']}: {entry['why']}" for entry in reply.get("missing", ()))
+
+
 class Backend:
     """A back end's access to relay.
 
@@ -366,7 +380,7 @@ class Backend:
         reply = self.request("token.revoke", user=user, issuer_time_us=time.time_ns() // 1000, **fields)
         result = LoggedOut(reply["sessions"])
         result.realm = reply.get("realm", "")
-        result.missing = tuple(f"node {entry['node']}: {entry['why']}" for entry in reply.get("missing", ()))
+        result.missing = _describe_missing_nodes(reply)
         if result.missing:
             _log.warning("the logout of %r has not reached every node yet: %s", user, "; ".join(result.missing))
         return result
@@ -387,16 +401,17 @@ class Backend:
         )
         return msgspec.convert(reply, CreatedRoom)
 
-    def list_rooms(self, pattern: str = "") -> list[RoomSummary]:
+    def list_rooms(self, pattern: str = "") -> RoomList:
         """List the game rooms that match a name or pattern, or all of them. Private rooms are included.
 
-        The API key needs the role ``read`` or ``operate``. The rooms of a node that does not respond are omitted.
+        The API key needs the role ``read`` or ``operate``. The result's ``missing`` says if it may lack rooms.
         """
-        rooms: list[RoomSummary] = []
+        rooms = RoomList()
         cursor = ""
         while True:
             page = self.request("room.list", pattern=pattern, after=cursor)
             rooms += msgspec.convert(page["rooms"], list[RoomSummary])
+            rooms.missing = tuple(dict.fromkeys(rooms.missing + _describe_missing_nodes(page)))
             cursor = page["next"]
             if not cursor:
                 return rooms

@@ -117,6 +117,8 @@ class IEventHistory(IHistory):
 class IHistoryCatalog(Interface):
     """Lists the channels of a history that is stored in this process. ``done`` works as in ``IHistory``."""
 
+    omission: str = Attribute("Why the answers leave some channels out at the moment, or an empty string.")
+
     def names(realm: str, after: str, done: Callable[[tuple[Sequence[str], str] | RelayError], None]) -> None:
         """List one page of the channels whose names sort after ``after``.
 

@@ -46,18 +46,27 @@ class RedisHistoryCatalog:
         self._channels: dict[str, set[str]] = {}
         self._reuse_until = 0.0
         self._has_logged_denial = False
+        self._scan_omission = ""
+
+    @property
+    def omission(self) -> str:
+        """Why the answers leave some channels out at the moment, or an empty string."""
+        if not self._client.up:
+            return "Redis is unreachable, so the histories in it are left out"
+        return self._scan_omission
 
     def names(self, realm: str, after: str, done: Callable[[tuple[Sequence[str], str] | RelayError], None]) -> None:
         """List all of a realm's channels as one page."""
 
         async def list_names() -> tuple[Sequence[str], str]:
             try:
-                channels = await self.find_channels()
+                channels = await self.find_channels() if self._client.up else {}
             except Denied as error:
                 # Earlier versions did not need this permission, so the other channels must still be listed.
                 if not self._has_logged_denial:
                     self._has_logged_denial = True
                     log.warn("{error}", error=str(error))
+                self._scan_omission = str(error)
                 channels = {}
             return list(channels.get(realm, ())), ""
 
@@ -65,6 +74,9 @@ class RedisHistoryCatalog:
 
     def counts(self, realm: str, names: Sequence[str], done: Callable[[dict[str, int] | RelayError], None]) -> None:
         """Count the stored publications of some channels."""
+        if not self._client.up:
+            done({})
+            return
         sizes = Deferred.fromCoroutine(self._history.measure(realm, names))
         report_to(done, sizes.addCallback(lambda sizes: {name: size.publications for name, size in sizes.items()}))
 
@@ -124,9 +136,13 @@ class RedisHistoryCatalog:
         channels: dict[str, set[str]] = {}
         count = 0
         reuse_s = 0.0
+        omission = ""
         for primary in self._client.primaries:
             cursor = b"0"
-            while count < self._channels_max:
+            while True:
+                if count >= self._channels_max:
+                    omission = f"the scan of Redis has stopped after {count} channels (store.channels_max)"
+                    break
                 cursor, found = await self.scan_step(primary, cursor)
                 for realm, channel in found.values():
                     channels.setdefault(realm, set()).add(channel)
@@ -136,6 +152,7 @@ class RedisHistoryCatalog:
                 reuse_s += REUSE_S_PER_STEP
 
         self._channels = channels
+        self._scan_omission = omission
         self._reuse_until = self._clock.seconds() + reuse_s
 
 

@@ -104,6 +104,8 @@ class ChannelOperations:
             return activity.per_minute(realm, name)
 
         rank = {"members": members, "rate": per_minute}.get(request.order)
+        # This is also read first, because Redis may be back by the end of the request.
+        earlier_omissions = self._stored.list_omissions() if request.stored else ()
         idle_names = await self._idle_channels(request, caller, is_listed, rank) if request.stored else ()
         candidates = [
             *keys_to_scan(subscribed, request.pattern, caller.only_rows),
@@ -125,7 +127,8 @@ class ChannelOperations:
             for name in page_names
             if request.stored or name in subscribed
         )
-        return ChannelPage(channels=rows, next=next_cursor)
+        missing = (self._stored.list_omissions() or earlier_omissions) if request.stored else ()
+        return ChannelPage(channels=rows, next=next_cursor, missing=missing)
 
     async def _idle_channels(
         self, request: ListChannels, caller: Caller, is_listed: Callable[[str], bool], rank: Callable[[str], int] | None

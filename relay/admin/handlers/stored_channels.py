@@ -9,6 +9,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
 from relay.admin.pagination import select_page
+from relay.admin.schema.base import Missing
 from relay.errors import RelayError
 from relay.interfaces.storage import IHistoryCatalog
 
@@ -24,6 +25,10 @@ class StoredChannels:
     def __init__(self, clock: IReactorTime, catalogs: Callable[[], Iterable[IHistoryCatalog]] = tuple) -> None:
         self._clock = clock
         self._catalogs = catalogs
+
+    def list_omissions(self) -> tuple[Missing, ...]:
+        """Return the stores whose answers are incomplete at the moment. Only Redis's can be."""
+        return tuple(Missing(node="redis", why=catalog.omission) for catalog in self._catalogs() if catalog.omission)
 
     async def find_names(self, realm: str, predicate: Callable[[str], bool], after: str, count: int) -> list[str]:
         """Return channel names that sort after the name ``after`` and satisfy ``predicate``.

@@ -118,8 +118,8 @@ class RedisStorageService(RedisClientService):
             self.clock.follow(self.client)
 
     def history_catalogs(self) -> Iterator[IHistoryCatalog]:
-        """Yield the catalog in one worker, if any history is in Redis. An outage is reported by ``problems``."""
-        if has_histories(self._node.config) and self._node.owns_data and self.client.up:
+        """Yield the catalog in one worker, if any history is in Redis."""
+        if has_histories(self._node.config) and self._node.owns_data:
             yield self.catalog
 
     def problems(self) -> Iterator[Problem]:

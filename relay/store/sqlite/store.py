@@ -450,6 +450,8 @@ class SqliteStore:
 class SqliteHistory:
     """The SQLite implementation of ``IHistory``."""
 
+    omission = ""
+
     def __init__(self, store: SqliteStore) -> None:
         self._store = store
 

@@ -172,3 +172,11 @@ class CatalogTests(RedisTestCase):
         server.call("ACL", "SETUSER", "default", "-scan")
         await self.create_channels(server)
         self.assertEqual(await self.list_names(), set())
+        self.assertIn("+scan", self.catalog.omission)
+
+    async def test_scan_that_stops_at_the_limit_says_so(self):
+        self.patch(history_catalog, "KEYS_PER_STEP", 2)
+        await self.create_channels(self.server())
+        self.catalog._channels_max = 3
+        await self.list_names()
+        self.assertIn("store.channels_max", self.catalog.omission)

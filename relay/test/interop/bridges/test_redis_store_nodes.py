@@ -176,6 +176,22 @@ class NodeTests(SynchronousTestCase):
 
         asyncio.run(scenario())
 
+    def test_list_of_channels_says_that_it_lacks_those_in_an_unreachable_redis(self):
+        async def scenario():
+            node = self.start_node("sqlite", channels=[{"pattern": "kept.*", "history": {"kind": "redis"}}])
+            async with await login(node) as client:
+                await client.subscribe("plain.news", print)
+                await client.publish("kept.chat", 1)
+                self.assertEqual(api(node, "channel.list", stored=True)["missing"], [])
+                self.redis.kill()
+                with self.assertRaises(Unavailable):
+                    await client.publish("kept.chat", 2)
+                page = api(node, "channel.list", stored=True)
+            self.assertIn("plain.news", [row["channel"] for row in page["channels"]])
+            self.assertEqual([entry["node"] for entry in page["missing"]], ["redis"])
+
+        asyncio.run(scenario())
+
     def test_revocations_and_sessions_outlive_an_erased_redis(self):
         async def scenario():
             node = self.start_node()
