@@ -29,7 +29,6 @@ from relay.client.transports.proxied import CANNOT_BE_PROXIED, PROXIED_SCHEMES, 
 from relay.client.transports.unix_packet import open_packet_connection
 from relay.errors import ConfigError, Unavailable
 from relay.util import platforms
-from relay.util.address_families import ATTEMPT_DELAY_S
 from relay.util.error_text import format_message
 from relay.util.socket_watcher import SocketWatch
 from relay.util.stdlib_tls import create_tls_context
@@ -313,8 +312,6 @@ class AsyncioRuntime:
             context = tls_context(self._tls) if address.tls else None
             server_name = (self._tls.server_name or address.host) if address.tls else None
             options: dict[str, Any] = {"ssl": context, "server_hostname": server_name}
-            if isinstance(self._loop, asyncio.BaseEventLoop):  # uvloop can only try one address after another.
-                options["happy_eyeballs_delay"] = ATTEMPT_DELAY_S
             destination = await destination_of(address, self._options.proxy)
             await self._loop.create_connection(lambda: _StreamProtocol(adapter), **destination, **options)
         except OSError as error:  # also ssl.SSLError and name resolution

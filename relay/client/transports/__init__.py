@@ -6,5 +6,6 @@ websocket       framing for WebSocket, and the choice of framing for an address
 datagram        the interface of the datagram transports, and the choice among them
 udp, kcp, quic  the datagram transports
 proxied         opens a socket through an HTTP proxy
+tcp_sockets     connects a socket to the first address of a host that answers
 unix_packet     an asyncio transport for ``unixpacket:`` addresses
 """

@@ -8,6 +8,8 @@ from contextlib import ExitStack, suppress
 from typing import Any, Final
 
 from relay.client.protocol.reconnect import Address
+from relay.client.transports.tcp_sockets import connect_socket, connect_to_first_address
+from relay.util.address_families import ATTEMPT_DELAY_S
 from relay.util.platforms import describe_socket_error
 from relay.wire.http_connect import CLIENT_PROXY, authority_of, encode_request, parse_response
 from relay.wire.server_urls import ServerUrl, parse_http_url
@@ -23,7 +25,10 @@ async def destination_of(address: Address, proxy_url: str) -> dict[str, Any]:
     """Return the arguments with which ``create_connection`` reaches ``address``, through the proxy if there is one."""
     if proxy_url:
         return {"sock": await open_proxied_socket(proxy_url, address.host, address.port)}
-    return {"host": address.host, "port": address.port}
+    if isinstance(asyncio.get_running_loop(), asyncio.BaseEventLoop):
+        return {"host": address.host, "port": address.port, "happy_eyeballs_delay": ATTEMPT_DELAY_S}
+    # uvloop would wait for each address to fail before it tries the next.
+    return {"sock": await connect_to_first_address(address.host, address.port)}
 
 
 async def open_proxied_socket(proxy_url: str, host: str, port: int) -> socket.socket:
@@ -63,15 +68,5 @@ async def _connect_to_proxy(proxy: ServerUrl) -> socket.socket:
     for family, address in earlier:
         with suppress(OSError):  # If all fail, the error of the last address is reported.
             async with asyncio.timeout(ADDRESS_TIMEOUT_S):
-                return await _connect_socket(family, address)
-    return await _connect_socket(*last)
-
-
-async def _connect_socket(family: int, address: tuple[Any, ...]) -> socket.socket:
-    with ExitStack() as on_failure:
-        # asyncio turns Nagle's algorithm off only if the socket names its protocol.
-        connection = on_failure.enter_context(socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP))
-        connection.setblocking(False)
-        await asyncio.get_running_loop().sock_connect(connection, address)
-        on_failure.pop_all()
-    return connection
+                return await connect_socket(family, address)
+    return await connect_socket(*last)

@@ -55,7 +55,7 @@ EXCEPTIONS = {
     "relay.client.aio": ({"create_connection", "create_unix_connection"}, "asyncio"),
     "relay.client.direct._turn_selection": ({"open_connection"}, "asyncio"),
     "relay.client.direct.sockets": ({"socket.connect"}, "it only asks the kernel for a route"),
-    "relay.client.transports.proxied": ({"sock_connect"}, "asyncio"),
+    "relay.client.transports.tcp_sockets": ({"sock_connect"}, "asyncio"),
     "relay.client.transports.unix_packet": ({"socket.connect"}, "asyncio has no sockets of this type"),
     "relay.client.tunnels.mux_session": ({"create_connection", "create_unix_connection"}, "asyncio"),
     "relay.client.tunnels.service": (

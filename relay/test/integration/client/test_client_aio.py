@@ -163,6 +163,34 @@ class AsyncioClientTests(unittest.TestCase):
 
         return self.run_scenario(Scenarios.all["every_transport_in_both_forms"], uvloop.run)
 
+    def test_uvloop_tries_the_next_address_while_the_first_is_silent(self) -> Deferred[None]:
+        require("uvloop")
+        import uvloop
+
+        async def scenario(shell: AsyncioShell) -> None:
+            loop: Any = asyncio.get_running_loop()
+            connect = loop.sock_connect
+            abandoned = asyncio.Event()
+
+            async def resolve(host, port, **options):
+                ips = ("127.0.0.2", "127.0.0.1") if host == "localhost" else (host,)
+                return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (ip, port)) for ip in ips]
+
+            async def connect_unless_silent(sock, address):
+                if address[0] == "127.0.0.2":
+                    try:
+                        await loop.create_future()
+                    finally:
+                        abandoned.set()
+                await connect(sock, address)
+
+            loop.getaddrinfo = resolve
+            loop.sock_connect = connect_unless_silent
+            await shell.connect(shell.url().replace("127.0.0.1", "localhost"))
+            assert abandoned.is_set()
+
+        return self.run_scenario(scenario, uvloop.run)
+
     def test_nothing_of_twisted_is_imported(self) -> None:
         program = (
             "import sys, relay.client.aio, relay.cli.client_run, relay.cli.admin_run, relay.wire.filters\n"
