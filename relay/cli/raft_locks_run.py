@@ -8,7 +8,11 @@ import math
 import os
 import signal
 import socket
-from contextlib import suppress
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from subprocess import DEVNULL, PIPE
 from typing import Final
 
 import msgspec
@@ -27,6 +31,15 @@ TOKEN_VARIABLE: Final = "FENCING_TOKEN"
 STOP_S: Final = 10.0
 """How long the command has to exit after an interrupt, while the lock is still held."""
 SIGNAL_STATUS_BASE: Final = 128
+_GUARD_PROGRAM: Final = """
+import contextlib, os, signal, sys, time
+group = sys.stdin.read()  # This returns when the lock's holder has died.
+if group:
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(int(group), signal.SIGTERM)
+        time.sleep(float(sys.argv[1]))
+        os.killpg(int(group), signal.SIGKILL)
+"""
 
 
 async def run_under_lock(client: Client, options: Options) -> int:
@@ -50,20 +63,40 @@ def _explain_refusal() -> None:
 
 async def _run_process(command: tuple[str, ...], lock: Lock, ttl_s: float) -> int:
     environment = {**os.environ, TOKEN_VARIABLE: _format_token(lock.token)}
-    try:
-        # In a session of its own, the command can be ended together with its children.
-        process = await asyncio.create_subprocess_exec(*command, env=environment, start_new_session=True)
-    except OSError as error:
-        echo(f"relay: cannot run {command[0]}: {error.strerror}", err=True)
-        return COMMAND_NOT_STARTED
+    loss_grace_s = ttl_s * MARGIN / 2  # After a loss, only the margin is left until another process can have the lock.
+    with _start_guard(loss_grace_s) as guard_group:
+        try:
+            # In a session of its own, the command can be ended together with its children.
+            process = await asyncio.create_subprocess_exec(*command, env=environment, start_new_session=True)
+        except OSError as error:
+            echo(f"relay: cannot run {command[0]}: {error.strerror}", err=True)
+            return COMMAND_NOT_STARTED
 
-    try:
-        status = await process.wait()
-    except asyncio.CancelledError:
-        # After a loss, only the margin is left until another process can have the lock.
-        await _end_process(process, STOP_S if lock.held else ttl_s * MARGIN / 2)
-        raise
+        try:
+            guard_group(process.pid)
+            status = await process.wait()
+        except (asyncio.CancelledError, BrokenPipeError):
+            await _end_process(process, STOP_S if lock.held else loss_grace_s)
+            raise
     return status if status >= 0 else SIGNAL_STATUS_BASE - status
+
+
+@contextmanager
+def _start_guard(grace_s: float) -> Iterator[Callable[[int], object]]:
+    """Start a process that ends the command if this one is killed. Yield a function that takes the command's PID."""
+    if not platforms.IS_POSIX:
+        yield lambda pid: None
+        return
+
+    arguments = [sys.executable, "-I", "-S", "-c", _GUARD_PROGRAM, str(grace_s)]
+    # With a session of its own, it survives a signal to this process's whole group.
+    with subprocess.Popen(arguments, stdin=PIPE, stdout=DEVNULL, bufsize=0, start_new_session=True) as guard:
+        pipe = guard.stdin
+        assert pipe is not None
+        try:
+            yield lambda pid: pipe.write(b"%d" % pid)
+        finally:
+            guard.kill()
 
 
 async def _end_process(process: asyncio.subprocess.Process, grace_s: float) -> None:

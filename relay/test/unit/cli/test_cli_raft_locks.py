@@ -3,9 +3,12 @@
 import io
 import json
 import os
+import subprocess
 import sys
 import time
 from pathlib import Path
+
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cli import raft_run
 from relay.cli.raft_locks_run import run_under_lock, show_election
@@ -18,6 +21,33 @@ signal.signal(signal.SIGTERM, signal.SIG_IGN)
 open(sys.argv[1], 'w').write(str(os.getpid()))
 time.sleep(120)
 """
+HOLDER = """
+import asyncio, sys, types
+from relay.cli.raft_locks_run import _run_process
+lock = types.SimpleNamespace(token=types.SimpleNamespace(term=1, index=1))
+async def hold():
+    running = asyncio.create_task(_run_process(sys.argv[1:], lock, 2))
+    await asyncio.to_thread(input)
+    await asyncio.sleep(0.1)
+    print("holding", flush=True)
+    await running
+asyncio.run(hold())
+"""
+STUBBORN_FAMILY = "trap '' TERM; sleep 100 & echo started; wait; echo survived"
+
+
+class KilledHolderTests(SynchronousTestCase):
+    def test_command_and_its_child_end_with_their_holder(self):
+        arguments = [sys.executable, "-c", HOLDER, "sh", "-c", STUBBORN_FAMILY]
+        with subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as holder:
+            try:
+                self.assertEqual(holder.stdout.readline(), b"started\n")
+                holder.stdin.write(b"\n")
+                self.assertEqual(holder.stdout.readline(), b"holding\n")
+            finally:
+                holder.kill()
+            # The output ends only when all processes that share it have gone.
+            self.assertEqual(holder.communicate(timeout=60)[0], b"")
 
 
 class CommandTests(OnAsyncio, CoordinationCase):
