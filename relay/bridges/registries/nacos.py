@@ -14,6 +14,7 @@ from typing import Annotated, Final
 from urllib.parse import urlencode
 
 import msgspec
+from twisted.logger import Logger
 
 from relay.bridges.registries.base import Instance, Record, SkippedEntries, record_at, record_of, to_instances
 from relay.bridges.registries.http_client import RegistryServers, decode_entries, decode_response
@@ -22,6 +23,8 @@ from relay.config.registry import Registry
 from relay.errors import Unavailable
 from relay.util.http_fetch import FetchResponse
 from relay.wire._masked_repr import masked_repr
+
+log = Logger(namespace="relay.bridges.registries.nacos")
 
 DEFAULT_GROUP: Final = "DEFAULT_GROUP"
 DEFAULT_CLUSTER: Final = "DEFAULT"
@@ -32,6 +35,8 @@ UNKNOWN_INSTANCE: Final = 20404
 NACOS_WEIGHT_MAX: Final = 10_000
 WEIGHT_SCALE: Final = 100
 """The factor that converts Nacos's fractional weights, of which the smallest is 0.01, to whole numbers."""
+METADATA_TOTAL_CHARS_MAX: Final = 1024
+"""The length of all metadata keys and values above which Nacos 2.3 and later refuse an instance."""
 
 
 class _Host(msgspec.Struct):
@@ -107,6 +112,7 @@ class Nacos:
             "preserved.heart.beat.timeout": str(ttl_ms),
             "preserved.ip.delete.timeout": str(ttl_ms),
         }
+        metadata = _fit_metadata(metadata)
         details = {"weight": min(record.weight, NACOS_WEIGHT_MAX), "metadata": msgspec.json.encode(metadata)}
         await self._call(b"POST", INSTANCE, identity | details)
         self._registered = (service, record)
@@ -174,3 +180,19 @@ class Nacos:
         return await self._servers.request(
             method, target, form_headers, urlencode(parameters).encode(), allowed_statuses
         )
+
+
+def _fit_metadata(metadata: dict[str, str]) -> dict[str, str]:
+    """Leave out listeners' URLs until Nacos accepts the metadata, each from the protocol that has the most."""
+    fitted = dict(metadata)
+    while sum(len(key) + len(value) for key, value in fitted.items()) > METADATA_TOTAL_CHARS_MAX:
+        url_counts = {key: value.count(",") for key, value in reversed(fitted.items()) if key.startswith("clients_")}
+        if not url_counts:
+            break  # The rest is essential, and the server may have a higher limit.
+        key = max(url_counts, key=url_counts.__getitem__)
+        fitted[key] = fitted[key].rpartition(",")[0]
+        if not fitted[key]:
+            del fitted[key]
+    if fitted != metadata:
+        log.warn("this node's entry in Nacos omits some of its listeners' URLs, because its metadata would be too long")
+    return fitted

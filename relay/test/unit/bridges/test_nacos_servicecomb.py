@@ -98,6 +98,14 @@ class NacosTests(CatalogTests, SynchronousTestCase):
             self.entry(Instance(f"host:{number}")).update(change)
         self.assertEqual(self.listed(), [])
 
+    def test_all_metadata_together_fits_the_limit_of_the_server(self):
+        urls = tuple(f"wss://{'h' * 48}:{port}/path" for port in (8001, 8002, 8003))
+        clients = {f"protocol{number}": urls for number in range(6)}
+        metadata = self.entry(Instance("host:1", zone="a", draining=True, clients=clients))["metadata"]
+        self.assertLessEqual(len("".join([*metadata, *metadata.values()])), 1024)
+        self.assertEqual([metadata[f"clients_{name}"].split(",")[0] for name in clients], [urls[0]] * 6)
+        self.assertEqual(self.listed(), [Instance("host:1", zone="a", draining=True)])
+
     def test_fractional_weights_keep_their_ratio(self):
         self.entry(Instance("host:1"))
         self.entry(Instance("host:2"))["weight"] = 0.05
