@@ -605,9 +605,8 @@ export class Directs extends Map {
     this.client.own.set("$direct.ring", (ring, call) => this._acceptInvitation(ring, call));
   }
 
-  /** Starts accepting the invitations of clients that send files, in place of an earlier handler. */
+  /** Starts accepting the invitations of clients that send files. */
   takeFiles(handler) {
-    this._application = null;
     this._fileReceiver = { handler, accept: () => true };
     this.client.own.set("$direct.ring", (ring, call) => this._acceptInvitation(ring, call));
   }

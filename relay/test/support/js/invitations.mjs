@@ -56,6 +56,16 @@ async function applicationKeepsAnInvitationThatMentionsAFile() {
   assert.equal(taken.length, 1);
 }
 
+async function applicationOutlastsALaterFileReceiver() {
+  const receiver = await receiverOf("liz");
+  const taken = [];
+  await receiver.onDirect((direct) => taken.push(direct));
+  (await receiver._conversations()).takeFiles(() => {});
+  await sendTo("liz");
+  (await ann.direct("liz")).close();
+  assert.equal(taken.length, 1);
+}
+
 async function applicationIsSkippedForAReceiverThatDeclaresNothing() {
   let reportTaken;
   const taken = new Promise((resolve) => (reportTaken = resolve));
@@ -93,6 +103,7 @@ await falsyVerdictAdmitsWithOneWarning();
 await strictClientDeclinesAFalsyVerdict();
 await fileDoesNotDisturbAnApplication();
 await applicationKeepsAnInvitationThatMentionsAFile();
+await applicationOutlastsALaterFileReceiver();
 await applicationIsSkippedForAReceiverThatDeclaresNothing();
 await laterAttemptAsksForTheServersAgain();
 for (const client of clients) await client.close();
