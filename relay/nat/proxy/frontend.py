@@ -6,6 +6,7 @@ from collections.abc import Callable
 from http import HTTPStatus
 from typing import Final
 
+import msgspec
 from twisted.internet.interfaces import IHalfCloseableProtocol
 from zope.interface import implementer
 
@@ -24,6 +25,7 @@ from relay.nat.proxy.routes import RouteEntry, RouteIndex, host_of, match_path
 
 NO_ROUTE: Final = HTTPStatus.NOT_FOUND, "there is no route for this host and path"
 NO_ROUTE_YET: Final = HTTPStatus.SERVICE_UNAVAILABLE, "the node has just started; try again when its tunnels are open"
+NO_ROUTE_ANY_MORE: Final = HTTPStatus.SERVICE_UNAVAILABLE, "the node is draining and has closed its tunnels; try again"
 NOT_ADMITTED: Final = HTTPStatus.FORBIDDEN, "this address may not use this route"
 NO_PATH: Final = HTTPStatus.METHOD_NOT_ALLOWED, "this proxy takes requests for paths only"
 HALF_CLOSED_S: Final = 10.0
@@ -138,7 +140,12 @@ class ProxyFrontend(HttpFactory):
                 return self._respond_locally(connection, head, serve_challenge(acme, head.path, proxy.own_files))
             entry = match_path(match.entries, head.path)
             if entry is None:
-                if proxy.expects_route(host_of(match.request_headers.host)):
+                host = host_of(match.request_headers.host)
+                if proxy.has_withdrawn_route(host):
+                    # Only a new connection can reach the node on which the tunnel reopens.
+                    head = msgspec.structs.replace(head, keep_alive=False)
+                    raise HttpError(*NO_ROUTE_ANY_MORE, [(b"Retry-After", b"1")])
+                if proxy.expects_route(host):
                     raise HttpError(*NO_ROUTE_YET, [(b"Retry-After", b"1")])
                 raise HttpError(*NO_ROUTE)
             if entry.networks is not None and not entry.networks.admits(match.address):

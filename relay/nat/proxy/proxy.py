@@ -47,6 +47,7 @@ class Proxy:
         https_port: Returns the text to append to the host name in an HTTPS redirect, such as ':8443' or ''.
         own_files: The files that must not be served as ACME challenges.
         expects_route: Returns whether a host may soon get a dynamic route.
+        has_withdrawn_route: Returns whether a host may have lost its dynamic route because the node is draining.
 
     Attributes:
         now: The time of the last tick.
@@ -63,6 +64,7 @@ class Proxy:
         https_port: Callable[[], str] = str,
         own_files: OwnFiles | None = None,
         expects_route: Callable[[str], bool] = lambda host: False,
+        has_withdrawn_route: Callable[[str], bool] = lambda host: False,
     ) -> None:
         self.own_files = own_files or OwnFiles()
         self.options = options
@@ -71,6 +73,7 @@ class Proxy:
         self.pass_on = pass_on
         self.https_port = https_port
         self.expects_route = expects_route
+        self.has_withdrawn_route = has_withdrawn_route
         self.now = clock.seconds()
         self.table = config.Table()
         self.routes = RouteIndex()

@@ -31,6 +31,7 @@ from relay.nat.proxy.procedure_backend import ProcedureConnector
 from relay.nat.proxy.proxy import Proxy
 from relay.nat.proxy.routes import matching_host_patterns
 from relay.nat.proxy.versions import BY_FILE, TableHistory, Version
+from relay.node.admission import AdmissionService
 from relay.node.core import CoreService
 from relay.node.endpoints import parse_endpoint
 from relay.node.service import NodeServices
@@ -114,6 +115,7 @@ class ProxyRuntime:
             self._https_port_suffix,
             node.own_files,
             self._may_reopen_tunnel,
+            self._may_have_closed_tunnel,
         )
         self.driver: ExternalProxyDriver | None = None
         self._open(directory)
@@ -251,6 +253,18 @@ class ProxyRuntime:
         """Return whether ``host`` may have had a tunnel before the node started. Nodes keep no record of that."""
         tunnels = self._config.tunnels
         if tunnels is None or self._node.reactor.seconds() - self._started_at >= tunnels.reopen_s:
+            return False
+        return self._is_tunnel_host(host)
+
+    def _may_have_closed_tunnel(self, host: str) -> bool:
+        """Return whether ``host`` may have had a tunnel before the node began to drain or stop."""
+        node = self._node
+        is_draining = node.is_draining or node[AdmissionService].admission.draining.is_active
+        return is_draining and self._is_tunnel_host(host)
+
+    def _is_tunnel_host(self, host: str) -> bool:
+        tunnels = self._config.tunnels
+        if tunnels is None:
             return False
         patterns = {f"*.{tunnels.domain}"}
         for quota in (tunnels.quota, *tunnels.quotas):
