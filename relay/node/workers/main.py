@@ -30,6 +30,7 @@ from relay.errors import ConfigError
 from relay.node.admin import AdminService
 from relay.node.assembly import service_classes
 from relay.node.core import CoreService
+from relay.node.listeners import ListenersService
 from relay.node.plugins import add_config_directory_to_path
 from relay.node.process.ending import ProcessEnding
 from relay.node.process.fd_limit import raise_fd_limit
@@ -149,6 +150,10 @@ class WorkerProcess:
 
     def _primary_lost(self) -> None:
         """Stop, because worker 0 has exited and this worker depends on it."""
+        self._draining = True
+        # Free the ports first. A new node may need them long before the application's ``stop`` hooks have finished.
+        self.services[ListenersService].stop_accepting()
+        self._worker.sockets.replace({})
         self._ending.stop_without_draining()
 
     def _stop_services(self) -> Deferred[None]:

@@ -49,6 +49,23 @@ PORTS = {name: free_port() for name in ("udp", "kcp", "quic", "proxied", "hook")
 PER_ADDRESS_MAX = 6
 VERSION2 = CallbackAPIVersion.VERSION2
 KCP_KEY = "a-key-for-the-workers"
+SLOW_STOP = """
+import time
+from pathlib import Path
+
+from zope.interface import implementer
+
+from relay.interfaces import IRelayPlugin
+
+@implementer(IRelayPlugin)
+class Slow:
+    name = "slow"
+
+    def stop(self):
+        Path(__file__).with_name("stopping").touch()
+        while not Path(__file__).with_name("may-stop").exists():
+            time.sleep(0.05)
+"""
 
 
 @functools.cache
@@ -518,6 +535,20 @@ class StopTests(SynchronousTestCase):
         (other,) = server.child_pids()
         server.signal(signal.SIGKILL)
         asyncio.run(until(lambda: not Path(f"/proc/{other}").exists()))
+
+    def test_node_starts_while_a_worker_of_the_killed_one_is_stopping(self):
+        server = NodeProcess({"workers": WORKERS, "handlers": {"plugins": ["slow:Slow"]}})
+        self.addCleanup(server.close)
+        (server.folder / "slow.py").write_text(SLOW_STOP)
+        server.start()
+        (other,) = server.child_pids()
+        self.addCleanup(wait_until, lambda: not Path(f"/proc/{other}").exists())
+        self.addCleanup((server.folder / "may-stop").touch)
+
+        server.signal(signal.SIGKILL)
+        server.process.wait()
+        wait_until((server.folder / "stopping").exists)
+        server.start()
 
 
 class ConfigTests(SynchronousTestCase):
