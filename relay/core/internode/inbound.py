@@ -21,6 +21,7 @@ from relay.core.internode.outbound import (
     able_to_receive,
     age_of,
     claim_of,
+    has_connected_receiver,
     is_replicated,
     may_be_copy,
     resolve_remote_target,
@@ -136,6 +137,8 @@ class LocalNode:
         if local_realm is None:
             return 0, 0
         sessions = able_to_receive(resolve_remote_target(self._hub, local_realm, target, "push", message.name), message)
+        if target.needs_connection and not has_connected_receiver(sessions, message):
+            return 0, 0
         if target.budget_name:
             self._hub.budgets.charge_backlogs(target.budget_name, sessions, message)
         return len(sessions), self._hub.deliver(message, self._fences.filter_receivers(sessions))
@@ -151,7 +154,7 @@ class LocalNode:
         local_realm = self._hub.realms.get(realm)
         if local_realm is None:
             return 0, 0
-        return len(able_to_receive(local_realm.users.get(target.name, ()), message)), 0
+        return int(has_connected_receiver(local_realm.users.get(target.name, ()), message)), 0
 
     def _publish_to_audience(self, realm: str, target: Target, message: Message) -> Outcome:
         if target.text:

@@ -1,7 +1,7 @@
 """Sends a push with the rule ``inbox: away`` to a user who appears to be connected.
 
-A node knows where a user has sessions, but not whether their protocols can carry the message. It therefore tries them
-first, and stores the message if none has received it.
+A node knows where a user has sessions, but not whether they are connected and their protocols can carry the
+message. It therefore tries them first, and stores the message if none has received it.
 """
 
 from __future__ import annotations
@@ -59,6 +59,9 @@ def push_or_store(hub: Hub, queues: Queues, session: Session, message: Message) 
             hub.send_error(session, message, error)
 
     target = target_of(session, message, "push")
+    if not addressed and kinds.LEVEL not in fields:
+        # One process has all of the user's sessions (see ``look_up_level``), so it can tell whether the user is away.
+        target = target.only_if_connected()
     finish = reply if is_handled else store_if_missed
     done = finish if message.seq or not is_handled else None
     count = not is_handled or needs_counts(session, message, target)

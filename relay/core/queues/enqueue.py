@@ -29,18 +29,24 @@ from relay.core.hub import FORWARDED_FLAGS
 from relay.core.idempotency import KEY_BYTES_MAX, check_key, digest_of
 from relay.core.internode.peers import Hosts
 from relay.core.queues.cluster.requests import OWN_KEY
-from relay.core.queues.inbox_events import is_user_reachable, report_if_offline
+from relay.core.queues.inbox_events import (
+    count_remote_receivers,
+    has_local_receiver,
+    is_user_reachable,
+    report_if_offline,
+)
 from relay.core.queues.registry import INBOX, is_inbox
 from relay.core.queues.tracking.labels import require_shared_queues
 from relay.core.timestamps import SECONDS_MAX, SECONDS_MIN, check_ms
 from relay.interfaces.records import PRIORITIES, PRIORITY_DEFAULT, QueuePut
 from relay.wire import kinds, names
 from relay.wire.binary import encode_frame
-from relay.wire.internode import USER, MeteredSender, Target
+from relay.wire.internode import USER, DeliveryTally, MeteredSender, Target
 from relay.wire.job_tracking import TRACKING_LABEL
 from relay.wire.message import Message, Sender
 
 if TYPE_CHECKING:
+    from relay.util.node_ids import NodeMask
     from relay.config.queues import QueueRule
     from relay.core.hub import Hub
     from relay.core.queues.registry import QueueRegistry
@@ -125,20 +131,38 @@ class EnqueueHandler:
         """Decide whether a push with the rule ``inbox: away`` is stored, if that requires looking its user up.
 
         Returns:
-            The push with an explicit level, or None if ``queue_for`` can decide alone.
+            None if ``queue_for`` can decide alone. Otherwise the push, which has an explicit level unless the decision
+            is left to the one process that has the user's sessions.
         """
         peers = self._hub.remote_nodes
         fields = message.fields or {}
-        if peers is None or peers.knows_all_names or not peers.has_peers:
+        if peers is None or not peers.has_peers or not self.has_away_rule(message):
             return None
-        if not self.has_away_rule(message) or self.queue_for(session, message) is None:
+        realm = session.realm.name
+        user = fields[kinds.USER]
+        if has_local_receiver(self._hub, realm, user, message):
             return None
 
-        def add_level(hosts: Hosts) -> Message:
-            level = AT_MOST_ONCE if hosts.known else AT_LEAST_ONCE
+        def is_in_several_processes(nodes: NodeMask) -> bool:
+            return nodes.bit_count() + (user in session.realm.users) > 1
+
+        def with_level(level: int) -> Message:
             return msgspec.structs.replace(message, fields={**fields, kinds.LEVEL: level})
 
-        return peers.locate(session.realm.name, Target(USER, fields[kinds.USER])).addCallback(add_level)
+        def decide_by_tally(tally: DeliveryTally) -> Message:
+            may_be_connected = tally.addressed or tally.unsure or tally.error is not None
+            return with_level(AT_MOST_ONCE if may_be_connected else AT_LEAST_ONCE)
+
+        def decide_by_hosts(hosts: Hosts) -> Message | Deferred[Message]:
+            if not is_in_several_processes(hosts.known):
+                return message if hosts.known else with_level(AT_LEAST_ONCE)
+            # A disconnected session gets the push only if another one is connected, which its process cannot know.
+            return count_remote_receivers(self._hub, realm, user, message, hosts.known).addCallback(decide_by_tally)
+
+        is_unknown = not peers.knows_all_names and self.queue_for(session, message) is not None
+        if not is_unknown and not is_in_several_processes(peers.find_known(realm, Target(USER, user))):
+            return None
+        return peers.locate(realm, Target(USER, user)).addCallback(decide_by_hosts)
 
     def has_away_rule(self, message: Message) -> bool:
         """Return whether the rule ``inbox: away``, or its variant ``unconfirmed``, applies to a push."""

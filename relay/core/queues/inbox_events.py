@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from twisted.internet.defer import Deferred, succeed
+
+from relay.core.internode.outbound import has_connected_receiver
 from relay.core.internode.peers import Hosts
 from relay.core.lifecycle_events import OFFLINE_MESSAGE, InboxMessage, LifecycleEvent, with_current_trace
 from relay.wire import kinds
@@ -13,27 +16,38 @@ from relay.wire.message import Message
 if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.interfaces.records import QueuePut
+    from relay.util.node_ids import NodeMask
 
 TEXT_BYTES_MAX: Final = 4096
 
 
 def is_user_reachable(hub: Hub, realm_name: str, user: str, push: Message) -> bool:
     """Return whether the user can receive ``push`` on this node, or is known to have a session on another one."""
-    if _has_local_receiver(hub, realm_name, user, push):
+    if has_local_receiver(hub, realm_name, user, push):
         return True
     return hub.remote_nodes is not None and bool(hub.remote_nodes.find_known(realm_name, Target(USER, user)))
 
 
-def _has_local_receiver(hub: Hub, realm_name: str, user: str, push: Message) -> bool:
+def has_local_receiver(hub: Hub, realm_name: str, user: str, push: Message) -> bool:
+    """Return whether the user is connected to this process, with a protocol that can carry ``push``."""
     realm = hub.realms.get(realm_name)
-    sessions = () if realm is None else realm.users.get(user, ())
-    return any(session.peer is not None and session.can_receive(push) for session in sessions)
+    return realm is not None and has_connected_receiver(realm.users.get(user, ()), push)
+
+
+def count_remote_receivers(hub: Hub, realm: str, user: str, push: Message, nodes: NodeMask) -> Deferred[DeliveryTally]:
+    """Ask ``nodes`` what ``has_local_receiver`` returns there. The tally's ``addressed`` counts the true answers."""
+    assert hub.remote_nodes is not None
+    counted: Deferred[DeliveryTally] = Deferred()
+    target = Target(RECEIVERS, user, node=nodes)
+    if nodes and hub.remote_nodes.send_message(realm, target, Message(kinds.PUSH, push.name), None, counted.callback):
+        return counted
+    return succeed(DeliveryTally())
 
 
 def report_if_offline(hub: Hub, user: str, message: Message, put: QueuePut) -> None:
     """Emit ``offline_message`` if ``put`` has stored a new message for a user who cannot be reached."""
     is_new = put.error is None and not put.repeated
-    if hub.on_lifecycle_event is None or not is_new or _has_local_receiver(hub, put.realm, user, message):
+    if hub.on_lifecycle_event is None or not is_new or has_local_receiver(hub, put.realm, user, message):
         return
 
     text = ""
@@ -59,8 +73,4 @@ def _report_if_absent(hosts: Hosts, hub: Hub, message: Message, event: Lifecycle
         if not may_have_receiver and hub.on_lifecycle_event is not None:
             hub.on_lifecycle_event(event)
 
-    assert hub.remote_nodes is not None
-    target = Target(RECEIVERS, event.user, node=hosts.known)
-    question = Message(kinds.PUSH, message.name)
-    if not hosts.known or not hub.remote_nodes.send_message(event.realm, target, question, None, report_if_none):
-        report_if_none(DeliveryTally())
+    count_remote_receivers(hub, event.realm, event.user, message, hosts.known).addCallback(report_if_none)

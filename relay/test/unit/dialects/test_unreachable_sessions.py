@@ -113,6 +113,12 @@ class UnreachableSessionTests(MessageTestCase):
             self.send(kinds.PUSH, name, user="bob", level=1)
         self.assertEqual((self.offline_messages(), client.receive()), (["other"], []))
 
+    def test_offline_message_is_reported_for_a_remote_session_that_waits_to_be_resumed(self):
+        self.all.connect(2, "bob", features=["resume"]).disconnect()
+        self.settle()
+        self.send(kinds.PUSH, "note", user="bob", level=1)
+        self.assertEqual(self.offline_messages(), ["note"])
+
     def test_node_that_cannot_be_asked_is_assumed_to_have_a_receiver(self):
         handlers = {kind: handler for kind, handler in inbound._HANDLERS.items() if kind != internode.RECEIVERS}
         self.patch(inbound, "_HANDLERS", handlers)
