@@ -15,6 +15,7 @@ ProblemKind = Literal[
     "damage",
     "disk",
     "divergence",
+    "duplicate-id",
     "eviction",
     "founding",
     "import",

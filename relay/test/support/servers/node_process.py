@@ -31,6 +31,7 @@ PROBLEM_KINDS_0_5 = (
     "catching-up,clock,damage,disk,divergence,eviction,import,majority,missing-node,overload,postgres,redis,removed"
 )
 """A node of that release rejects the names of newer kinds."""
+PROBLEM_KINDS_0_8 = f"{PROBLEM_KINDS_0_5},application,capacity,config-source,founding,key-group,threads"
 
 
 def twistd_command(config_file: Path, python: str = sys.executable) -> list[str]:
@@ -150,7 +151,7 @@ class NodeProcess(ServerProcess):
         if self.socket:
             with socket.socket(socket.AF_UNIX) as probe:
                 return probe.connect_ex(self.socket) == 0
-        exclusions = (",".join(PROBLEM_KINDS), PROBLEM_KINDS_0_5)
+        exclusions = (",".join(PROBLEM_KINDS), PROBLEM_KINDS_0_8, PROBLEM_KINDS_0_5)
         return any(responds_ok(self.web, f"/readyz?exclude={kinds}") for kinds in exclusions)
 
     def metrics(self) -> dict[str, float]:
