@@ -33,13 +33,14 @@ from relay.store.sqlite.tools.replace import remove_database
 IMPORT: Final = "import.db"
 RESTORE: Final = "import.backup"
 
-_LOCAL_QUEUE_NUMBERS: Final = f"SELECT queue FROM queue_names WHERE name LIKE '{LOCAL_QUEUES}%'"
+_IS_LOCAL: Final = " OR ".join(f"name LIKE '{prefix}%'" for prefix in LOCAL_QUEUES)
+_LOCAL_QUEUE_NUMBERS: Final = f"SELECT queue FROM queue_names WHERE {_IS_LOCAL}"
 _REMOVE: Final = (
     f"DELETE FROM keys WHERE owner NOT IN ({_LOCAL_QUEUE_NUMBERS})",
     f"DELETE FROM messages WHERE queue NOT IN ({_LOCAL_QUEUE_NUMBERS})",
     f"DELETE FROM dead WHERE queue NOT IN ({_LOCAL_QUEUE_NUMBERS})",
     f"DELETE FROM queues WHERE queue NOT IN ({_LOCAL_QUEUE_NUMBERS})",
-    f"DELETE FROM queue_names WHERE name NOT LIKE '{LOCAL_QUEUES}%'",
+    f"DELETE FROM queue_names WHERE NOT ({_IS_LOCAL})",
     "DELETE FROM garbage WHERE kind = 'publications'",
     "DELETE FROM publications",
     "DELETE FROM retained",

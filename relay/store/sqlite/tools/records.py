@@ -31,8 +31,8 @@ PART_BYTES: Final = 8192
 
 Records are small so that they fit in any Raft command.
 """
-LOCAL_QUEUES: Final = "$webhook."
-"""The name prefix of the queues that hold outgoing webhooks. They belong to one node, so backups omit them."""
+LOCAL_QUEUES: Final = ("$webhook.", "$bridge.")
+"""The name prefixes of the outboxes of webhooks and sinks. They belong to one node, so a cluster never takes them."""
 
 _CHANNELS: Final = (
     "SELECT r.name, n.name, c.realm, c.channel, c.epoch, c.last, c.used_ms, c.messages_max, c.bytes_max, c.age_ms_max"

@@ -159,6 +159,18 @@ class GrowthTests(ImportCase):
         report = check_file(path)
         self.assertEqual((count_histories_and_queues(path), report.problems, report.messages), ((0, 0), [], 1))
 
+    def test_outbox_of_a_sink_stays_in_the_nodes_own_store(self):
+        data = self.mktemp()
+        path = os.path.join(data, "relay.db")
+        store = SqliteStore(path, Store(), lambda: NOW_MS, os.urandom, on_fatal=self.fail)
+        store.open()
+        store.queues.put([QueuePut("r", queue, b"x", NOW_MS) for queue in ("$bridge.out", "jobs")], lambda stored: None)
+        store.run_once()
+        store.stop()
+
+        self.assertEqual(stage_for_import(path, str(slots_directory(data))), (0, 1))
+        self.assertEqual(check_file(path).messages, 1)
+
     def test_staging_is_completed_after_a_crash(self):
         """The crash came after the data was deleted from the store, but before the copy was renamed."""
         data = self.standalone()
