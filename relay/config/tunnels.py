@@ -71,7 +71,10 @@ class Tunnels(Section, frozen=True, kw_only=True):
     drain_s: Annotated[Seconds, Meta(description="a stopping node waits this long for open streams to end")] = 30.0
     reopen_s: Annotated[
         Seconds,
-        Meta(description="for this long after the node starts, a host whose tunnel may reopen gets 503 instead of 404"),
+        Meta(
+            description="for this long after the node starts, or another one with tunnels stops or is lost, a host "
+            "whose tunnel may reopen gets 503 instead of 404"
+        ),
     ] = 0.0
     clients_max: Annotated[Positive, Meta(description="clients with tunnels, on the node")] = 1000
     streams_max: Annotated[Positive, Meta(description="connections at once through one client")] = 1024

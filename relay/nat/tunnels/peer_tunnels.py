@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import errno
 import ipaddress
+from collections.abc import Callable
 from hashlib import sha256
 from itertools import chain
 from typing import TYPE_CHECKING, Final
@@ -51,12 +52,26 @@ class ListPage(msgspec.Struct, frozen=True):
 
     digest: bytes
     data: bytes
+    is_draining: bool = False
 
 
 class PeerTunnels:
-    """Exchanges tunnels with the other nodes. With workers, only the primary worker has this object."""
+    """Exchanges tunnels with the other nodes. With workers, only the primary worker has this object.
 
-    def __init__(self, registry: TunnelRegistry, streams: PeerStreams, call_soon: Soon, clock: IReactorTime) -> None:
+    Args:
+        on_displaced: Called when tunnels have ended because their node is draining or lost. Their clients will probably
+            reopen them on another node.
+    """
+
+    def __init__(
+        self,
+        registry: TunnelRegistry,
+        streams: PeerStreams,
+        call_soon: Soon,
+        clock: IReactorTime,
+        on_displaced: Callable[[], object],
+    ) -> None:
+        self._on_displaced = on_displaced
         self._clock = clock
         self._registry = registry
         self._requests = streams.requests
@@ -163,7 +178,9 @@ class PeerTunnels:
         encoded = self._encoded_list
         if encoded.digest == request.known_digest:
             return None
-        return ListPage(encoded.digest, encoded.data[request.offset : request.offset + PAGE_BYTES])
+        return ListPage(
+            encoded.digest, encoded.data[request.offset : request.offset + PAGE_BYTES], self._registry.is_stopping()
+        )
 
     def _fetch_all(self) -> Deferred[list[None]]:
         nodes = self.nodes()
@@ -194,12 +211,15 @@ class PeerTunnels:
         if sha256(data).digest() == page.digest:
             self._digests_by_node[node] = page.digest
             tunnels = msgspec.msgpack.decode(data, type=list[TunnelDescription])
+            if page.is_draining and len(tunnels) < len(self._tunnels_by_node.get(node, ())):
+                self._on_displaced()
             self._tunnels_by_node[node] = [tunnel.from_wire() for tunnel in tunnels]
             self._update_endpoints()
 
     def _forget(self, node: NodeId) -> None:
         self._digests_by_node.pop(node, None)
         if self._tunnels_by_node.pop(node, None):
+            self._on_displaced()
             self._update_endpoints()
 
     # --- updating endpoints -----------------------------------------------------------------------------------------

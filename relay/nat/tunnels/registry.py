@@ -79,7 +79,7 @@ class TunnelRegistry:
         self._call_soon = call_soon
         self._make_ingress = make_ingress
         self._random_bytes = random_bytes
-        self._stopping = stopping
+        self.is_stopping = stopping
         self._process = process
         self._has_migrated = has_migrated
         self._on_change = on_change
@@ -89,7 +89,7 @@ class TunnelRegistry:
         """Raise ``Denied`` or ``Unavailable`` if the session cannot have a carrier."""
         if not isinstance(session, RemoteSession) and not allows_anything(session.identity.permissions, "expose"):
             raise errors.Denied("no permission `expose`")
-        if self._stopping():
+        if self.is_stopping():
             raise errors.Unavailable("the node is draining and accepts no new tunnels")
 
     def lease(self, session: CarrierSession, ticket: str) -> Lease:
@@ -263,7 +263,7 @@ class TunnelRegistry:
         if mux_session is None:
             return
         mux_session.session = None
-        if self._stopping():
+        if self.is_stopping():
             for tunnel in list(mux_session.tunnels.values()):
                 self.close(tunnel)
         else:

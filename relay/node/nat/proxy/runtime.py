@@ -99,7 +99,7 @@ class ProxyRuntime:
         self._node = node
         self._config = config
         self._initial_config = node.config
-        self._started_at = node.reactor.seconds()
+        self.expects_tunnels_since_s = node.reactor.seconds()
         self._core = core = node[CoreService]
         self._requester = RouterRequester(core.hub)
         self._acceptors: dict[str, ProxyListener] = {}
@@ -134,7 +134,7 @@ class ProxyRuntime:
 
     def start(self) -> None:
         """Activate the newest routing table and start the driver. May raise ``ConfigError``."""
-        self._started_at = self._node.reactor.seconds()
+        self.expects_tunnels_since_s = self._node.reactor.seconds()
         self._import_configured_table(self._config)
         try:
             self.check(self.versions.newest.table)  # the limits or driver may have changed since it was saved
@@ -250,9 +250,9 @@ class ProxyRuntime:
         return self._core.hub.prepare_for_handler(reply).body
 
     def _may_reopen_tunnel(self, host: str) -> bool:
-        """Return whether ``host`` may have had a tunnel before the node started. Nodes keep no record of that."""
+        """Return whether ``host`` may have had a tunnel before this node started or another one went away."""
         tunnels = self._config.tunnels
-        if tunnels is None or self._node.reactor.seconds() - self._started_at >= tunnels.reopen_s:
+        if tunnels is None or self._node.reactor.seconds() - self.expects_tunnels_since_s >= tunnels.reopen_s:
             return False
         return self._is_tunnel_host(host)
 

@@ -59,6 +59,11 @@ class ProxyService(NodeService):
                 self.runtime.start()
         return self.runtime
 
+    def expect_tunnels(self) -> None:
+        """Answer requests for unknown tunnels with 503 for ``tunnels.reopen_s``, as after a start."""
+        if self.runtime is not None:
+            self.runtime.expects_tunnels_since_s = self._node.reactor.seconds()
+
     def startService(self) -> None:
         """Activate the routing table."""
         super().startService()

@@ -12,6 +12,7 @@ from relay.nat.tunnels.remote_carriers import RemoteCarriers
 from relay.nat.tunnels.tickets import issuer_of
 from relay.node.core import CoreService
 from relay.node.data_layout import has_other_nodes
+from relay.node.nat.proxy.service import ProxyService
 from relay.node.service import NodeServices
 from relay.util.iteration_end import iteration_end_scheduler
 
@@ -38,7 +39,13 @@ class TunnelSharing:
 
         self.peers: PeerTunnels | None = None
         if node.owns_data and has_other_nodes(node.config):
-            self.peers = PeerTunnels(registry, self._streams, iteration_end_scheduler(node.reactor), node.reactor)
+            self.peers = PeerTunnels(
+                registry,
+                self._streams,
+                iteration_end_scheduler(node.reactor),
+                node.reactor,
+                node[ProxyService].expect_tunnels,
+            )
 
     def forward_carrier(self, ticket: bytes) -> ForwardedCarrier | None:
         """Return a proxy for the carrier of ``ticket``, or None if the ticket names no linked process."""

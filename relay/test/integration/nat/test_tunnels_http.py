@@ -13,7 +13,7 @@ from typing import Any
 from relay import errors
 from relay.client.tunnels.tunnels import Tunnel, Tunnels
 from relay.test.support.fixtures.tunnel import WAIT_S, Handler, Reader, Scene, TunnelNode, Writer, asyncio_test, echo
-from relay.test.support.polling import until_response
+from relay.test.support.polling import until, until_response
 from relay.test.support.scenarios.tunnels import DATA, listed
 
 
@@ -180,6 +180,36 @@ class HttpTunnelTests(Scene):
         self.node.write_config()
         self.node.send(signal.SIGHUP)
         await until_response(lambda: self.get("shop.localhost"), lambda response: response[0] == 404)
+
+    @asyncio_test
+    async def test_stopping_node_answers_503_only_for_the_hosts_of_tunnels(self) -> None:
+        self.node = TunnelNode({"tunnels": {"drain_s": 3600}, "timing": {"stop_max_s": 3600}})
+        self.addCleanup(self.node.close)
+        self.node.start()
+        await self.expose_site(await self.tunnels("ann"), b"!", name="shop")
+        watcher, visitor, stranger = [await self.visit(self.node.edge) for _ in range(3)]
+
+        async def ask(connection: tuple[Reader, Writer], host: bytes, headers: bytes = b"") -> bytes:
+            reader, writer = connection
+            writer.write(b"GET / HTTP/1.1\r\nHost: %b\r\n%b\r\n" % (host, headers))
+            head = (await reader.readuntil(b"\r\n\r\n")).lower()
+            length = re.search(rb"content-length: (\d+)", head)
+            await reader.readexactly(int(length[1]) if length else 0)
+            return head
+
+        self.assertIn(b" 101 ", await ask(watcher, b"shop.localhost", b"Upgrade: websocket\r\nConnection: upgrade\r\n"))
+        self.assertIn(b" 200 ", await ask(visitor, b"shop.localhost"))
+        self.assertIn(b" 404 ", await ask(stranger, b"other.test"))
+        self.node.send(signal.SIGTERM)
+
+        async def find_refusal() -> bytes | None:
+            head = await ask(visitor, b"shop.localhost")
+            return None if b" 200 " in head else head
+
+        refusal = await until(find_refusal, "the stop to begin")
+        self.assertRegex(refusal, rb"(?s) 503 .*connection: close")
+        self.assertEqual(await visitor[0].read(), b"")
+        self.assertIn(b" 404 ", await ask(stranger, b"other.test"))
 
     @asyncio_test
     async def test_a_service_that_fails(self) -> None:

@@ -55,7 +55,8 @@ class TakeoverTests(SynchronousTestCase):
 
         self.registry = TunnelRegistry(Tunnels(), None, wheel, call_soon, make_ingress, os.urandom, lambda: False)
         streams = PeerStreams(PeerRpc(self.cluster.messages[1], wheel), wheel)
-        PeerTunnels(self.registry, streams, call_soon, wheel.clock)
+        self.displacements = []
+        self.peers = PeerTunnels(self.registry, streams, call_soon, wheel.clock, lambda: self.displacements.append(1))
         self.other_node = PeerRpc(self.cluster.messages[2], self.cluster.cores[2].hub.wheel)
         self.other_node.register(LIST, ListRequest, lambda request: self.page)
 
@@ -77,3 +78,25 @@ class TakeoverTests(SynchronousTestCase):
         new = self.announce("new", allow=("127.0.0.0/8",))
         self.assertIsNot(new, old)
         self.assertIs(new, self.registry.endpoints["shop"].ingress)
+
+    def withdraw(self, *, is_draining):
+        self.announce("old")
+        data = msgspec.msgpack.encode([])
+        self.page = ListPage(sha256(data).digest(), data, is_draining)
+        self.peers.poll()
+        self.cluster.settle()
+
+    def test_tunnel_of_a_draining_node_is_expected_back(self):
+        self.withdraw(is_draining=True)
+        self.assertEqual(len(self.displacements), 1)
+
+    def test_closed_tunnel_is_not_expected_back(self):
+        self.withdraw(is_draining=False)
+        self.assertEqual(self.displacements, [])
+
+    def test_tunnel_of_a_lost_node_is_expected_back(self):
+        self.announce("old")
+        self.cluster.kill(2)
+        self.cluster.settle()
+        self.peers.poll()
+        self.assertEqual(len(self.displacements), 1)
