@@ -44,11 +44,13 @@ from twisted.web.iweb import IAgent
 
 from relay.bridges.outbox.outbox import DurableOutbox
 from relay.bridges.outbox.partitions import OutboxBatch, OutboxEntry
+from relay.config.bridges import Sink as SinkConfig
 from relay.config.webhooks import Webhook as WebhookConfig
 from relay.core.auth.grant import secret_text
 from relay.core.channels.user_presence import PREFIX as USER_PREFIX
 from relay.core.lifecycle_events import LifecycleEvent, with_current_trace
 from relay.core.metrics import DeliveryCounts, Metrics
+from relay.core.outbox_confirmation import gather_writes
 from relay.core.outbox_store import OutboxStore
 from relay.util.http_fetch import FetchFailed, fetch
 from relay.util.log_throttle import LogThrottle
@@ -85,6 +87,22 @@ class RequestSpan(Protocol):
 
     def finish(self, status: int, reason: str = "") -> None:
         """End the span with the HTTP status, or with 0 if there was no response."""
+
+
+class EventDestination(Protocol):
+    """A webhook, or a broker's sink with ``events``."""
+
+    outbox: DurableOutbox
+
+    @property
+    def config(self) -> WebhookConfig | SinkConfig:
+        """The destination's settings."""
+
+    def subscribes_to(self, event: LifecycleEvent) -> bool:
+        """Return whether the destination wants the event."""
+
+    def enqueue(self, event: LifecycleEvent, event_id: str, stored: Deferred[None] | None = None) -> None:
+        """Add an event to the outbox. ``stored`` is that of ``DurableOutbox.add``."""
 
 
 class WebhookSender:
@@ -172,6 +190,11 @@ class WebhookSender:
             return False
         channel = event.channel
         return not channel or any(matches(pattern, channel) for pattern in config.channels)
+
+    def enqueue(self, event: LifecycleEvent, event_id: str, stored: Deferred[None] | None = None) -> None:
+        """Add an event to the outbox."""
+        encoded = f'{{"id":"{event_id}",'.encode() + msgspec.json.encode(event)[1:]
+        self.outbox.add(_ordering_key(event), encoded, event.at, stored=stored)
 
     def _send(self) -> None:
         """Start as many requests as allowed. While the receiver is down, only one request is sent after each pause."""
@@ -291,7 +314,7 @@ class WebhookSender:
 
 
 class WebhookDispatcher(Service):
-    """Routes lifecycle events to all of a node's webhooks.
+    """Routes lifecycle events to all of a node's webhooks, and to the brokers' sinks that forward them.
 
     ``agent`` is a function that returns Twisted's HTTP client, so that the client is created only when it is needed.
     """
@@ -323,6 +346,8 @@ class WebhookDispatcher(Service):
 
         It is set only while tracing is enabled.
         """
+        self.sinks: list[EventDestination] = []
+        """The brokers' sinks with ``events``. Their outboxes are stopped here, together with those of the webhooks."""
         self._senders: dict[tuple[str, str], WebhookSender] = {}
         self.reconfigure(configs)
 
@@ -357,21 +382,36 @@ class WebhookDispatcher(Service):
         self._event_count += 1
         return f"{self._id_prefix}-{self._event_count:x}"
 
+    def subscribers_of(self, event: LifecycleEvent) -> list[EventDestination]:
+        """Return the webhooks and sinks that want an event."""
+        destinations: list[EventDestination] = [*self._senders.values(), *self.sinks]
+        return [destination for destination in destinations if destination.subscribes_to(event)]
+
     def has_capacity_for(self, event: LifecycleEvent) -> bool:
         """Return whether an event that could also be sent later should be queued now."""
-        return all(sender.outbox.is_less_than_half_full for sender in self if sender.subscribes_to(event))
+        return all(destination.outbox.is_less_than_half_full for destination in self.subscribers_of(event))
 
-    def enqueue(self, lifecycle_event: LifecycleEvent, event_id: str = "") -> None:
-        """Queue an event for every webhook that subscribes to it. By default, it gets a new ID."""
+    def enqueue(self, event: LifecycleEvent, event_id: str = "") -> None:
+        """Queue an event for every destination that subscribes to it. By default, it gets a new ID."""
         event_id = event_id or self.new_event_id()
-        event = b""
-        lifecycle_event = with_current_trace(lifecycle_event)
-        for sender in self._senders.values():
-            if sender.subscribes_to(lifecycle_event):
-                if not event:
-                    head = f'{{"id":"{event_id}",'.encode()
-                    event = head + msgspec.json.encode(lifecycle_event)[1:]
-                sender.outbox.add(_ordering_key(lifecycle_event), event, lifecycle_event.at)
+        event = with_current_trace(event)
+        for destination in self.subscribers_of(event):
+            destination.enqueue(event, event_id)
+
+    def store_event(self, event: LifecycleEvent, event_id: str, is_repeated: bool) -> Deferred[None]:
+        """Queue an event, and wait until the destinations with ``store_before_ack`` have stored it.
+
+        Only those destinations get an event that ``is_repeated``.
+        """
+        event_id = event_id or self.new_event_id()
+        writes: list[Deferred[None]] = []
+        for destination in self.subscribers_of(event):
+            if destination.config.store_before_ack:
+                writes.append(Deferred())
+                destination.enqueue(event, event_id, writes[-1])
+            elif not is_repeated:
+                destination.enqueue(event, event_id)
+        return gather_writes(writes)
 
     # --- Service
 
@@ -386,6 +426,8 @@ class WebhookDispatcher(Service):
         Service.stopService(self)
         for sender in self._senders.values():
             sender.stop()
+        for sink in self.sinks:
+            sink.outbox.stop()
 
 
 def signature(secret: bytes, timestamp: int, body: bytes) -> str:
@@ -411,7 +453,7 @@ def _encode_body(name: str, entries: list[OutboxEntry]) -> tuple[str, bytes]:
 
 
 def _event_id(event: bytes) -> bytes:
-    """Extract the ID that ``WebhookDispatcher.enqueue`` put at the start of an encoded event."""
+    """Extract the ID that ``WebhookSender.enqueue`` put at the start of an encoded event."""
     if not event.startswith(_EVENT_START):
         return event
     event_id, _, _ = event.removeprefix(_EVENT_START).partition(b'"')

@@ -143,6 +143,13 @@ class Sink(Route, frozen=True, kw_only=True):
         Meta(description="Kafka: templates of additional headers; one is omitted if a message lacks its placeholder"),
     ] = msgspec.field(default_factory=dict)
     transactions: Annotated[bool, Meta(description="Kafka: write each batch as a transaction")] = False
+    store_before_ack: Annotated[
+        bool,
+        Meta(
+            description="acknowledge a durable publication, or a message that causes an `offline_message`, only once "
+            "the outbox has stored it"
+        ),
+    ] = False
     pending_max: Annotated[Positive, Meta(description="messages in the outbox; more are dropped and counted")] = 100_000
     pending_bytes_max: Annotated[Positive, Meta(description="bytes in the outbox; more are dropped and counted")] = (
         67_108_864

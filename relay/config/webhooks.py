@@ -27,7 +27,7 @@ OCCURRENCES: Final[tuple[OccurrenceName, ...]] = tuple(
 class Webhook(Section, frozen=True, kw_only=True):
     """A URL to which relay posts session, user and channel membership events.
 
-    Events are stored until they have been delivered. Each is delivered at least once, and the events of one channel
+    An event is stored just after it has happened, and is then delivered at least once. The events of one channel
     arrive in order. docs/guides/webhooks.md explains how to verify the signature.
     """
 
@@ -41,6 +41,9 @@ class Webhook(Section, frozen=True, kw_only=True):
     channels: Annotated[
         tuple[Name, ...], Meta(description="channels whose `joined`, `left`, `occupied` and `vacated` are sent")
     ] = ("**",)
+    store_before_ack: Annotated[
+        bool, Meta(description="acknowledge a message to an inbox only once its `offline_message` is stored")
+    ] = False
     timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for a response")] = 10.0
     retry_s_min: Annotated[
         PositiveSeconds, Meta(description="initial retry delay, with jitter; doubles after each failure")

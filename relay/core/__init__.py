@@ -34,6 +34,7 @@ Modules:
     observers, lifecycle_events   hooks for tracing and webhooks
     lifecycle_subjects            whether what a webhook has announced is still present
     outbox_store                  where undelivered events of webhooks and sinks are kept
+    outbox_confirmation           delays an acknowledgement until those outboxes have stored the message
     metrics, system_topics        counters, and MQTT's ``$SYS`` topics
     overload                      what the node has shed or refused, for operators
     publication_counter           publication rates by channel, for operators

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeAlias, Union
 
 from zope.interface import Interface
@@ -30,6 +30,9 @@ class ISharedOutboxStore(Interface):
         done: Callable[[Sequence[QueueItem] | RelayError], None],
     ) -> None:
         """Load this node's events, as ``IQueueStore.load`` does."""
+
+    def flush() -> Awaitable[None]:
+        """Wait until all earlier writes are durable. Raises ``RelayError``."""
 
     def offer_orphans(realm: str, queue: str, adopt: Callable[[QueueItem], bool]) -> None:
         """Pass the events that lost nodes had for this destination to ``adopt``, oldest first.

@@ -20,6 +20,7 @@ Other modules:
     endpoints                        connection helpers, and a thread for blocking libraries
     exclusive                        runs a source on only one node at a time
     former_topics                    remembers what a source used to read, so that old subscriptions can be removed
+    recorders                        puts publications and lifecycle events into outboxes
     templates                        builds names from a message, as in ``orders.{key}``
     nats_protocol, nats_credentials  a minimal NATS client, and its logins
     postgres_source                  executes the requests in an outbox table

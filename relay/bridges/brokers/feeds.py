@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import msgspec
+from twisted.internet.defer import Deferred
 
 from relay import errors
 from relay.bridges.brokers.interfaces import BrokerRecord, RecordRejection
@@ -37,9 +38,9 @@ class OutboxFeed:
         self.outbox = outbox
         self._batch: OutboxBatch | None = None
 
-    def add(self, record: BrokerRecord, at_ms: int, client: str) -> None:
-        """Store a record until the broker confirms it. It counts against ``client``'s share of the outbox."""
-        self.outbox.add(f"{record.topic}\n{record.key}", msgspec.msgpack.encode(record), at_ms, client)
+    def add(self, record: BrokerRecord, at_ms: int, client: str, stored: Deferred[None] | None = None) -> None:
+        """Store a record until the broker confirms it. See ``DurableOutbox.add``."""
+        self.outbox.add(f"{record.topic}\n{record.key}", msgspec.msgpack.encode(record), at_ms, client, stored)
 
     def next_batch(self) -> list[BrokerRecord]:
         """Return the next batch, dropping any entries that cannot be decoded."""

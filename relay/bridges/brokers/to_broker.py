@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from functools import partial
+from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -27,6 +28,7 @@ KEY_CHARS_MAX: Final = 1000
 TOPIC_BYTES_MAX: Final = 1000
 """The maximum length of a topic. It is short enough to fit in a NATS control line."""
 ID_BYTES: Final = 9
+SINK_TAG_BYTES: Final = 4
 
 
 class RecordExporter:
@@ -46,20 +48,27 @@ class RecordExporter:
         self._header_templates = {name: Template(text, SINK_VARIABLES) for name, text in config.headers.items()}
         self._id_prefix = os.urandom(ID_BYTES).hex()
         self._id_count = 0
+        self._sink_tag = blake2b(config.name.encode(), digest_size=SINK_TAG_BYTES).hexdigest()
 
-    def convert_publication(self, realm: str, event: Message) -> BrokerRecord | None:
+    def forwards(self, realm: str, channel: str) -> bool:
+        """Return whether the sink's settings cover a channel."""
+        config = self._config
+        return realm == config.realm and not channel.startswith("$") and names.matches(config.channel, channel)
+
+    def convert_publication(self, realm: str, event: Message, message_id: str = "") -> BrokerRecord | None:
         """Convert a publication, or return None if this sink should skip it.
 
         A publication is skipped if it is meant for only some subscribers, or if it originally came from the topic to
         which it would be written. The second rule prevents loops.
+
+        Args:
+            message_id: Determines the record's ID. By default, it gets a new one.
         """
-        config = self._config
-        if realm != config.realm or event.name.startswith("$") or not names.matches(config.channel, event.name):
-            return None
-        if event.get(kinds.AUDIENCE) not in UNRESTRICTED:
+        if not self.forwards(realm, event.name) or event.get(kinds.AUDIENCE) not in UNRESTRICTED:
             return None
 
-        record = self._build_record(event, event.name, event.name, self._new_id())
+        id_ = self._derive_id(message_id) if message_id else self._new_id()
+        record = self._build_record(event, event.name, event.name, id_)
         # Ignore this metadata from clients, which could use it to keep their messages out of the broker.
         origin = None if event.sender is not None else event.get(kinds.METADATA, {}).get(SOURCE_KEY)
         return None if origin == format_origin(self._bridge_index, record.topic) else record
@@ -70,15 +79,17 @@ class RecordExporter:
         id_ = f"{config.name}-{at_ms:x}-{number:x}"
         return self._build_record(message, config.queue, message.get(kinds.ORDERING_KEY, ""), id_)
 
-    def convert_lifecycle_event(self, event: LifecycleEvent) -> BrokerRecord | None:
-        """Convert a lifecycle event to the JSON that webhooks receive, or return None if this sink skips it."""
-        topic = self._config.events.get(event.event)
-        if topic is None or event.realm != self._config.realm:
-            return None
-        id_ = self._new_id()
+    def convert_lifecycle_event(self, event: LifecycleEvent, event_id: str) -> BrokerRecord:
+        """Convert one of the sink's lifecycle events to the JSON that webhooks receive."""
+        topic = self._config.events[event.event]
+        id_ = self._derive_id(event_id)
         value = f'{{"id":"{id_}",'.encode() + msgspec.json.encode(event)[1:]
         headers = {ID: id_, ORIGIN: self._group, CONTENT_TYPE: CONTENT_TYPES[kinds.JSON]}
         return BrokerRecord(topic, value, event.channel or event.user or event.session, headers, id_)
+
+    def _derive_id(self, shared_id: str) -> str:
+        """Return this sink's form of an ID that all sinks get. Consumers drop a second record with the same ID."""
+        return f"{self._sink_tag}-{shared_id}"
 
     def _new_id(self) -> str:
         self._id_count += 1

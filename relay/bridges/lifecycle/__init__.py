@@ -1,5 +1,7 @@
 """Ensures that each webhook event such as ``joined`` is followed by its counterpart, even if its node is lost.
 
+A broker's sink with ``events`` counts as a webhook here.
+
 An event is *open* until its counterpart has been sent. Open events are copied to other nodes, and one of them
 regularly closes those whose subjects are gone. A counterpart's ID is derived from that of the open event, so receivers
 recognize it as a duplicate if two nodes send it.
@@ -13,7 +15,7 @@ Invariant:
     only if all known processes have twice denied having the subject.
 
 State:
-    - The processes with the clients own the truth about a subject. The table records only what webhooks were told.
+    - The processes with the clients own the truth about a subject. The table records only what receivers were told.
     - The node that opens an event stores it. Copies go to all nodes with webhooks, or where names are looked up, to the
       subject's two keepers. They store their copies when a process is lost.
     - Each node remembers the IDs of recently closed events, in memory only.

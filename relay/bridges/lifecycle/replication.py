@@ -36,6 +36,7 @@ class ChangeBatch(msgspec.Struct, array_like=True, frozen=True):
         wants_table: Asks the receiver to send all of its open events.
         ends_table: Whether the sender has now sent all of its own.
         should_store: Whether the sender is about to delete its stored copies of these events.
+        wants_audit: Whether the sender has passed on events from the store, whose subjects are probably gone.
     """
 
     sender: NodeId
@@ -43,6 +44,7 @@ class ChangeBatch(msgspec.Struct, array_like=True, frozen=True):
     wants_table: bool = False
     ends_table: bool = False
     should_store: bool = False
+    wants_audit: bool = False
 
 
 class TableReplicator:
@@ -155,6 +157,11 @@ class TableReplicator:
     def _receivers_of(self, subject: Subject) -> Collection[NodeId]:
         return self.keepers_of(subject) or self._replicas
 
+    def request_audits(self) -> None:
+        """Ask the other nodes for an audit, because they are the keepers of events that this node has loaded."""
+        for node in list(self._replicas):
+            Deferred.fromCoroutine(self._send_batch(node, [], wants_audit=True))
+
     def replicate(self, change: Change, subject: Subject) -> None:
         """Send a change to the nodes that hold the events of its subject."""
         self.send_change(change, self._receivers_of(subject))
@@ -187,11 +194,12 @@ class TableReplicator:
         wants_table: bool = False,
         ends_table: bool = False,
         should_store: bool = False,
+        wants_audit: bool = False,
     ) -> bool:
         """Send one request, and return whether the node has accepted it."""
         requests = self._hub.peer_requests
         assert requests is not None
-        batch = ChangeBatch(requests.node, changes, wants_table, ends_table, should_store)
+        batch = ChangeBatch(requests.node, changes, wants_table, ends_table, should_store, wants_audit)
         try:
             await requests.call(node, APPLY_CHANGES, batch, None)
         except RelayError:

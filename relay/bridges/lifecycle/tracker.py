@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
@@ -15,7 +16,7 @@ from relay.bridges.lifecycle.replication import APPLY_CHANGES, ChangeBatch, Tabl
 from relay.bridges.lifecycle.table import OpenEvent, OpenEventTable
 from relay.core.lifecycle_events import OFFLINE_MESSAGE, LifecycleEvent, with_current_trace
 from relay.core.lifecycle_subjects import SubjectFinder, subject_of
-from relay.errors import RelayError
+from relay.errors import NotFound, RelayError
 from relay.util.bounded_table import BoundedTable
 from relay.util.node_ids import NodeId
 
@@ -34,6 +35,8 @@ COUNTERPARTS: Final = {
 SHARED_OPENINGS: Final = ("occupied", "user_online")
 """The events that a node also reports about the clients of other nodes."""
 CLOSE_EVENTS: Final = "lifecycle.close_events"
+CLOSE_EVENTS_FOR_SINKS: Final = "lifecycle.close_events_for_sinks"
+"""The same request, which a node serves only if it also passes the counterpart to sinks. Version 0.8 does not."""
 COUNTERPART_ID_SUFFIX: Final = "-end"
 LOST_SESSION_REASON: Final = "its node stopped or was lost"
 TICK_S: Final = 0.5
@@ -49,7 +52,7 @@ WAITING_EVENTS_MAX: Final = 500_000
 
 
 class LifecycleTracker:
-    """Passes a node's lifecycle events to its webhooks.
+    """Passes a node's lifecycle events to its webhooks, and to the brokers' sinks that forward them.
 
     Args:
         reporting_nodes: Returns the nodes among which open events are divided, or nothing if each node holds them all.
@@ -74,6 +77,8 @@ class LifecycleTracker:
         self._absent_at_last_audit: set[str] = set()
         self._loaded_ids: set[str] = set()
         """The open events that are known only from the store, and not from a running node."""
+        self._has_loaded_events = False
+        """Whether events have come from the store since their keepers were last asked to audit them."""
         self._waiting_events: list[LifecycleEvent] = []
         self._wait_until_s = 0.0
         self._next_audit_s = 0.0
@@ -86,6 +91,8 @@ class LifecycleTracker:
         if self._hub.peer_requests is not None:
             self._hub.peer_requests.register(APPLY_CHANGES, ChangeBatch, self._apply_changes)
             self._hub.peer_requests.register(CLOSE_EVENTS, LifecycleEvent, self._close_for_peer)
+            if self._webhooks.sinks:
+                self._hub.peer_requests.register(CLOSE_EVENTS_FOR_SINKS, LifecycleEvent, self._close_for_peer)
         self._next_audit_s = self._hub.clock.seconds() + AUDIT_S
         self._table.start()
         self._hub.wheel.call_later(0, self._tick)
@@ -152,14 +159,29 @@ class LifecycleTracker:
             counterpart = with_current_trace(counterpart)
             for keeper in keepers:
                 try:
-                    if keeper != requests.node and await requests.call(keeper, CLOSE_EVENTS, counterpart, bool):
+                    if keeper != requests.node and await self._ask_to_close(keeper, counterpart):
                         return
                 except RelayError as error:
                     log.debug("a node did not take a webhook event: {error}", error=str(error))
         self._webhooks.enqueue(counterpart)
 
+    async def _ask_to_close(self, keeper: NodeId, counterpart: LifecycleEvent) -> bool:
+        """Return whether a keeper has closed an event with ``counterpart``. Raises ``RelayError``."""
+        requests = self._hub.peer_requests
+        assert requests is not None
+        sinks = [sink for sink in self._webhooks.sinks if sink.subscribes_to(counterpart)]
+        if sinks:
+            with suppress(NotFound):  # That keeper tells only its webhooks, so this node tells the sinks below.
+                return bool(await requests.call(keeper, CLOSE_EVENTS_FOR_SINKS, counterpart, bool))
+
+        is_closed: bool = await requests.call(keeper, CLOSE_EVENTS, counterpart, bool)
+        if is_closed:
+            for sink in sinks:
+                sink.enqueue(counterpart, self._webhooks.new_event_id())
+        return is_closed
+
     def _is_subscribed(self, event: LifecycleEvent) -> bool:
-        return any(sender.subscribes_to(event) for sender in self._webhooks)
+        return bool(self._webhooks.subscribers_of(event))
 
     def _open(self, event_id: str, event: LifecycleEvent) -> None:
         counterpart = _counterpart_of(event, event.at)
@@ -188,6 +210,7 @@ class LifecycleTracker:
             self._loaded_ids.add(event.id)
             self._table.add(event)
             self._replicator.replicate(event, event.subject)
+            self._has_loaded_events = True
             self._request_audit()
 
     def _apply_changes(self, batch: ChangeBatch) -> None:
@@ -203,6 +226,8 @@ class LifecycleTracker:
                 self._loaded_ids.discard(change.id)
                 if batch.should_store:
                     self._table.store(change)
+        if batch.wants_audit:
+            self._request_audit()
         if batch.ends_table:
             self._replicator.table_received(batch.sender)
             self._request_audit()
@@ -250,6 +275,9 @@ class LifecycleTracker:
     async def _audit(self) -> None:
         self._is_auditing = True
         self._next_audit_s = self._hub.clock.seconds() + AUDIT_S
+        if self._has_loaded_events and self._replicator.has_keepers:
+            self._has_loaded_events = False
+            self._replicator.request_audits()
         try:
             await self._reopen_disputed_events()
             await self._hand_over_events()

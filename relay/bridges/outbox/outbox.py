@@ -30,9 +30,10 @@ from relay.bridges.outbox.partitions import OutboxBatch, OutboxEntry, OutboxPart
 from relay.core.metrics import DeliveryCounts
 from relay.core.outbox_store import ISharedOutboxStore, OutboxStore
 from relay.core.queues.registry import WEBHOOKS
-from relay.errors import Full, NotFound, RelayError, RemoteProtocolError
+from relay.errors import Full, NotFound, RelayError, RemoteProtocolError, Unavailable
 from relay.interfaces.records import ACKED, RETRY, QueueItem, QueuePut, QueueSettlement, is_end
 from relay.util.backoff import backoff_s, equal_jitter
+from relay.util.coroutines import start_coroutine
 from relay.util.timer_wheel import TimerWheel
 from relay.wire import kinds
 from relay.wire.binary import decode_frame, encode_frame
@@ -155,6 +156,11 @@ class DurableOutbox:
         self._usage = OutboxUsage(counts, client_percent)
         self._unsaved: list[OutboxEntry] = []
         """Events held until the end of this reactor iteration, or until the initial load has finished."""
+        self._awaited: dict[OutboxEntry, Deferred[None]] = {}
+        """The ``stored`` argument of each event whose write has not finished."""
+        self._unflushed: list[Deferred[None]] = []
+        """Those whose events a shared store has accepted, but not yet made durable."""
+        self._is_flushing = False
         self._partitions = OutboxPartitions()
         self.rejected_batches: set[OutboxBatch] = set()
         """The batches that consist of one rejected event, and are waiting for their retry delay to pass."""
@@ -198,15 +204,27 @@ class DurableOutbox:
         config = self.config
         return self._counts.waiting * 2 < config.pending_max and self._usage.bytes.used * 2 < config.pending_bytes_max
 
-    def add(self, partition: str, event: bytes, at_ms: int, client: str = "") -> None:
+    def add(
+        self, partition: str, event: bytes, at_ms: int, client: str = "", stored: Deferred[None] | None = None
+    ) -> None:
         """Queue ``event`` for delivery in ``partition``.
 
         The event is dropped if the outbox is full, or if ``client`` has used up its share of the outbox.
+
+        Args:
+            stored: Fired once the event would survive a crash, or else failed with a ``RelayError``.
         """
+        if stored is not None and self._stopped:
+            stored.errback(Unavailable(f"the outbox of {self._label} has stopped"))
+            return
         entry = OutboxEntry(partition, event, at_ms, client=client)
         if not self._usage.has_capacity_for(entry, self.config):
             self._counts.dropped["full"] += 1
+            if stored is not None:
+                stored.errback(Full(f"the outbox of {self._label} is full"))
             return
+        if stored is not None:
+            self._awaited[entry] = stored
         self._usage.count(entry, 1)
         self._unsaved.append(entry)
         if self._loaded and not self._submitting:
@@ -260,6 +278,42 @@ class DurableOutbox:
                 entry.number = put.number
             self._partitions.append(entry)
         self._changed()
+        if self._awaited:
+            self._confirm(batch)
+
+    def _confirm(self, batch: Sequence[QueuePut]) -> None:
+        """Report the results of a batch to those who wait for them."""
+        is_shared = ISharedOutboxStore.providedBy(self._store)
+        for put in batch:
+            stored = self._awaited.pop(put.context, None)
+            if stored is None:
+                continue
+            if put.error is not None:
+                stored.errback(put.error)
+            elif is_shared:
+                self._unflushed.append(stored)
+            else:
+                stored.callback(None)
+        if self._unflushed and not self._is_flushing:
+            start_coroutine(self._flush()).addErrback(lambda failure: log.failure("flushing an outbox failed", failure))
+
+    async def _flush(self) -> None:
+        """Flush a shared store until nobody waits. The events that arrive during one flush share the next."""
+        assert ISharedOutboxStore.providedBy(self._store)
+        self._is_flushing = True
+        try:
+            while self._unflushed:
+                waiting, self._unflushed = self._unflushed, []
+                try:
+                    await self._store.flush()
+                except RelayError as error:
+                    for stored in waiting:
+                        stored.errback(error)
+                else:
+                    for stored in waiting:
+                        stored.callback(None)
+        finally:
+            self._is_flushing = False
 
     def _load(self, after: int) -> None:
         if not self._stopped:

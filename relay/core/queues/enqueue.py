@@ -46,11 +46,11 @@ from relay.wire.job_tracking import TRACKING_LABEL
 from relay.wire.message import Message, Sender
 
 if TYPE_CHECKING:
-    from relay.util.node_ids import NodeMask
     from relay.config.queues import QueueRule
     from relay.core.hub import Hub
     from relay.core.queues.registry import QueueRegistry
     from relay.core.sessions.session import Session
+    from relay.util.node_ids import NodeMask
 
 AT_MOST_ONCE: Final = 0
 AT_LEAST_ONCE: Final = 1
@@ -268,8 +268,11 @@ class EnqueueHandler:
         registry.put(registry.get(put.realm, put.queue), put, done, sender)
 
     def _finish_inbox_put(self, user: str, message: Message, done: Callable[[QueuePut], None], put: QueuePut) -> None:
-        report_if_offline(self._hub, user, message, put)
-        done(put)
+        recorded = report_if_offline(self._hub, user, message, put)
+        if recorded is None:
+            done(put)
+        else:
+            recorded.addCallback(lambda error: done(msgspec.structs.replace(put, error=error)))
 
     def _build_put(
         self, realm: str, name: str, rule: QueueRule, message: Message, frame: bytes, key: str, key_s: float

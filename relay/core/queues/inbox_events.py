@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Final
 from twisted.internet.defer import Deferred, succeed
 
 from relay.core.internode.outbound import has_connected_receiver
-from relay.core.internode.peers import Hosts
 from relay.core.lifecycle_events import OFFLINE_MESSAGE, InboxMessage, LifecycleEvent, with_current_trace
+from relay.core.outbox_confirmation import Confirmation, confirm, derive_id
 from relay.wire import kinds
 from relay.wire.internode import RECEIVERS, USER, DeliveryTally, Target
 from relay.wire.message import Message
@@ -44,33 +44,52 @@ def count_remote_receivers(hub: Hub, realm: str, user: str, push: Message, nodes
     return succeed(DeliveryTally())
 
 
-def report_if_offline(hub: Hub, user: str, message: Message, put: QueuePut) -> None:
-    """Emit ``offline_message`` if ``put`` has stored a new message for a user who cannot be reached."""
-    is_new = put.error is None and not put.repeated
-    if hub.on_lifecycle_event is None or not is_new or has_local_receiver(hub, put.realm, user, message):
-        return
+def report_if_offline(hub: Hub, user: str, message: Message, put: QueuePut) -> Confirmation | None:
+    """Emit ``offline_message`` if ``put`` has stored a message for a user who cannot be reached.
 
+    Returns:
+        What the sender's acknowledgement must wait for, if anything.
+    """
+    store_event = hub.store_lifecycle_event
+    is_reportable = put.error is None and (store_event is not None or not put.repeated)
+    if hub.on_lifecycle_event is None or not is_reportable or has_local_receiver(hub, put.realm, user, message):
+        return None
+
+    event = with_current_trace(_describe(user, message, put))
+    is_absent = _is_absent_elsewhere(hub, put.realm, user, message)
+    if store_event is None:
+        is_absent.addCallback(_emit_if_absent, hub, event)
+        return None
+
+    # Only a message with an idempotency key can be repeated.
+    event_id = derive_id(put.realm, user, put.number, put.key) if put.key else ""
+
+    def store_if_absent(is_absent: bool) -> Deferred[None] | None:
+        return store_event(event, event_id, put.repeated) if is_absent else None
+
+    return confirm(is_absent.addCallback(store_if_absent), hub.wheel)
+
+
+def _describe(user: str, message: Message, put: QueuePut) -> LifecycleEvent:
     text = ""
     is_plain_text = message.codec in (kinds.TEXT, kinds.JSON) and not message.get(kinds.FILTERS)
     if is_plain_text and len(message.body) <= TEXT_BYTES_MAX:
         text = str(message.body, "utf-8", "replace")
     from_user = "" if message.sender is None else message.sender.user
     summary = InboxMessage(name=message.name, offset=put.number, from_user=from_user, text=text, deliver_at=put.due_ms)
-    event = LifecycleEvent(OFFLINE_MESSAGE, put.realm, put.at_ms, user=user, message=summary)
-    if hub.remote_nodes is None:
+    return LifecycleEvent(OFFLINE_MESSAGE, put.realm, put.at_ms, user=user, message=summary)
+
+
+def _emit_if_absent(is_absent: bool, hub: Hub, event: LifecycleEvent) -> None:
+    if is_absent and hub.on_lifecycle_event is not None:
         hub.on_lifecycle_event(event)
-    else:
-        located = hub.remote_nodes.locate(put.realm, Target(USER, user))
-        located.addCallback(_report_if_absent, hub, message, with_current_trace(event))
 
 
-def _report_if_absent(hosts: Hosts, hub: Hub, message: Message, event: LifecycleEvent) -> None:
-    """Emit ``event`` unless one of ``hosts`` has a session that can receive ``message``."""
-
-    def report_if_none(tally: DeliveryTally) -> None:
-        # A node of version 0.6 rejects the question, and is assumed to have a receiver.
-        may_have_receiver = tally.addressed or tally.error is not None
-        if not may_have_receiver and hub.on_lifecycle_event is not None:
-            hub.on_lifecycle_event(event)
-
-    count_remote_receivers(hub, event.realm, event.user, message, hosts.known).addCallback(report_if_none)
+def _is_absent_elsewhere(hub: Hub, realm: str, user: str, push: Message) -> Deferred[bool]:
+    """Find out whether no other process has a session of the user that can receive ``push``."""
+    if hub.remote_nodes is None:
+        return succeed(True)
+    located = hub.remote_nodes.locate(realm, Target(USER, user))
+    counted = located.addCallback(lambda hosts: count_remote_receivers(hub, realm, user, push, hosts.known))
+    # A node of version 0.6 rejects the question, and is assumed to have a receiver.
+    return counted.addCallback(lambda tally: not tally.addressed and tally.error is None)

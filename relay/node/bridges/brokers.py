@@ -7,9 +7,10 @@ stored queue, the sink's outbox, until the broker accepts them.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import attrs
 from twisted.internet.defer import Deferred, gatherResults
@@ -21,13 +22,12 @@ from relay.bridges.brokers.former_topics import record_topics
 from relay.bridges.brokers.from_broker import RecordImporter
 from relay.bridges.brokers.interfaces import KINDS, BrokerRecord, ConnectionParams, import_broker_module
 from relay.bridges.brokers.reconnect import ReconnectingService, Wakeup
+from relay.bridges.brokers.recorders import ChannelRecorder, EventRecorder
 from relay.bridges.brokers.sink import Feed, Sink
 from relay.bridges.brokers.source import Source
 from relay.bridges.brokers.to_broker import RecordExporter
-from relay.bridges.outbox.fair_share import client_of, sender_of
 from relay.bridges.outbox.outbox import DurableOutbox
 from relay.config import bridges
-from relay.core.lifecycle_events import LifecycleEvent, with_current_trace
 from relay.core.metrics import DeliveryCounts
 from relay.core.queues.registry import SINKS
 from relay.interfaces.problems import Problem
@@ -37,7 +37,9 @@ from relay.node.bridges.outbox_rows import create_executor
 from relay.node.bridges.webhooks import WebhookService
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
-from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.node.workers.links import WorkerLinkService
 
 
 class BridgeService(NodeService):
@@ -53,7 +55,6 @@ class BridgeService(NodeService):
         self._sources: list[ReconnectingService] = []
         self._sinks: list[Sink] = []
         self._outboxes: dict[str, OutboxFeed] = {}
-        self._enqueue: Callable[[str, BrokerRecord, str], None] = self._forward_to_primary
 
         sinks = [
             (sink, bridge, RecordExporter(sink, bridge, number, self._core.hub))
@@ -61,10 +62,10 @@ class BridgeService(NodeService):
             for sink in bridge.sinks
         ]
         for sink, _, exporter in sinks:
-            self._observe_for_sink(sink, exporter)
+            if sink.channel:
+                self._record_publications(sink, exporter)
         if node.owns_data:
-            self._enqueue = self._store_record
-            node.process.on_notice(node, "bridged", tuple[str, BrokerRecord, str], self._store_record)
+            self._serve_other_workers()
             for sink, bridge, exporter in sinks:
                 self._add_sink(sink, bridge, exporter)
             self._add_sources()
@@ -110,11 +111,24 @@ class BridgeService(NodeService):
             executor = create_executor(self._node, source)
             self._sources.append(PostgresSource(source, params, bridge, executor, payload_chars_max))
 
-    def _observe_for_sink(self, config: bridges.Sink, exporter: RecordExporter) -> None:
-        if config.channel:
-            self._core.router.channels.shared_subscriptions.tap(partial(self._published, config.name, exporter))
-        elif config.events:
-            self._node[WebhookService].add_observer(partial(self._lifecycle_event, config.name, exporter))
+    def _record_publications(self, config: bridges.Sink, exporter: RecordExporter) -> None:
+        if self._node.owns_data:
+            add, store = self._add_record, self._store_record
+        else:
+            add, store = self._add_in_primary, self._store_in_primary
+        recorder = ChannelRecorder(exporter, partial(add, config.name), partial(store, config.name))
+
+        shared_subscriptions = self._core.router.channels.shared_subscriptions
+        if config.store_before_ack:
+            shared_subscriptions.add_recorder(recorder)
+        else:
+            shared_subscriptions.tap(recorder.add)
+
+    def _serve_other_workers(self) -> None:
+        arguments_type = tuple[str, BrokerRecord, str]
+        self._node.process.on_notice(self._node, "bridged", arguments_type, self._add_record)
+        if self._node.worker is not None:
+            self._worker_links().serve_write("store_record", arguments_type, self._store_record)
 
     def _add_sink(self, config: bridges.Sink, bridge: bridges.Bridge, exporter: RecordExporter) -> None:
         node = self._node
@@ -138,32 +152,37 @@ class BridgeService(NodeService):
                 client_percent=config.client_percent,
             )
             feed = self._outboxes[config.name] = OutboxFeed(outbox)
+            if config.events:
+                webhooks = node[WebhookService].webhooks
+                assert webhooks is not None
+                webhooks.sinks.append(EventRecorder(config, exporter, feed, self._now_ms))
         self._sinks.append(
             Sink(
                 config, self._connection_params(bridge, config), import_broker_module(bridge.kind), feed, wakeup, counts
             )
         )
 
-    def _published(self, sink: str, exporter: RecordExporter, realm: str, event: Message) -> None:
-        record = exporter.convert_publication(realm, event)
-        if record is not None:
-            self._enqueue(sink, record, sender_of(event))
-
-    def _lifecycle_event(self, sink: str, exporter: RecordExporter, lifecycle_event: LifecycleEvent) -> None:
-        record = exporter.convert_lifecycle_event(with_current_trace(lifecycle_event))
-        if record is not None:
-            self._store_record(sink, record, client_of(lifecycle_event.user, lifecycle_event.session))
-
-    def _store_record(self, sink: str, record: BrokerRecord, client: str) -> None:
+    def _add_record(self, sink: str, record: BrokerRecord, client: str) -> None:
         self._outboxes[sink].add(record, self._now_ms(), client)
+
+    def _store_record(self, sink: str, record: BrokerRecord, client: str) -> Deferred[None]:
+        stored: Deferred[None] = Deferred()
+        self._outboxes[sink].add(record, self._now_ms(), client, stored)
+        return stored
 
     def _now_ms(self) -> int:
         return int(self._node.deployment.store_time() * 1000)
 
-    def _forward_to_primary(self, sink: str, record: BrokerRecord, client: str) -> None:
+    def _add_in_primary(self, sink: str, record: BrokerRecord, client: str) -> None:
+        self._worker_links().rpc.notify(0, "bridged", (sink, record, client))
+
+    def _store_in_primary(self, sink: str, record: BrokerRecord, client: str) -> Deferred[None]:
+        return self._worker_links().rpc.call(0, "store_record", (sink, record, client), None)
+
+    def _worker_links(self) -> WorkerLinkService:
         from relay.node.workers.links import WorkerLinkService
 
-        self._node[WorkerLinkService].rpc.notify(0, "bridged", (sink, record, client))
+        return self._node[WorkerLinkService]
 
     def describe_routes(self) -> Iterator[BridgeShown]:
         """Describe the sources and sinks of this process for the admin API."""
@@ -204,8 +223,10 @@ class BridgeService(NodeService):
         """Disconnect from the brokers. Unsent messages stay in the store."""
         super().stopService()
         stopped = _stop_all((*self._sources, *self._sinks))
-        for feed in self._outboxes.values():
-            feed.outbox.stop()
+        for sink in self._sinks:
+            # ``WebhookService`` stops the outboxes of events, because it may still close open events.
+            if sink.config.channel:
+                self._outboxes[sink.config.name].outbox.stop()
         return stopped
 
 

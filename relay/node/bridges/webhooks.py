@@ -5,14 +5,12 @@ from __future__ import annotations
 import os
 import random
 import time
-from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
 from relay.admin.handlers.webhooks import without_secrets
 from relay.admin.schema.webhooks import WebhookShown
 from relay.config import Config
-from relay.core.lifecycle_events import LifecycleEvent
 from relay.core.lifecycle_subjects import SubjectFinder
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
@@ -21,26 +19,23 @@ from relay.util.node_ids import NodeId
 if TYPE_CHECKING:
     from relay.bridges.lifecycle.tracker import LifecycleTracker
     from relay.bridges.webhooks import WebhookDispatcher, WebhookSender
+    from relay.config.bridges import Sink
+    from relay.config.webhooks import Webhook
 
 
 class WebhookService(NodeService):
-    """Sends the node's lifecycle events to webhooks and to other local observers.
+    """Sends the node's lifecycle events to webhooks, and to the brokers' sinks that forward them.
 
     Attributes:
-        webhooks: The dispatcher, or None until a webhook is first configured.
+        webhooks: The dispatcher, or None until a webhook or such a sink is first configured.
     """
 
     def __init__(self, node: NodeServices) -> None:
         self._node = node
         self.webhooks: WebhookDispatcher | None = None
         self._tracker: LifecycleTracker | None = None
-        self._observers: list[Callable[[LifecycleEvent], None]] = []
+        self._sink_configs = [sink for bridge in node.config.bridges for sink in bridge.sinks if sink.events]
         self.reconfigure(node.config)
-
-    def add_observer(self, observer: Callable[[LifecycleEvent], None]) -> None:
-        """Register another observer of lifecycle events. With several workers, it is called in the primary worker."""
-        self._observers.append(observer)
-        self.reconfigure(self._node.config)
 
     def startService(self) -> None:
         """Start sending, including events left over from the previous run."""
@@ -63,20 +58,23 @@ class WebhookService(NodeService):
     def reconfigure(self, config: Config) -> None:
         """Apply the new webhook settings.
 
-        Events are collected only if a webhook or an observer needs them. With several workers, each worker forwards its
+        Events are collected only if a webhook or a sink needs them. With several workers, each worker forwards its
         events to the primary worker.
         """
         core = self._node[CoreService]
+        destinations: list[Webhook | Sink] = [*config.webhooks, *self._sink_configs]
+        is_awaited = any(destination.store_before_ack for destination in destinations)
         if not self._node.owns_data:
             from relay.node.workers.links import WorkerLinkService
 
             notify = partial(WorkerLinkService.forward_event, self._node)
-            core.hub.on_lifecycle_event = notify if config.webhooks or self._observers else None
+            core.hub.on_lifecycle_event = notify if destinations else None
+            core.hub.store_lifecycle_event = partial(WorkerLinkService.store_event, self._node) if is_awaited else None
             return
 
         if self.webhooks is not None:
             self.webhooks.reconfigure(config.webhooks)
-        elif config.webhooks:
+        elif destinations:
             # Imported lazily, because most nodes have no webhooks.
             from relay.bridges.lifecycle.tracker import LifecycleTracker
             from relay.bridges.webhooks import WebhookDispatcher
@@ -97,15 +95,9 @@ class WebhookService(NodeService):
             if self.running:
                 self._start_webhooks()
 
-        observers = list(self._observers)
-        if self.webhooks and self._tracker is not None:
-            observers.append(self._tracker.report)
-        if not observers:
-            core.hub.on_lifecycle_event = None
-        elif len(observers) == 1:
-            core.hub.on_lifecycle_event = observers[0]
-        else:
-            core.hub.on_lifecycle_event = partial(_notify, observers)
+        if self.webhooks is not None and self._tracker is not None:
+            core.hub.on_lifecycle_event = self._tracker.report if destinations else None
+            core.hub.store_lifecycle_event = self.webhooks.store_event if is_awaited else None
 
     def _reporting_nodes(self) -> tuple[NodeId, ...]:
         remote_nodes = self._node[CoreService].hub.remote_nodes
@@ -120,11 +112,6 @@ class WebhookService(NodeService):
         for webhook in self.webhooks or ():
             if (webhook.config.realm, webhook.config.name) == (realm, name):
                 webhook.retry_now()
-
-
-def _notify(observers: list[Callable[[LifecycleEvent], None]], lifecycle_event: LifecycleEvent) -> None:
-    for observer in observers:
-        observer(lifecycle_event)
 
 
 def _describe(webhook: WebhookSender) -> WebhookShown:

@@ -15,16 +15,18 @@ import msgspec
 from twisted.internet.defer import Deferred, DeferredList, maybeDeferred
 from twisted.internet.endpoints import serverFromString
 from twisted.internet.protocol import Factory
+from twisted.python.failure import Failure
 
 from relay.cluster.links.frames import LANES
 from relay.cluster.links.handshake import MESSAGES, NONCE_BYTES, REFUSED_NODE, VERSION, Hello
 from relay.cluster.links.link_log import LinkLog
 from relay.cluster.links.transport import AcceptFactory, LinkOptions, TcpTransport
 from relay.cluster.routing.exchange import MessageExchange
-from relay.cluster.routing.internal_rpc import InternalRpc
+from relay.cluster.routing.internal_rpc import Answer, InternalRpc
 from relay.cluster.routing.peers import MessageOptions, options_for
 from relay.core.collaborators import HubCollaborators
 from relay.core.lifecycle_events import LifecycleEvent, with_current_trace
+from relay.errors import RelayError
 from relay.node.auth import AuthService
 from relay.node.cluster.exchange import NodeConnector
 from relay.node.cluster.metrics import MessageCollector
@@ -179,6 +181,23 @@ class WorkerLinkService(NodeService):
         # A member's info is raw JSON, which would corrupt the MessagePack of the request.
         encoded = msgspec.json.encode(with_current_trace(lifecycle_event))
         node[WorkerLinkService].rpc.notify(0, "occurred", encoded)
+
+    @staticmethod
+    def store_event(node: NodeServices, event: LifecycleEvent, event_id: str, is_repeated: bool) -> Deferred[None]:
+        """Implement ``Hub.store_lifecycle_event`` by asking worker 0."""
+        return node[WorkerLinkService].rpc.call(0, "store_event", (event, event_id, is_repeated), None)
+
+    def serve_write(self, method: str, arguments_type: Any, write: Callable[..., Deferred[None]]) -> None:
+        """Call ``write`` with the arguments of each such request from another worker, and answer when it is done."""
+
+        def handle(worker: int, arguments: tuple[object, ...], answer: Answer) -> None:
+            def failed(failure: Failure) -> None:
+                assert isinstance(failure.value, RelayError)
+                answer(None, failure.value)
+
+            write(*arguments).addCallbacks(lambda _: answer(None, None), failed)
+
+        self.rpc.register(method, arguments_type, handle)
 
     def _remove_socket_directory(self, _: object) -> None:
         shutil.rmtree(self._worker.socket_directory, ignore_errors=True)

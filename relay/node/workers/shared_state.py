@@ -16,7 +16,7 @@ from functools import partial
 from typing import Final
 
 import msgspec
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, succeed
 from zope.interface import implementer
 
 from relay.cluster.routing.exchange import MessageExchange
@@ -89,6 +89,16 @@ class SharedStateService(NodeService):
         self._replicated_values = ReplicatedLastValues(core.hub, core.router.last_values)
         self._fanout = HistoryFanout(links.exchange, links.rpc, core.hub.wheel, core.router.histories.queue_shared)
         links.rpc.register("occurred", bytes, self._lifecycle_event_received)
+        links.serve_write("store_event", tuple[LifecycleEvent, str, bool], self._store_lifecycle_event)
+
+    def _store_lifecycle_event(self, event: LifecycleEvent, event_id: str, is_repeated: bool) -> Deferred[None]:
+        hub = self._core.hub
+        if hub.store_lifecycle_event is not None:
+            return hub.store_lifecycle_event(event, event_id, is_repeated)
+        # A reload has removed ``store_before_ack``, and has not reached the other worker yet.
+        if hub.on_lifecycle_event is not None and not is_repeated:
+            hub.on_lifecycle_event(event)
+        return succeed(None)
 
     def _lifecycle_event_received(self, worker: int, encoded: bytes, answer: Answer) -> None:
         if self._core.hub.on_lifecycle_event is not None:

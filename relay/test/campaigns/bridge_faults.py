@@ -21,6 +21,8 @@ The ``kafka``, ``nats``, ``rabbitmq``, ``mqtt`` and ``redis-bus`` engines have o
 ``relay.test.campaigns.broker_faults``. The counts refer to what reaches the end of the route, and order is judged by
 each message's first arrival. ``allowed`` lists the anomalies that docs/reference/bridges.md permits. Each round is
 reported on standard error.
+
+The ``sink`` engine kills the node instead, while it forwards a durable channel to JetStream with ``store_before_ack``.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ from typing import Any, Final
 from relay.client.aio import Client, connect
 from relay.client.events import Event
 from relay.errors import RelayError
-from relay.test.campaigns.broker_faults import one_round, scene, ways
+from relay.test.campaigns.broker_faults import crash_round, crash_scene, one_round, scene, ways
 from relay.test.support.servers.broker_process import BrokerProcess
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.redis_process import RedisProcess, sharing
@@ -293,6 +295,18 @@ def broker_campaign(kind: str, rounds: int, how: Sequence[str], seed: int, pace:
     ]
 
 
+def sink_campaign(rounds: int, how: Sequence[str], seed: int) -> list[dict[str, Any]]:
+    """Kill a node whose sink has ``store_before_ack``. That is the only fault, whatever ``how`` says."""
+    chance = random.Random(seed)
+    counts = Counter[str]()
+    with crash_scene() as (node, way):
+        for first in range(0, rounds * LOADED, LOADED):
+            texts = [str(number) for number in range(first, first + LOADED)]
+            counts.update(asyncio.run(crash_round(node, way, texts, chance.randint(1, LOADED // 2))))
+    figures = {column: counts[column] for column in (*COUNTED, *WRONG)}
+    return [{"engine": "sink", "way": way.name, "fault": "node killed", **figures, "back ms": "", "allowed": ""}]
+
+
 def is_ok(rows: Sequence[dict[str, Any]]) -> bool:
     """Return whether the rows contain only permitted anomalies."""
     return not any(row[name] for row in rows for name in WRONG if name not in row["allowed"].split(", "))
@@ -307,6 +321,7 @@ def redis_campaign(rounds: int, how: Sequence[str], seed: int, pace: float = 1.0
 
 ENGINES: Final[dict[str, Callable[[int, Sequence[str], int], list[dict[str, Any]]]]] = {
     **{kind: partial(broker_campaign, kind) for kind in ("kafka", "rabbitmq", "nats", "mqtt")},
+    "sink": sink_campaign,
     "redis": redis_campaign,
     "redis-bus": partial(broker_campaign, "redis"),
 }

@@ -6,6 +6,8 @@ Numbered messages travel on all of these routes at once:
 - queue out: a client enqueues, and an external program reads from the broker.
 - out: a client publishes, and an external program reads from the broker.
 - bus: a client publishes, and another client subscribes on the other node.
+
+The route "durable out" has rounds of its own, in which the node is killed instead of the broker.
 """
 
 from __future__ import annotations
@@ -19,9 +21,10 @@ from functools import partial
 from itertools import count, pairwise
 from typing import Any, Final
 
-from relay.client.aio import Client
+from relay.client.aio import Client, connect
 from relay.test.campaigns.synced_mosquitto import SyncedMosquitto
 from relay.test.interop.peers.broker_clients import OUTSIDES, Away, Outside, Sent
+from relay.test.support.polling import until
 from relay.test.support.servers.broker_process import BROKERS, BrokerProcess
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.redis_process import RedisProcess, linked
@@ -32,6 +35,7 @@ BATCH: Final = 5
 SILENT_S: Final = 300.0
 """Longer than any broker takes to restart."""
 BRIDGED: Final = ("in", "queue out", "out")
+DURABLE_OUT: Final = "kept"
 
 
 def routes_up(node: NodeProcess) -> set[str]:
@@ -191,3 +195,54 @@ def scene(kind: str) -> Iterator[tuple[BrokerProcess | RedisProcess, Outside | N
             node.wait_until(lambda node=node: linked(node) == len(nodes) - 1)
         nodes[0].wait_until(lambda: outside is None or len(routes_up(nodes[0])) == len(BRIDGED))
         yield server, outside, nodes
+
+
+async def crash_round(node: NodeProcess, way: Way, texts: list[str], acknowledgements: int) -> Counter[str]:
+    """Publish ``texts`` at once, and kill the node after some acknowledgements. Then repeat the other publications."""
+    acknowledged: set[str] = set()
+
+    async def publish(client: Client, text: str) -> None:
+        await client.publish(DURABLE_OUT, text, idempotency_key=text)
+        acknowledged.add(text)
+        if len(acknowledged) == acknowledgements:
+            node.kill()
+
+    async with await connect(node.tcp) as client:
+        publishing = []
+        for text in texts:
+            publishing.append(asyncio.ensure_future(publish(client, text)))
+            await asyncio.sleep(0.001)  # The publications must be at different stages when the node dies.
+        await until(lambda: not node.running, "the kill")
+        for task in publishing:
+            task.cancel()
+        await asyncio.gather(*publishing, return_exceptions=True)
+
+    await asyncio.to_thread(node.start)
+    async with await connect(node.tcp) as client:
+        for text in texts:
+            if text not in acknowledged:
+                await client.publish(DURABLE_OUT, text, idempotency_key=text)
+    way.acknowledged += texts
+    return await way.judge(WAIT_S)
+
+
+@contextlib.contextmanager
+def crash_scene() -> Iterator[tuple[NodeProcess, Way]]:
+    """Start JetStream, and a node that forwards a durable channel to it with ``store_before_ack``."""
+    with contextlib.ExitStack() as stack:
+        server = BROKERS["nats"]()
+        stack.callback(server.close)
+        server.start()
+        outside = stack.enter_context(contextlib.closing(OUTSIDES["nats"](server)))
+        outside.make(DURABLE_OUT)
+
+        sink = {"name": "out", "channel": DURABLE_OUT, "store_before_ack": True}
+        channel = {"pattern": DURABLE_OUT, "history": {"kind": "durable"}}
+        node = NodeProcess({"bridges": [server.section | {"sinks": [sink]}], "channels": [channel]})
+        stack.callback(node.close)
+        node.start()
+
+        async def read() -> list[str]:
+            return [message.value.decode() for message in await asyncio.to_thread(outside.taken, DURABLE_OUT)]
+
+        yield node, Way("durable out", lambda texts: asyncio.sleep(0), read)

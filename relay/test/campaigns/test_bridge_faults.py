@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.test.campaigns.bridge_faults import FAULTS, broker_campaign, is_ok, redis_campaign
+from relay.test.campaigns.bridge_faults import FAULTS, broker_campaign, is_ok, redis_campaign, sink_campaign
 
 
 class BridgeCampaignTests(SynchronousTestCase):
@@ -21,6 +21,11 @@ class BridgeCampaignTests(SynchronousTestCase):
         rows = broker_campaign("nats", 1, ["killed"], seed=2, pace=0.3)
         self.assertEqual([row["way"] for row in rows], ["in", "queue out", "out", "bus"])
         self.assertTrue(is_ok(rows), rows)
+
+    def test_killed_node_forwards_every_durable_publication_once(self):
+        (row,) = sink_campaign(2, ["killed"], seed=2)
+        self.assertEqual((row["acknowledged"], row["delivered"]), (200, 200))
+        self.assertTrue(is_ok([row]), row)
 
     def test_publications_survive_redis_bus_outage(self):
         rows = broker_campaign("redis", 1, ["killed"], seed=2, pace=0.3)

@@ -3,13 +3,18 @@
 import json
 import os
 from collections import defaultdict
+from types import SimpleNamespace
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.bridges.brokers.recorders import EventRecorder
+from relay.bridges.brokers.to_broker import RecordExporter
 from relay.bridges.lifecycle import table
 from relay.bridges.lifecycle.tracker import LifecycleTracker
 from relay.bridges.webhooks import WebhookDispatcher
 from relay.cluster.routing.peer_rpc import PeerRpc
+from relay.config.bridges import Bridge, Sink
+from relay.core.lifecycle_events import LifecycleEvent
 from relay.core.lifecycle_subjects import SubjectFinder
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fakes_app import FakeAgent
@@ -291,3 +296,86 @@ class KeeperTests(CounterpartTests):
             self.cluster.settle(AUDITS_S)
         ids = [event["id"] for event in self.received()]
         self.assertCountEqual(ids[30:], [f"{opening}-end" for opening in ids[:30]])
+
+
+class SinkTests(SynchronousTestCase):
+    """A broker's sink gets the counterparts too, on nodes without webhooks."""
+
+    def setUp(self):
+        self.cluster = MessageCluster(0, forget_s=1)
+        self.stores = defaultdict(memory)
+        self.records = []
+        self.trackers = {}
+
+    def start_node(self, node, *, has_sink=True):
+        self.cluster.begin(node)
+        core = self.cluster.cores[node]
+        hub = core.hub
+        requests = PeerRpc(self.cluster.messages[node], hub.wheel)
+        core.add_collaborators(peer_requests=requests)
+        finder = SubjectFinder(hub, core.router.presence)
+        finder.serve(requests)
+        dispatcher = WebhookDispatcher(
+            [],
+            store=self.stores[node],
+            agent=FakeAgent,
+            clock=core.clock,
+            wheel=hub.wheel,
+            unix_time=hub.unix_time,
+            random=lambda: 1.0,
+            random_bytes=os.urandom,
+            metrics=hub.metrics,
+        )
+        if has_sink:
+            config = Sink(name="users", events={"user_online": "up", "user_offline": "down"})
+            outbox = SimpleNamespace(is_less_than_half_full=True)
+            feed = SimpleNamespace(outbox=outbox, add=lambda record, *_: self.records.append(record))
+            dispatcher.sinks.append(
+                EventRecorder(config, RecordExporter(config, Bridge(kind="nats"), 0, hub), feed, int)
+            )
+        self.trackers[node] = LifecycleTracker(hub, finder, dispatcher)
+        hub.on_lifecycle_event = self.trackers[node].report
+        self.trackers[node].start()
+        self.cluster.join(node)
+        self.cluster.settle(0.6)
+
+    def crash_with_a_user(self, node):
+        self.cluster.connect(node, "ann")
+        self.cluster.settle(0.1)
+        self.cluster.kill(node)
+        del self.cluster.cores[node]
+
+    def assert_one_visit(self):
+        self.cluster.settle(AUDITS_S)
+        self.assertEqual([record.topic for record in self.records], ["up", "down"])
+        online, offline = (json.loads(record.value)["id"] for record in self.records)
+        self.assertEqual(offline, f"{online}-end")
+
+    def test_restart_sends_the_counterpart(self):
+        self.start_node(1)
+        self.crash_with_a_user(1)
+        self.start_node(1)
+        self.assert_one_visit()
+
+    def test_another_node_sends_the_counterpart(self):
+        self.start_node(1)
+        self.start_node(2)
+        self.crash_with_a_user(1)
+        self.assert_one_visit()
+
+    def close_at_keeper(self, *, has_sink):
+        """Let node 1 report the end of an event that only node 2 has, and return the ID of the sink's one record."""
+        self.start_node(1)
+        self.start_node(2, has_sink=has_sink)
+        self.trackers[1]._replicator.keepers_of = lambda subject: (2,)
+        self.trackers[2]._table.add(table.OpenEvent.of("e1", LifecycleEvent("user_online", "default", 1, user="ann")))
+        self.trackers[1].report(LifecycleEvent("user_offline", "default", 2, user="ann"))
+        self.cluster.settle(0.1)
+        (record,) = self.records
+        return record.id
+
+    def test_keeper_tells_its_sink(self):
+        self.assertTrue(self.close_at_keeper(has_sink=True).endswith("-e1-end"))
+
+    def test_counterpart_is_not_lost_at_a_keeper_that_tells_no_sink(self):
+        self.assertNotIn("e1-end", self.close_at_keeper(has_sink=False))
