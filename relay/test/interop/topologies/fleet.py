@@ -19,6 +19,7 @@ from relay.test.support.paths import DOCS
 from relay.test.support.polling import until, until_response, when_available
 from relay.test.support.servers.broker_process import NatsProcess
 from relay.test.support.servers.node_process import NodeProcess, mark_as_upgraded, merged
+from relay.test.support.servers.recording_broker import RecordingBroker
 from relay.test.support.servers.redis_cluster import RedisClusterProcesses
 from relay.test.support.servers.redis_process import RedisProcess
 from relay.util.ports import free_port
@@ -55,6 +56,7 @@ def settings_of(topology):
             *({"pattern": f"{kind}.**", "history": {"kind": kind}} for kind in ("memory", "durable")),
             {"pattern": "lobby.**", "presence_grace_s": 600},
         ],
+        "pushes": [{"pattern": "away.*", "inbox": "away"}],
         "limits": {"sessions_per_user_max": 2},
         "queues": [
             {"pattern": "once.*", "deliveries_max": 1},
@@ -120,6 +122,7 @@ class Fleet:
         self.topology = topology
         self.nodes = []
         self.webhook = WebhookReceiver()
+        self.broker = RecordingBroker()
         self.reserved_port = free_port()
         self.directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="relay-fleet-")))
         self.cleanup = cleanup
@@ -133,15 +136,22 @@ class Fleet:
     async def start(self):
         server = await asyncio.start_server(self.webhook.serve, HOST, self.webhook.port)
         self.cleanup.callback(server.close)
+        server = await asyncio.start_server(self.broker.serve, HOST, self.broker.port)
+        self.cleanup.callback(server.close)
+        bridge = self.broker.section(
+            {"name": "forwarded", "channel": "durable.forwarded.*", "store_before_ack": True},
+            {"name": "users", "events": {"user_online": "online", "user_offline": "offline"}},
+        )
         webhook = {
             "name": "test",
             "url": f"http://{HOST}:{self.webhook.port}/",
             "secret": SECRET,
-            "events": ["session_started", "session_ended", "user_online", "user_offline"],
+            "events": ["session_started", "session_ended", "user_online", "user_offline", "offline_message"],
+            "store_before_ack": True,
             "retry_s_max": 1,
         }
         shared = {"webhooks": [webhook], "files": {"directory": str(self.directory / "files")}, **self._start_broker()}
-        self._settings = merged(self._settings, shared)
+        self._settings = merged(self._settings, shared | {"bridges": [bridge]})
         self._settings["tunnels"]["quotas"].append({"users": ["fixed-port"], "ports": [self.reserved_port]})
 
         if self.topology in SINGLE_NODE:
@@ -181,7 +191,7 @@ class Fleet:
             return ""
         return next(node["node"] for node in (await endpoint.api("cluster.show"))["nodes"] if node["here"])
 
-    async def add_node(self, learner=0):
+    async def add_node(self, learner=0, node_id=""):
         """Start a node with an empty data directory, and return as soon as it reports that it is ready.
 
         ``learner`` is the number of a cluster node that waits for an operator to add it.
@@ -189,8 +199,8 @@ class Fleet:
         index = len(self.nodes)
         own_settings = {"node_name": f"node-{index}", "tunnels": {"interface": f"127.0.0.{index + 1}"}}
         node = NodeProcess(merged(self._settings, own_settings | self._link_settings(index, learner)))
-        if index < FOUNDERS:
-            mark_as_upgraded(node.config["data"])
+        if index < FOUNDERS or node_id:
+            mark_as_upgraded(node.config["data"], node_id)
         self.nodes.append(node)
         self.cleanup.push_async_callback(asyncio.to_thread, node.close)
         web, visitors = node.config["listeners"]

@@ -61,10 +61,10 @@ class Terminal:
         os.close(self._master)
 
 
-def mark_as_upgraded(data):
+def mark_as_upgraded(data, node_id=""):
     """Make a new data directory look like that of an earlier release, so that the node's schedules catch up."""
     Path(data).mkdir(parents=True, exist_ok=True)
-    Path(data, "node.id").write_text(f"{os.urandom(8).hex()}\n")
+    Path(data, "node.id").write_text(f"{node_id or os.urandom(8).hex()}\n")
 
 
 class NodeProcess(ServerProcess):
