@@ -27,7 +27,12 @@ from relay.store.sqlite.tools.dump import messages, publications
 from relay.store.sqlite.tools.export import stage_for_import
 from relay.store.sqlite.tools.repair import compact as compact_file
 from relay.store.sqlite.tools.repair import repair as repair_file
-from relay.store.sqlite.tools.side_files import check_side_files, check_side_tables, repair_side_files
+from relay.store.sqlite.tools.side_files import (
+    check_side_files,
+    check_side_tables,
+    repair_side_files,
+    skip_fencing_tokens,
+)
 
 DATABASE_SUFFIXES: Final = (".db", ".sqlite", ".sqlite3")
 
@@ -168,6 +173,8 @@ def repair(file: str) -> int:
         return 0
 
     report = repair_file(path)
+    if side_repairs:
+        skip_fencing_tokens(path)
     for problem in report.problems:
         echo(f"{path}: {problem}", err=True)
 

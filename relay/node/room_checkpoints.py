@@ -4,8 +4,8 @@
     relay.internal.rooms.owner/ROOM/REALM     a ``Stamp``
     relay.internal.rooms.state/ROOM/REALM     a ``Checkpoint``
 
-Checkpoints contain hidden state and the keys of seats. Their prefix keeps them from every client, from the admin API
-and from a cluster's backups, also on the nodes of earlier versions.
+Checkpoints contain hidden state and the keys of seats. Their prefix keeps them from the procedures for keys and from
+the admin API, also on the nodes of earlier versions. Backups and moves copy them with ``checkpoint_records``.
 
 A stamp has a fixed size, so a room can be claimed, released and finished while the group is full. It begins with the
 host and the serial, so a comparison of bytes checks both the owner and the order of its writes.
@@ -25,6 +25,7 @@ from relay import errors
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.kv import internal_keys
 from relay.cluster.kv.commands import Compare, Delete, Put, Step, Txn
+from relay.cluster.kv.state import KeyValueState
 from relay.cluster.routing.internal_rpc import Answer, InternalRpc
 from relay.core.rooms.checkpoints.requests import (
     FORMAT,
@@ -46,6 +47,7 @@ from relay.core.rooms.checkpoints.requests import (
     Survey,
     Write,
 )
+from relay.interfaces.backup_records import KeyRecord
 from relay.node.service import NodeServices
 from relay.util.coroutines import start_coroutine
 
@@ -213,6 +215,17 @@ async def _find_seats(keys: KeyValueClient, lookup: SeatLookup) -> list[str]:
             if realm == lookup.realm and name.rpartition(".")[0] + ".*" == lookup.pattern:
                 names.append(name)
     return names
+
+
+def checkpoint_records(state: KeyValueState) -> list[KeyRecord]:
+    """Return the keys with which another store can resume the rooms, as it would after a crash of their hosts."""
+    records = []
+    for owner in state.keys.with_prefix(OWNERS):
+        checkpoint = state.keys.get(_key(STATES, _room_of(owner.key)))
+        assert checkpoint is not None
+        # The stamp comes last, because a host may claim the room as soon as that exists.
+        records += [KeyRecord(checkpoint.key, checkpoint.value), KeyRecord(owner.key, owner.value)]
+    return records
 
 
 def _require_spare_space(keys: KeyValueClient) -> None:

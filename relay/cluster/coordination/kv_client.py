@@ -60,6 +60,9 @@ RETRY_S_MAX: Final = 0.32
 The first delay is a tenth of the shortest election timeout, and each retry doubles it.
 """
 
+IMPORT_WAIT_S: Final = 5.0
+IMPORTING: Final = "keys and documents are unavailable until the cluster has imported its data"
+
 _ERRORS: Final[dict[str, type[errors.RelayError]]] = {
     "invalid": errors.BadBody,
     "limit": errors.LimitExceeded,
@@ -126,6 +129,7 @@ class KeyValueClient:
         writes_max: The maximum number of writes in flight, of each ``_WriteKind``.
         watches_max: The maximum number of watches.
         documents_percent: Returns the current share of the keys that one realm's documents may take.
+        is_importing: Returns whether a new cluster is still being filled from a backup or from a single node.
 
     Attributes:
         watch_count: The number of open watches.
@@ -141,7 +145,9 @@ class KeyValueClient:
         writes_max: int = 512,
         watches_max: int = 1000,
         documents_percent: Callable[[], int] = lambda: 100,
+        is_importing: Callable[[], bool] = lambda: False,
     ) -> None:
+        self.is_importing = is_importing
         self._quota = KeyQuota(documents_percent)
         self.group = group
         self.clock = clock
@@ -191,6 +197,17 @@ class KeyValueClient:
         relay's internal keys are skipped unless ``internal`` is true.
         """
         return self._machine.range(prefix, start, end, pairs_max, bytes_max, internal=internal)
+
+    async def wait_for_import(self) -> None:
+        """Wait until the store is ready for clients, or raise ``Unavailable``.
+
+        During an import, they would take a key for missing, or win an election with too low a fencing token.
+        """
+        deadline_s = self.clock.seconds() + IMPORT_WAIT_S
+        while self.is_importing():
+            if self.clock.seconds() >= deadline_s:
+                raise errors.Unavailable(IMPORTING)
+            await deferLater(self.clock, RETRY_S)
 
     # --- writing --------------------------------------------------------------------------------------------------
 

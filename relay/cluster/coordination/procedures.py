@@ -273,6 +273,7 @@ class KeyValueProcedures:
     async def _write(
         self, operation: commands.Operation, client: int = 0, seq: int = 0, ack: int = 0
     ) -> commands.Result:
+        await self._keys.wait_for_import()
         if isinstance(operation, commands.Txn):
             operation = self._restrict_to_user_keys(operation)
         if not client:
@@ -302,6 +303,7 @@ class KeyValueProcedures:
     async def get(self, key: Text, stale: bool = False) -> PairResponse:
         """Return a key and its value. Raises ``NotFound``."""
         _check_key(key)
+        await self._keys.wait_for_import()
         if not stale:
             await self._keys.read_barrier()
         pair = self._keys.state.keys.get(key)
@@ -322,6 +324,7 @@ class KeyValueProcedures:
 
         To get the next page, pass the response's ``next`` field as ``start``. That field is '' after the last page.
         """
+        await self._keys.wait_for_import()
         if not stale:
             await self._keys.read_barrier()
         pairs, next_key = self._keys.range(prefix, start, end, limit, ANSWER_BYTES_MAX, internal=False)

@@ -239,6 +239,7 @@ class RaftElections:
         while self._lease and self._candidacies.get(election) is candidacy:
             lease = self._lease
             try:
+                await self._keys.wait_for_import()
                 await self._keys.execute(Campaign(election, self.candidate, lease, candidacy.value))
             except NotFound:
                 if lease == self._lease:

@@ -219,7 +219,8 @@ class RaftKeyGroups:
             founders = entry.voters if self._raft.node in entry.voters else ()
             add_group = partial(self._add_group, name, entry.number)
             try:
-                writes = prepare_log(self._stores, entry.number, founders)
+                # Before a restore, the group may have existed and issued fencing tokens. Group 1's term is above them.
+                writes = prepare_log(self._stores, entry.number, founders, self._keys.group.term)
                 if writes:
                     self._stores.log.submit(writes, add_group)
             except RelayError as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -51,7 +52,14 @@ class CoordinationService:
         self._lease_clock: LeaseClock | None = None
         self._set_access(NOT_STARTED)
 
-    def start(self, groups: MultiRaft, clock: IReactorTime, application: Application, level: FeatureLevel) -> None:
+    def start(
+        self,
+        groups: MultiRaft,
+        clock: IReactorTime,
+        application: Application,
+        level: FeatureLevel,
+        is_importing: Callable[[], bool],
+    ) -> None:
         """Make the store available to applications and clients, once the Raft groups are running."""
         group = groups.groups[KV_GROUP]
         settings = self._config.keys
@@ -63,6 +71,7 @@ class CoordinationService:
             writes_max=settings.writes_max,
             watches_max=settings.watches_max,
             documents_percent=lambda: self._hub.config.limits.realm_documents_percent,
+            is_importing=is_importing,
         )
         if self._shared_tables is not None:
             self._shared_tables.start(keys)

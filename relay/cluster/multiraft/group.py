@@ -220,6 +220,13 @@ class RaftGroup:
         replica.raw.transfer_leadership(target)
         host.schedule(replica)
 
+    def skip_to_term(self, term: int) -> None:
+        """Cause an election in a term above ``term``, unless the group has reached that. ``read_index`` awaits it."""
+        replica = self._replica
+        replica.wake()
+        replica.raw.skip_to_term(term)
+        replica.host.schedule(replica)
+
     def add_learner(self, node: NodeId, done: Done) -> None:
         """Add ``node`` as a learner, which receives the log but does not vote."""
         raft = self._replica.raw.raft

@@ -97,10 +97,10 @@ def mark_log(stores: RaftStores, node: NodeId, incarnation: int, *, used: bool) 
     return [stores.write(MARKER_GROUP, snapshot=Snapshot(data=b"", index=0, term=0, conf_state=expected))]
 
 
-def prepare_log(stores: RaftStores, number: int, founders: Sequence[int]) -> list[Any]:
+def prepare_log(stores: RaftStores, number: int, founders: Sequence[int], term: int = FOUNDING_TERM) -> list[Any]:
     """Return the log write that a group needs before it can start, if any. Raises ConfigError.
 
-    The write must be durable before :func:`restore_group` is called.
+    The write must be durable before :func:`restore_group` is called. A new group starts in ``term``.
     """
     log = stores.log.group(number)
     hard_state, _ = log.initial_state()
@@ -115,7 +115,7 @@ def prepare_log(stores: RaftStores, number: int, founders: Sequence[int]) -> lis
         if last or hard_state != HardState() or not founders:
             return []
         founded = Snapshot(b"", FOUNDING_INDEX, FOUNDING_TERM, ConfState(tuple(sorted(founders))))
-        return [stores.write(number, restore=founded, hard_state=HardState(FOUNDING_TERM, 0, FOUNDING_INDEX))]
+        return [stores.write(number, restore=founded, hard_state=HardState(term, 0, FOUNDING_INDEX))]
 
     snapshot = info.as_raft()
     if snapshot.index < first - 1:

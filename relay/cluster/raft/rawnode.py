@@ -23,6 +23,7 @@ from __future__ import annotations
 import msgspec
 
 from relay.cluster.raft.codec import encode_conf_change
+from relay.cluster.raft.election import become_follower
 from relay.cluster.raft.errors import CannotStepLocal, PeerNotFound, RaftInvariantError
 from relay.cluster.raft.machine import new_raft, step, storage_appended, storage_applied, tick
 from relay.cluster.raft.membership import apply_conf_change
@@ -43,6 +44,7 @@ from relay.cluster.raft.types import (
     MSG_SNAP_STATUS,
     MSG_TRANSFER_LEADER,
     MSG_UNREACHABLE,
+    NONE,
     RESPONSE_MESSAGES,
     ConfChange,
     ConfChangeV2,
@@ -264,6 +266,11 @@ class RawNode:
     def transfer_leadership(self, node: int) -> None:
         """Transfer leadership to ``node``. Proposals are dropped meanwhile, for up to one election timeout."""
         step(self.raft, Message(MSG_TRANSFER_LEADER, from_=node))
+
+    def skip_to_term(self, term: int) -> None:
+        """Move to a later term, as if another node had announced it. The leader steps down when it learns of that."""
+        if term > self.raft.term:
+            become_follower(self.raft, term, NONE)
 
     def forget_leader(self) -> None:
         """Make a follower forget a leader that is known to be down, so that it can vote for another immediately."""

@@ -114,6 +114,10 @@ class JobCommands:
         assert command.key_digest
         job = TrackedJob(self._registry, realm, name, command.offset, command.key_digest)
         status = await job.next_status(command.version, command.wait_s)
+        if status.moved_to:
+            renumbered = TrackedJob(self._registry, realm, name, status.moved_to, command.key_digest)
+            status = await renumbered.next_status(command.version, command.wait_s)
+            status.position = None  # The change log has the new number, and the follower's node knows only the old one.
         reply = write(kinds.REPLY, status.reply)
         if status.position is not None:
             # Nodes of every version pass only the body on to the follower.
@@ -149,10 +153,14 @@ class JobCommands:
 
     async def _cancel_tracked(self, queue: Queue, command: JobCommand) -> Result:
         # Anybody can make up a handle, so it is checked before the job is withheld, which holds up the queue.
-        job = queue.find_entry(command.offset) or await load_item(queue, command.offset)
-        if job is None or handle_digest_of(queue.name, job.frame) != command.key_digest:
-            return {"outcome": "gone"}
-        return await cancel_job(queue, command.offset, running=command.running)
+        assert command.key_digest
+        number = command.offset
+        if not await _has_tracked_job(queue, number, command.key_digest):
+            end = await self._registry.job_ends.find(queue.realm, queue.name, number, command.key_digest)
+            if end is None or not end.moved_to or not await _has_tracked_job(queue, end.moved_to, command.key_digest):
+                return {"outcome": "gone"}
+            number = end.moved_to
+        return await cancel_job(queue, number, running=command.running)
 
     async def _find(self, queue: Queue, command: JobCommand) -> Result:
         limits = self._hub.config.queue_limits
@@ -172,3 +180,8 @@ class JobCommands:
 
     async def _list_workers(self, queue: Queue, command: JobCommand) -> Result:
         return list_workers(queue, command.after_worker, command.limit)
+
+
+async def _has_tracked_job(queue: Queue, number: int, digest: str) -> bool:
+    job = queue.find_entry(number) or await load_item(queue, number)
+    return job is not None and handle_digest_of(queue.name, job.frame) == digest

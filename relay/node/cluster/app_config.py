@@ -235,6 +235,7 @@ class AppConfig:
 
     async def _change(self, realm: str, name: str, steps: tuple[Step, ...], compare: tuple[Compare, ...]) -> Result:
         """Run a transaction on an entry, or raise ``Denied`` if a read-only source would undo it."""
+        await self._keys.wait_for_import()
         self._mirrored.check_change(self._keys.state, realm, name)
         if self._mirrored.is_under_read_only_source(realm, name):
             # The mirror may have taken the entry over in a transaction that this node has not applied yet.
@@ -249,6 +250,7 @@ class AppConfig:
         """Return the current entry, or raise ``NotFound``."""
         name = request.name
         key = await _authorized_key(ctx, name, "subscribe")
+        await self._keys.wait_for_import()
         await self._keys.read_barrier()
         if not self._revision(key):
             raise errors.NotFound(f"there is no configuration {name}")
@@ -259,6 +261,7 @@ class AppConfig:
         """Stream the current entry and each later change."""
         name = request.name
         key = await _authorized_key(ctx, name, "subscribe")
+        await self._keys.wait_for_import()
         if not self._is_listening:  # all clients share one watcher, because a node has a limited number
             self._keys.listen(KEYS, self._keys_changed)
             self._is_listening = True

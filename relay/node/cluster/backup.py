@@ -27,6 +27,7 @@ from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.kv.internal_keys import describes_cluster
 from relay.cluster.kv.state import RESERVED, KeyValueState
 from relay.interfaces.backup_records import GroupKeyRecord, KeyRecord, Origin, Record
+from relay.node.room_checkpoints import checkpoint_records
 from relay.store.backup_file import encode_backup
 from relay.store.sqlite.checkpoint import wal_size
 from relay.store.sqlite.tools.records import StoreRecords
@@ -58,13 +59,15 @@ class BackupRequest(msgspec.Struct, forbid_unknown_fields=True):
 def key_records(state: KeyValueState) -> list[KeyRecord]:
     """Return the key-value pairs that belong in a backup.
 
-    Keys that belong to a lease or an election are omitted, because they are meaningless in another cluster.
+    Keys that belong to a lease or an election are omitted, because they are meaningless in another cluster. So are
+    those that describe this cluster. The checkpoints of rooms have the same prefix as those, but are included.
     """
-    return [
+    records = [
         KeyRecord(pair.key, pair.value)
         for pair in state.keys.pairs()
         if not (pair.lease or pair.key.startswith(RESERVED) or describes_cluster(pair.key))
     ]
+    return records + checkpoint_records(state)
 
 
 def group_key_records(group: str, state: KeyValueState) -> list[GroupKeyRecord]:

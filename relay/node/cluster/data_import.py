@@ -1,4 +1,4 @@
-"""Imports existing data into the cluster: a backup, or the histories and queues of a formerly standalone node.
+"""Imports existing data into the cluster: a backup, or the histories, queues and keys of a formerly standalone node.
 
 The data is first *staged*, which means that it is placed in the node's cluster directory. It is then imported in one of
 two ways:
@@ -15,7 +15,9 @@ write can therefore be retried safely, and an interrupted import continues when 
 
 from __future__ import annotations
 
+import secrets
 import sqlite3
+import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from hashlib import blake2b
@@ -34,9 +36,11 @@ from relay.cluster.coordination.raft_key_groups import RaftKeyGroups
 from relay.cluster.feature_level import LEVEL_1, FeatureLevel
 from relay.cluster.kv.commands import Compare, Put, Txn
 from relay.cluster.kv.internal_keys import describes_cluster
+from relay.cluster.multiraft.group import RaftGroup
 from relay.cluster.slots.batching import COMMAND_BYTES_MAX, split_by_size
 from relay.cluster.slots.import_plan import PlannedImport, planned_imports, put_plan, unfinished_imports
 from relay.cluster.slots.manager import SlotGroup, SlotManager
+from relay.core.queues.tracking.renumbering import MovedJobs
 from relay.core.sessions import positions
 from relay.errors import RelayError
 from relay.interfaces.backup_records import (
@@ -52,9 +56,12 @@ from relay.interfaces.backup_records import (
 )
 from relay.interfaces.problems import Problem
 from relay.interfaces.slot_commands import ImportEnd, ImportRecords, encode
+from relay.node.local_keys.moving import StagedKeys
+from relay.node.room_checkpoints import OWNERS, STATES
 from relay.store.sqlite.rollback_markers import NUMBERS_SKIPPED
 from relay.store.sqlite.row_cache import EPOCH_BYTES
 from relay.store.sqlite.tools.export import StagedData
+from relay.wire.key_groups import DEFAULT_GROUP
 
 log = Logger(namespace="relay.node.joining")
 
@@ -76,6 +83,7 @@ class DataImport:
     """Writes the data that is staged on this node to the cluster, and reports on every import that the cluster awaits.
 
     Args:
+        slots: None in a cluster of one node that keeps its histories and queues in its own store.
         in_thread: Runs a blocking function in another thread.
         command_bytes_max: ``cluster.proposal_bytes_max``.
     """
@@ -83,12 +91,14 @@ class DataImport:
     def __init__(
         self,
         staged: StagedData | None,
-        slots: SlotManager,
+        slots: SlotManager | None,
         clock: IReactorTime,
         in_thread: Callable[..., Awaitable[Any]],
         command_bytes_max: int,
+        staged_keys: StagedKeys | None = None,
     ) -> None:
         self.staged = staged
+        self.staged_keys = staged_keys
         self._slots = slots
         self._clock = clock
         self._in_thread = in_thread
@@ -99,6 +109,11 @@ class DataImport:
         self._stopped = False
         self._percent = 0
         self._blocked_reason = ""
+
+    @property
+    def brings_keys(self) -> bool:
+        """Whether this node has a backup or keys of its own that have not been imported yet."""
+        return self.staged_keys is not None or (self.staged is not None and self.staged.is_backup)
 
     def start(
         self,
@@ -111,7 +126,7 @@ class DataImport:
 
         ``own_keys`` holds this node's records for the cluster's key-value store, such as its revoked tokens. They are
         written first, even if no data is staged. Keys that the cluster already has are skipped. ``key_groups`` is
-        needed to restore a backup that has any.
+        needed if the staged data has any.
         """
         self._keys = keys
         self._key_groups = key_groups
@@ -127,14 +142,19 @@ class DataImport:
     def problems(self) -> Iterator[Problem]:
         """Yield a problem while the cluster is waiting for an import, or while this node's own import is unfinished."""
         suffix = f"; {self._blocked_reason}" if self._blocked_reason else ""
-        if self._keys is not None and self._slots.is_importing:
+        slots = self._slots
+        is_serving = slots is not None and slots.is_serving
+        if self._keys is not None and slots is not None and slots.is_importing:
             node, state = next(iter(unfinished_imports(self._keys).items()), (0, None))
             progress = "the import is finishing" if state is None else f"node {node} has imported {state.percent}%"
             message = f"histories and queues are unavailable until the cluster has imported its data: {progress}"
             yield Problem("import", message + suffix, unready=True)
         elif self.staged is not None:
             message = f"{self._percent}% of {self.staged.path} has been imported into the cluster"
-            yield Problem("import", message + suffix, unready=not self._slots.is_serving)
+            yield Problem("import", message + suffix, unready=not is_serving)
+        elif self.staged_keys is not None:
+            message = "this node's keys and documents have not been imported into the cluster yet"
+            yield Problem("import", message + suffix, unready=not is_serving)
 
     async def _run(self, keys: KeyValueClient, level: FeatureLevel, own_keys: Sequence[KeyRecord]) -> None:
         if own_keys:
@@ -143,8 +163,12 @@ class DataImport:
         node = keys.group.node
         slots = self._slots
         staged = self.staged
+        if slots is None:
+            await self._import_staged_keys(keys)
+            return
+
         await self._wait_until(lambda: slots.by_number)
-        if staged is None and node not in unfinished_imports(keys):
+        if staged is None and self.staged_keys is None and node not in unfinished_imports(keys):
             return
 
         await self._retry(keys.read_barrier)  # after a restart, the local state may not show how far the import got
@@ -152,11 +176,12 @@ class DataImport:
         origin: Origin | None = None if staged is None else await self._in_thread(staged.origin)
         if plan is not None and not plan.finished:
             await self._wait_until(lambda: next(iter(unfinished_imports(keys)), node) == node)
-            if staged is None or origin is None:
+            if staged is None and self.staged_keys is None:
                 log.warn("the data that this node was to import has been removed; the cluster starts without the rest")
-            else:
+            await self._import_staged_keys(keys)
+            if staged is not None and origin is not None:
                 plan = structs.replace(plan, origin=origin.id)
-                await self._import(keys, level, staged, origin, plan)
+                await self._import(keys, slots, level, staged, origin, plan)
             await self._report_progress(keys, structs.replace(plan, percent=100, finished=True))
         elif staged is not None and origin is not None and (plan is None or plan.origin != origin.id):
             if staged.is_backup:
@@ -165,15 +190,60 @@ class DataImport:
                 )
                 return
             await self._wait_until(lambda: slots.is_serving)
-            await self._import(keys, level, staged, origin, None)
+            await self._import(keys, slots, level, staged, origin, None)
+
+        if self.staged_keys is not None:
+            await self._wait_until(lambda: slots.is_serving)
+            await self._import_staged_keys(keys)
 
         if staged is not None:
             staged.remove()
             self.staged = None
             log.info("imported this node's data into the cluster")
 
+    async def _import_staged_keys(self, keys: KeyValueClient) -> None:
+        """Store the keys that this node had on its own, unless the cluster has keys of the same names."""
+        if self.staged_keys is None:
+            return
+        for name, records in self.staged_keys.by_group.items():
+            if name == DEFAULT_GROUP:
+                await self._put_missing(keys, records)
+            elif records:
+                await self._put_missing(await self._retry(partial(self._open_key_group, name)), records)
+        await self._in_thread(self.staged_keys.remove)
+        self.staged_keys = None
+        log.info("imported this node's keys and documents into the cluster")
+
+    async def _raise_terms(self, keys: KeyValueClient, origin: Origin) -> None:
+        """Make the fencing tokens of a restored cluster greater than all that its predecessor has issued.
+
+        A token begins with the Raft term. A cluster holds fewer elections than one a second, so the time is above all
+        terms, also those reached after the backup. A single node needs no such jump: its term is 1, and every elected
+        leader's is higher.
+        """
+        term = max(int(time.time()), origin.created_ms // 1000)
+
+        async def raise_term(client: KeyValueClient) -> None:
+            assert isinstance(client.group, RaftGroup)
+            client.group.skip_to_term(term)
+            await self._retry(client.read_barrier)
+
+        async def key_group_clients() -> list[KeyValueClient]:
+            return [] if self._key_groups is None else list(self._key_groups.all_clients().values())
+
+        # Group 1 comes first, because the key groups that are created afterwards start in its term.
+        await raise_term(keys)
+        clients = await self._retry(key_group_clients)
+        await gatherResults([Deferred.fromCoroutine(raise_term(client)) for client in clients], consumeErrors=True)
+
     async def _import(
-        self, keys: KeyValueClient, level: FeatureLevel, staged: StagedData, origin: Origin, plan: PlannedImport | None
+        self,
+        keys: KeyValueClient,
+        slots: SlotManager,
+        level: FeatureLevel,
+        staged: StagedData,
+        origin: Origin,
+        plan: PlannedImport | None,
     ) -> None:
         """Store all staged records in the cluster. ``plan`` is None if the cluster is already serving clients."""
         self._blocked_reason = "waiting until every node is running and has been upgraded"
@@ -182,32 +252,67 @@ class DataImport:
 
         log.info("importing {path} into the cluster", path=staged.path)
         command = ImportRecords(origin.id, plan is not None, [])
-        stored_positions = {slot.number: await self._send(slot, command) for slot in self._slots}
+        stored_positions = {slot.number: await self._send(slot, command) for slot in slots}
         records = staged.records()
         end = ImportEnd(origin.queue_floor)
         if staged.is_backup and plan is not None:
+            await self._raise_terms(keys, origin)
             records = _with_new_epochs(records, plan.nonce)
             end = ImportEnd(origin.queue_floor + NUMBERS_SKIPPED, 1 + plan.nonce % (1 << 32))
 
         numbered = enumerate(records, 1)
         imported_bytes = 0
         reported_s = self._clock.seconds()
+        moved_jobs: dict[tuple[str, str], MovedJobs] = {}
         while batch := await self._in_thread(_next_batch, numbered):
-            await self._store(keys, command, batch, stored_positions)
+            await self._store(keys, slots, command, batch, stored_positions)
+            if not staged.is_backup:  # A backup's jobs keep their numbers.
+                await self._forward_handles(slots, batch, moved_jobs)
             imported_bytes += sum(size for _, size in batch)
             self._percent = min(99, 100 * imported_bytes // max(1, origin.size))
             if plan is not None and self._clock.seconds() - reported_s >= PROGRESS_S:
                 reported_s = self._clock.seconds()
                 await self._report_progress(keys, structs.replace(plan, percent=self._percent))
 
-        for slot in list(self._slots):
+        for slot in list(slots):
             await self._send(slot, structs.replace(command, end=end))
+
+    async def _forward_handles(
+        self, slots: SlotManager, batch: list[SizedRecord], moved_jobs: dict[tuple[str, str], MovedJobs]
+    ) -> None:
+        """Let the handles of tracked jobs lead to their new numbers, in each queue that ends in ``batch``.
+
+        ``moved_jobs`` holds the jobs of a queue that continues in the next batch.
+        """
+        for (_, record), _ in batch:
+            if not isinstance(record, QueueRecord):
+                continue
+            name = record.realm, record.name
+            if record.rows:
+                moved_jobs.setdefault(name, MovedJobs(*name)).add(record.rows)
+                continue
+            jobs = moved_jobs.pop(name, None)
+            if not jobs:
+                continue
+
+            slot = slots.running_group_for(*name)
+            additions = await self._retry(partial(_find_forwarding_records, slot, jobs))
+            # They form an import of their own. If a crash repeats it, the duplicates do no harm.
+            origin_id = secrets.randbits(62)
+            sized = [(numbered, len(encode(numbered))) for numbered in enumerate(additions, 1)]
+            for piece in split_by_size(sized, self._piece_bytes):
+                await self._send(slot, ImportRecords(origin_id, False, list(piece)))
 
     async def _report_progress(self, keys: KeyValueClient, plan: PlannedImport) -> None:
         await self._retry(lambda: keys.execute(Txn((put_plan(keys.group.node, plan),))))
 
     async def _store(
-        self, keys: KeyValueClient, command: ImportRecords, batch: list[SizedRecord], stored: dict[int, int]
+        self,
+        keys: KeyValueClient,
+        slots: SlotManager,
+        command: ImportRecords,
+        batch: list[SizedRecord],
+        stored: dict[int, int],
     ) -> None:
         """Store a batch of records, skipping those that were stored before the node restarted.
 
@@ -223,7 +328,7 @@ class DataImport:
             if isinstance(record, GroupKeyRecord):
                 by_key_group.setdefault(record.group, []).append(KeyRecord(record.key, record.value))
                 continue
-            slot = self._slots.running_group_for(*_routing_key(record))
+            slot = slots.running_group_for(*_routing_key(record))
             if position > stored[slot.number]:
                 by_slot.setdefault(slot, []).append(((position, record), size))
 
@@ -264,7 +369,7 @@ class DataImport:
                 puts = tuple(Put(record.key, record.value) for record in missing)
                 await keys.execute(Txn(puts, compare=absent))
 
-        sized = [(record, 2 * len(encode(record))) for record in records if not describes_cluster(record.key)]
+        sized = [(record, 2 * len(encode(record))) for record in records if _is_portable(record.key)]
         await self._retry(keys.read_barrier)
         for piece in split_by_size(sized, self._piece_bytes):
             await self._retry(partial(put, piece))
@@ -302,6 +407,15 @@ class DataImport:
             log.error("{obstacle}", obstacle=self._blocked_reason)
         else:
             log.failure("importing this node's data into the cluster failed", failure=failure)
+
+
+async def _find_forwarding_records(slot: SlotGroup, jobs: MovedJobs) -> list[QueueRecord]:
+    await as_deferred(lambda done: slot.catch_up(partial(done, None)))
+    return await jobs.forwarding_records(slot.store.queues, int(time.time() * 1000))
+
+
+def _is_portable(key: str) -> bool:
+    return not describes_cluster(key) or key.startswith((OWNERS, STATES))
 
 
 def _next_batch(records: Iterator[tuple[int, Record]]) -> list[SizedRecord]:

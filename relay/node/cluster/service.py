@@ -16,7 +16,7 @@ from twisted.python.failure import Failure
 from relay.admin.handlers.cluster import Change
 from relay.admin.schema.cluster import ClusterShown, MembersChanged
 from relay.cluster.coordination.key_group import KeyGroupReplica
-from relay.cluster.coordination.kv_client import KeyValueClient
+from relay.cluster.coordination.kv_client import IMPORTING, KeyValueClient
 from relay.cluster.coordination.procedures import as_deferred
 from relay.cluster.coordination.raft_elections import RaftElections
 from relay.cluster.coordination.raft_key_groups import RaftKeyGroups
@@ -33,6 +33,7 @@ from relay.cluster.routing.remote_history import READ_BYTES_MAX
 from relay.cluster.routing.startup_sync import DISCOVERY_S
 from relay.cluster.routing.worker_transport import PrimaryWorkerTransport
 from relay.cluster.slots import import_plan
+from relay.cluster.slots.manager import SLOT_MAP_KEY
 from relay.config import Config
 from relay.config.cluster import MEMBERS, Cluster
 from relay.core.channels.replicated_last_values import ReplicatedLastValues
@@ -48,6 +49,7 @@ from relay.node.cluster.app_config import PREFIX, AppConfig
 from relay.node.cluster.backup import PREFIX as BACKUP_PREFIX
 from relay.node.cluster.backup import BackupProcedures
 from relay.node.cluster.builder import log_bytes, make_cluster, prepare_member
+from relay.node.cluster.data_import import DataImport
 from relay.node.cluster.discovery import create_discovery_backends
 from relay.node.cluster.exchange import NodeConnector
 from relay.node.cluster.health import ClusterHealth
@@ -57,6 +59,7 @@ from relay.node.cluster.slot_stores import SlotStores
 from relay.node.cluster.status import describe_raft_cluster
 from relay.node.core import CoreService
 from relay.node.data_layout import is_replicated
+from relay.node.local_keys.moving import StagedKeys, stage_keys
 from relay.node.service import NodeService, NodeServices
 from relay.node.storage import StorageService
 from relay.util.node_ids import NodeId
@@ -97,6 +100,7 @@ class ClusterNodeService(NodeService):
         section = config.cluster
         assert section is not None
         data = Path(config.data)
+        staged_keys = stage_keys(config)
         if section.is_member:
             section, data = prepare_member(section, data)
 
@@ -137,7 +141,11 @@ class ClusterNodeService(NodeService):
         self.stores: SlotStores | None = None
         self._sessions: ReplicatedSessions | None = None
         if is_replicated(config):
-            self.stores = self._create_stores(node, data)
+            self.stores = self._create_stores(node, data, staged_keys)
+            self._imports = self.stores.imports
+        else:
+            in_thread = partial(BULK_FILES.run, reactor)
+            self._imports = DataImport(None, None, reactor, in_thread, section.proposal_bytes_max, staged_keys)
 
         service = self._service
         links = service.message_links
@@ -189,15 +197,22 @@ class ClusterNodeService(NodeService):
             RouteCollector(routes),
         )
 
-    def _create_stores(self, node: NodeServices, data: Path) -> SlotStores:
+    def _create_stores(self, node: NodeServices, data: Path, staged_keys: StagedKeys | None) -> SlotStores:
         """Create the replicated stores, and connect them to the local histories and last values."""
         core = self._core
         service = self._service
         histories = core.router.histories
         stores = SlotStores(
-            node.config, node.reactor, service.clock, histories.queue_shared, service.abort, str(data), node.on_fatal
+            node.config,
+            node.reactor,
+            service.clock,
+            histories.queue_shared,
+            service.abort,
+            str(data),
+            node.on_fatal,
+            staged_keys,
         )
-        if stores.imports.staged is not None:
+        if stores.imports.staged is not None or staged_keys is not None:
             service.features.append(import_plan.FEATURE)
         stores.slots.on_skipped.append(histories.on_publications_missed)
 
@@ -268,7 +283,7 @@ class ClusterNodeService(NodeService):
 
     def _groups_started(self, groups: MultiRaft) -> None:
         """Start the features that depend on replicated state, now that the Raft groups are running."""
-        self._coordination.start(groups, self._reactor, self._core.application, self.level)
+        self._coordination.start(groups, self._reactor, self._core.application, self.level, self._is_importing_keys)
         assert self._coordination.keys is not None
         self._key_groups = RaftKeyGroups(
             self._config.key_groups,
@@ -314,6 +329,26 @@ class ClusterNodeService(NodeService):
             self.stores.start_groups(
                 self._service, groups, self._coordination.keys, self._tables.local_rows(), self._key_groups
             )
+        else:
+            self._imports.start(self._coordination.keys, self.level, key_groups=self._key_groups)
+
+    def _is_importing_keys(self) -> bool:
+        """Return whether the key-value store is new, and still waits for a backup or for a founder's keys."""
+        if self.stores is None:
+            return self._imports.brings_keys
+        if self.stores.slots.is_serving:
+            return False
+        service = self._service
+        # A cluster that has grown from one node imports that node's histories, but its keys are already in use.
+        if len(service.identity.founders) == 1 and not self._imports.brings_keys:
+            return False
+
+        keys = self._coordination.keys
+        assert keys is not None
+        if keys.state.keys.get(SLOT_MAP_KEY) is None:  # The plan is written together with it.
+            announced = service.features, *service.peer_features.values()
+            return any(import_plan.FEATURE in features for features in announced)
+        return bool(import_plan.unfinished_imports(keys))
 
     def _key_group_started(self, replica: KeyGroupReplica) -> None:
         replica.provide_procedures(self._core.provide, partial(self._coordination.describe_log, replica.keys.group))
@@ -323,12 +358,16 @@ class ClusterNodeService(NodeService):
             raise Unavailable(NOT_STARTED)
         if not self.running:
             raise Unavailable("the node is stopping")
+        if self._is_importing_keys():
+            raise Unavailable(IMPORTING)
         return self._key_groups.client_of(name)
 
     async def _store_paths(self, stale: bool) -> list[str]:
         """Return the SQLite files that hold the cluster's histories, queues, last values and sessions."""
         if self.stores is not None:
             return await self.stores.replica_paths(stale)
+        if self._is_importing_keys():
+            raise Unavailable(IMPORTING)
         store = self._config.store
         return [] if store.kind == "memory" else [str(Path(self._config.data) / store.file)]
 
@@ -355,6 +394,8 @@ class ClusterNodeService(NodeService):
             yield from self._key_groups.problems()
         if self.stores is not None:
             yield from self.stores.problems()
+        else:
+            yield from self._imports.problems()
 
     def key_store(self) -> KeyValueClient | None:
         """Return the cluster's key-value store, once its Raft group runs."""
@@ -371,6 +412,8 @@ class ClusterNodeService(NodeService):
             return self._client_of_key_group(group)
         if self._coordination.keys is None:
             raise Unavailable(NOT_STARTED)
+        if self._is_importing_keys():
+            raise Unavailable(IMPORTING)
         return self._coordination.keys
 
     def elections(self) -> RaftElections:
@@ -459,10 +502,10 @@ class ClusterNodeService(NodeService):
         if self._backups is not None:
             self._backups.stop()
 
+        self._imports.stop()
         stores = self.stores
         if stores is None:
             return self._service.stopService()
-        stores.imports.stop()
         stores.slots.stop()
         return self._service.stopService().addCallback(lambda _: stores.stop())
 

@@ -27,13 +27,17 @@ Done = Callable[[Any, RelayError | None], object]
 
 @implementer(IRaftGroup)
 class LocalCommandLog:
-    """Loads ``machine`` from ``file``, and stores its commands in batches. ``KeyValueClient`` limits their number."""
+    """Loads ``machine`` from ``file``, and stores its commands in batches. ``KeyValueClient`` limits their number.
+
+    Args:
+        position_min: The position to which the log skips ahead, if it ends earlier.
+    """
 
     number = node = leader = 1
     term = TERM
     leading = True
 
-    def __init__(self, machine: KeyValueMachine, file: KeyLogFile, reactor: IReactor) -> None:
+    def __init__(self, machine: KeyValueMachine, file: KeyLogFile, reactor: IReactor, position_min: int = 0) -> None:
         self._machine = machine
         self._file = file
         self._reactor = reactor
@@ -43,6 +47,10 @@ class LocalCommandLog:
         snapshot, commands = file.read()
         self.applied = restore_machine(machine, snapshot, commands)
         self._bytes_since_snapshot = sum(len(data) for _, data in commands)
+        if self.applied < position_min:
+            file.append([], (position_min, b"".join(machine.snapshot())))
+            self.applied = position_min
+            self._bytes_since_snapshot = 0
 
     def close(self) -> Deferred[None]:
         """Close the file after the pending writes."""

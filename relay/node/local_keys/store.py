@@ -19,6 +19,7 @@ from relay.node.core import CoreService
 from relay.node.local_keys.command_log import TERM, LocalCommandLog
 from relay.node.service import NodeServices
 from relay.store.key_log import KeyLogFile, keys_path_for
+from relay.store.sqlite.rollback_markers import last_rollback_us
 from relay.util.threads import PARSING
 from relay.wire.key_groups import DEFAULT_GROUP
 
@@ -84,11 +85,16 @@ def open_store(node: NodeServices, group: str) -> LocalKeyValueStore | LocalKeyG
 
 def _open_log(node: NodeServices, machine: KeyValueMachine, group: str) -> LocalCommandLog:
     path = ":memory:"
+    position_min = 0
     if node.config.store.kind != "memory":
-        path = keys_path_for(str(Path(node.config.data, node.config.store.file)), group)
+        store_path = str(Path(node.config.data, node.config.store.file))
+        path = keys_path_for(store_path, group)
+        # Positions are fencing tokens and lease IDs, so those of lost writes must not be used again. As on Redis, they
+        # continue from the time, which no log outruns. That keeps them increasing in a later move to Redis, too.
+        position_min = last_rollback_us(store_path)
     file = KeyLogFile(path)
     try:
-        return LocalCommandLog(machine, file, node.reactor)
+        return LocalCommandLog(machine, file, node.reactor, position_min)
     except BaseException:
         file.close()
         raise

@@ -11,28 +11,23 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import Final
 
 from twisted.internet.defer import maybeDeferred
 
-from relay.cluster.kv.machine import KeyValueMachine
 from relay.core.auth.revocation_entries import Revocation
 from relay.core.auth.revocations import Revocations
 from relay.errors import ConfigError
 from relay.interfaces import backup_records as records
 from relay.interfaces.records import POSITIONS_PART, HistoryAppend, LastValue, Retention, SessionChange
-from relay.node.cluster.backup import key_records
 from relay.node.core import node_id
 from relay.node.data_layout import CLUSTER_DIRECTORY
-from relay.node.local_keys.command_log import restore_machine
-from relay.store.key_log import KeyLogFile, keys_path_for, stored_key_groups
+from relay.node.local_keys.moving import MOVED_SUFFIX, read_keys, retire_key_files
 from relay.store.sqlite.file import StoreFile
 from relay.store.sqlite.tools.records import CACHE_BYTES, StoreRecords
 from relay.wire import kinds
 from relay.wire.binary import decode_frame
+from relay.wire.key_groups import DEFAULT_GROUP
 from relay.wire.message import Message
-
-MOVED_SUFFIX: Final = ".moved"
 
 Name = tuple[str, str]
 """A realm, and a channel or queue."""
@@ -77,9 +72,10 @@ class LocalData:
         for record in _read_records(path):
             self._add(node, record)
         self.revocations += Revocations(directory, time.time, maybeDeferred, writes=False)
-        self.keys += _read_keys(keys_path_for(str(path)))
-        for group in stored_key_groups(str(path)):
-            self.key_groups[group] += _read_keys(keys_path_for(str(path), group))
+        keys_by_group = read_keys(str(path))
+        self.keys += keys_by_group.pop(DEFAULT_GROUP, [])
+        for group, keys in keys_by_group.items():
+            self.key_groups[group] += keys
         self._paths.append(path)
 
     def close(self) -> None:
@@ -89,6 +85,8 @@ class LocalData:
     def retire_files(self) -> list[Path]:
         """Close and rename the stores, so that they are not used or moved again. Return the new names."""
         self.close()
+        for path in self._paths:
+            retire_key_files(str(path))
         return [path.rename(path.with_name(path.name + MOVED_SUFFIX)) for path in self._paths]
 
     def merge_history(self, name: Name) -> dict[Identity, HistoryAppend]:
@@ -168,19 +166,6 @@ def identify(frames: Iterable[bytes]) -> Iterator[Identity]:
         content = event.get(kinds.FROM_SESSION, ""), event.body
         yield *content, counts[content]
         counts[content] += 1
-
-
-def _read_keys(path: str) -> list[records.KeyRecord]:
-    """Return a single node's keys, except for those of leases and elections."""
-    if not Path(path).exists():
-        return []
-    machine = KeyValueMachine()
-    try:
-        with closing(KeyLogFile(path)) as file:
-            restore_machine(machine, *file.read())
-    except sqlite3.Error as error:
-        raise ConfigError(f"{path}: {error}; restore a backup, or run `relay store repair`") from None
-    return key_records(machine.state)
 
 
 def _read_records(path: Path) -> Iterator[records.SlotRecord]:

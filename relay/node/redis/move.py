@@ -28,6 +28,7 @@ from relay.core.auth.revocation_entries import decode_revocation
 from relay.core.auth.revocation_sync import TABLE as REVOKED
 from relay.core.queues.registry import SINKS, WEBHOOKS, rule_of
 from relay.core.queues.schedules import LATE_S
+from relay.core.queues.tracking.renumbering import MovedJobs
 from relay.core.sessions.persistence import CORE_PART, decode_core_state
 from relay.core.sessions.positions import Position, encode_positions, last_events
 from relay.errors import ConfigError, Full, NotFound, RelayError, Unavailable
@@ -242,14 +243,29 @@ class DataMove:
     async def _move_queues(self) -> None:
         for partition in self._queues.partitions:
             await partition.acquire()
+        moved_jobs: dict[tuple[str, Name], MovedJobs] = {}
         for node, record in self._data.queues:
             await self._move_messages(node, record)
+            name = record.realm, record.name
+            moved_jobs.setdefault((node, name), MovedJobs(*name)).add(record.rows)
+        for jobs in filter(None, moved_jobs.values()):
+            await self._forward_handles(jobs)
         await self._outboxes.flush()
 
         schedules_s = [schedule.missed_s + LATE_S for schedule in self._config.schedules]
         for keys in self._data.queue_keys:
             keep_s = max([rule_of(self._config.queues, keys.name).idempotency_s, *schedules_s])
             await self._queues.import_keys(keys.realm, keys.name, keys.rows, self._now_ms() + int(keep_s * 1000))
+
+    async def _forward_handles(self, jobs: MovedJobs) -> None:
+        records = await jobs.forwarding_records(self._queues, self._now_ms())
+        puts = [
+            QueuePut(record.realm, record.name, row.frame, row.at_ms, row.due_ms, row.expires_ms, row.priority)
+            for record in records
+            for row in record.rows
+        ]
+        for start in range(0, len(puts), BATCH):
+            _raise_first_error(await _call(self._queues.put, puts[start : start + BATCH]))
 
     async def _move_messages(self, node: str, record: QueueRecord) -> None:
         name = record.realm, record.name

@@ -14,7 +14,8 @@ node compares the file with its markers::
 
 A rollback loses the data that was stored after the copy was made, so the offsets and message numbers of that data could
 be assigned again. Clients must not mistake the new messages for ones that they have already seen. :func:`reset_epochs`
-therefore gives every channel a new epoch (the ID of its history), and makes queue message numbers skip ahead.
+therefore gives every channel a new epoch (the ID of its history), and makes queue message numbers skip ahead. It also
+records the time, to which a single node's fencing tokens skip ahead.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from __future__ import annotations
 import contextlib
 import os
 import sqlite3
+import time
 from typing import Final
 
 from relay.errors import ConfigError
@@ -36,6 +38,9 @@ NUMBERS_SKIPPED: Final = 100_000_000_000
 The jump is larger than the range that a queue can have used since the copy was made (10,000 messages a second for 100
 days). Numbers still stay below 2^53 after 90,000 rollbacks.
 """
+
+ROLLBACK_TIME_COUNTER: Final = "rolled back"
+"""The name of the counter that holds the Unix time of the latest rollback, in microseconds."""
 
 _REMEDY: Final = "`relay store backup` makes complete copies"
 _GENERATION: Final = "SELECT name, value FROM counters WHERE name IN ('lineage', 'moment')"
@@ -133,6 +138,21 @@ def reset_epochs(connection: sqlite3.Connection) -> None:
     """Give every channel a new epoch and skip message numbers ahead, in the caller's transaction."""
     for sql in _RESET_EPOCHS:
         connection.execute(sql)
+    record_rollback_time(connection)
+
+
+def record_rollback_time(connection: sqlite3.Connection) -> None:
+    """Record that writes have been lost now, so that the node's fencing tokens skip ahead at its next start."""
+    connection.execute("REPLACE INTO counters VALUES (?, ?)", (ROLLBACK_TIME_COUNTER, time.time_ns() // 1000))
+
+
+def last_rollback_us(path: str) -> int:
+    """Return when the store at ``path`` was last rolled back, or 0 if it never was. Raises ``sqlite3.Error``."""
+    if not os.path.exists(path):
+        return 0
+    with contextlib.closing(connect(path, 0, readonly=True)) as connection:
+        row = connection.execute("SELECT value FROM counters WHERE name = ?", (ROLLBACK_TIME_COUNTER,)).fetchone()
+    return 0 if row is None else int(row[0])
 
 
 def _generation_without_log(path: str) -> FileGeneration | None:

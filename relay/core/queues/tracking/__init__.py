@@ -7,6 +7,7 @@
     results      stores a result before its job is deleted, and holds those that have no room
     ends         stores how they ended, and finds those records again
     recent_ends  remembers the latest of those records
+    renumbering  adds records that lead to the new numbers of jobs after a move
     refusals     reports a problem while those records have no room
     messages     keeps the message that a handler has left for the followers of a dead letter
     status       works out the status of one job

@@ -63,6 +63,8 @@ PLACEMENT_MASK: Final = 0xFF
 CONFIRMED_LABEL: Final = "deleted"
 TERM_LABEL: Final = "term"
 """The metadata keys that store ``JobEnd.is_confirmed`` and ``JobEnd.term``. Versions that lack one ignore it."""
+MOVED_LABEL: Final = "moved-to"
+"""The metadata key that stores ``JobEnd.moved_to``."""
 PAGE_RECORDS: Final = 250
 SWEEP_S: Final = 60.0
 WARNING_INTERVAL_S: Final = 60.0
@@ -78,6 +80,7 @@ class JobEnd(NamedTuple):
         result: JSON, or empty if there is none.
         is_confirmed: Whether a cancellation is final: the job had been deleted, or followers are told so in advance.
         term: The ``Queue.term`` of the leader that wrote this record.
+        moved_to: The job's new number if it has not ended, but was renumbered (see ``renumbering``), and otherwise 0.
     """
 
     number: int
@@ -87,6 +90,7 @@ class JobEnd(NamedTuple):
     result: bytes = b""
     is_confirmed: bool = False
     term: int = 0
+    moved_to: int = 0
 
     @property
     def is_irrevocable(self) -> bool:
@@ -107,6 +111,8 @@ class JobEnd(NamedTuple):
             labels[CONFIRMED_LABEL] = "1"
         if self.term:
             labels[TERM_LABEL] = str(self.term)
+        if self.moved_to:
+            labels[MOVED_LABEL] = str(self.moved_to)
         fields = {kinds.OFFSET: self.number, kinds.DELIVERIES: self.deliveries, kinds.METADATA: labels}
         return encode_frame(Message(kinds.PUSH, self.state, self.result, kinds.JSON, fields=fields))
 
@@ -120,6 +126,9 @@ class JobEnd(NamedTuple):
         term = labels.get(TERM_LABEL, "0")
         if not term.isdecimal():
             raise errors.RemoteProtocolError("its term is not a number")
+        moved_to = labels.get(MOVED_LABEL, "0")
+        if not moved_to.isdecimal():
+            raise errors.RemoteProtocolError("its new offset is not a number")
         return cls(
             number=record.get(kinds.OFFSET),
             digest=labels[TRACKING_LABEL],
@@ -128,6 +137,7 @@ class JobEnd(NamedTuple):
             result=record.body,
             is_confirmed=CONFIRMED_LABEL in labels,
             term=int(term),
+            moved_to=int(moved_to),
         )
 
 

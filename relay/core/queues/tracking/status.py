@@ -50,6 +50,7 @@ class Status:
         is_in_backlog: Whether the job has not started, and its queue is long.
         position: If the job has been marked as idle, the place in the change log after which its next change will be.
         job_bytes: The size of a cancelled job that is still stored.
+        moved_to: The job's new number if a move has changed it, and otherwise 0.
     """
 
     reply: dict[str, Any]
@@ -58,6 +59,7 @@ class Status:
     is_in_backlog: bool = False
     position: LogPosition | None = None
     job_bytes: int = 0
+    moved_to: int = 0
 
 
 @attrs.frozen
@@ -140,7 +142,11 @@ class TrackedJob:
             await self._wait_for_cancellation(queue)
 
         end = await self._find_end()
-        return None if end is None else _describe(end.state, end.deliveries, result=end.result)
+        if end is None:
+            return None
+        status = _describe(end.state, end.deliveries, result=end.result)
+        status.moved_to = end.moved_to
+        return status
 
     async def _find_end(self) -> JobEnd | None:
         return await self.registry.job_ends.find(self.realm, self.name, self.number, self.digest)

@@ -10,6 +10,7 @@ from pathlib import Path
 from relay.core.auth.revocation_file import FILE as REVOCATIONS_FILE
 from relay.errors import ConfigError
 from relay.store.key_log import keys_path_for, stored_key_groups
+from relay.store.sqlite.rollback_markers import record_rollback_time
 from relay.store.sqlite.tools.check import open_store
 from relay.store.sqlite.tools.keys import check_keys, check_keys_in_backup, repair_keys
 from relay.store.sqlite.tools.replace import StoreLock
@@ -41,6 +42,18 @@ def repair_side_files(path: str) -> list[str]:
         return repairs + repair_revocations(_revocations_for(path))
     except (OSError, sqlite3.Error) as error:
         raise ConfigError(f"the keys and revocations beside {path} cannot be repaired: {error}") from None
+    finally:
+        lock.release()
+
+
+def skip_fencing_tokens(path: str) -> None:
+    """Keep a node from reusing the fencing tokens of writes that a repair has dropped. Its store must be sound."""
+    lock = StoreLock(path)
+    try:
+        with closing(open_store(path, readonly=False)) as store, store:
+            record_rollback_time(store)
+    except sqlite3.Error as error:
+        raise ConfigError(f"{path}: the repair of the keys cannot be recorded: {error}") from None
     finally:
         lock.release()
 

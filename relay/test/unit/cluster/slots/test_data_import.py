@@ -13,14 +13,16 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.cluster.coordination.procedures import KeyValueProcedures
 from relay.cluster.feature_level import FeatureLevel
-from relay.cluster.kv.commands import Grant, Pair, Put, Txn
+from relay.cluster.kv.commands import Command, Grant, Pair, Put, Txn, encode
 from relay.cluster.slots.import_plan import FEATURE, find_importers
 from relay.cluster.slots.manager import SLOT_COUNT, SLOT_MAP_KEY, SlotMap, _decode_slot_map
 from relay.cluster.slots.orphaned_sessions import group_for_device
 from relay.config import Config
 from relay.config.cluster import Cluster
 from relay.config.store import Store
+from relay.core.queues.tracking.ends import JobEnd, end_log_of
 from relay.errors import ConfigError, Conflict, Full, LimitExceeded, NotFound, Unavailable
 from relay.interfaces.backup_records import KeyRecord
 from relay.interfaces.records import DEAD, RETRY, HistoryAppend, QueuePut, QueueSettlement, Retention
@@ -30,12 +32,18 @@ from relay.node.cluster.backup import BackupProcedures
 from relay.node.cluster.data_import import DataImport
 from relay.node.cluster.recovery import stage_backup
 from relay.node.data_layout import slots_directory
+from relay.node.local_keys.moving import key_files, stage_keys
+from relay.store.key_log import KeyLogFile
 from relay.store.sqlite.replica.imports import HOLDER
 from relay.store.sqlite.rollback_markers import NUMBERS_SKIPPED
 from relay.store.sqlite.store import SqliteStore
 from relay.store.sqlite.tools.check import check_file
 from relay.store.sqlite.tools.export import StagedData, count_histories_and_queues, stage_for_import
 from relay.test.support.clusters.slot_cluster import COMMAND_BYTES_MAX, NOW_MS, SlotCluster
+from relay.wire import kinds
+from relay.wire.binary import encode_frame
+from relay.wire.job_tracking import TRACKING_LABEL
+from relay.wire.message import Message
 
 CHANNELS = [f"c{number}" for number in range(4)]
 COUNT = 120
@@ -64,13 +72,16 @@ class ImportCase(SynchronousTestCase):
     def start_import(self, node, data, level=None, own_keys=()):
         member = self.cluster.nodes[node]
         staged = StagedData.find(str(slots_directory(data)))
-        importer = DataImport(staged, member.slots, member.keys.clock, self.in_thread(node), COMMAND_BYTES_MAX)
+        staged_keys = stage_keys(Config(data=data))
+        importer = DataImport(
+            staged, member.slots, member.keys.clock, self.in_thread(node), COMMAND_BYTES_MAX, staged_keys
+        )
         importer.start(member.keys, level or FeatureLevel(), own_keys)
         self.addCleanup(importer.stop)
         return importer
 
     def finish(self, *imports):
-        self.cluster.until(lambda: not any(importer.staged for importer in imports), 60)
+        self.cluster.until(lambda: not any(importer.staged or importer.staged_keys for importer in imports), 60)
         self.cluster.until(lambda: all(node.slots.is_serving for node in self.cluster.nodes.values()))
 
     def outcome(self, start):
@@ -305,6 +316,106 @@ class GrowthTests(ImportCase):
         self.assertRaises(Unavailable, find_importers, {1: [], 3: []}, (1, 2, 3))
 
 
+class KeyImportTests(ImportCase):
+    """A node that ran by itself brings its keys."""
+
+    def setUp(self):
+        super().setUp()
+        self.data = self.mktemp()
+        os.makedirs(self.data)
+        with closing(KeyLogFile(os.path.join(self.data, "keys.db"))) as file:
+            file.append([(1, encode(Command(Txn((Put("own", b"old"), Put("both", b"old"))))))])
+
+    def stage(self):
+        return stage_keys(Config(data=self.data))
+
+    def touch(self, name):
+        path = Path(self.data, name)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+
+    def value_of(self, key):
+        keys = self.cluster.nodes[2].keys
+        self.run_coroutine(self.after_barrier(keys))
+        return keys.state.keys.get(key).value
+
+    async def after_barrier(self, keys):
+        await keys.read_barrier()
+
+    def test_founder_brings_its_keys(self):
+        self.new_cluster(importers=[1])
+        self.finish(self.start_import(1, self.data))
+        self.assertEqual(self.value_of("own"), b"old")
+
+    def test_late_import_overwrites_no_key(self):
+        self.run_coroutine(self.new_cluster().nodes[1].keys.execute(Txn((Put("both", b"new"),))))
+        self.finish(self.start_import(3, self.data))
+        self.assertEqual((self.value_of("own"), self.value_of("both")), (b"old", b"new"))
+
+    def test_imported_keys_are_not_imported_again(self):
+        self.new_cluster()
+        self.finish(self.start_import(3, self.data))
+        self.assertEqual(key_files(os.path.join(self.data, "relay.db")), {})
+        self.assertIsNone(self.stage())
+
+    def test_interrupted_import_continues_at_the_next_start(self):
+        self.stage()
+        self.touch("cluster/identity.json")
+        self.assertEqual(len(self.stage().by_group["default"]), 2)
+
+    def test_keys_left_by_an_earlier_move_stay_out(self):
+        self.touch("cluster/identity.json")
+        self.assertIsNone(self.stage())
+
+    def test_keys_left_by_a_member_stay_out(self):
+        self.touch("member/cluster/identity.json")
+        self.assertIsNone(self.stage())
+
+    def test_keys_stay_out_of_a_restored_cluster(self):
+        self.touch("cluster/slots/import.backup")
+        self.assertIsNone(self.stage())
+
+    def test_damaged_keys_stop_the_start(self):
+        with closing(sqlite3.connect(os.path.join(self.data, "keys.db"))) as file, file:
+            file.execute("UPDATE commands SET checksum = 1")
+        self.assertIn("relay store repair", str(self.assertRaises(ConfigError, self.stage)))
+
+    def test_clients_are_refused_while_keys_are_missing(self):
+        keys = self.new_cluster().nodes[1].keys
+        keys.is_importing = lambda: True
+        self.assertRaises(Unavailable, self.run_coroutine, KeyValueProcedures(keys).get("own"))
+
+
+class RenumberedJobTests(ImportCase):
+    def setUp(self):
+        super().setUp()
+        self.data = self.mktemp()
+        path = os.path.join(self.data, "relay.db")
+        store = SqliteStore(path, Store(), lambda: NOW_MS, os.urandom, on_fatal=self.fail)
+        store.open()
+        jobs = [Message(kinds.PUSH, "jobs", fields={kinds.METADATA: {TRACKING_LABEL: digest}}) for digest in "ab"]
+        store.queues.put([QueuePut("r", "jobs", encode_frame(job), NOW_MS) for job in jobs], lambda stored: None)
+        store.queues.settle([QueueSettlement("r", "jobs", 2, DEAD, 1, reason="broken")], None)
+        store.run_once()
+        store.stop()
+        stage_for_import(path, str(slots_directory(self.data)))
+
+    def forwardings(self):
+        ends = [JobEnd.decode(record.frame) for record in self.messages(1, end_log_of("r", "jobs"))]
+        return sorted((end.digest, end.number, end.moved_to) for end in ends)
+
+    def test_late_import_records_the_new_numbers(self):
+        self.new_cluster()
+        self.enqueue(1, "jobs", b"the cluster's own")
+        self.finish(self.start_import(3, self.data))
+        self.assertEqual(self.forwardings(), [("a", 1, 2), ("b", 2, 3)])
+
+    def test_jobs_that_keep_their_numbers_need_no_record(self):
+        self.new_cluster(importers=[1])
+        self.finish(self.start_import(1, self.data))
+        self.assertEqual(self.forwardings(), [])
+
+
 class BackupTests(ImportCase):
     """The ``$backup`` procedures, and restoring what they produce."""
 
@@ -384,6 +495,13 @@ class BackupTests(ImportCase):
         keys = member.keys.state.keys
         self.assertEqual([keys.get(put.key) and keys.get(put.key).value for put in puts], [b"blue", b"{}", None])
         self.assertEqual(len(set(msgspec.json.decode(keys.get(SLOT_MAP_KEY).value, type=SlotMap).groups)), 5)
+
+    def test_restored_cluster_has_a_term_above_all_of_the_lost_one(self):
+        old = self.new_cluster()
+        path = self.download(1)
+        old.nodes[1].keys.group.skip_to_term(1000)
+        self.restore(path, 3)
+        self.assertGreater(min(node.keys.group.term for node in self.cluster.nodes.values()), 1000)
 
     def test_restored_sessions_continue_in_the_new_epochs(self):
         """With its old epoch, a session would get a whole history again. Beyond the end, it would skip new messages."""

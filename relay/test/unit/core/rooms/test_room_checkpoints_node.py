@@ -49,11 +49,12 @@ class LoneNodeTests(InProcessCase):
         self.room.rollbacks = 3
         self.assertEqual(self.room.rollbacks, 3)
 
-    def test_backup_that_a_client_can_request_has_no_checkpoints(self):
+    def test_backup_has_the_checkpoints_but_not_their_hosts(self):
         state = self.service.parts.open_keys("games").state
         # The model of access tries to read a key of this form.
         self.assertIsNotNone(state.keys.get(vault.STATE_KEY.replace(vault.ROOM, self.room.name)))
-        self.assertEqual(key_records(state), [])
+        kinds = [record.key.partition("/")[0] for record in key_records(state)]
+        self.assertEqual(kinds, ["relay.internal.rooms.state", "relay.internal.rooms.owner"])
 
     def test_closed_room_is_freed_without_the_collector(self):
         if gc.isenabled():
