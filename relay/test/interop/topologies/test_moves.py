@@ -1,0 +1,186 @@
+"""Moves a site with every kind of stored data to a cluster and to Redis, and restores it from backups."""
+
+import asyncio
+import socket
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.client.aio import connect
+from relay.test.campaigns.cluster_backup import start, wait_until_ready
+from relay.test.interop.topologies import stored_kinds
+from relay.test.interop.topologies.stored_kinds import (
+    CLUSTER_BACKUP,
+    KINDS,
+    NODE_BACKUP,
+    TO_CLUSTER,
+    TO_REDIS,
+    Documents,
+    FencingTokens,
+    KeyGroups,
+    Keys,
+)
+from relay.test.support.servers.cluster_processes import ClusterProcesses
+from relay.test.support.servers.node_process import NodeProcess, inherited
+from relay.test.support.servers.redis_process import RedisProcess
+
+STEP_S = 180
+
+
+def run_command(*arguments):
+    command = [sys.executable, "-m", "relay", *map(str, arguments)]
+    result = subprocess.run(command, capture_output=True, text=True, env=inherited(), timeout=STEP_S, check=False)
+    assert result.returncode == 0, result.stderr
+
+
+class Site:
+    """The kinds of data that an application has stored, and the ``node`` to which it connects now."""
+
+    def __init__(self, case, node):
+        self.node = node
+        self.client = None
+        self.checks = 0
+        self._case = case
+        self._kinds = []
+
+    async def connect(self, **options):
+        return await connect(self.node.tcp, **options)
+
+    def write(self, classes):
+        kinds = [kind(self, self._case) for kind in classes]
+        self._for_each(kinds, "write", "writing")
+        self._kinds += kinds
+
+    def use_after_backup(self):
+        self._for_each(self._kinds, "before_loss", "after the backup")
+
+    def check(self, step, node):
+        wait_until_ready(node)
+        self.node = node
+        self._kinds = [kind for kind in self._kinds if step not in kind.lost_by]
+        self._for_each(self._kinds, "check", f"after {step}")
+        self._case.assertNotIn("Traceback", node.log)
+        self.checks += 1
+
+    def _for_each(self, kinds, method, when):
+        failures = []
+
+        async def run():
+            async with await self.connect() as self.client:
+                for kind in kinds:
+                    try:
+                        await asyncio.wait_for(getattr(kind, method)(), STEP_S)
+                    except Exception as error:  # noqa: BLE001 - reported below, together with the other kinds
+                        failures.append(f"{type(kind).__name__}, {when}: {error!r}")
+
+        asyncio.run(run())
+        self._case.assertFalse(failures, "\n".join([*failures, self.node.log[-3000:]]))
+
+
+class MoveTests(SynchronousTestCase):
+    def setUp(self):
+        unanswered = self.closing(socket.socket())
+        unanswered.bind(("127.0.0.1", 0))
+        self.settings = stored_kinds.site_settings(unanswered.getsockname()[1])
+
+    def closing(self, resource):
+        self.addCleanup(resource.close)
+        return resource
+
+    def fill_single_node(self):
+        site = Site(self, self.closing(NodeProcess(self.settings)).start())
+        site.write(kind for kind in KINDS if kind.is_in_single_node)
+        return site
+
+    def assert_every_place_is_known(self, data):
+        places, empty_tables = stored_kinds.places_in(data)
+        unknown = stored_kinds.unknown_places(places | stored_kinds.declared_places())
+        self.assertEqual(unknown, [], "add a Kind for these to stored_kinds.py")
+        self.assertEqual(empty_tables - stored_kinds.NOT_CARRIED.keys(), set(), "their Kind has written nothing there")
+
+    def restore_and_move_to_redis(self):
+        site = self.fill_single_node()
+        node = site.node
+        data = node.config["data"]
+        backup = node.folder / "backup.db"
+        node.stop()
+        self.assert_every_place_is_known(data)
+        run_command("store", "backup", data, backup)
+        node.start()
+        site.use_after_backup()
+        node.stop()
+
+        restored = self.closing(NodeProcess(self.settings))
+        restored.write_config()
+        run_command("store", "restore", "--config", restored.file, backup)
+        site.check(NODE_BACKUP, restored.start())
+        restored.stop()
+
+        redis = self.closing(RedisProcess()).start()
+        restored.config |= {"store": {"kind": "redis"}, "redis": {"address": redis.address}}
+        restored.write_config()
+        run_command("store", "move-to-redis", "--config", restored.file)
+        site.check(TO_REDIS, restored.start())
+        restored.stop()
+
+    def move_to_cluster_and_restore(self):
+        site = self.fill_single_node()
+        site.node.stop()
+        # The first founder imports first. It has used the queue of the tracked jobs too, so those get new numbers.
+        other = self.closing(NodeProcess(self.settings)).start()
+        asyncio.run(use_up_job_numbers(other))
+        other.stop()
+
+        backup = other.folder / "cluster.backup"
+        with closing(ClusterProcesses(**self.settings)) as cluster:
+            cluster.nodes[1].config["data"] = other.config["data"]
+            cluster.nodes[2].config["data"] = site.node.config["data"]
+            start(*cluster.nodes.values())
+            wait_until_ready(*cluster.nodes.values())
+            site.check(TO_CLUSTER, cluster.nodes[2])
+            site.write(kind for kind in KINDS if not kind.is_in_single_node)
+            run_command("cluster", "backup", backup, "--url", cluster.url(3))
+            site.use_after_backup()
+
+        with closing(ClusterProcesses(**self.settings)) as cluster:
+            run_command("cluster", "restore", backup, cluster.nodes[1].config["data"])
+            start(*cluster.nodes.values())
+            wait_until_ready(*cluster.nodes.values())
+            site.check(CLUSTER_BACKUP, cluster.nodes[3])
+
+    def test_every_kind_of_data_survives_moves_and_backups(self):
+        self.restore_and_move_to_redis()
+        self.move_to_cluster_and_restore()
+
+    def test_cluster_of_one_node_has_the_keys_and_documents(self):
+        site = Site(self, self.closing(NodeProcess(self.settings)).start())
+        site.write([Keys, KeyGroups, Documents, FencingTokens])
+        site.node.stop()
+        node = self.closing(ClusterProcesses(1, **self.settings)).nodes[1]
+        node.config["data"] = site.node.config["data"]
+        site.check(TO_CLUSTER, node.start())
+
+    def test_fencing_tokens_keep_increasing_after_a_repair(self):
+        site = Site(self, self.closing(NodeProcess(self.settings)).start())
+        site.write([FencingTokens])
+        site.node.stop()
+        data = site.node.config["data"]
+        with closing(sqlite3.connect(f"{data}/keys.db")) as keys, keys:
+            keys.execute("UPDATE commands SET checksum = 1 WHERE position = 5")
+        run_command("store", "repair", data)
+        site.check("a repair", site.node.start())
+
+    def test_unknown_kind_of_data_is_noticed(self):
+        places = ["file votes.db", "keys relay.internal.votes.1", "queue $votes.", "record vote", "table votes"]
+        self.assertEqual(stored_kinds.unknown_places({*places, "table queues"}), places)
+
+
+async def use_up_job_numbers(node):
+    async with await connect(node.tcp) as client:
+        for _ in range(3):
+            job = await client.enqueue("tracked", "cancelled", track=True)
+            await client.cancel_job(job.handle)
+        await client.enqueue("tracked", "someday", delay_s=3000)
