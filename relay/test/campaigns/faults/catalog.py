@@ -19,6 +19,7 @@ from relay.test.campaigns.faults import (
     long_jobs,
     match_faults,
     member_faults,
+    moves,
     network_faults,
     poison,
     process_faults,
@@ -65,6 +66,8 @@ DEPLOYMENTS: Final = {
     "sentinel": Sentinel,
     "redis-cluster": RedisCluster,
     "redis-histories": RedisHistories,
+    "to-cluster": moves.MovingToCluster,
+    "to-redis": moves.MovingToRedis,
 }
 WORKLOADS: Final = {
     "keys": Keys,
@@ -88,6 +91,7 @@ WORKLOADS: Final = {
     "rollouts": rollouts.Rollouts,
     "long_jobs": long_jobs.LongJobs,
     "matches": Matches,
+    "moves": moves.MovedData,
     "poison": poison.PoisonedQueues,
     "limits": LimitedQueues,
 }
@@ -191,6 +195,7 @@ _FAULTS: Final = (
     Fault("failover-hang", partial(redis_faults.fail_over, hang=True), "replicas"),
     Fault("failover-replace", redis_faults.replace_node_in_failover, "replicated store"),
     Fault("reshard", redis_faults.reshard, "shards"),
+    Fault("move", moves.move, "move"),
 )
 FAULTS: Final = {fault.name: fault for fault in _FAULTS}
 """All faults by name.
@@ -224,5 +229,6 @@ COMMON_FAULTS: Final = (
     "kill-redis",
     "failover",
     "reshard",
+    "move",
 )
 """One fault of each kind."""
