@@ -94,6 +94,8 @@ def stage_keys(config: Config) -> StagedKeys | None:
     signs_of_a_cluster = data / CLUSTER_DIRECTORY / identity.FILE, data / MEMBER_DIRECTORY, directory / RESTORE
     if any(path.exists() for path in signs_of_a_cluster) or not key_files(store_path):
         return None
+    if os.path.exists(store_path + MOVED_SUFFIX) and not os.path.exists(store_path):
+        return None  # Version 0.8 has moved the keys to Redis, and has left their files behind.
 
     staged = StagedKeys(store_path, marker)
     try:

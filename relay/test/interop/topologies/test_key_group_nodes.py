@@ -80,7 +80,7 @@ class ClusterTests(SynchronousTestCase):
         survivor.wait_until(lambda: "imported this node's data" in survivor.log)
         self.assertEqual(values(survivor, "$keys.orders"), {"key": "order"})
 
-    def test_single_node_exports_a_group_to_its_cluster(self):
+    def test_group_follows_a_single_node_into_its_cluster_and_can_be_exported(self):
         with running({"key_groups": GROUPS}) as node:
             relay("raft", "put", "--url", node.tcp, "--group", "orders", "key", "order")
             exported = relay("raft", "get", "--url", node.tcp, "--group", "orders", "--prefix", "--json", "")
@@ -90,6 +90,8 @@ class ClusterTests(SynchronousTestCase):
             node.config["cluster"] = {"node": 1, "listen": f"tcp:{port}:interface=127.0.0.1", "peers": peers}
             node.start()
 
+            self.assertEqual(values(node, "$keys.orders"), {"key": "order"})
+            relay("raft", "delete", "--url", node.tcp, "--group", "orders", "key")
             self.assertEqual(values(node, "$keys.orders"), {})
             relay("raft", "load", "--url", node.tcp, "--group", "orders", stdin=exported)
             self.assertEqual([values(node, "$keys.orders"), values(node, "$raft")], [{"key": "order"}, {}])

@@ -371,6 +371,10 @@ class KeyImportTests(ImportCase):
         self.touch("member/cluster/identity.json")
         self.assertIsNone(self.stage())
 
+    def test_keys_left_by_a_move_to_redis_stay_out(self):
+        self.touch("relay.db.moved")
+        self.assertIsNone(self.stage())
+
     def test_keys_stay_out_of_a_restored_cluster(self):
         self.touch("cluster/slots/import.backup")
         self.assertIsNone(self.stage())
