@@ -56,9 +56,12 @@ BY_A_USER = {
     "late_cancellation": Outcome("run 1, cancelled", "cancelled", 1),
     "purge": Outcome("run 1, lease lost", "gone", 0),
 }
-NODE_RESTART_IN_A_PLUGIN = {"node_restart": Outcome("run 1, shutdown, run 1", "running", 1)}
-NODE_RESTART = {"node_restart": RUNNING, "purge_after_restart": Outcome("run 1, lease lost", "gone", 0)}
-OWN_STOP = {"own_stop": Outcome("run 1, shutdown", "waiting", 0)}
+NODE_RESTART_IN_A_PLUGIN = {"node_restart": Outcome("run 1, shutdown, run 2", "running", 2)}
+NODE_RESTART = {
+    "node_restart": Outcome("run 1", "running", 2),  # The first handler goes on with the second delivery.
+    "purge_after_restart": Outcome("run 1, lease lost", "gone", 0),
+}
+OWN_STOP = {"own_stop": Outcome("run 1, shutdown", "waiting", 1)}
 ENDINGS = [*BY_THE_HANDLER, *BY_A_USER, *NODE_RESTART, *OWN_STOP]
 
 SETTINGS = {
