@@ -80,6 +80,8 @@ class HistoryAppend(msgspec.Struct):
 
     The previous one will be sent again, and must not be overtaken. Only stores with ``keeps_order`` get such records.
     """
+    stored_groups: tuple[str, ...] = ()
+    """The shared subscriptions that the store's process serves, instead of the publisher's. The redo log sets them."""
 
     def _reject_after(self, previous: HistoryAppend) -> bool:
         """Reject this record, which has ``_follows``, if it would overtake ``previous``. Return whether it would."""
@@ -107,6 +109,7 @@ class HistoryAppend(msgspec.Struct):
             for frame in (self.frame, *self.more)
         ]
         for index, single in enumerate(singles):
+            single.stored_groups = self.stored_groups
             if self.error is not None and index >= self.partly_stored:
                 single.error = self.error
             elif self.offset:

@@ -30,17 +30,25 @@ ROWS_PER_RECORD_MAX: Final = 8
 class HistoryFanout:
     """Sends newly stored publications to the workers that need them.
 
-    ``deliver_locally`` is the function that delivers a publication to the clients of this process.
+    Args:
+        deliver_locally: Delivers a publication to the clients of this process.
+        deliver_to_groups: Delivers a publication to the shared subscriptions that its publisher's worker leaves out.
     """
 
     def __init__(
-        self, exchange: MessageExchange, rpc: InternalRpc, wheel: TimerWheel, deliver_locally: Callable[..., object]
+        self,
+        exchange: MessageExchange,
+        rpc: InternalRpc,
+        wheel: TimerWheel,
+        deliver_locally: Callable[..., object],
+        deliver_to_groups: Callable[[HistoryAppend], object] = lambda append: None,
     ) -> None:
         self._directory = exchange.directory
         self._peers = exchange.peers
         self._rpc = rpc
         self._wheel = wheel
         self._deliver_locally = deliver_locally
+        self._deliver_to_groups = deliver_to_groups
         self._waiting_publishers: deque[Callable[[], None]] = deque()
         self._lost_workers: set[int] = set()
 
@@ -68,6 +76,8 @@ class HistoryFanout:
                     self._rpc.notify(worker, "stored", rows_by_worker.pop(worker))
                     bytes_by_worker[worker] = 0
             self._deliver_locally(*row)
+            if append.stored_groups:
+                self._deliver_to_groups(append)
 
         for worker, worker_rows in rows_by_worker.items():
             self._rpc.notify(worker, "stored", worker_rows)

@@ -30,10 +30,21 @@ READ_BYTES_MAX: Final = 2_097_152
 
 AppendRow = tuple[str, str, bytes, int, Retention, int, str, int, bool, int]
 """The wire form of a ``HistoryAppend``."""
-AppendResultRow = tuple[int, str, bool, EncodedError | None]
-"""The result of one append: offset, epoch, whether it was a duplicate, and the error."""
 StoredPublication = tuple[str, str, str, Publication]
 """A stored publication as it is sent to other workers: (realm, channel, epoch, publication)."""
+
+
+class AppendResultRow(NamedTuple):
+    """The wire form of the result in a ``HistoryAppend``.
+
+    The field ``stored_groups`` is omitted if it is empty. It is sent only between the workers of one node.
+    """
+
+    offset: int
+    epoch: str
+    repeated: bool
+    error: EncodedError | None
+    stored_groups: tuple[str, ...] = ()
 
 
 class PageRow(NamedTuple):
@@ -152,8 +163,14 @@ def record_results(
         if result is None:
             append.error = error
         else:
-            append.offset, append.epoch, append.repeated, encoded_error = result[index]
+            row = AppendResultRow(*result[index])  # A response from this process is a plain tuple.
+            append.offset, append.epoch, append.repeated, encoded_error, append.stored_groups = row
             append.error = decode_error(encoded_error)
+
+
+def _encode_result(append: HistoryAppend) -> tuple[object, ...]:
+    row = append.offset, append.epoch, append.repeated, encode_error(append.error)
+    return (*row, append.stored_groups) if append.stored_groups else row
 
 
 def decode_page(row: PageRow | None, error: RelayError | None) -> HistoryResult:
@@ -214,9 +231,7 @@ class HistoryServer:
         """Handle an append request from another process."""
 
         def done(batch: Sequence[HistoryAppend]) -> None:
-            answer(
-                [(append.offset, append.epoch, append.repeated, encode_error(append.error)) for append in batch], None
-            )
+            answer([_encode_result(append) for append in batch], None)
 
         self.append([HistoryAppend(*row[:8], retained=row[8], digest=row[9]) for row in rows], done)
 

@@ -473,7 +473,7 @@ class SessionPersistence:
         self.will_observers: list[Callable[[Session], object]] = []
         """Functions that copy the wills of a non-persistent session to another process."""
         self._local_writes = LocalSessionWrites(hub, sessions)
-        self._redo_log = RedoLog(hub, self.allocate_number, self._open_batch)
+        self._redo_log = RedoLog(hub, self.groups, self.allocate_number, self._open_batch)
         self._batch_number = 1
         self._number = 0
         self._count = 0

@@ -87,7 +87,10 @@ class SharedStateService(NodeService):
         self._exchange = links.exchange
         self._rpc = links.rpc
         self._replicated_values = ReplicatedLastValues(core.hub, core.router.last_values)
-        self._fanout = HistoryFanout(links.exchange, links.rpc, core.hub.wheel, core.router.histories.queue_shared)
+        histories = core.router.histories
+        self._fanout = HistoryFanout(
+            links.exchange, links.rpc, core.hub.wheel, histories.queue_shared, histories.queue_for_stored_groups
+        )
         links.rpc.register("occurred", bytes, self._lifecycle_event_received)
         links.serve_write("store_event", tuple[LifecycleEvent, str, bool], self._store_lifecycle_event)
 

@@ -19,12 +19,14 @@ from relay.store.sqlite.tools.records import StoreRecords
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.mqtt import CONFIG, MqttNode, publish, subscribe
 from relay.wire import kinds
+from relay.wire.message import Message
 
 PUBREC = 0x50
 V5 = 5
 SESSION_EXPIRY = 0x11
 NO_LOCAL = 0x04
 RETAIN_AS_PUBLISHED = 0x08
+SHARED = "$share/g/disk/+"
 
 
 class SingleProcessTests(SynchronousTestCase):
@@ -76,9 +78,9 @@ class SingleProcessTests(SynchronousTestCase):
         self.settle()
         return client
 
-    def subscribe_and_leave(self, name):
+    def subscribe_and_leave(self, name, topic_filter="disk/+"):
         client = self.connect(name)
-        client.send_raw(subscribe(1, "disk/+", options=2))
+        client.send_raw(subscribe(1, topic_filter, options=2))
         self.settle()
         client.lose()
         self.settle()
@@ -182,6 +184,63 @@ class SingleProcessTests(SynchronousTestCase):
         _, *packets = eve.receive()
         self.assertEqual([packet.payload for packet in packets], [b"1", b"2"])
 
+    def leave_stored_group(self):
+        for name in ("carl", "dora"):
+            self.subscribe_and_leave(name, SHARED)
+
+    def received_by_group(self):
+        return sorted(self.received_by("carl") + self.received_by("dora"))
+
+    def join_without_a_stored_session(self):
+        member = self.core.connect("eve")
+        member.send(kinds.SUBSCRIBE, "$group.g.disk.*")
+        return member
+
+    def test_stored_group_gets_each_message_once_after_a_crash(self):
+        self.leave_stored_group()
+        self.store_in_history_only()
+        self.crash()
+        self.connect("bob").send_raw(publish("disk/t", b"2", 2, 2, again=True))
+        self.settle()
+        self.assertEqual(self.received_by_group(), [b"1", b"2"])
+
+    def test_crash_after_both_writes_repeats_nothing_in_a_group(self):
+        self.leave_stored_group()
+        self.store_in_history_only()
+        self.commit()
+        self.crash()
+        self.assertEqual(self.received_by_group(), [b"1", b"2"])
+
+    def test_stored_group_counts_as_reached(self):
+        self.leave_stored_group()
+        publisher = self.core.connect("fred")
+        seq = publisher.send(kinds.PUBLISH, "disk.t", b"1")
+        self.settle()
+        self.assertEqual(publisher.reply_to(seq).get(kinds.REACHED), 2)
+
+    def test_message_that_an_unstored_member_has_received_is_not_replayed(self):
+        self.leave_stored_group()
+        eve = self.join_without_a_stored_session()
+        self.store_in_history_only()
+        self.crash()
+        self.assertEqual((len(eve.receive(kinds.EVENT)), self.received_by_group()), (2, []))
+
+    def test_unstored_member_that_joins_during_the_write_gets_nothing_that_is_replayed(self):
+        self.leave_stored_group()
+        self.bob.send_raw(publish("disk/t", b"1", 2, 1))
+        self.node.turn()
+        eve = self.join_without_a_stored_session()
+        self.commit()
+        self.crash()
+        self.assertEqual((eve.receive(kinds.EVENT), self.received_by_group()), ([], [b"1"]))
+
+    def test_group_leaves_a_forwarded_publication_to_its_first_node(self):
+        self.leave_stored_group()
+        self.core.router.channels.publish_in_realm("default", Message(kinds.PUBLISH, "disk.t", b"1"), arrived=True)
+        self.commit()
+        self.crash()
+        self.assertEqual((self.received_by("ann"), self.received_by_group()), ([b"1"], []))
+
     def test_record_is_not_exported_as_a_session(self):
         self.store_in_history_only()
         with closing(StoreRecords(self.path)) as records:
@@ -207,6 +266,7 @@ class FirstWorkerTests(SingleProcessTests):
             for append in batch:
                 publication = Publication(append.offset, append.at_ms, append.expires_ms, append.frame)
                 self.core.histories.queue_shared(append.realm, append.channel, append.epoch, publication)
+                self.core.histories.queue_for_stored_groups(append)
             done()
 
         return HistoryServer(self.store.history, send_batch, lambda process, version, callback: callback())
