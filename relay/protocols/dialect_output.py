@@ -236,4 +236,5 @@ class WebSocketOutput(StreamOutput):
 
     def ping(self) -> None:
         """Send a ping frame (RFC 6455 section 5.5.2)."""
-        self.outbox.send(server_frame(PING, b""), None, CONTROL)
+        if self.gate is None or not self.gate.buffer_ping_if_blocked():
+            self.outbox.send(server_frame(PING, b""), None, CONTROL)

@@ -214,7 +214,8 @@ class OrphanAdopter:
         ``abandoned`` is the number of a session that no process is serving any more, or 0. If that is the device's
         session, it is adopted even if its recorded holder is reachable.
 
-        If a majority of the Raft group is unreachable, only the local replica is checked.
+        If a majority of the Raft group is unreachable, only a session that the local replica has is found. The result
+        is otherwise an error, because the replica may be behind.
         """
         try:
             slot = group_for_device(self._slots, device)
@@ -227,7 +228,7 @@ class OrphanAdopter:
                 done(result)
                 return
             if not result:
-                done(None)
+                done(lag_error)
                 return
 
             session = result[0]

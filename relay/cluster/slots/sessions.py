@@ -24,9 +24,9 @@ from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.slots.batching import COMMAND_BYTES_MAX, COMMAND_ITEMS_MAX
 from relay.cluster.slots.interfaces import AppliedEntry
 from relay.cluster.slots.manager import SlotGroup, SlotManager
-from relay.cluster.slots.orphaned_sessions import OrphanAdopter, group_for_device
+from relay.cluster.slots.orphaned_sessions import FAST_POLL_S, OrphanAdopter, group_for_device
 from relay.config.cluster import MEMBERS
-from relay.errors import RelayError, Unavailable
+from relay.errors import RelayError, Unavailable, Unsupported
 from relay.interfaces.records import (
     _GENERATION_PART,
     _JOURNAL_PART,
@@ -48,6 +48,8 @@ ROW_BYTES: Final = 1024
 It allows for names of up to 255 bytes each.
 """
 MESSAGE_BYTES: Final = 24
+LINKING_S: Final = 10.0
+"""How long after its start a node lets writes wait for nodes whose versions it does not know yet."""
 
 Device = tuple[str, str, str]
 Done = Callable[[RelayError | None], None]
@@ -168,6 +170,10 @@ class SlotSessions:
         self._unreplicated: set[int] = set()
         """The sessions held here that may not be replicated yet."""
         self._batches: deque[_Batch] = deque()
+        self._clock = clock
+        self._linking_until_s = clock.seconds() + LINKING_S
+        self._postponed: list[Callable[[], None]] = []
+        """The writes that wait for nodes whose versions are unknown."""
         self._core: ISessionHolder | None = None
         self.orphans = OrphanAdopter(slots, exchange, clock, holder, self._adopted)
         slots.on_foreign_entry.append(self._foreign_entry_applied)
@@ -208,8 +214,30 @@ class SlotSessions:
         """Replicate a batch of changes. Pass ``holder`` to act for another worker of this node."""
         pending = _Batch(done)
         self._batches.append(pending)
+        propose = partial(self._propose, batch, pending, holder or self._holder)
+        if self._postponed:
+            self._postponed.append(propose)
+        elif batch and self._is_linking():
+            self._postponed.append(propose)
+            self._clock.callLater(FAST_POLL_S, self._propose_postponed)
+        else:
+            propose()
+
+    def _is_linking(self) -> bool:
+        """Return whether this node has just started, and needs to hear from another before it can store sessions."""
+        return self._clock.seconds() < self._linking_until_s and any(map(self._find_unknown_nodes, self._slots))
+
+    def _propose_postponed(self) -> None:
+        if self._is_linking():
+            self._clock.callLater(FAST_POLL_S, self._propose_postponed)
+            return
+        for propose in self._postponed:  # A write that one of them causes is appended, and so keeps its place.
+            propose()
+        self._postponed.clear()
+
+    def _propose(self, batch: Sequence[SessionChange], pending: _Batch, holder: str) -> None:
         try:
-            for slot, command in self._build_commands(batch, holder or self._holder):
+            for slot, command in self._build_commands(batch, holder):
                 pending.remaining += 1
                 updated = {row.number for row in command.rows if row.owner is None}
                 unconfirmed = updated & self._unreplicated
@@ -262,20 +290,30 @@ class SlotSessions:
             self._supporting_nodes.add(node)
 
     def _check_versions(self, slot: SlotGroup) -> None:
-        """Raise ``Unavailable`` unless every member of the group can decode session commands.
+        """Raise an error unless every member of the group can decode session commands.
 
         An older node would skip a session command that it cannot decode. It would then see a gap in this node's
         sequence of commands, and skip all later commands too, including publications.
+
+        Raises:
+            Unsupported: If the cluster has never stored a session, so that sessions can continue in memory.
+            Unavailable: If it has.
         """
         if not self._exchange.remote_nodes.all_support(SESSIONS):
-            raise Unavailable("a node of the cluster runs an earlier version without replicated sessions; upgrade it")
+            error_class = Unavailable if self.orphans.any_stored else Unsupported
+            raise error_class("a node of the cluster runs an earlier version without replicated sessions; upgrade it")
+        unknown_nodes = self._find_unknown_nodes(slot)
+        if unknown_nodes:
+            raise Unsupported(f"node {unknown_nodes[0]} may run an earlier version: start it, upgrade it or remove it")
 
-        if self.orphans.any_stored:
-            return  # the node that stored the first session has already checked
+    def _find_unknown_nodes(self, slot: SlotGroup) -> list[NodeId]:
+        """Return the members of the group that may run a version without replicated sessions."""
+        # All nodes were checked when the level was raised, or when the first session was stored.
+        if self._slots.allows(LEVEL_3) or self.orphans.any_stored:
+            return []
         status = slot.group.status()
-        for node in (*status.voters, *status.learners):
-            if node not in self._supporting_nodes and node not in MEMBERS:
-                raise Unavailable(f"node {node} may run an earlier version: start it, upgrade it or remove it")
+        members = (*status.voters, *status.learners)
+        return [node for node in members if node not in self._supporting_nodes and node not in MEMBERS]
 
     def _stored(
         self,

@@ -177,6 +177,8 @@ class StreamingSessionStore(Protocol):
 
 _HOLD: Final = (math.inf, ())
 """Marks a hold among the frames of a ``WriteBarrier``. It waits for a batch that never comes."""
+_PING: Final = ()
+"""Stands for a transport-level ping among the frames of a ``WriteBarrier``."""
 
 
 class WriteBarrier:
@@ -216,6 +218,16 @@ class WriteBarrier:
         self.bytes += len(frame[0]) + len(frame[1])
         return True
 
+    def buffer_ping_if_blocked(self) -> bool:
+        """Return whether a ping has to wait for earlier frames, and buffer it if so.
+
+        A resumable WAMP session takes the pong as a receipt for those frames, so the ping must not overtake them.
+        """
+        if self._is_releasing or not self._frames:
+            return False
+        self._frames.append((0, _PING))
+        return True
+
     def release(self, output: Any) -> None:
         """Write to ``output``, in order, the buffered frames whose batch has been stored."""
         self._is_releasing = True
@@ -224,7 +236,11 @@ class WriteBarrier:
         pacing_flag = 0 if output.outbox.paused else LIMIT_EXEMPT
         try:
             while self._frames and self._frames[0][0] <= self._persistence.last_stored_batch:
-                header, body, key, flags = self._frames.popleft()[1]
+                _, frame = self._frames.popleft()
+                if frame == _PING:
+                    output.ping()
+                    continue
+                header, body, key, flags = frame
                 self.bytes -= len(header) + len(body)
                 output.write(header, body, key, flags | pacing_flag)
         finally:
@@ -601,7 +617,9 @@ class SessionPersistence:
         if machine.wills_change:
             output: Any = machine.line
             output.on_state_changed = partial(self._confirm_wills, session)
-        if any(True for _ in machine.will_messages()):
+        # A resumable session that sets its wills later has them from its last connection, where they were confirmed.
+        are_confirmed = machine.wills_change and session.protocol_state is not None
+        if not are_confirmed and any(True for _ in machine.will_messages()):
             self._confirm_wills(session)
         else:
             self.will_changed(session)
@@ -612,8 +630,6 @@ class SessionPersistence:
         machine = None if session.peer is None else session.peer.machine
         if machine is None or session.persistent is not None or not self.wills.confirmations.is_enabled:
             return
-        if machine.wills_change and session.protocol_state is not None:
-            return  # A resumable WAMP session takes a pong as a receipt, and its pings would overtake the held output.
         output: Any = machine.line
         output.hold(output.gate or WriteBarrier(self))
         self.wills.confirmations.add(session, output.end_hold)

@@ -113,7 +113,8 @@ class ReplicatedSessions:
 
         If the cluster is unreachable, another node may adopt the stored copy of a session. If the client received
         messages that the copy does not record, it would receive them again from that node. Output is therefore
-        held back until its batch is stored. If the write fails, the client is disconnected without that output.
+        held back until its batch is stored. If the write fails, the client is disconnected without that output. That
+        includes the acknowledgement of a new session, which a crash would lose.
         """
         may_be_stored = error is None or error.outcome == "unknown"
         for stored in batch:
@@ -135,7 +136,7 @@ class ReplicatedSessions:
             if may_be_stored:
                 stored.adoptable = True
             connection = self._sessions.connections.get(session)
-            if connection is not None and stored.adoptable and isinstance(error, Unavailable):
+            if connection is not None and isinstance(error, Unavailable):
                 connection.close(kinds.UNAVAILABLE, f"the session cannot be stored: {error}")
 
         if error is not None:

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from relay.cluster.slots.sessions import SlotSessions
+from relay.cluster.feature_level import FeatureLevel
+from relay.cluster.slots.sessions import LINKING_S, SlotSessions
 from relay.core.sessions.migration.incoming import IncomingMigration
 from relay.core.sessions.will_confirmations import WAIT_S_MAX
-from relay.dialects.wamp.codes import CALL, RESULT
+from relay.dialects.mqtt.codec import SESSION_EXPIRY
+from relay.dialects.wamp.codes import CALL, EVENT, RESULT, SUBSCRIBE
 from relay.errors import Unavailable
 from relay.store.sqlite.replica.sessions import ReplicaSessions
 from relay.test.support.clusters.slot_cluster import COMMAND_BYTES_MAX
 from relay.test.support.clusters.stored_session_case import StoredSessionCase
 from relay.test.support.fixtures.core import FakeClient
-from relay.test.support.fixtures.mqtt import CONNACK, SUBACK, MqttNode, Published, ack, publish, subscribe
+from relay.test.support.fixtures.mqtt import CONNACK, SUBACK, V5, MqttNode, Published, ack, publish, subscribe
 from relay.test.support.fixtures.session_store import FakeSessionStore
 from relay.test.support.fixtures.wamp import WampNode
 from relay.wire import kinds
@@ -184,12 +186,21 @@ class SessionTests(StoredSessionCase):
         self.all.partition(1)
         self.all.run(2)
         self.assertEqual(self.connected(1, "ann", clean=False).welcome[2], 3)
-        self.assertEqual(self.connected(1, "new", clean=False).welcome[1:3], (0, 0))
+        self.assertEqual(self.connected(1, "new", clean=False).welcome[2], 3)
 
         self.all.join(1)
         self.all.run(3)
+        self.assertEqual(self.connected(1, "new", clean=False).welcome[1:3], (0, 0))
         self.all.kill(1)
         self.assertEqual(self.connected(2, "new", clean=False).welcome[1], 1)
+
+    def test_clean_start_with_an_expiry_is_not_confirmed_without_majority(self):
+        self.all.partition(1)
+        self.all.run(4)
+        client = MqttNode(core=self.all.cores[1]).client("new", V5, properties={SESSION_EXPIRY: 3600})
+        packets = self.all.until(client.receive)
+        self.assertNotIn((CONNACK, 0, 0), [packet[:3] for packet in packets])
+        self.assertTrue(client.ended)
 
 
 class JoiningTests(StoredSessionCase):
@@ -205,12 +216,37 @@ class JoiningTests(StoredSessionCase):
         self.all.kill(1)
         self.assertEqual(self.payloads(self.connected(3, "ann", clean=False)), [b"1"])
 
-    def test_first_session_waits_for_unknown_node_version(self):
-        """The absent node might run an earlier release, which could not apply the session's log entry."""
+    def restart_without_node_3(self):
         self.begin()
         self.all.kill(3)
         self.all.kill(1)
         self.all.restart(1)
+
+    def stay_at_level_0(self):
+        self.patch(FeatureLevel, "allows", lambda self, level: False)
+
+    def test_first_session_is_stored_if_the_level_vouches_for_an_absent_node(self):
+        self.restart_without_node_3()
+        self.subscribe_and_disconnect()
+        self.all.kill(1)
+        self.all.restart(3)
+        self.assertEqual(self.connected(2, "ann", clean=False).welcome[1:], (1, 0))
+
+    def test_first_session_is_confirmed_once_a_starting_node_has_linked(self):
+        self.stay_at_level_0()
+        self.restart_without_node_3()
+        ann = MqttNode(core=self.all.cores[1]).client("ann", clean=False)
+        self.all.run(LINKING_S / 2)
+        self.assertEqual(ann.receive(), [])
+        self.all.restart(3)
+        self.assertEqual(self.all.until(ann.receive), [(CONNACK, 0, 0)])
+        self.all.kill(1)
+        self.assertEqual(self.connected(2, "ann", clean=False).welcome[1:], (1, 0))
+
+    def test_first_session_waits_for_unknown_node_version(self):
+        """The absent node might run an earlier release, which could not apply the session's log entry."""
+        self.stay_at_level_0()
+        self.restart_without_node_3()
         self.subscribe_and_disconnect()
         self.all.run(3)
         self.assertFalse(self.all.orphans[2].any_stored)
@@ -272,8 +308,21 @@ class WillTests(StoredSessionCase):
         self.assertEqual(client.receive(), [])
         self.assertEqual(self.all.until(client.receive, 0.5)[0][0], RESULT)
 
-    def test_output_of_a_resumable_wamp_session_is_not_held(self):
-        self.assertEqual(self.add_testament(resumable=True).receive()[0][0], RESULT)
+    def test_testament_of_a_resumable_session_is_confirmed_after_its_write(self):
+        client = self.add_testament(resumable=True)
+        self.assertEqual(client.receive(), [])
+        self.assertEqual(self.all.until(client.receive, 0.5)[0][0], RESULT)
+
+    def test_ping_does_not_overtake_the_events_that_wait_behind_a_testament(self):
+        client = WampNode(self.all.cores[1]).client(resumable=True)
+        client.send(SUBSCRIBE, 1, {}, "news")
+        self.all.until(client.pong)
+        self.stall_writes()
+        client.send(CALL, 2, {}, "wamp.session.add_testament", ["status", [], {}])
+        self.exchange(self.bob, publish("news", b"1"))
+        self.assertEqual((client.receive(), client.pings), ([], 0))
+        messages = self.all.until(client.receive, 1.2)
+        self.assertEqual(([message[0] for message in messages], client.pings), ([RESULT, EVENT], 1))
 
     def test_client_with_a_will_is_accepted_without_a_majority(self):
         self.all.kill(2)
