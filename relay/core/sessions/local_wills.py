@@ -4,14 +4,15 @@
                                      └─ the node crashes ─▶ a placeholder session publishes the will after the restart
 
 The records are those that a cluster keeps (``replication``). A node of an earlier version deletes them when it starts.
-Nothing waits for these writes. Only wills that belong to a device are stored, because only then can the node recognize
-the client when it reconnects. Its new session replaces the placeholder, which discards the will.
+The login is acknowledged after the write (``will_confirmations``). Only wills that belong to a device are stored,
+because only then can the node recognize the client when it reconnects. Its new session replaces the placeholder, which
+discards the will.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -57,6 +58,7 @@ class LocalWills:
         self._unwritten: dict[int, SessionChange] = {}
         self._latest: dict[int, SessionChange] = {}
         """The last change of each record, until the store has confirmed it."""
+        self._after_write: list[Callable[[], object]] = []
         self._is_submit_scheduled = False
         self._log_throttle = LogThrottle(hub.clock, 60.0)
 
@@ -82,6 +84,10 @@ class LocalWills:
         """Return how long a session waits for its client, or None if it is not tracked."""
         return self._windows_s.get(session)
 
+    def is_stored_here(self, session: Session) -> bool:
+        """Return whether this process writes the wills of ``session`` to its own store."""
+        return self._store is not None and session in self._windows_s
+
     def will_changed(self, session: Session) -> None:
         """Schedule a check of a tracked session's wills for the end of this reactor iteration."""
         if session not in self._windows_s:
@@ -98,6 +104,14 @@ class LocalWills:
         if self._store is not None:
             self._add_change(session_id, copy)
             self._schedule_submit()
+
+    def when_written(self, callback: Callable[[], object]) -> None:
+        """Call ``callback`` once the writes of all changes so far have succeeded or failed."""
+        if self._latest:
+            self._after_write.append(callback)
+            self._schedule_submit()
+        else:
+            callback()
 
     def _add_change(self, session_id: str, copy: WillCopy | None) -> None:
         if copy is not None:
@@ -131,19 +145,30 @@ class LocalWills:
                 copy = session.realm.name, session.user, session.device, wills
                 self._add_change(session.id, copy if wills else None)
 
+        if self._store is None:
+            return
         batch = list(self._unwritten.values())
+        callbacks = self._after_write
         self._unwritten = {}
-        if batch and self._store is not None:
-            self._store.change(batch, partial(self._written, batch))
+        self._after_write = []
+        confirm = self._sessions.wills.confirmations.begin_write()
+        if confirm is not None:
+            callbacks.append(confirm)
+        if batch or callbacks:  # An empty batch finishes after the earlier ones.
+            self._store.change(batch, partial(self._written, batch, callbacks))
 
-    def _written(self, batch: Sequence[SessionChange], error: RelayError | None) -> None:
+    def _written(
+        self, batch: Sequence[SessionChange], callbacks: Sequence[Callable[[], object]], error: RelayError | None
+    ) -> None:
         if error is None:
             for change in self._still_current(batch):
                 del self._latest[change.number]
-            return
-        if self._log_throttle.check("store") is not None:
-            log.warn("wills could not be stored, so a crash may lose or repeat them: {error}", error=error)
-        self._hub.wheel.call_later(RETRY_S, partial(self._retry, batch))
+        else:
+            if self._log_throttle.check("store") is not None:
+                log.warn("wills could not be stored, so a crash may lose or repeat them: {error}", error=error)
+            self._hub.wheel.call_later(RETRY_S, partial(self._retry, batch))
+        for callback in callbacks:
+            callback()
 
     def _retry(self, batch: Sequence[SessionChange]) -> None:
         for change in self._still_current(batch):

@@ -612,7 +612,7 @@ class SessionPersistence:
         if machine is None:
             return
         self._sessions.local_wills.attached(session)
-        if not self.will_observers:
+        if not self.will_observers and not self._sessions.local_wills.is_stored_here(session):
             return
         if machine.wills_change:
             output: Any = machine.line
@@ -625,10 +625,11 @@ class SessionPersistence:
             self.will_changed(session)
 
     def _confirm_wills(self, session: Session) -> None:
-        """Report a change of wills, and hold back the output that acknowledges it until it is replicated."""
+        """Report a change of wills, and hold back the output that acknowledges it until it is stored."""
         self.will_changed(session)
         machine = None if session.peer is None else session.peer.machine
-        if machine is None or session.persistent is not None or not self.wills.confirmations.is_enabled:
+        is_stored = self.wills.confirmations.is_enabled or self._sessions.local_wills.is_stored_here(session)
+        if machine is None or session.persistent is not None or not is_stored:
             return
         output: Any = machine.line
         output.hold(output.gate or WriteBarrier(self))

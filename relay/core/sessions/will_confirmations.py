@@ -1,4 +1,4 @@
-"""Delays the acknowledgement of a non-persistent session's will until a cluster or Redis has stored it.
+"""Delays the acknowledgement of a non-persistent session's will until it is stored, or copied to worker 0.
 
 Such a session needs no store, so it is never refused. It is acknowledged all the same if the write fails or takes
 longer than ``WAIT_S_MAX``, and the write is then retried in the background.
@@ -22,7 +22,7 @@ class WillConfirmations:
     """Holds the acknowledgements that wait for a write of wills. Those of one session keep their order.
 
     Attributes:
-        is_enabled: Whether the wills are replicated. If not, nothing has to wait.
+        is_enabled: Whether all wills are copied to another process. If not, only those of ``local_wills`` wait.
     """
 
     def __init__(self, hub: Hub) -> None:

@@ -16,6 +16,7 @@ from relay.interfaces.records import StoredSession
 from relay.node.core import CoreService
 
 COPY_WILLS: Final = "wills"
+AWAIT_WILLS: Final = "wills stored"
 
 WillChange = tuple[str, WillCopy | None, float | None]
 """A session's ID, its wills if it has any, and the result of ``LocalWills.window_s``."""
@@ -31,6 +32,7 @@ class WillSender:
         self._changed: dict[Session, None] = {}
         self._copied: set[Session] = set()
         self._sessions.persistence.will_observers.append(self._will_changed)
+        self._sessions.wills.confirmations.is_enabled = True
 
     def _will_changed(self, session: Session) -> None:
         if not self._changed:
@@ -50,6 +52,10 @@ class WillSender:
                 self._copied.remove(session)
                 self._rpc.notify(0, COPY_WILLS, (session.id, None, None))
 
+        confirm = self._sessions.wills.confirmations.begin_write()
+        if confirm is not None:
+            self._rpc.request(0, AWAIT_WILLS, None, None, lambda result, error: confirm())
+
 
 class WillKeeper:
     """Keeps the wills that ``WillSender`` sends to worker 0."""
@@ -59,6 +65,10 @@ class WillKeeper:
         self._sessions = core.sessions
         self._copies_by_worker: defaultdict[int, dict[str, tuple[WillCopy, float | None]]] = defaultdict(dict)
         rpc.register(COPY_WILLS, WillChange, self._copy_received)
+        rpc.register(AWAIT_WILLS, None, self._answer_when_stored)
+
+    def _answer_when_stored(self, worker: int, content: None, answer: Answer) -> None:
+        self._sessions.local_wills.when_written(lambda: answer(None, None))
 
     def _copy_received(self, worker: int, change: WillChange, answer: Answer) -> None:
         session_id, copy, window_s = change

@@ -16,7 +16,7 @@ from relay.dialects.mqtt import codec
 from relay.node.workers.wills import WillKeeper, WillSender
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.core import Core
-from relay.test.support.fixtures.mqtt import V5, MqttNode
+from relay.test.support.fixtures.mqtt import CONNACK, V5, MqttNode
 from relay.test.support.fixtures.session_store import FakeSessionStore
 from relay.wire import kinds
 
@@ -40,6 +40,13 @@ class WillTestCase(SynchronousTestCase):
         )
         node.turn()
         return pump
+
+    def assert_login_waits_for_the_store(self, node):
+        self.store.at_once = False
+        pump = node.client("pump", will=("status/pump", b"offline", 1, True))
+        self.assertEqual(pump.receive(), [])
+        self.store.complete_writes()
+        self.assertEqual(pump.receive(), [(CONNACK, 0, 0)])
 
     def crash(self, core=None, at=0.0):
         """Start a new node with what is in the store, and subscribe to the will."""
@@ -180,9 +187,13 @@ class SingleNodeTests(WillTestCase):
     def test_changes_for_a_failing_store_are_limited(self):
         self.patch(local_wills, "UNCONFIRMED_MAX", 1)
         self.store.at_once = False
-        self.connect_pump()
-        self.node.connected("lamp", will=("status/lamp", b"offline", 1, True))
-        self.assertEqual(len(self.store.waiting), 1)
+        for name in ("pump", "lamp"):
+            self.node.client(name, will=(f"status/{name}", b"offline", 1, True))
+            self.node.turn()
+        self.assertEqual(sum(len(batch) for batch, _ in self.store.waiting), 1)
+
+    def test_login_is_confirmed_once_its_will_is_stored(self):
+        self.assert_login_waits_for_the_store(self.node)
 
     def test_only_the_last_of_two_records_of_a_device_is_published(self):
         self.connect_pump()
@@ -212,19 +223,22 @@ class WorkerTests(WillTestCase):
         self.handlers[method] = content_type, handler
 
     def start_worker(self, number):
-        def notify(worker, method, content):
+        def notify(worker, method, content, result_type=None, done=None):
             content_type, handler = self.handlers[method]
-            handler(number, msgspec.msgpack.decode(msgspec.msgpack.encode(content), type=content_type), None)
+            handler(number, msgspec.msgpack.decode(msgspec.msgpack.encode(content), type=content_type), done)
             self.node.turn()
 
         worker = MqttNode(core=Core(prefix=f"w{number}"))
-        WillSender(worker.core, SimpleNamespace(notify=notify))
+        WillSender(worker.core, SimpleNamespace(notify=notify, request=notify))
         return worker
 
     def test_will_survives_a_crash_of_all_workers(self):
         self.connect_pump(self.start_worker(1))
         self.crash()
         self.assertEqual(self.wills_within(1), [b"offline"])
+
+    def test_login_is_confirmed_once_worker_0_has_stored_its_will(self):
+        self.assert_login_waits_for_the_store(self.start_worker(1))
 
     def test_normal_disconnect_deletes_the_record(self):
         self.connect_pump(self.start_worker(1)).exchange(DISCONNECT)
