@@ -215,6 +215,16 @@ class OversizeHandler:
         raise NotImplementedError
 
 
+class BirthReporter:
+    """A mixin for a ``DialectProtocol`` whose client has one will, which it supplies at login."""
+
+    __slots__ = ()
+
+    def watch_birth(self, callback: Callable[[], object]) -> None:
+        """Call ``callback`` once the client has published on the channel of its will."""
+        raise NotImplementedError
+
+
 class TokenClaims(Protocol):
     """The claims that a protocol has read from a token without verifying it."""
 

@@ -23,6 +23,7 @@ in_process                  the connection of a client that runs inside the node
 wills                       messages published when a client is lost
 local_wills                 the wills that this node publishes after a crash
 stored_wills                the wills that another process publishes if this one is lost
+births                      the restored wills that a restarted program has outdated
 will_confirmations          acknowledging a will only once it is stored
 persistence, replication    sessions that survive a restart or a node failure
 change_batch                collecting their changes for one atomic write

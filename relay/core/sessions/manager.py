@@ -448,10 +448,17 @@ class SessionManager:
         hub.budgets.assign(session)
         realm.add_session(session)
         self.detached_count += 1
-        session.resume_timer = ResumeWindow(
-            hub, remaining_s, lambda: self.end(session, "its client did not reconnect", remaining_s)
-        )
+        session.resume_timer = ResumeWindow(hub, remaining_s, partial(self._expire_restored, session, remaining_s))
         return session
+
+    def _expire_restored(self, session: Session, window_s: float) -> None:
+        window = session.resume_timer
+
+        def end_unless_resumed() -> None:
+            if session.resume_timer is window:
+                self.end(session, "its client did not reconnect", window_s)
+
+        self.wills.discard_outdated(session, end_unless_resumed)
 
     def grace_s(self, session: Session) -> float:
         """Return how long callers wait for a disconnected provider."""

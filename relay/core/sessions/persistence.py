@@ -611,6 +611,7 @@ class SessionPersistence:
         machine = session.peer.machine
         if machine is None:
             return
+        self.wills.watch_birth(session, machine)
         self._sessions.local_wills.attached(session)
         if not self.will_observers and not self._sessions.local_wills.is_stored_here(session):
             return

@@ -64,5 +64,6 @@ def create_placeholder(sessions: SessionManager, record: StoredSession) -> Sessi
     now_s = session.hub.unix_time()
     waiting = [(due_at or now_s + delay_s, will) for delay_s, due_at, will in wills]
     sessions.wills.import_wills(session, None, waiting)
+    sessions.wills.mark_restored(session)
     sessions.tokens.watch(session)
     return session

@@ -5,6 +5,8 @@
                                       ├─ the session ends ─────▶ published
                                       └─ the client returns ───▶ discarded
 
+A will that was restored after a crash is also discarded if its program has started again (see ``births``).
+
 A will is published as if the client had sent it, with the permissions that the session has at that time. It passes
 through the ``before_message`` and ``before_publish`` hooks, and therefore also through the external authorizer.
 
@@ -25,8 +27,10 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.core.authorization import authorize, require
+from relay.core.sessions.births import Births
 from relay.core.sessions.session import buffered_bytes
 from relay.core.sessions.will_confirmations import WillConfirmations
+from relay.dialects.base import BirthReporter, DialectProtocol
 from relay.hosting.contexts import MessageContext
 from relay.util.timer_wheel import TimerEntry
 from relay.wire import kinds
@@ -54,9 +58,14 @@ DELAY_S_MAX: Final = 366 * 24 * 3600
 
 
 class Will(TimerEntry):
-    """A will waiting for its delay. ``due_at`` is in Unix seconds, or infinity to wait until the session ends."""
+    """A will waiting for its delay.
 
-    __slots__ = ("_wills", "due_at", "message", "session")
+    Attributes:
+        due_at: The time in Unix seconds, or infinity to wait until the session ends.
+        restored_at_s: The reactor time at which the will was restored after a crash, or None.
+    """
+
+    __slots__ = ("_wills", "due_at", "message", "restored_at_s", "session")
 
     def __init__(self, wills: Wills, session: Session, message: Message, due_at: float) -> None:
         super().__init__()
@@ -64,6 +73,7 @@ class Will(TimerEntry):
         self.due_at = due_at
         self.session = session
         self.message = message
+        self.restored_at_s: float | None = None
 
     def expire(self) -> None:
         """Publish the will, because its delay has expired."""
@@ -87,6 +97,7 @@ class Wills:
         self._placeholders: set[Session] = set()
         self.changed = changed
         self.confirmations = WillConfirmations(hub)
+        self.births = Births(hub)
         router.handlers[kinds.WILL] = self.set_will
 
     def __len__(self) -> int:
@@ -136,6 +147,12 @@ class Wills:
             require(identity.permissions, "publish", "channel", message.name)
             self._hub.budgets.check_will(budget_owner, identity, message)
 
+    def watch_birth(self, session: Session, adapter: DialectProtocol) -> None:
+        """Record when the client of a newly attached session publishes on the channel of its will."""
+        if isinstance(adapter, BirthReporter):
+            for _, will in adapter.will_messages():
+                adapter.watch_birth(self.births.recorder_for(session, will))
+
     def on_connection_lost(self, session: Session, peer: IPeer) -> None:
         """Publish or schedule the session's wills, because its connection was lost or replaced."""
         self.changed(session)
@@ -174,6 +191,14 @@ class Wills:
             self._schedule(session, message, max(due_at - self._hub.unix_time(), 0.0))
         else:
             self._schedule(session, message, max(delay_s, self._hub.config.timing.resume_window_s))
+        self.mark_restored(session)
+
+    def mark_restored(self, session: Session) -> None:
+        """Record that the session's waiting wills have just been restored after a crash."""
+        if not session.device:
+            return  # Only a client with a device, such as MQTT's client ID, has a birth.
+        for will in self._waiting.get(session, ()):
+            will.restored_at_s = self._hub.clock.seconds()
 
     def restore_placeholder(self, session: Session, wills: Iterable[TimedWill]) -> None:
         """Schedule the wills, as (delay, message), of a session that exists only to publish them after a crash.
@@ -185,6 +210,7 @@ class Wills:
         self._placeholders.add(session)
         for delay_s, message in wills:
             self._schedule(session, message, delay_s)
+        self.mark_restored(session)
 
     def is_placeholder(self, session: Session) -> bool:
         """Return whether ``session`` was passed to ``restore_placeholder``, and has not ended."""
@@ -228,7 +254,42 @@ class Wills:
             self._publish(session, will.message)
 
     def publish_due(self, will: Will) -> None:
-        """Publish a will whose delay has expired."""
+        """Publish a will whose delay has expired, unless it is outdated."""
+
+        def publish_if_waiting() -> None:
+            if self._is_waiting(will):
+                self._remove(will)
+                self._publish(will.session, will.message)
+
+        self.discard_outdated(will.session, publish_if_waiting)
+
+    def discard_outdated(self, session: Session, then: Callable[[], object]) -> None:
+        """Discard the session's restored wills that a birth has outdated, and call ``then``, perhaps later.
+
+        The wills keep waiting meanwhile, so the return of their client still cancels them or publishes them first.
+        """
+        restored = [will for will in self._waiting.get(session, ()) if will.restored_at_s is not None]
+        unchecked = set(restored)
+
+        def checked(will: Will, is_outdated: bool) -> None:
+            if is_outdated and self._is_waiting(will):
+                will.cancel()
+                self._remove(will)
+                self._close_if_finished(session)
+            unchecked.remove(will)
+            if not unchecked:
+                then()
+
+        if not restored:
+            then()
+        for will in restored:
+            assert will.restored_at_s is not None
+            self.births.check(session, will.message, will.restored_at_s, partial(checked, will))
+
+    def _is_waiting(self, will: Will) -> bool:
+        return will in self._waiting.get(will.session, ())
+
+    def _remove(self, will: Will) -> None:
         waiting = self._waiting[will.session]
         waiting.remove(will)
         if not waiting:
@@ -237,7 +298,11 @@ class Wills:
         self.changed(will.session)
         if will.session.persistent is not None:
             will.session.persistent.mark_core_changed()
-        self._publish(will.session, will.message)
+
+    def _close_if_finished(self, session: Session) -> None:
+        """Close a placeholder that has no wills left."""
+        if session in self._placeholders and session not in self._waiting:
+            session.close(kinds.NORMAL, "its will was due")
 
     def _publish(self, session: Session, message: Message) -> None:
         Deferred.fromCoroutine(self._run_hooks_and_publish(session, message))
@@ -265,5 +330,4 @@ class Wills:
             self._hub.metrics.errors[error.label] += 1
         except Exception:  # noqa: BLE001 - a bug here must not prevent the session from ending
             log.failure("publishing the will of {session!r} failed", session=session)
-        if is_placeholder and not session.ended and session not in self._waiting:
-            session.close(kinds.NORMAL, "its will was due")
+        self._close_if_finished(session)

@@ -20,6 +20,8 @@ of failure:
 from __future__ import annotations
 
 import re
+from collections import Counter
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from relay.dialects.length_prefixed import error_text
@@ -57,15 +59,61 @@ Such a payload is empty or may be JSON, so ``codec_of`` chooses its codec.
 """
 CHANNELS_BY_TOPIC: Final[dict[bytes, str]] = {}
 """A cache that maps recently published topics to their channel names."""
+_BIRTH_TOPICS: Final[Counter[bytes]] = Counter()
+"""The topics of the open ``BirthWatch`` objects. They are not cached, so the C fast path leaves them to Python."""
 
 # Matches topics that are certainly valid, and in which nothing has to be escaped.
 _match_plain_topic: Final = re.compile(rb"[\w/:@=-]{1,%d}" % NAME_BYTES_MAX).fullmatch
 
 
 def _cache_topic(topic: bytes, name: str) -> None:
+    if topic in _BIRTH_TOPICS:
+        return
     if len(CHANNELS_BY_TOPIC) >= TOPICS_KNOWN_MAX:
         CHANNELS_BY_TOPIC.clear()
     CHANNELS_BY_TOPIC[topic] = name
+
+
+class BirthWatch:
+    """Waits for a client's first publication on the topic of its own will, which is called its birth message.
+
+    Attributes:
+        topic: That topic, or None once the watch is closed.
+    """
+
+    __slots__ = ("_callback", "_has_occurred", "topic")
+
+    def __init__(self, topic: bytes) -> None:
+        self.topic: bytes | None = topic
+        self._callback: Callable[[], object] | None = None
+        self._has_occurred = False
+        _BIRTH_TOPICS[topic] += 1
+        CHANNELS_BY_TOPIC.pop(topic, None)
+
+    def set_callback(self, callback: Callable[[], object]) -> None:
+        """Call ``callback`` at the birth, or now if the client has not waited for CONNACK."""
+        if self._has_occurred:
+            callback()
+        else:
+            self._callback = callback
+
+    def observe(self, topic: bytes) -> None:
+        """Handle a publication of the client."""
+        if topic != self.topic:
+            return
+        self._has_occurred = True
+        if self._callback is not None:
+            self._callback()
+        self.close()
+
+    def close(self) -> None:
+        """Stop waiting."""
+        if self.topic is None:
+            return
+        _BIRTH_TOPICS[self.topic] -= 1
+        if not _BIRTH_TOPICS[self.topic]:
+            del _BIRTH_TOPICS[self.topic]
+        self.topic = self._callback = None
 
 
 class InboundPublishes:
@@ -77,6 +125,7 @@ class InboundPublishes:
         "_options",
         "_sends_reasons",
         "_unacknowledged",
+        "birth",
         "calls",
         "level",
         "output",
@@ -93,6 +142,7 @@ class InboundPublishes:
         self._options = options
         self._can_use_topic_cache = options.guess_payload and options.levels_max >= QUICK_LEVELS
         self.calls = RequestResponse(options.procedures)
+        self.birth: BirthWatch | None = None
         self._aliases: dict[int, str] = {}
         self._unacknowledged: dict[int, tuple[int, int, bytes | None]] = {}
         """The publications that have not been acknowledged yet, in order, keyed by sequence number.
@@ -120,6 +170,8 @@ class InboundPublishes:
             if not _match_plain_topic(topic) or topic.count(b"/") >= QUICK_LEVELS:
                 return None
             name = topic.decode().replace("/", ".")
+            if self.birth is not None:
+                self.birth.observe(topic)
             _cache_topic(topic, name)
 
         packet_id = 0
@@ -167,6 +219,8 @@ class InboundPublishes:
             name = name_of(topic)
             if properties and self.calls.is_call(name, properties):
                 return self._start_call(name, packet)
+            if self.birth is not None:
+                self.birth.observe(topic.encode())
             if topic.count("/") < QUICK_LEVELS:
                 _cache_topic(topic.encode(), name)
         except RelayError as error:

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
-from relay.dialects.base import DialectProtocol, ListenerSettings, SessionState, SharedEncoding
+from relay.dialects.base import BirthReporter, DialectProtocol, ListenerSettings, SessionState, SharedEncoding
 from relay.dialects.challenge_auth import AuthChallenge
 from relay.dialects.mqtt import codec, codes
 from relay.dialects.mqtt.codec import Properties, Reader
@@ -28,7 +28,7 @@ from relay.dialects.mqtt.connect import (
     will_of,
 )
 from relay.dialects.mqtt.framing import PAYLOAD_LIMIT, PacketFramer
-from relay.dialects.mqtt.inbound import InboundPublishes
+from relay.dialects.mqtt.inbound import BirthWatch, InboundPublishes
 from relay.dialects.mqtt.outbound import PACKET_BYTES_MAX, OutboundPublishes
 from relay.dialects.mqtt.packets import (
     AUTH,
@@ -77,7 +77,7 @@ PACKETS_PER_PONG: Final = 2000
 """A turn can end only after a message, and packets such as PINGREQ yield none. So long input also yields pongs."""
 
 
-class MqttProtocol(DialectProtocol):
+class MqttProtocol(DialectProtocol, BirthReporter):
     """Translates between one MQTT client and the core, dispatching each packet to its handler."""
 
     __slots__ = ("_inbound", "_outbound", "state")  # the C fast path reads these
@@ -215,6 +215,8 @@ class MqttProtocol(DialectProtocol):
         self._requests = SubscribeHandler(
             self._session_state, buffer, self.level, self._options, subscriptions_max, packet.bridge
         )
+        if packet.will is not None and self._will is not None:
+            self._inbound.birth = BirthWatch(packet.will.topic.encode())
         return write(kinds.HELLO, negotiated.login())
 
     def _limit_payloads(self, packet: Connect) -> None:
@@ -380,6 +382,12 @@ class MqttProtocol(DialectProtocol):
     def closed(self) -> None:
         if hasattr(self, "_requests"):  # The connection can end before CONNECT.
             self._requests.abandon_acks()
+            if self._inbound.birth is not None:
+                self._inbound.birth.close()
+
+    def watch_birth(self, callback: Callable[[], object]) -> None:
+        if self._inbound.birth is not None:
+            self._inbound.birth.set_callback(callback)
 
     def knows(self, memory: SessionState) -> bool:
         return isinstance(memory, MqttSessionState)

@@ -9,8 +9,9 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
+from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.config import Config, Limits
-from relay.core.sessions import local_wills
+from relay.core.sessions import births, local_wills
 from relay.core.sessions.persistence import CORE_PART
 from relay.dialects.mqtt import codec
 from relay.node.workers.wills import WillKeeper, WillSender
@@ -53,6 +54,13 @@ class WillTestCase(SynchronousTestCase):
         self.store = copy.deepcopy(self.store)
         self.node = MqttNode(self.store, at, core)
         self.subscribe()
+
+    def start_successor(self, node=None, *, will_topic="status/pump", will=b"offline", birth=b"online", **login):
+        """Connect the pump's program under a new client ID."""
+        successor = (node or self.node).connected("pump-2", will=(will_topic, will, 1, False), **login)
+        if birth:
+            successor.publish("status/pump", birth)
+        return successor
 
     def subscribe(self):
         self.dashboard = self.node.core.connect("dashboard")
@@ -125,6 +133,53 @@ class SingleNodeTests(WillTestCase):
         self.crash()
         self.node.connected("pump")
         self.assertEqual((self.wills_within(2 * WINDOW_S), self.store.sessions), ([], {}))
+
+    def crash_with_a_waiting_will(self, **options):
+        self.connect_pump(retain=False, **options)
+        self.crash()
+
+    def test_birth_under_a_new_client_id_discards_the_will(self):
+        self.crash_with_a_waiting_will()
+        self.start_successor(will=b"gone again").exchange(DISCONNECT)
+        self.assertEqual((self.wills_within(2 * WINDOW_S), self.store.sessions), ([b"online"], {}))
+
+    def test_birth_discards_the_will_of_a_persistent_session(self):
+        self.crash_with_a_waiting_will(expiry_s=3600)
+        self.start_successor()
+        self.assertEqual(self.wills_within(2 * WINDOW_S), [b"online"])
+
+    def test_birth_discards_a_will_that_waits_for_the_end_of_its_session(self):
+        self.crash_with_a_waiting_will(delay_s=3600, expiry_s=60)
+        self.start_successor()
+        self.assertEqual(self.wills_within(70), [b"online"])
+
+    def test_birth_is_seen_after_another_client_has_used_its_topic(self):
+        self.crash_with_a_waiting_will()
+        successor = self.start_successor(birth=b"")
+        self.node.connected("other").publish("status/pump", b"?")
+        successor.publish("status/pump", b"online")
+        self.assertEqual(self.wills_within(2 * WINDOW_S), [b"?", b"online"])
+
+    def test_new_client_id_without_a_birth_keeps_the_will(self):
+        self.crash_with_a_waiting_will()
+        self.start_successor(birth=b"")
+        self.assertEqual(self.wills_within(2 * WINDOW_S), [b"offline"])
+
+    def test_publication_of_a_client_with_another_will_topic_keeps_the_will(self):
+        self.crash_with_a_waiting_will()
+        self.start_successor(will_topic="status/lamp")
+        self.assertEqual(self.wills_within(2 * WINDOW_S), [b"online", b"offline"])
+
+    def test_birth_of_another_user_keeps_the_will(self):
+        self.crash_with_a_waiting_will()
+        self.start_successor(user="ann", password=b"x")
+        self.assertEqual(self.wills_within(2 * WINDOW_S), [b"online", b"offline"])
+
+    def test_birth_keeps_a_will_that_was_not_restored(self):
+        self.subscribe()
+        self.connect_pump(delay_s=5, expiry_s=10).lose()
+        self.start_successor()
+        self.assertEqual(self.wills_within(10), [b"online", b"offline"])
 
     def test_reconnection_during_a_hook_discards_the_will(self):
         hook_result = Deferred()
@@ -266,15 +321,21 @@ class WorkerTests(WillTestCase):
 class SeveralNodesTests(WillTestCase):
     """Node 1 has crashed with the pump's will in its own store, and is not linked to node 2 yet."""
 
-    def restart(self, config=None):
+    def restart(self, config=None, during_downtime=lambda: None):
         self.connect_pump()
         self.cluster = MessageCluster(2, config)
+        for number, core in self.cluster.cores.items():
+            requests = PeerRpc(self.cluster.messages[number], core.hub.wheel)
+            core.add_collaborators(peer_requests=requests)
+            core.sessions.wills.births.serve(requests)
+        self.other = MqttNode(core=self.cluster.cores[2])
         self.cluster.partition(1)
-        self.cluster.settle(15)
+        self.cluster.settle(14)
+        during_downtime()
+        self.cluster.settle(1)
         self.store = copy.deepcopy(self.store)
         self.cluster.cores[1].sessions.persistence.load(self.store, has_other_nodes=True)
         self.node = MqttNode(core=self.cluster.cores[1])
-        self.other = MqttNode(core=self.cluster.cores[2])
         self.subscribe()
 
     def link(self):
@@ -291,6 +352,34 @@ class SeveralNodesTests(WillTestCase):
         pump = self.connect_pump(self.other)
         self.link()
         self.assertEqual((self.wills_within(2 * WINDOW_S), pump.ended), ([], False))
+
+    def linked_wills(self):
+        """Link the nodes, and return what is published until the will is long overdue."""
+        self.link()
+        self.cluster.settle(2 * WINDOW_S)
+        return self.wills_within(1)
+
+    def test_birth_on_another_node_discards_the_will(self):
+        self.restart()
+        self.start_successor(self.other).exchange(DISCONNECT)
+        self.assertEqual((self.linked_wills(), self.store.sessions), ([], {}))
+
+    def test_birth_before_the_restart_discards_the_will(self):
+        self.restart(during_downtime=lambda: self.start_successor(self.other))
+        self.assertEqual(self.linked_wills(), [])
+
+    def test_earlier_birth_of_a_client_that_has_left_keeps_the_will(self):
+        self.restart(during_downtime=lambda: self.start_successor(self.other).exchange(DISCONNECT))
+        self.assertEqual(self.linked_wills(), [b"offline"])
+
+    def test_earlier_birth_of_a_client_with_another_will_keeps_the_will(self):
+        self.restart(during_downtime=lambda: self.start_successor(self.other, will=b"lamp is offline"))
+        self.assertEqual(self.linked_wills(), [b"offline"])
+
+    def test_will_is_published_if_a_node_does_not_know_the_question(self):
+        self.restart()
+        self.patch(births, "FIND_OUTDATED", "unknown")
+        self.assertEqual(self.linked_wills(), [b"offline"])
 
     def test_older_disconnected_session_on_another_node_is_kept(self):
         self.restart()

@@ -1,0 +1,126 @@
+"""Recognizes the restored wills that a program has outdated by starting again under another client ID.
+
+A *birth* is a client's first publication on the channel of its own will, such as "online" for the will "offline". Each
+process remembers the births of its own clients. When a will that was restored after a crash is due, its process asks
+the others, because the program may have connected anywhere, and even before the will was restored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
+from zlib import crc32
+
+from twisted.internet.defer import gatherResults
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from relay.errors import RelayError
+from relay.util.bounded_table import BoundedTable
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.core.internode.interfaces import PeerRequests
+    from relay.core.sessions.session import Session
+    from relay.wire.message import Message
+
+log = Logger(namespace="relay.core.wills")
+
+FIND_OUTDATED: Final = "wills.find_outdated"
+BIRTHS_MAX: Final = 20_000
+WILLS_PER_REQUEST_MAX: Final = 1000
+ANSWER_S: Final = 1.0
+"""How long a will waits for a process that does not answer."""
+
+
+class Birth(NamedTuple):
+    """A birth at the reactor time ``at_s``, by a client whose will's body has the checksum ``will_checksum``."""
+
+    at_s: float
+    session_id: str
+    will_checksum: int
+
+
+class RestoredWill(NamedTuple):
+    """Describes a will that was restored ``age_s`` seconds ago."""
+
+    realm: str
+    user: str
+    channel: str
+    checksum: int
+    age_s: float
+
+
+Question = tuple[RestoredWill, Callable[[bool], object]]
+
+
+class Births:
+    """Remembers the latest birth of each user on each channel."""
+
+    def __init__(self, hub: Hub) -> None:
+        self._hub = hub
+        self._latest: BoundedTable[tuple[str, str, str], Birth] = BoundedTable(BIRTHS_MAX)
+        self._unasked: list[Question] = []
+
+    def serve(self, requests: PeerRequests) -> None:
+        """Answer the questions of other processes."""
+        requests.register(FIND_OUTDATED, list[RestoredWill], self._find_outdated)
+
+    def recorder_for(self, session: Session, will: Message) -> Callable[[], None]:
+        """Return the function to call when the client of ``session`` publishes on the channel of its ``will``."""
+        return partial(self._record, (session.realm.name, session.user, will.name), session.id, crc32(will.body))
+
+    def _record(self, key: tuple[str, str, str], session_id: str, will_checksum: int) -> None:
+        self._latest.put_newest(key, Birth(self._hub.clock.seconds(), session_id, will_checksum))
+
+    def check(self, session: Session, will: Message, restored_at_s: float, done: Callable[[bool], object]) -> None:
+        """Tell ``done`` whether a restored will is outdated. It is called at once unless others must be asked."""
+        hub = self._hub
+        age_s = hub.clock.seconds() - restored_at_s
+        restored = RestoredWill(session.realm.name, session.user, will.name, crc32(will.body), age_s)
+        if hub.peer_requests is None or not hub.peer_requests.peers():
+            done(self._is_outdated(restored))
+            return
+        if not self._unasked:
+            hub.flusher.at_turn_end(self._ask_all)
+        self._unasked.append((restored, done))
+
+    def _ask_all(self) -> None:
+        questions = self._unasked
+        self._unasked = []
+        for start in range(0, len(questions), WILLS_PER_REQUEST_MAX):
+            self._ask(questions[start : start + WILLS_PER_REQUEST_MAX])
+
+    def _ask(self, questions: Sequence[Question]) -> None:
+        requests = self._hub.peer_requests
+        assert requests is not None
+        wills = [will for will, _ in questions]
+
+        def report(answers: list[list[int]]) -> None:
+            outdated = set(self._find_outdated(wills)).union(*answers)
+            for index, (_, done) in enumerate(questions):
+                with log.failuresHandled("publishing a restored will failed"):
+                    done(index in outdated)
+
+        calls = [requests.call(peer, FIND_OUTDATED, wills, list[int], ANSWER_S) for peer in requests.peers()]
+        gatherResults([call.addErrback(_assume_no_births) for call in calls]).addCallback(report)
+
+    def _find_outdated(self, wills: Sequence[RestoredWill]) -> list[int]:
+        return [index for index, will in enumerate(wills) if self._is_outdated(will)]
+
+    def _is_outdated(self, will: RestoredWill) -> bool:
+        birth = self._latest.get((will.realm, will.user, will.channel))
+        if birth is None:
+            return False
+        if self._hub.clock.seconds() - birth.at_s <= will.age_s:
+            return True
+        # The time of the crash is unknown, so an earlier birth may be that of a predecessor, or of another device.
+        session = self._hub.sessions.get(birth.session_id)
+        return session is not None and session.peer is not None and birth.will_checksum == will.checksum
+
+
+def _assume_no_births(failure: Failure) -> list[int]:
+    """Let the wills be published if a process is lost, or runs a version that does not know the question."""
+    failure.trap(RelayError)
+    return []
