@@ -408,6 +408,9 @@ class ReplicatedSessions:
         self._wills.pop(session, None)
         if session.persistent is not None:
             session.persistent.number = 0  # so that ending it here does not delete it from the store
+            # The stored copy has the undelivered messages too, so no other member of a group may inherit them.
+            for name in sessions.persistence.groups.names_of(session):
+                sessions.persistence.groups.leave(session, name)
 
         connection = sessions.connections.pop(session, None)
         if connection is not None:

@@ -181,6 +181,21 @@ class SessionTests(StoredSessionCase):
         self.assertIn(self.holders("ann"), ([2], [3]))
         self.assertEqual(self.payloads(self.connected(1, "ann", clean=False)), [b"1"])
 
+    def test_outdated_copy_passes_no_message_to_another_member_of_its_group(self):
+        ann = self.connected(1, "ann", clean=False)
+        self.exchange(ann, subscribe(1, "$share/g/t", options=2))
+        ann.lose()
+        self.exchange(self.bob, publish("t", b"1", 2, 1))
+        eve = self.connected(1, "eve")
+        self.exchange(eve, subscribe(1, "$share/g/t", options=2))
+
+        self.all.partition(1)
+        self.all.run(4)
+        self.all.join(1)
+        self.all.run(4)
+        received = eve.receive() + self.connected(2, "ann", clean=False).inbox
+        self.assertEqual([packet.payload for packet in received], [b"1"])
+
     def test_stored_session_is_refused_without_majority(self):
         self.subscribe_and_disconnect(node=3)
         self.all.partition(1)
