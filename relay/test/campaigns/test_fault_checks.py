@@ -258,6 +258,20 @@ class MqttLedgerTests(SynchronousTestCase):
             self.assertEqual(set(+ledger.counts) - {"acknowledged"}, expected, received)
             self.assertEqual(len(problems), len(expected), received)
 
+    def test_violations_of_a_shared_subscription_are_detected(self):
+        for received, may_miss, expected in (
+            ([3, 2, 1, 2], False, set()),
+            ([1, 2], False, {"lost"}),
+            ([1, 2], True, {"shared_missed"}),
+            ([1, 2, 3, 3], True, {"doubled"}),
+            ([1, 2, 3, 4], True, {"unstored"}),
+        ):
+            ledger = MqttLedger()
+            ledger.check([], [1, 2, 3], {})
+            problems = ledger.check_group([1, 2, 3], received, may_miss=may_miss)
+            self.assertEqual(set(+ledger.counts) - {"shared"}, expected, received)
+            self.assertEqual(len(problems), len(expected - {"shared_missed"}), received)
+
     def test_duplicate_in_a_later_round_is_detected(self):
         ledger = MqttLedger()
         self.assertEqual(ledger.check([1], [1], {"ann": [1]}), [])

@@ -1,8 +1,9 @@
 """MQTT clients for the fault campaign, and the checks of their results.
 
-Each node has a publisher and a subscriber, which fail over to the other nodes. One more subscriber is offline during
-each fault. All have persistent sessions that last for the whole campaign. Publishers send numbers to a durable channel,
-the odd ones with QoS 2 and the even ones with QoS 1.
+Each node has a publisher and at least one subscriber, which fail over to the other nodes. Two more subscribers are
+offline during each fault. Half of all subscribers use wildcards, and two further clients share a subscription. All have
+persistent sessions that last for the whole campaign. Publishers send numbers to a durable channel, the odd ones with
+QoS 2 and the even ones with QoS 1.
 """
 
 from __future__ import annotations
@@ -22,7 +23,10 @@ from relay.test.campaigns.mqtt_device import Device
 from relay.test.support.polling import holds_within
 
 TOPIC: Final = "devices/numbers"
-FILTERS: Final = (TOPIC, TOPIC, "devices/+")
+FILTERS: Final = (TOPIC, TOPIC, "devices/+", "devices/#")
+OFFLINE_FILTERS: Final = (TOPIC, "devices/+")
+SHARED_FILTER: Final = "$share/workers/devices/+"
+GROUP: Final = "the shared subscription"
 CHANNEL: Final = "devices.numbers"
 SHARE: Final = 0.03
 """Of the campaign's rate. Each message causes many replicated changes to the sessions."""
@@ -68,6 +72,23 @@ class MqttLedger:
                 problems += self._report("out_of_order", f"delivered out of order to {name}", late)
         return problems
 
+    def check_group(self, history: Sequence[int], numbers: Sequence[int], *, may_miss: bool) -> list[str]:
+        """Return the problems in what all members of the shared subscription have received. Call ``check`` first."""
+        delivered = self._delivered.setdefault(GROUP, Counter())
+        delivered.update(numbers)
+        self.counts["shared"] += len(numbers)
+        problems = self._report("doubled", f"delivered twice to {GROUP} with QoS 2", _repeated(numbers, delivered))
+        problems += self._report("unstored", f"delivered to {GROUP} and not stored", set(numbers) - self._stored.keys())
+        missing = set(history) - delivered.keys()
+        if may_miss:
+            self.counts["shared_missed"] += len(missing)
+            return problems
+        return problems + self._report("lost", f"not delivered to {GROUP}", missing)
+
+    def missing_in_group(self, history: Sequence[int]) -> set[int]:
+        """Return the numbers in ``history`` that the shared subscription has not received in an earlier round."""
+        return set(history) - self._delivered.get(GROUP, {}).keys()
+
     def _report(self, kind: str, text: str, numbers: Iterable[int]) -> list[str]:
         numbers = sorted(numbers)
         self.counts[kind] += len(numbers)
@@ -89,16 +110,19 @@ class MqttDevices(Workload):
         self._next_node: dict[str, int] = {}  # by device, the site of its next connection
         self._publishers = [self._device(f"publisher-{index}") for index in range(3)]
         self._subscribers = [self._device(f"subscriber-{at}", topic_filter) for at, topic_filter in enumerate(FILTERS)]
-        self._offline = self._device("offline-subscriber", TOPIC)
+        self._offline = [self._device(f"offline-{at}", topic_filter) for at, topic_filter in enumerate(OFFLINE_FILTERS)]
+        self._members = [self._device(f"member-{at}", SHARED_FILTER) for at in range(2)]
         self._connections: dict[Device, asyncio.Task[None]] = {}
         self._sending: list[asyncio.Task[None]] = []
         self._numbers = itertools.count(1)
         self._compared = 0
+        self._began_alone = False
 
     async def begin(self, tag: str) -> None:
         """Spread the clients over the nodes again, so that every fault affects some, and start publishing."""
         await cancel(self._connections.values())
-        for devices in (self._publishers, [*self._subscribers, self._offline]):
+        self._began_alone = self._is_alone()
+        for devices in (self._publishers, self._subscribers, self._offline, self._members):
             for at, device in enumerate(devices):
                 self._next_node[device.name] = at
                 self._connections[device] = asyncio.create_task(device.run())
@@ -106,13 +130,14 @@ class MqttDevices(Workload):
             raise TimeoutError(
                 f"cannot connect: {[connection.name for connection in self._connections if not connection.ready]}"
             )
-        await cancel([self._connections[self._offline]])
+        await cancel([self._connections[device] for device in self._offline])
         self._sending = [asyncio.create_task(self._send(publisher)) for publisher in self._publishers]
 
     async def end(self) -> list[str]:
         """Stop publishing, wait for the deliveries, and return the round's problems."""
         await cancel(self._sending)
-        self._connections[self._offline] = asyncio.create_task(self._offline.run())
+        for device in self._offline:
+            self._connections[device] = asyncio.create_task(device.run())
         await holds_within(WAIT_S, lambda: not any(publisher.out for publisher in self._publishers))
         problems = [
             f"{publisher.name} gets no acknowledgement for {list(publisher.out.values())[:SHOWN_MAX]}"
@@ -123,7 +148,7 @@ class MqttDevices(Workload):
             page = await read_history(client, CHANNEL, after=self._compared)
         self._compared = page.last
         history = [int(event.body) for event in page.events]
-        subscribers = [*self._subscribers, self._offline]
+        subscribers = [*self._subscribers, *self._offline]
         expected = set(history)
         await holds_within(
             WAIT_S,
@@ -134,6 +159,7 @@ class MqttDevices(Workload):
         acknowledged = [number for publisher in self._publishers for number in publisher.acknowledged]
         received = {subscriber.name: [number for number, _ in subscriber.got] for subscriber in subscribers}
         problems += self.ledger.check(acknowledged, history, received)
+        problems += await self._check_group(history)
         for device in self._connections:
             problems += [f"{device.name} has lost its MQTT session"] * device.sessions_lost
             device.got = []
@@ -144,6 +170,19 @@ class MqttDevices(Workload):
     async def close(self) -> None:
         """Disconnect all clients."""
         await cancel([*self._sending, *self._connections.values()])
+
+    async def _check_group(self, history: Sequence[int]) -> list[str]:
+        def received() -> list[int]:
+            return [number for member in self._members for number, _ in member.got]
+
+        # With several nodes, a shared subscription may miss messages (see the manual's known limits).
+        may_miss = not (self._began_alone and self._is_alone())
+        if not may_miss:
+            await holds_within(WAIT_S, lambda: self.ledger.missing_in_group(history) <= set(received()))
+        return self.ledger.check_group(history, received(), may_miss=may_miss)
+
+    def _is_alone(self) -> bool:
+        return len(self.deployment.nodes) == 1
 
     def _device(self, name: str, filter_: str = "") -> Device:
         return Device(name, partial(self._dial, name), filter_)
