@@ -32,14 +32,14 @@ class Device:
         sessions_lost: How often the server no longer had the session.
     """
 
-    def __init__(self, name: str, dial: Dial, filter_: str = "", *, clean: bool = False) -> None:
+    def __init__(self, name: str, dial: Dial, filter_: str = "", *, clean: bool = False, **login: Any) -> None:
         self.name = name
         self.got: list[tuple[int, int]] = []
         self.acknowledged: list[int] = []
         self.out: dict[int, bytes] = {}
         self.sessions_lost = 0
         self._dial = dial
-        self._clean = clean
+        self._connect = connect(name, V3, clean=clean, **login)
         self._filter = filter_
         self._subscribed = not filter_
         self._has_session = False
@@ -79,7 +79,7 @@ class Device:
             self._writer.write(packet)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        writer.write(connect(self.name, V3, clean=self._clean))
+        writer.write(self._connect)
         async with asyncio.timeout(CONNACK_S):
             _, _, present, code = await reader.readexactly(4)
         if code == SERVER_UNAVAILABLE:

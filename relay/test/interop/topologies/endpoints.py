@@ -71,9 +71,9 @@ class Endpoint:
         self.cleanup.push_async_callback(client.close)
         return client
 
-    async def mqtt_client(self, user, **options):
-        password = token_for(user).encode()
-        client = await asyncio.to_thread(MqttSocket, self.port, user, user=user, password=password, **options)
+    async def mqtt_client(self, user, client_id="", **options):
+        login = {"user": user, "password": token_for(user).encode()}
+        client = await asyncio.to_thread(MqttSocket, self.port, client_id or user, **login, **options)
         return self.cleanup.enter_context(client)
 
     async def subscribe(self, channel, user=None, **options):

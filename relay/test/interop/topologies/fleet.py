@@ -204,7 +204,7 @@ class Fleet:
         self.nodes.append(node)
         self.cleanup.push_async_callback(asyncio.to_thread, node.close)
         web, visitors = node.config["listeners"]
-        web["protocols"] = ["relay", "mqtt", "http", "websocket", "line"]
+        web["protocols"] = ["relay", "mqtt", "http", "websocket", "line", "wamp"]
         visitors["protocols"] = ["proxy"]
         node.config["listeners"].append({"name": "stun", "address": f"udp:{HOST}:{free_port()}", "transport": "stun"})
         install_line_protocol(node.folder)
