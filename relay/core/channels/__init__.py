@@ -15,6 +15,7 @@ history_requests, recovery              reading history, and replaying missed ev
 replay_cache                            sharing the encoded events among the recoveries of a large channel
 purging                                 deleting a history and its last value
 continuity                              keeping events of a cluster-wide history in order and without gaps
+pattern_gaps                            announcing the gaps of subscriptions to patterns
 recent_channels                         the cluster-wide histories that had publications recently
 last_values, last_value_requests        storing and reading last values
 last_value_pages                        last values that are read from the store on demand

@@ -13,25 +13,19 @@ event that they received. (Offsets number the events of a history, and the epoch
 A subscription normally shares the position of its channel. It has a separate position only while it is ahead of the
 events that this node has delivered, for example just after reading the history.
 
-Pattern subscriptions have no position. Late events are dropped for them too, but gaps are not filled.
+Pattern subscriptions have no position. Late events are dropped for them too, and ``pattern_gaps`` announces gaps.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from relay.core.channels.event_filters import update_selective
 
 if TYPE_CHECKING:
     from relay.core.realm import Channel, Position, Subscription
     from relay.core.sessions.session import Session
-
-RECENT_MAX: Final = 10_000
-"""The number of positions to remember for channels that have no direct subscribers.
-
-Such a channel may still have pattern subscribers. The table is cleared when it is full.
-"""
 
 OnGap = Callable[["Session", "Subscription", "Position"], object]
 
@@ -77,21 +71,14 @@ class Continuity:
 
     def __init__(self) -> None:
         self.on_gap: list[OnGap] = []
-        self._recent: dict[tuple[str, str], Position] = {}
 
-    def advance(self, realm: str, name: str, channel: Channel | None, epoch: str, offset: int) -> bool:
+    def advance(self, channel: Channel, epoch: str, offset: int) -> bool:
         """Record a publication that is about to be delivered. Return False if it is late and must be dropped."""
-        last = self._recent.get((realm, name)) if channel is None else channel.position
+        last = channel.position
         if last is not None:
             last_epoch, last_offset = last
             if epoch == last_epoch and offset <= last_offset:
                 return False
-
-        if channel is None:
-            if len(self._recent) >= RECENT_MAX:
-                self._recent.clear()
-            self._recent[realm, name] = epoch, offset
-            return True
 
         if last is not None and not follows(last, epoch, offset):
             self._report_gaps(channel.members, epoch, offset)

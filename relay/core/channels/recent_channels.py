@@ -2,7 +2,7 @@
 
 When this node takes over a session from a failed node, it reads the events that the session missed from the histories.
 A history can be read only by channel name. If the session subscribes to a pattern, this table supplies the names of the
-matching channels.
+matching channels. It also knows since when it is complete, so that an older gap can be announced.
 """
 
 from __future__ import annotations
@@ -29,9 +29,16 @@ class _Entry:
 
 
 class RecentChannels:
-    """The time of the latest publication in each recently used channel, by realm."""
+    """The time of the latest publication in each recently used channel, by realm.
 
-    def __init__(self) -> None:
+    Attributes:
+        complete_since_ms: The Unix time up to which there may have been publications in channels that ``find`` omits.
+    """
+
+    def __init__(self, now_ms: int) -> None:
+        self.complete_since_ms = now_ms
+        self._previous_until_ms = 0
+        """The time of the latest publication that the previous generation has recorded."""
         self._current: dict[str, NameTable[_Entry]] = {}
         self._previous: dict[str, NameTable[_Entry]] = {}
         self._entries: dict[tuple[str, str], _Entry] = {}
@@ -45,6 +52,8 @@ class RecentChannels:
             return
 
         if len(self._entries) >= GENERATION_MAX:
+            self.note_unseen_until(self._previous_until_ms)
+            self._previous_until_ms = max(entry.at_ms for entry in self._entries.values())
             self._previous = self._current
             self._current = {}
             self._entries = {}
@@ -52,6 +61,10 @@ class RecentChannels:
             self._current[realm] = NameTable()
         entry = self._entries[realm, channel] = _Entry(channel, at_ms)
         self._current[realm].put(channel, entry)
+
+    def note_unseen_until(self, time_ms: int) -> None:
+        """Record that this table lacks some of the publications up to a Unix time."""
+        self.complete_since_ms = max(self.complete_since_ms, time_ms)
 
     def find(self, realm: str, pattern: str, since_ms: int) -> list[str]:
         """Return the channels that match ``pattern`` and may have had a publication since ``since_ms``."""

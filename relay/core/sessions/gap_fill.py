@@ -23,7 +23,8 @@ from relay.core.authorization import pattern_reaches
 from relay.core.channels.continuity import continue_from
 from relay.core.channels.event_filters import is_from
 from relay.core.channels.histories import event_of
-from relay.core.sessions.positions import is_durable, is_subscribed_to
+from relay.core.channels.pattern_gaps import can_match
+from relay.core.sessions.positions import durable_rules, is_durable, is_subscribed_to
 from relay.core.sessions.session import buffered_bytes
 from relay.interfaces.records import HistoryQuery, HistoryResult
 from relay.wire import kinds, names
@@ -94,9 +95,15 @@ class GapFill:
             name: gap for name, gap in gaps.items() if is_durable(session, name) and is_subscribed_to(session, name)
         }
         self._unread = list(self._gaps.values())
+        self._positions = positions
 
     def start(self) -> None:
         """Start reading. Call this in the reactor iteration in which the session's subscriptions were restored."""
+        if self._positions.last_change_ms() < self._histories.recent.complete_since_ms:
+            # The gap may include channels whose names this node does not know.
+            for name, _ in self._positions.start_times():
+                if names.is_pattern(name) and can_match(name, durable_rules(self._session)):
+                    self._histories.pattern_gaps.announce([self._session], name)
         if self._gaps:
             self._session.migration = self
             for _ in range(READS_MAX):

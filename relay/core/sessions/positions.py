@@ -83,6 +83,10 @@ class ChannelPositions:
             else:
                 yield name, since_ms
 
+    def last_change_ms(self) -> int:
+        """Return when the session last received a publication or subscribed. Its node was still running then."""
+        return max([*self._since_ms.values(), *(position.at_ms for _, position in self)], default=0)
+
     def received(self, event: Message) -> None:
         """Advance the position in the event's channel, if the channel is durable and ``_is_in_order`` is true."""
         if _is_in_order(event) and is_durable(self._session, event.name):
@@ -96,7 +100,7 @@ class ChannelPositions:
     def subscriptions_changed(self) -> None:
         """Add start times for new subscriptions, and delete the times and positions of those that have ended."""
         session = self._session
-        has_durable_rules = any(_has_durable_history(session, rule) for rule in session.hub.config.channels)
+        has_durable_rules = bool(durable_rules(session))
         previous = self._since_ms
         self._since_ms = {}
         for name, subscription in session.subscriptions.items():
@@ -220,6 +224,11 @@ def encode_positions(positions: Mapping[str, Position], since_ms: dict[str, int]
 def is_durable(session: Session, channel: str) -> bool:
     """Return whether ``channel`` has a durable history."""
     return not channel.startswith("$") and _has_durable_history(session, session.hub.channel_rule(channel))
+
+
+def durable_rules(session: Session) -> list[str]:
+    """Return the patterns of the rules that give their channels a durable history."""
+    return [rule.pattern for rule in session.hub.config.channels if _has_durable_history(session, rule)]
 
 
 def _has_durable_history(session: Session, rule: ChannelRule) -> bool:

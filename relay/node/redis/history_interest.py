@@ -17,8 +17,8 @@ from twisted.internet.defer import Deferred
 
 from relay.cluster.routing.interest import HERE, PROCESS
 from relay.cluster.routing.lookups.exchange import LookupExchange
-from relay.core.hub import PRIVATE, Hub
-from relay.core.permissions import intersect
+from relay.core.channels.pattern_gaps import can_match
+from relay.core.hub import Hub
 from relay.redis.history_feed import HistoryFeed
 from relay.redis.history_subscriber import ChannelKey
 from relay.wire.names import is_pattern
@@ -125,10 +125,3 @@ class HistoryInterest:
             subscribed: Deferred[object] = Deferred()
             self._exchange.rounds.wait_for(subscribed)
             self._hub.flusher.at_turn_end(flush)
-
-
-def can_match(pattern: str, rule_patterns: list[str]) -> bool:
-    """Return whether a subscription's pattern can match a channel to which any of some rules applies."""
-    # A private channel can use the rule of its name without the prefix.
-    variants = {pattern, pattern.removeprefix(PRIVATE)}
-    return any(intersect(rule, variant) for rule in rule_patterns for variant in variants)

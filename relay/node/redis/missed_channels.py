@@ -13,13 +13,13 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from relay.core.channels.event_filters import subscribers_of
+from relay.core.channels.pattern_gaps import can_match
 from relay.core.hub import Hub
 from relay.core.realm import Channel
 from relay.core.sessions.positions import is_subscribed_to
 from relay.core.sessions.session import Session
 from relay.errors import Denied, Gone
 from relay.interfaces.records import HistoryResult
-from relay.node.redis.history_interest import can_match
 from relay.redis.history_catalog import RedisHistoryCatalog
 from relay.redis.history_subscriber import RETRY_S, ChannelKey, RedisHistorySubscriber
 from relay.redis.state.poller import Poller

@@ -37,7 +37,6 @@ from relay.node.workers.last_value_repair import PrimaryRepair, SecondaryRepair,
 from relay.node.workers.links import WorkerLinkService
 from relay.node.workers.session_writes import RemoteSessionWrites, SessionWriteServer
 from relay.node.workers.wills import WillKeeper, WillSender
-from relay.wire import kinds
 
 HISTORIES: Final = ("memory", "durable")
 RETRY_S: Final = 0.1
@@ -217,21 +216,8 @@ class SecondaryStateService(SharedStateService):
             self._replicated_values.merge_stored(batch, partial(answer, None, None))
 
         def missed(worker: int, content: None, answer: Answer) -> None:
-            """Handle a notice that this worker has missed some publications.
-
-            The subscribers of channels that have a history are disconnected. They recover the missed publications when
-            they reconnect.
-            """
-            histories = self._core.router.histories
-            hub = self._core.hub
-            for realm in list(hub.realms.values()):
-                channels = [
-                    channel
-                    for channel in realm.channels.values()
-                    if not (channel.is_pattern or channel.name.startswith("$")) and histories.policy_for(channel.name)
-                ]
-                for session in dict.fromkeys(session for channel in channels for session in channel.members):
-                    session.close(kinds.UNAVAILABLE, "this worker was unresponsive and missed messages; reconnect")
+            for kind in HISTORIES:
+                self._core.router.histories.on_publications_missed(lambda realm, channel: True, kind)
 
         work.register("stored", list[StoredPublication], stored)
         work.register("missed", None, missed)

@@ -301,7 +301,7 @@ class OutgoingMigration:
             seen=presence.seen_members(migrations, session, self._missed),
             clears=migrations.remote_nodes.all_support(ORDER),
             positions=positions.of(session),
-            lagging=not caught_up,
+            lagging=not caught_up or session in migrations.router.histories.pattern_gaps.unannounced,
             announced=migrations.fences.announcement_numbers.get(session, 0),
             services=_export_services(session),
             seen_matches=migrations.pattern_repairs.seen_by(session) if self._may_have_missed_events() else {},

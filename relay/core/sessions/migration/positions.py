@@ -74,6 +74,8 @@ class Continuation:
             lagging: Whether either node was behind in delivering the histories. If so, events may be missing even
                 though the offsets show no gap yet.
         """
+        if lagging:
+            migrations.router.histories.pattern_gaps.report_lagging_migration(session)
         for name, end in self._end.items():
             subscription = session.subscriptions.get(name)
             if subscription is None:

@@ -18,7 +18,7 @@ BOUNDS = (
     "relay.cluster.routing.codec.CACHED_ORIGINS_MAX",
     "relay.cluster.routing.interest.CHANGES_MIN",
     "relay.cluster.routing.lookups.occupancy.RECENT_CHANGES_MAX",
-    "relay.core.channels.continuity.RECENT_MAX",
+    "relay.core.channels.pattern_gaps.RECENT_MAX",
     "relay.core.channels.histories.POLICY_CACHE_MAX",
     "relay.core.channels.recent_channels.GENERATION_MAX",
     "relay.core.hub.RULE_CACHE_MAX",

@@ -10,6 +10,7 @@ from relay.config.history import ChannelHistory
 from relay.core.sessions.migration.messages import EXACT_S
 from relay.test.sim.travellers import ReconnectingClient
 from relay.test.support.clusters.whole_cluster import WholeCluster
+from relay.test.support.fixtures.mqtt import MqttNode, subscribe
 from relay.wire import kinds
 
 CONFIG = Config(
@@ -21,8 +22,10 @@ CONFIG = Config(
 )
 
 
-class ContinuityTests(SynchronousTestCase):
+class ContinuityCase(SynchronousTestCase):
     """Ann subscribes on the node ``third``, which does not lead the channel's group."""
+
+    pattern = ""
 
     def begin(self, name):
         self.name = name
@@ -42,7 +45,7 @@ class ContinuityTests(SynchronousTestCase):
         return self.all.slots.nodes[node].slots.group_for("default", self.name).group
 
     def subscribe(self):
-        self.ann.ask(kinds.SUBSCRIBE, self.name)
+        self.ann.ask(kinds.SUBSCRIBE, self.pattern or self.name)
         self.all.until(lambda: list(self.ann.read()))
 
     def publish(self, node, count):
@@ -69,7 +72,9 @@ class ContinuityTests(SynchronousTestCase):
         self.subscribe()
         self.publish(self.leader, 1)
         self.assertEqual(self.offsets(), [1])
+        self.change_leader_during_a_stall()
 
+    def change_leader_during_a_stall(self):
         link = self.all.messages.transports[self.leader]
         link.held.add(self.third)
         self.publish(self.leader, 3)
@@ -82,6 +87,18 @@ class ContinuityTests(SynchronousTestCase):
         link.held.clear()
         link.carry(self.third)
 
+    def lag(self, node):
+        """Keep the Raft log from reaching ``node``, and publish 2 and 3 meanwhile."""
+        self.begin("durable")
+        self.subscribe()
+        self.publish(self.leader, 1)
+        self.all.run(0.2)
+        for other in self.all.cores.keys() - {node()}:
+            self.all.slots.groups.cut(node(), other)
+        self.publish(self.leader, 2)
+
+
+class ContinuityTests(ContinuityCase):
     def test_new_leader_overtakes_the_old_one(self):
         """The gap is read from the history, and the old leader's late events are dropped."""
         self.begin("memory")
@@ -103,16 +120,6 @@ class ContinuityTests(SynchronousTestCase):
         self.all.kill(self.leader)
         self.publish(self.second, 2)
         self.assertEqual(self.offsets(), [1, 2])
-
-    def lag(self, node):
-        """Keep the Raft log from reaching ``node``, and publish 2 and 3 meanwhile."""
-        self.begin("durable")
-        self.subscribe()
-        self.publish(self.leader, 1)
-        self.all.run(0.2)
-        for other in self.all.cores.keys() - {node()}:
-            self.all.slots.groups.cut(node(), other)
-        self.publish(self.leader, 2)
 
     def test_migration_from_a_lagging_node(self):
         """The session receives what its old node had not yet delivered."""
@@ -143,3 +150,95 @@ class ContinuityTests(SynchronousTestCase):
     def test_lagging_old_node_does_not_refuse_the_migration(self):
         self.lag(lambda: self.third)
         self.assertLess(self.time_move(self.second), EXACT_S)
+
+
+class PatternTests(ContinuityCase):
+    pattern = "*"
+
+    def is_ended(self):
+        self.all.run(0.5)
+        self.offsets()
+        return any(message.kind == kinds.GOODBYE for message in self.got)
+
+    def subscribe_device(self):
+        device = MqttNode(core=self.all.cores[self.third]).client("device")
+        self.all.until(device.receive)
+        device.send_raw(subscribe(1, "+"))
+        self.all.until(device.receive)
+        return device
+
+    def test_jump_is_left_to_a_client_that_sees_it(self):
+        self.begin("memory")
+        self.overtake()
+        self.assertFalse(self.is_ended())
+        self.assertEqual(self.offsets(), [1, 5])
+
+    def test_jump_ends_a_session_whose_protocol_has_no_offsets(self):
+        self.begin("memory")
+        device = self.subscribe_device()
+        self.overtake()
+        self.all.run(0.5)
+        self.assertTrue(device.ended)
+
+    def test_overtaken_first_publications_end_the_session(self):
+        self.begin("memory")
+        self.subscribe()
+        self.all.run(0.1)
+        self.change_leader_during_a_stall()
+        self.assertTrue(self.is_ended())
+
+    def test_publications_between_two_subscriptions_are_no_gap(self):
+        self.begin("memory")
+        self.subscribe()
+        self.publish(self.leader, 1)
+        self.ann.ask(kinds.UNSUBSCRIBE, self.pattern)
+        self.all.run(0.2)
+        self.publish(self.leader, 2)
+        device = self.subscribe_device()
+
+        self.publish(self.leader, 1)
+        self.all.run(0.5)
+        self.assertEqual((len(device.receive()), device.ended), (1, False))
+
+    def rebuild(self):
+        slot = self.all.slots.nodes[self.third].slots.group_for("default", self.name)
+        slot.store.mark_damaged("is damaged")
+        self.publish(self.leader, 1)
+        self.all.until(lambda: not slot.store.damage)
+
+    def test_rebuild_ends_the_session(self):
+        self.begin("durable")
+        self.subscribe()
+        self.rebuild()
+        self.assertTrue(self.is_ended())
+
+    def test_rebuild_spares_a_pattern_without_durable_channels(self):
+        self.pattern = "plain.*"
+        self.begin("durable")
+        self.subscribe()
+        self.rebuild()
+        self.assertFalse(self.is_ended())
+
+    def test_absent_client_first_gets_what_was_waiting(self):
+        self.begin("durable")
+        self.subscribe()
+        self.ann.drop().disconnect()
+        self.publish(self.leader, 1)
+        self.all.run(0.2)
+        self.rebuild()
+        self.all.run(1)
+
+        self.ann.connect()
+        self.assertTrue(self.is_ended())
+        self.assertEqual(self.offsets(), [1])
+
+    def test_migration_from_a_lagging_node_ends_the_session(self):
+        self.lag(lambda: self.third)
+        self.move(self.second)
+        self.assertTrue(self.is_ended())
+
+    def test_ordinary_migration_keeps_the_session(self):
+        self.begin("durable")
+        self.subscribe()
+        self.move(self.second)
+        self.assertFalse(self.is_ended())
