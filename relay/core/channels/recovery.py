@@ -37,6 +37,7 @@ from relay.core.channels.event_filters import has_tags, is_from, update_selectiv
 from relay.core.channels.histories import event_of, is_own
 from relay.core.channels.replay_cache import MEMBERS_MIN, Block, ReplayCache, split_into_blocks
 from relay.core.sessions.pacing import has_capacity
+from relay.core.sessions.positions import imported_ms_of
 from relay.core.sessions.send_buffer import LIMIT_EXEMPT
 from relay.core.sessions.session import buffered_bytes
 from relay.interfaces.records import HistoryQuery, HistoryResult
@@ -409,7 +410,9 @@ class Recovery:
         # A failure would close the session, and a persistent session would then lose its buffered messages. Skip the
         # trimmed events instead.
         may_skip = self.filling and self._session.persistent is not None
-        if self._offset < page.last and page.first > self._offset + 1:
+        imported_ms = imported_ms_of(self._session) if self.filling else 0
+        starts_with_import = bool(page.publications) and page.publications[0].at_ms < imported_ms
+        if self._offset < page.last and page.first > self._offset + 1 and not starts_with_import:
             error = errors.Unavailable("the history was trimmed while it was read")
             if not may_skip:
                 self._fail(error)
@@ -418,7 +421,8 @@ class Recovery:
 
         self._epoch = page.epoch
         missed = [publication for publication in page.publications if publication.offset > self._offset]
-        for block in split_into_blocks(missed):
+        unseen = [publication for publication in missed if publication.at_ms >= imported_ms] if imported_ms else missed
+        for block in split_into_blocks(unseen):
             self._send_block(block)
 
         if missed:

@@ -188,12 +188,17 @@ class GapFill:
             return
 
         gap.epoch = page.epoch
-        if gap.offset is not None and gap.offset < page.last and page.first > gap.offset + 1:
+        imported_ms = self._positions.imported_ms
+        is_trimmed = gap.offset is not None and gap.offset < page.last and page.first > gap.offset + 1
+        # If the oldest publication that is left was imported, then so were those that have been trimmed.
+        starts_with_import = bool(page.publications) and page.publications[0].at_ms < imported_ms
+        if is_trimmed and not starts_with_import:
             self._report_loss(gap, errors.Gone("the history no longer has all that the session missed in a takeover"))
 
         now_ms = int(self._hub.unix_time() * 1000)
         for publication in page.publications:
-            self._buffer_event(event_of(publication, page.epoch, now_ms))
+            if publication.at_ms >= imported_ms:
+                self._buffer_event(event_of(publication, page.epoch, now_ms))
         # An empty page means that any remaining publications have expired.
         offset = page.publications[-1].offset if page.publications else max(page.last, gap.offset or 0)
         offset = self._add_consecutive_live_events(gap, offset)

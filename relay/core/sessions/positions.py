@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
 PART: Final = POSITIONS_PART
 """The name of the part that holds the subscriptions' start times. Positions are in ``positions.0`` and so on."""
+IMPORTED_PART: Final = "imported"
+"""The name of the part that holds ``ChannelPositions.imported_ms``, unless that is 0."""
 BUCKETS: Final = 16
 """The number of parts (buckets) among which the positions are divided. Each message rewrites only one small bucket."""
 BUCKET_CHANNELS_MAX: Final = 64
@@ -54,11 +56,16 @@ class ChannelPositions:
 
     A channel has no position if nothing has been published since the subscription began, or if its position was
     evicted. The history of such a channel is read from a point in time instead (see ``start_times``).
+
+    Attributes:
+        imported_ms: When the session came from a standalone node's store, or 0. It had already received all older
+            publications. The cluster may import those under new offsets, so only their time tells them from a gap.
     """
 
-    __slots__ = ("_buckets", "_encoded", "_evicted_ms", "_session", "_since_ms")
+    __slots__ = ("_buckets", "_encoded", "_evicted_ms", "_session", "_since_ms", "imported_ms")
 
     def __init__(self, session: Session) -> None:
+        self.imported_ms = 0
         self._session = session
         self._buckets: dict[str, dict[str, Position]] = {}
         self._encoded: dict[str, bytes] = {}
@@ -124,6 +131,8 @@ class ChannelPositions:
         encoded = self._encoded
         if PART not in encoded:
             encoded[PART] = msgspec.msgpack.encode((self._since_ms, self._evicted_ms))
+        if self.imported_ms and IMPORTED_PART not in encoded:
+            encoded[IMPORTED_PART] = b"%d" % self.imported_ms
         for part in self._buckets.keys() - encoded.keys():
             encoded[part] = msgspec.msgpack.encode(self._buckets[part])
         return encoded
@@ -139,6 +148,8 @@ class ChannelPositions:
         for part, value in parts.items():
             if part == PART:
                 self._since_ms, self._evicted_ms = _decode_times(value)
+            elif part == IMPORTED_PART:
+                self.imported_ms = int(value)
             elif part.startswith(PART):
                 self._buckets[part] = _decode_bucket(value)
 
@@ -219,6 +230,12 @@ def encode_positions(positions: Mapping[str, Position], since_ms: dict[str, int]
     parts = {part: msgspec.msgpack.encode(bucket) for part, bucket in buckets.items()}
     parts[PART] = msgspec.msgpack.encode((since_ms, 0))
     return parts
+
+
+def imported_ms_of(session: Session) -> int:
+    """Return a session's ``ChannelPositions.imported_ms``, or 0 if it has no positions."""
+    stored = session.persistent
+    return 0 if stored is None or stored.positions is None else stored.positions.imported_ms
 
 
 def is_durable(session: Session, channel: str) -> bool:

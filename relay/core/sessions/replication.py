@@ -95,6 +95,8 @@ class ReplicatedSessions:
         self._sessions.persistence.load(self._store, self._store.first)
         for session in self._hub.sessions.values():
             if session.persistent is not None:
+                assert session.persistent.positions is not None
+                session.persistent.positions.imported_ms = int(self._hub.unix_time() * 1000)
                 session.persistent.is_in_store = False
                 session.persistent.mark_changed()
 

@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+from relay.core.channels import recent_channels
 from relay.core.sessions import positions
 from relay.core.sessions.migration.messages import TakeoverRequest
 from relay.core.sessions.persistence import PersistentSession
 from relay.dialects.mqtt import session_state
+from relay.interfaces.backup_records import HistoryRecord, PublicationRow
 from relay.interfaces.records import StoredSession
+from relay.interfaces.slot_commands import ImportEnd, ImportRecords
 from relay.test.support.clusters.stored_session_case import PUBCOMP, PUBREC, PUBREL, Qos2Case
+from relay.test.support.fixtures.links import capture_log_lines
 from relay.test.support.fixtures.mqtt import MqttNode, ack, publish, subscribe, unsubscribe
+from relay.test.support.fixtures.session_store import FakeSessionStore
+from relay.wire import kinds
+from relay.wire.binary import encode_frame
+from relay.wire.message import Message
 
 
 class GapFillTests(Qos2Case):
@@ -119,6 +127,44 @@ class GapFillTests(Qos2Case):
         self.send_during_rebuild(b"1")
         self.reconnect(1)
         self.assertEqual(self.delivered, [b"1"])
+
+    def assert_operator_is_told(self, lines):
+        self.assertIn("that of 'ann', may have missed publications of 'disk.**'", "".join(lines))
+
+    def test_gap_of_a_wildcard_in_a_rebuild_is_logged_and_costs_no_stored_message(self):
+        lines = capture_log_lines(self)
+        self.listen("disk/#")
+        self.ann.lose()
+        self.send(b"1")
+        self.all.run(0.1)
+
+        self.send_during_rebuild(b"2")
+        self.assert_operator_is_told(lines)
+        self.reconnect(1)
+        self.assertEqual(self.delivered, [b"1"])
+
+    def test_takeover_beyond_the_remembered_channels_is_logged_and_costs_no_stored_message(self):
+        lines = capture_log_lines(self)
+        self.patch(recent_channels, "GENERATION_MAX", 1)
+        self.listen("disk/#")
+        self.ann.lose()
+        self.send(b"1")
+        self.all.run(0.1)
+
+        self.all.kill(1)
+        for name in "bcd":
+            self.send(name.encode(), topic=f"disk/{name}")
+        self.reconnect()
+        self.assertEqual(sorted(self.delivered), [b"1", b"c", b"d"])
+        self.assert_operator_is_told(lines)
+
+    def test_complete_takeover_of_a_wildcard_is_not_logged(self):
+        lines = capture_log_lines(self)
+        self.listen("disk/#")
+        self.all.kill(1)
+        self.send(b"1")
+        self.reconnect()
+        self.assertNotIn("may have missed", "".join(lines))
 
     def test_continuous_traffic_during_a_partition(self):
         """The isolated node sends nothing that the adopting node will send again."""
@@ -307,3 +353,81 @@ class GapFillTests(Qos2Case):
         self.assertEqual(self.exchange(ann, ack(PUBREL, 7)), [(PUBCOMP, 7, 0)])
         self.exchange(ann, publish("disk/a", b"x", 2, 7))
         self.assertEqual(len(self.bob.receive()), 1, "the same payload with a released ID is a new message")
+
+
+class ImportTests(Qos2Case):
+    """Ann's session comes from a standalone node, whose history the running cluster then imports under new offsets."""
+
+    topic = "disk/a"
+
+    def setUp(self):
+        self.last_packet_id = 0
+        self.delivered = []
+        self.unreleased = set()
+
+    def join_cluster(self, topic_filter):
+        """Leave the session with the third of three publications waiting, and start node 1 with it."""
+        disk = FakeSessionStore()
+        alone = MqttNode(disk)
+        ann = alone.connected("ann", clean=False)
+        ann.send_raw(subscribe(1, topic_filter, options=2))
+        alone.turn()
+        alone.core.store()
+        alone.turn()
+        ann.lose()
+        alone.connected("publisher").send_raw(publish(self.topic, b"3", 2, 1))
+        alone.turn()
+        alone.core.store()
+        alone.turn()
+
+        self.begin(own={1: disk})
+        for node in self.all.cores:
+            self.all.share_histories(node)
+        self.all.until(lambda: not disk.sessions)
+        self.connected(1, "ann", clean=False).lose()  # This renews the expiry, because the nodes' clocks have been set.
+
+    def import_history(self):
+        frames = [encode_frame(Message(kinds.EVENT, "disk.a", b"%d" % number)) for number in (1, 2, 3)]
+        rows = [
+            PublicationRow(offset=offset, at_ms=1, expires_ms=0, frame=frame) for offset, frame in enumerate(frames, 1)
+        ]
+        record = HistoryRecord("default", "disk.a", "old", (100, 1 << 20, 0), 1, rows)
+        results = []
+        proposer = self.all.slots.nodes[1].slots.group_for("default", "disk.a").proposer
+        proposer.send(ImportRecords(1, False, [(1, record)], ImportEnd(0)), lambda entry, error: results.append(error))
+        self.assertEqual(self.all.until(lambda: results), [None])
+        self.all.run(0.5)
+
+    def assert_crash_repeats_nothing(self):
+        self.all.kill(1)
+        self.send(b"4")
+        self.reconnect()
+        self.assertEqual(self.delivered, [b"3", b"4"])
+
+    def test_crash_replays_nothing(self):
+        self.join_cluster("disk/a")
+        self.import_history()
+        self.assert_crash_repeats_nothing()
+
+    def test_crash_replays_nothing_to_a_wildcard(self):
+        self.join_cluster("disk/#")
+        self.import_history()
+        self.assert_crash_repeats_nothing()
+
+    def test_crash_after_a_migration_replays_nothing(self):
+        self.join_cluster("disk/a")
+        self.import_history()
+        self.reconnect(3)
+        self.all.run(0.5)
+        self.all.kill(3)
+        self.send(b"4")
+        self.reconnect(1)
+        self.assertEqual(self.delivered, [b"3", b"4"])
+
+    def test_publication_before_the_import_causes_no_replay(self):
+        self.join_cluster("disk/a")
+        self.send(b"4")
+        self.import_history()
+        self.send(b"5")
+        self.reconnect(1)
+        self.assertEqual(self.delivered, [b"3", b"4", b"5"])
