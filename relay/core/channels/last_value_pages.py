@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple, Protocol
 
+from relay.errors import Full
 from relay.interfaces.records import LastValue
 from relay.wire.audience import Audience
 
@@ -12,6 +13,23 @@ class RestrictedLastValue(LastValue, frozen=True, kw_only=True):
     """A last value that only the sessions in ``audience`` may receive."""
 
     audience: Audience
+
+
+class ValuesRefused(Full):
+    """Some values of a batch did not fit, and their channels have kept the previous ones. The others were stored.
+
+    Args:
+        reasons: The reason for each refusal, by realm and channel.
+    """
+
+    def __init__(self, reasons: dict[tuple[str, str], str]) -> None:
+        super().__init__(next(iter(reasons.values())))
+        self._reasons = reasons
+
+    def error_for(self, realm: str, channel: str) -> Full | None:
+        """Return the error for the publisher of one value, or None if that was stored."""
+        reason = self._reasons.get((realm, channel))
+        return None if reason is None else Full(reason)
 
 
 class LastValuePage(NamedTuple):

@@ -29,7 +29,7 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.core.authorization import pattern_reaches
-from relay.core.channels.last_value_pages import LastValueSource, RestrictedLastValue
+from relay.core.channels.last_value_pages import LastValueSource, RestrictedLastValue, ValuesRefused
 from relay.core.frame_order import LAST_VALUES
 from relay.core.sessions.session import buffered_bytes
 from relay.interfaces.records import LastValue
@@ -382,6 +382,8 @@ class LastValueCache:
             if not tallies or not write_results:
                 return
             error = write_results[0]
+            if isinstance(error, ValuesRefused):
+                error = error.error_for(session.realm.name, message.name)
             if error is None:
                 answer(tallies[0])
             else:

@@ -13,11 +13,12 @@ from typing import Any, Final
 
 from msgspec import msgpack
 from twisted.internet.defer import Deferred, FirstError, gatherResults
+from twisted.logger import Logger
 from zope.interface import implementer
 
 from relay.config import LastValues
-from relay.core.channels.last_value_pages import LastValuePage, RestrictedLastValue
-from relay.errors import Full, RelayError
+from relay.core.channels.last_value_pages import LastValuePage, RestrictedLastValue, ValuesRefused
+from relay.errors import RelayError
 from relay.interfaces import ILastValues
 from relay.interfaces.records import LastValue
 from relay.redis.client import RedisClient
@@ -28,6 +29,9 @@ from relay.redis.state.keyspace import PRELUDE, Keyspace, OrderedResults, partit
 from relay.wire.audience import Audience
 from relay.wire.names import is_pattern
 
+log = Logger()
+
+WARNING_INTERVAL_MS: Final = 60_000
 PARTITIONS: Final = 16
 SCANNED_MAX: Final = 500
 """The most names that one script examines. Redis serves no other client meanwhile."""
@@ -73,6 +77,7 @@ class RedisLastValues:
     ) -> None:
         self.usage = 0, 0
         self._sweep_due_ms: float = 0
+        self._next_warning_ms = 0
         self._partitions = [Keyspace(client, names, f"v{number}") for number in range(PARTITIONS)]
         self._get_limits = get_limits
         self._now_ms = now_ms
@@ -87,7 +92,10 @@ class RedisLastValues:
         report_to(done, self._batches.add(Deferred.fromCoroutine(self.write(batch))))
 
     async def write(self, batch: Sequence[LastValue]) -> None:
-        """Store or delete values."""
+        """Store or delete values. Raises ``ValuesRefused`` if some do not fit, but stores the others.
+
+        The copy of a history's last value causes only a warning, because the history has accepted the publication.
+        """
         rows: dict[Keyspace, list[Word]] = defaultdict(list)
         for value in batch:
             name = f"{value.realm}\0{value.channel}"
@@ -98,11 +106,26 @@ class RedisLastValues:
         writes = [partition.run(_WRITE, *shares, *words, durable=True) for partition, words in rows.items()]
         if writes:
             self._sweep_due_ms = 0
-        for partition, exceeded in zip(rows, await _gather(writes), strict=True):
-            if exceeded == b"maxmemory":
-                raise partition.report_full()
-            if exceeded:
-                raise Full(f"Redis has no room for this last value (last_values.{exceeded.decode()}); raise the limit")
+        refused = {}
+        for partition, refusals in zip(rows, await _gather(writes), strict=True):
+            for refused_name, limit in refusals:
+                if limit == b"maxmemory":
+                    raise partition.report_full()
+                realm, _, channel = refused_name.decode().partition("\0")
+                refused[realm, channel] = (
+                    f"Redis has no room for this last value (last_values.{limit.decode()}); raise the limit"
+                )
+
+        for value in batch if refused else ():
+            if value.epoch and (value.realm, value.channel) in refused:
+                self._warn_of_missing_copy(value.channel, refused.pop((value.realm, value.channel)))
+        if refused:
+            raise ValuesRefused(refused)
+
+    def _warn_of_missing_copy(self, channel: str, reason: str) -> None:
+        if self._now_ms() >= self._next_warning_ms:
+            self._next_warning_ms = self._now_ms() + WARNING_INTERVAL_MS
+            log.warn("patterns do not find the last value of {channel!r}: {reason}", channel=channel, reason=reason)
 
     async def read_page(self, realm: str, pattern: str, after: str = "") -> LastValuePage:
         """Read some of the values that match a name or pattern, and whose channels sort after ``after``."""

@@ -6,7 +6,7 @@ local function is_outdated(name, epoch, offset)
   local is_decoded, _, stored_epoch, stored_offset = pcall(cmsgpack.unpack_limit, stored, 2)
   return is_decoded and stored_epoch == epoch and type(stored_offset) == 'number' and stored_offset > offset
 end
--- Return the name of the limit that the value would exceed, or nil.
+-- Return the name of the limit that the value would exceed, or nil. A refused value leaves the previous one.
 local function put(name, value)
   local _, epoch, offset, expires = cmsgpack.unpack_limit(value, 3)
   if is_outdated(name, epoch, offset) then return end
@@ -16,8 +16,9 @@ local function put(name, value)
   local limit = old_size == 0 and redis.call('HLEN', values) >= count_max and 'values_max'
     or growth > 0 and get_number('bytes') + growth > bytes_max and 'bytes_max'
   if limit then
-    delete(name) -- Subscribers have received a newer one.
-    return epoch == '' and limit -- A history has its own copy, so its publication succeeds.
+    -- A history has already accepted its value and has its own copy, so the previous one is out of date.
+    if epoch ~= '' then delete(name) end
+    return limit
   end
   redis.call('HSET', values, name, value)
   if growth ~= 0 then redis.call('HINCRBY', state, 'bytes', text(growth)) end
@@ -25,9 +26,11 @@ local function put(name, value)
   if expires > 0 then redis.call('ZADD', expiries, text(expires), name) else redis.call('ZREM', expiries, name) end
 end
 
-local exceeded = false
+local refused = {}
 for position = 3, #ARGV - 1, 2 do
   local name, value = ARGV[position], ARGV[position + 1]
-  if value == '' then delete(name) else exceeded = put(name, value) or exceeded end
+  local limit
+  if value == '' then delete(name) else limit = put(name, value) end
+  if limit then refused[#refused + 1] = {name, limit} end
 end
-return exceeded
+return refused

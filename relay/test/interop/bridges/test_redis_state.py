@@ -24,6 +24,7 @@ from relay.redis.state.queues import RedisQueues
 from relay.redis.state.roster import Roster
 from relay.redis.state.session_partition import SessionPartition
 from relay.redis.state.sessions import RedisSessions
+from relay.test.support.fixtures.links import capture_log_lines
 from relay.test.support.fixtures.redis import RedisTestCase, now_ms
 from relay.wire.audience import USER, Audience, AudienceList
 from relay.wire.names import matches
@@ -345,12 +346,28 @@ class LastValueTests(StateTestCase):
             await self.write(**{f"car.{number}": b"1" for number in range(200)})
         self.assertEqual(len(await self.stored()), 32)
 
-    async def test_oversized_value_deletes_its_predecessor(self):
+    async def test_oversized_value_leaves_its_predecessor(self):
         self.limits = LastValues(bytes_max=1600)
         await self.write(a=b"1")
         with self.assertRaises(Full):
             await self.write(a=b"x" * 100)
+        self.assertEqual(await self.stored(), {"a": b"1"})
+
+    async def test_only_the_oversized_value_of_a_batch_is_refused(self):
+        self.limits = LastValues(bytes_max=1600)
+        with self.assertRaises(Full) as caught:
+            await self.write(a=b"x" * 100, b=b"1")
+        self.assertIsInstance(caught.exception.error_for("r", "a"), Full)
+        self.assertIsNone(caught.exception.error_for("r", "b"))
+        self.assertEqual(await self.stored(), {"b": b"1"})
+
+    async def test_oversized_copy_of_a_history_is_logged_and_leaves_no_stale_value(self):
+        lines = capture_log_lines(self)
+        self.limits = LastValues(bytes_max=1600)
+        for offset, frame in enumerate((b"1", b"x" * 100), 1):
+            await self.store.write([LastValue("r", "a", frame, 1, 0, offset, "e")])
         self.assertEqual(await self.stored(), {})
+        self.assertIn("patterns do not find the last value of 'a'", "".join(lines))
 
     async def test_highest_offset_of_a_history_wins(self):
         await self.store.write([LastValue("r", "a", b"%d" % offset, 1, 0, offset, "e") for offset in (2, 1)])
