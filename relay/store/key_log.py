@@ -8,6 +8,7 @@ Each row has a checksum of its data and position. Format 1, of version 0.4, has 
 from __future__ import annotations
 
 import os.path
+import secrets
 import sqlite3
 from collections.abc import Iterable
 from pathlib import Path
@@ -24,6 +25,7 @@ FORMAT: Final = 2
 TABLES: Final = ("snapshot", "commands")
 CACHE_BYTES: Final = 2 << 20
 CHECKPOINT_PAGES: Final = 1000
+EPOCH_MAX: Final = 2**31 - 1
 
 _GROUP_PREFIX: Final = "key-group."
 _GROUP_SUFFIX: Final = ".db"
@@ -89,17 +91,21 @@ class KeyLogFile:
     """Reads and writes the file. The methods block, must not run concurrently, and raise ``sqlite3.Error``.
 
     The constructor creates or migrates the file, and raises ``ConfigError`` if it has a newer format.
+
+    Attributes:
+        epoch: A random value that tells this file from one that has replaced it, as after a restore or a repair.
     """
 
     def __init__(self, path: str) -> None:
         self._connection = connect(path, CACHE_BYTES, create=True)
         try:
-            self._prepare()
+            self.epoch = self._prepare()
         except BaseException:
             self._connection.close()
             raise
 
-    def _prepare(self) -> None:
+    def _prepare(self) -> str:
+        """Bring the file to the current format, and return its epoch."""
         connection = self._connection
         connection.execute("PRAGMA journal_mode = WAL")
         connection.execute(f"PRAGMA wal_autocheckpoint = {CHECKPOINT_PAGES}")
@@ -108,6 +114,13 @@ class KeyLogFile:
             if check_structure(connection) < FORMAT:
                 write_tables(connection, read_tables(connection))
                 connection.execute(f"PRAGMA user_version = {FORMAT}")
+
+            # This field of the header needs no new format, because earlier versions ignore and keep it.
+            (epoch,) = connection.execute("PRAGMA application_id").fetchone()
+            if not epoch:
+                epoch = 1 + secrets.randbelow(EPOCH_MAX)
+                connection.execute(f"PRAGMA application_id = {epoch}")
+        return f"{epoch:x}"
 
     def read(self) -> tuple[Row | None, list[Row]]:
         """Return the snapshot, if there is one, and the later commands."""

@@ -38,6 +38,7 @@ class Change(msgspec.Struct, Generic[T], frozen=True):
 class _WatchReply(msgspec.Struct):
     revision: int
     events: list[StoredPair]
+    epoch: str = ""
 
 
 class KeyWatch(Watch[T]):
@@ -45,6 +46,9 @@ class KeyWatch(Watch[T]):
 
     A reply names the revision at which a new call must start. If the reply ended in the middle of a revision, the new
     call repeats that revision from its beginning. The watch therefore counts the changes that it has of that revision.
+
+    The first reply of a call names the store's epoch, which changes if its revisions have started again. Nodes before
+    version 1.0 name none, so the watch also checks that the store is not behind it.
 
     Args:
         convert: Turns a change into the item to deliver.
@@ -60,6 +64,8 @@ class KeyWatch(Watch[T]):
         self._prefix = prefix
         self._convert = convert
         self.next_revision = revision
+        self._epoch = ""
+        """The epoch of the store whose revisions these are, or "" while no node has named it."""
         self._received_of_revision = 0
         self._repeats_expected = 0
         self._has_started = False
@@ -93,6 +99,11 @@ class KeyWatch(Watch[T]):
 
     def _accept(self, reply: Event) -> None:
         batch = decode_reply(reply, _WatchReply)
+        if batch.epoch and self._epoch and batch.epoch != self._epoch:
+            self._end_call()
+            raise Gone("the store has been emptied or restored; read the keys again, and start a new watch")
+        self._epoch = batch.epoch or self._epoch
+
         repeated = min(self._repeats_expected, len(batch.events))
         self._repeats_expected -= repeated
         changes = batch.events[repeated:]

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from twisted.internet.interfaces import IReactorTime
 
 from relay import app
-from relay.cluster.coordination.kv_client import KeyValueClient
+from relay.cluster.coordination.kv_client import EpochReader, KeyValueClient
 from relay.cluster.coordination.lease_clock import LeaseClock
 from relay.cluster.coordination.procedures import KeyValueProcedures, LogProcedures
 from relay.cluster.kv.commands import Limits, Operation, Result, SetLimits
@@ -47,6 +47,7 @@ class KeyGroupReplica:
         settings: The group's settings, or None if this node only replicates it for others. It then expires the
             leases while it leads, but leaves the limits as they are.
         other_limits: The limits that ``settings`` do not include.
+        read_epoch: As for ``KeyValueClient``.
     """
 
     def __init__(
@@ -56,6 +57,7 @@ class KeyGroupReplica:
         clock: IReactorTime,
         settings: KeyGroup | None,
         other_limits: ClusterKeys,
+        read_epoch: EpochReader | None = None,
     ) -> None:
         self.keys = KeyValueClient(
             machine,
@@ -64,6 +66,7 @@ class KeyGroupReplica:
             write_timeout_s=other_limits.write_timeout_s,
             writes_max=other_limits.writes_max,
             watches_max=other_limits.watches_max,
+            read_epoch=read_epoch,
         )
         self._settings = settings
         self._limits = None if settings is None else settings.with_other_limits(other_limits).limits()

@@ -12,7 +12,7 @@ session that belongs to this node. Retries use the same number, so the store app
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 from enum import Enum, auto
 from typing import Final
@@ -75,6 +75,7 @@ _ERRORS: Final[dict[str, type[errors.RelayError]]] = {
 
 _NOT_REMEMBERED: Final = ("no_session", "full")
 
+EpochReader = Callable[[], Awaitable[str]]
 Listener = Callable[[list[Event] | None], None]
 """A callback that receives the changes to the keys under a prefix.
 
@@ -92,6 +93,10 @@ class _WriteKind(Enum):
     RENEWAL = auto()
     DOCUMENT = auto()
     OTHER = auto()
+
+
+async def _read_unknown_epoch() -> str:
+    return ""
 
 
 def _kind_of(operation: Operation) -> _WriteKind:
@@ -130,6 +135,8 @@ class KeyValueClient:
         watches_max: The maximum number of watches.
         documents_percent: Returns the current share of the keys that one realm's documents may take.
         is_importing: Returns whether a new cluster is still being filled from a backup or from a single node.
+        read_epoch: Returns the store's *epoch*, which changes if the store is emptied or restored from a backup, or ""
+            if that is unknown. Revisions of different epochs cannot be compared. It may raise ``RelayError``.
 
     Attributes:
         watch_count: The number of open watches.
@@ -146,8 +153,10 @@ class KeyValueClient:
         watches_max: int = 1000,
         documents_percent: Callable[[], int] = lambda: 100,
         is_importing: Callable[[], bool] = lambda: False,
+        read_epoch: EpochReader | None = None,
     ) -> None:
         self.is_importing = is_importing
+        self.read_epoch = read_epoch or _read_unknown_epoch
         self._quota = KeyQuota(documents_percent)
         self.group = group
         self.clock = clock

@@ -337,21 +337,23 @@ class KeyValueProcedures:
         """Stream every change, starting at ``revision`` (0 means now).
 
         The first response has no events and confirms that the watch has started. Raises ``Gone`` if the revision has
-        been compacted.
+        been compacted. With ``require_leader``, that response also has the store's ``epoch``, if it is known.
 
         Args:
             require_leader: Raise ``Unavailable`` when this node has no majority, or has lost Redis. By default, the
                 watch stays open and silent until the node is back.
         """
+        epoch = ""
         if require_leader:
             try:
                 await self._keys.read_barrier()
+                epoch = await self._keys.read_epoch()
             except errors.RelayError as error:
                 raise as_unavailable(error) from None
         elif not revision:
             await self._keys.read_barrier()
         with closing(self._keys.watch(prefix, revision, require_leader=require_leader)) as watch:
-            yield {"revision": watch.revision, "events": []}
+            yield {"revision": watch.revision, "events": [], **({"epoch": epoch} if epoch else {})}
             while True:
                 events = await watch.read(EVENTS_MAX, ANSWER_BYTES_MAX)
                 # ``revision`` is where a new watch would resume after these events.

@@ -240,7 +240,9 @@ class RaftKeyGroups:
             return
 
         settings = self._configured.get(name)
-        replica = self.running[name] = KeyGroupReplica(machine, group, self._keys.clock, settings, self._cluster.keys)
+        replica = self.running[name] = KeyGroupReplica(
+            machine, group, self._keys.clock, settings, self._cluster.keys, self._keys.read_epoch
+        )
         if settings is None:
             log.info("the key group {name} is not in key_groups; this node only keeps a copy of it", name=name)
         else:

@@ -10,6 +10,7 @@ import attrs
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IReactorTime
 
+from relay.cluster.coordination.cluster_epoch import read_cluster_epoch
 from relay.cluster.coordination.key_quota import with_shared_space
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.coordination.lease_clock import LeaseClock
@@ -63,7 +64,7 @@ class CoordinationService:
         """Make the store available to applications and clients, once the Raft groups are running."""
         group = groups.groups[KV_GROUP]
         settings = self._config.keys
-        keys = self.keys = KeyValueClient(
+        keys: KeyValueClient = KeyValueClient(
             self.machine,
             group,
             clock,
@@ -72,7 +73,9 @@ class CoordinationService:
             watches_max=settings.watches_max,
             documents_percent=lambda: self._hub.config.limits.realm_documents_percent,
             is_importing=is_importing,
+            read_epoch=lambda: read_cluster_epoch(keys),
         )
+        self.keys = keys
         if self._shared_tables is not None:
             self._shared_tables.start(keys)
         self._lease_clock = LeaseClock(self.machine, keys, clock, with_shared_space(settings.limits()))

@@ -66,6 +66,10 @@ class LocalCommandLog:
         """Call ``done`` at once, because every acknowledged command has been applied."""
         done(None, None)
 
+    async def read_epoch(self) -> str:
+        """Return the epoch of the file."""
+        return self._file.epoch
+
     def status(self) -> dict[str, object]:
         """Describe the log."""
         return {

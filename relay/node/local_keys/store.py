@@ -39,6 +39,7 @@ class LocalKeyValueStore:
             node.reactor,
             write_timeout_s=defaults.write_timeout_s,
             documents_percent=lambda: core.hub.config.limits.realm_documents_percent,
+            read_epoch=self._log.read_epoch,
         )
         self._lease_clock = LeaseClock(machine, client, node.reactor, defaults.limits())
         machine.leader_changed(self._log.node, TERM, True)
@@ -65,7 +66,7 @@ class LocalKeyGroup:
     def __init__(self, node: NodeServices, settings: KeyGroup) -> None:
         machine = KeyValueMachine()
         self._log = _open_log(node, machine, settings.name)
-        self._replica = KeyGroupReplica(machine, self._log, node.reactor, settings, ClusterKeys())
+        self._replica = KeyGroupReplica(machine, self._log, node.reactor, settings, ClusterKeys(), self._log.read_epoch)
         self.client = self._replica.keys
         machine.leader_changed(self._log.node, TERM, True)
         self._replica.provide_procedures(node[CoreService].provide, lambda: {"cluster": "", **self._log.status()})

@@ -53,6 +53,7 @@ class RedisKeyValueStore:
             writes_max=config.keys.writes_max,
             watches_max=config.keys.watches_max,
             documents_percent=lambda: core.hub.config.limits.realm_documents_percent,
+            read_epoch=self.log.read_epoch,
         )
         self._lease_clock = LeaseClock(machine, self.client, reactor, with_shared_space(config.keys.limits()))
         table_sync = SharedTableSync(core.sessions, node[AuthService].revocation_sync, core.router.queues.schedules)
@@ -79,7 +80,7 @@ class RedisKeyValueStore:
         machine = KeyValueMachine()
         log = KeyGroupLog(storage.client, storage.names, machine, roster, node.reactor, settings.name)
         self.logs.append(log)
-        replica = KeyGroupReplica(machine, log, node.reactor, settings, node.config.redis.keys)
+        replica = KeyGroupReplica(machine, log, node.reactor, settings, node.config.redis.keys, log.read_epoch)
         replica.provide_procedures(node[CoreService].provide, lambda: {"cluster": self._name, **log.status()})
         return replica
 

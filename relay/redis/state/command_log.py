@@ -54,6 +54,8 @@ _APPEND_TIME: Final = _COMMON + read_lua("command_log/append_time")
 
 _READ: Final = _COMMON + read_lua("command_log/read")
 
+_READ_EPOCH: Final = PRELUDE + read_lua("command_log/read_epoch")
+
 _READ_SNAPSHOT: Final = PRELUDE + read_lua("command_log/read_snapshot")
 
 _WRITE_SNAPSHOT: Final = _COMMON + read_lua("command_log/write_snapshot")
@@ -101,6 +103,7 @@ class RedisCommandLog:
         self._time_proposal: _TimeProposal | None = None
         self._own_time_entry = (0, 0)
         """The ``seen_index`` and the index of the latest time command that this process has appended."""
+        self._epoch = ""
         self._snapshot_index = 0
         self._bytes_since_snapshot = 0
         roster.observers.append(self.poller.wake)
@@ -144,6 +147,12 @@ class RedisCommandLog:
     def take_snapshot(self, done: Done) -> None:
         """Fail with ``Unsupported``."""
         done(None, Unsupported("nodes that share a Redis take snapshots automatically"))
+
+    async def read_epoch(self) -> str:
+        """Return a value that changes if Redis loses the whole log. Raises ``RelayError``."""
+        if not self._epoch:
+            self._epoch = (await self._keyspace.run(_READ_EPOCH)).decode()
+        return self._epoch
 
     def _admit(self, done: Done) -> bool:
         if len(self._proposals) + len(self._reads) >= REQUESTS_MAX:
@@ -226,6 +235,8 @@ class RedisCommandLog:
         while entries is not None:
             for entry in entries:
                 result = _apply(self._machine, entry)
+                if not entry.data:
+                    self._epoch = ""  # The new primary may have lost it.
                 # This leader's own time is outdated too if other entries have overtaken it. They may be grants, whose
                 # leases must not be charged for the delay.
                 if entry.data.startswith(_TIME_PREFIX) and (self.applied, entry.index) != self._own_time_entry:
@@ -271,6 +282,7 @@ class RedisCommandLog:
                 index = entry.index
 
         self._set_leader(0)
+        self._epoch = ""
         self.applied = index
         self._machine.state = machine.state
         _report_new_state(self._machine)

@@ -7,6 +7,7 @@ import msgspec
 from relay.client import Client, Delete, Get, Key, Put
 from relay.client.coordination.watch import CALL_S, SILENT_S_MAX
 from relay.cluster.coordination import procedures
+from relay.cluster.kv import commands
 from relay.cluster.kv.commands import Limits
 from relay.config.auth import Permit
 from relay.errors import BadBody, ConfigError, Conflict, Denied, Gone, NotFound, Unavailable
@@ -195,6 +196,34 @@ class WatchTests(CoordinationCase):
         self.serve(2, FakeCluster(self.clock).keys[2])
         self.connection.abort()
         self.assertRaises(Gone, self.result_of, following)
+
+    def serve_epoch(self, keys, epoch):
+        async def read_epoch():
+            return epoch
+
+        keys.read_epoch = read_epoch
+
+    def test_raises_gone_if_a_new_store_has_passed_its_revision(self):
+        self.serve_epoch(self.cluster.keys[2], "old")
+        following = self.follow(self.client.keys.watch("w/"))
+        keys = FakeCluster(self.clock).keys[2]
+        self.serve_epoch(keys, "new")
+        keys.propose_unnumbered(commands.Txn((commands.Put("w/1", b"1"),)), lambda result, error: None)
+        self.pass_time(0.1)
+        self.assertEqual(keys.state.keys.revision, 1)
+        self.serve(2, keys)
+        self.connection.abort()
+        self.assertRaises(Gone, self.result_of, following)
+        self.assertEqual(self.seen, [])
+
+    def test_continues_on_a_node_that_names_no_epoch(self):
+        self.serve_epoch(self.cluster.keys[2], "old")
+        self.follow(self.client.keys.watch("w/"))
+        self.serve_epoch(self.cluster.keys[2], "")
+        self.pass_time(CALL_S + 1)
+        self.put("w/1")
+        self.pass_time(0.1)
+        self.assertEqual(self.seen, ["w/1"])
 
     def test_raises_gone_if_the_call_has_ended_during_the_outage(self):
         self.put("w/1", "w/2")
