@@ -3,6 +3,7 @@
 service                     sets all of this up on one node; start here
 procedures                  the ``$raft`` procedures for clients
 kv_client                   writes, linearizable reads and watches
+cluster_epoch               lets a watch notice that the cluster was founded again
 lease_clock                 the leader's clock for expiring leases
 majority_check              tells watches that their node is cut off
 shared_tables, key_quota    relay's own replicated tables, and the division of space with the application
