@@ -92,6 +92,8 @@ class Application:
         self._unknown_routes: dict[str, Route] = {}
         self._stopping = False
         self._keeps_built_in = False
+        self.running_pushes: dict[Invocation, float] = {}
+        """The handlers that are still working on an accepted push, with the times at which they began."""
         self.plugin_by_procedure: dict[str, str] = {}
         self.plugin_by_handler: dict[int, str] = {}
         self.calls = metrics.handler_calls
@@ -467,7 +469,13 @@ class Application:
                 self._handle_push_failure(Failure(error), method, context)
         if type(result) is Invocation:
             method.limit.add(result, method.label, self._caller_of(method, session))
-            result.addErrback(lambda failure: self._handle_push_failure(failure, method, result.context))
+            self.running_pushes[result] = self.clock.seconds()
+            result.addBoth(self._end_push, method, result)
+
+    def _end_push(self, outcome: object, method: Method, invocation: Invocation) -> None:
+        del self.running_pushes[invocation]
+        if isinstance(outcome, Failure):
+            self._handle_push_failure(outcome, method, invocation.context)
 
     def _handle_push_failure(self, failure: Failure, method: Method, context: contextvars.Context) -> None:
         """Keep a ``RelayError`` of an accepted push for operators, since nobody else learns of it."""

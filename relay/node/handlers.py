@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from typing import Final
 
 from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.internet.interfaces import IReactorTime
@@ -25,6 +26,10 @@ from relay.node.start_errors import StartErrorFile
 from relay.node.stop_deadline import GRACE_S, POLL_S, StopStep
 
 log = Logger(namespace="relay.parts")
+
+PUSH_S_MAX: Final = GRACE_S / 2
+"""How long the handler of a push may run during a stop. Some never return, so even a long deadline does not prolong
+this, and half of the default grace is left for their clean-up."""
 
 
 class HandlerService(NodeService):
@@ -70,11 +75,32 @@ class HandlerService(NodeService):
         waiting = self._node.stop_deadline.wait_while("the plugins to start", lambda: hooks.is_starting, GRACE_S)
         return Deferred.fromCoroutine(waiting)
 
-    def end_sessions(self) -> Deferred[bool]:
-        """Tell the plugins of the sessions that end with this process, and wait for their session hooks."""
+    def end_sessions(self) -> Deferred[None]:
+        """Tell the plugins of the sessions that end with this process, and wait for session hooks and pushes."""
         return Deferred.fromCoroutine(self._end_sessions())
 
-    async def _end_sessions(self) -> bool:
+    async def _end_sessions(self) -> None:
+        await self._finish_session_hooks()
+        # This comes last, so that a handler which never returns cannot use up the time of the session hooks.
+        await self._finish_pushes()
+
+    async def _finish_pushes(self) -> None:
+        """Wait for the handlers of the accepted pushes, because their senders will not repeat them."""
+        clock = self._node.reactor
+        deadline = self._node.stop_deadline
+        running = self._core.application.running_pushes
+        # Later pushes are not awaited, or a plugin that keeps sending them would prolong the stop.
+        awaited = list(running)
+
+        def is_busy() -> bool:
+            # The newest handler is the last one to run out of time.
+            while awaited and awaited[-1] not in running:
+                awaited.pop()
+            return bool(awaited) and min(deadline.elapsed_s, clock.seconds() - running[awaited[-1]]) < PUSH_S_MAX
+
+        await deadline.wait_while("the handlers of pushes", is_busy, PUSH_S_MAX, StopStep.WORK)
+
+    async def _finish_session_hooks(self) -> None:
         hooks = self._core.hooks
         doomed = self._doomed_sessions() if self._core.plugins else []
 
@@ -85,7 +111,7 @@ class HandlerService(NodeService):
                 hooks.announce_end(doomed.pop(), STOPPING)
             return bool(doomed) or hooks.has_running_farewells
 
-        return await self._node.stop_deadline.wait_while("session hooks", is_busy)
+        await self._node.stop_deadline.wait_while("session hooks", is_busy)
 
     def _doomed_sessions(self) -> list[Session]:
         """Return the sessions that are waiting to be resumed, but that neither a store nor another node will keep."""

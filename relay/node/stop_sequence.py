@@ -2,7 +2,7 @@
 
     wind_down      all services at once: take no more jobs, cancel the singletons  ┐ concurrently
     drain          stop listening, move rooms, answer calls, close clients         ┘
-    end_sessions   close the last clients, and let their session hooks finish
+    end_sessions   close the last clients, and let their session hooks and pushes finish
     hand_over      pass state on to the other nodes
     stopService    cancel what still runs, run the ``stop`` hooks, flush the stores
 

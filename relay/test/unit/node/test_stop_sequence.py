@@ -53,6 +53,10 @@ class Orders:
     def __init__(self, plugin):
         self._plugin = plugin
 
+    async def save(self) -> None:
+        await self._plugin._run("save")
+        self._plugin._case.events.append("saved")
+
     async def wait(self) -> None:
         try:
             await Deferred()
@@ -103,6 +107,37 @@ class StopCase(InProcessCase):
         self.wait(self.producer.enqueue("jobs", "first"))
         self.wait_until(lambda: gate.seen)
         return gate
+
+
+class PushTests(StopCase):
+    def push(self, name):
+        self.wait(self.connect_outside(WITHOUT_RESUMPTION).push(name, procedure=name))
+
+    def test_handler_finishes_before_the_plugin_stops(self):
+        self.start_node(Plugin(self, save=2))
+        self.push("orders.save")
+        self.begin_stop()
+        self.assert_stops_after(2)
+        self.assertLess(self.events.index("saved"), self.events.index("shop.stop began"))
+
+    def test_handler_that_never_returns_gets_three_seconds_even_with_a_long_deadline(self):
+        self.start_node(Plugin(self), stop_max_s=55)
+        self.push("orders.wait")
+        self.begin_stop()
+        self.assert_stops_after(3)
+
+    def test_handler_that_never_returns_can_still_clean_up(self):
+        self.start_node(Plugin(self, clean_up=2))
+        self.push("orders.wait")
+        self.begin_stop()
+        self.assert_stops_after(5)
+
+    def test_handler_that_has_had_its_time_while_a_job_ran_is_not_awaited(self):
+        self.start_node(Plugin(self))
+        self.give_job(self.connect_outside(WITHOUT_RESUMPTION))
+        self.push("orders.wait")
+        self.begin_stop()
+        self.assert_stops_after(6)
 
 
 class JobTests(StopCase):
