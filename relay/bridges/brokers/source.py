@@ -4,6 +4,10 @@ A record may fail temporarily, because the store is full or unavailable. It is t
 and later batches wait in the broker. A record that fails permanently, because of a bad name or size, goes to the
 dead-letter topic or is counted and dropped.
 
+A record is held back while an earlier one with the same topic and key waits for a retry. The first attempt submits the
+whole batch at once, because a write for each record would be many times slower. A retry is likely to fail again, so it
+waits for each record's outcome before it submits the next one with that key.
+
 Reconnecting makes the broker redeliver unacknowledged messages, and brokers discard a message that has been redelivered
 too often. A source therefore never closes its connection just because a record is waiting for a retry. If the
 connection fails, the source finishes its current batch before it reconnects.
@@ -11,7 +15,7 @@ connection fails, the source finishes its current batch before it reconnects.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 import attrs
@@ -42,6 +46,9 @@ channels without history do not support them.
 """
 
 Deliver = Callable[[BrokerRecord, bool], Deferred[object] | None]
+OrderKey = tuple[str, str]
+"""The topic and key of records that must stay in order."""
+_HELD_BACK: Final = object()
 
 
 class Source(ReconnectingService):
@@ -108,7 +115,11 @@ class Source(ReconnectingService):
             self.counts.waiting = len(unacknowledged)
             if failures:
                 await self.back_off(failures)
-            records = await self._store(records, dead)
+            groups = list(_split_at_repeated_keys(records)) if failures else [records]
+            blocked: set[OrderKey] = set()
+            records = []
+            for group in groups:
+                records += await self._store(group, dead, blocked)
             await acknowledge_all_except([*records, *(record for record, _ in dead)])
             if dead:
                 dead = await self._dead_letter(dead, failures)
@@ -126,33 +137,51 @@ class Source(ReconnectingService):
             return False
         return not record.id or _fingerprint(record) not in self._recent
 
-    async def _store(self, records: list[BrokerRecord], dead: list[tuple[BrokerRecord, str]]) -> list[BrokerRecord]:
+    async def _store(
+        self, records: list[BrokerRecord], dead: list[tuple[BrokerRecord, str]], blocked: set[OrderKey]
+    ) -> list[BrokerRecord]:
         """Try once to store each record, and return the records that must be retried.
 
-        Records that can never be stored are appended to ``dead``.
+        Records that can never be stored are appended to ``dead``. The keys of those to retry are added to ``blocked``.
         """
-        outcomes = await DeferredList([self._deliver_one(record) for record in records], consumeErrors=True)
+        attempts = [self._deliver_unless_blocked(record, blocked) for record in records]
+        outcomes = await DeferredList(attempts, consumeErrors=True)
         to_retry = []
-        for record, (succeeded, failure) in zip(records, outcomes, strict=True):
+        for record, (succeeded, outcome) in zip(records, outcomes, strict=True):
+            if outcome is _HELD_BACK:
+                to_retry.append(record)
+                continue
             if succeeded:
                 self.counts.delivered += 1
                 self._remember(record)
                 continue
 
-            assert isinstance(failure, Failure)
-            error = failure.value
+            assert isinstance(outcome, Failure)
+            error = outcome.value
             if not isinstance(error, errors.RelayError):
-                failure.raiseException()
-            if error.temporary or error.outcome == "unknown":
+                outcome.raiseException()
+            if _needs_retry(error):
                 self.warn_throttled("waits", f"will retry a message from {record.topic!r}: {error}")
                 self._retry_reason = str(error) or error.label
                 to_retry.append(record)
             else:
                 topic = self.config.dead_topic
-                outcome = f"goes to {topic}" if topic else "is dropped (there is no dead_topic)"
-                self.warn_throttled("dead", f"{record.id or 'a message'} from {record.topic!r} {outcome}: {error}")
+                fate = f"goes to {topic}" if topic else "is dropped (there is no dead_topic)"
+                self.warn_throttled("dead", f"{record.id or 'a message'} from {record.topic!r} {fate}: {error}")
                 dead.append((record, str(error)))
         return to_retry
+
+    def _deliver_unless_blocked(self, record: BrokerRecord, blocked: set[OrderKey]) -> Deferred[object]:
+        key = record.topic, record.key
+        if key in blocked:
+            return succeed(_HELD_BACK)
+
+        def block_key(failure: Failure) -> Failure:
+            if _needs_retry(failure.value):
+                blocked.add(key)
+            return failure
+
+        return self._deliver_one(record).addErrback(block_key)
 
     def _deliver_one(self, record: BrokerRecord, keyed: bool = True) -> Deferred[object]:
         if isinstance(record, UnreadableRecord):
@@ -214,6 +243,22 @@ class Source(ReconnectingService):
         if to_retry:
             self.counts.failed += 1
         return to_retry
+
+
+def _needs_retry(error: BaseException | None) -> bool:
+    return isinstance(error, errors.RelayError) and (error.temporary or error.outcome == "unknown")
+
+
+def _split_at_repeated_keys(records: list[BrokerRecord]) -> Iterator[list[BrokerRecord]]:
+    """Yield consecutive runs of ``records``, in none of which a topic and key occur twice."""
+    run: dict[OrderKey, BrokerRecord] = {}
+    for record in records:
+        key = record.topic, record.key
+        if key in run:
+            yield list(run.values())
+            run = {}
+        run[key] = record
+    yield list(run.values())
 
 
 def _fingerprint(record: BrokerRecord) -> tuple[str, int]:

@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 import yaml
 from twisted.internet.defer import Deferred, fail
+from twisted.internet.task import deferLater
 from twisted.logger import formatEvent, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
@@ -201,6 +202,42 @@ class SourceTests(SynchronousTestCase):
         worker.send(kinds.ACK, "jobs", offset=worker.receive(kinds.PUSH)[0].get(kinds.OFFSET))
         harness.core.pass_time(6)
         self.assertEqual((harness.broker.committed, bodies(worker)), (["1", "2"], [b"b"]))
+
+    def fill_queue_by_bytes(self, last_key):
+        """Return a source whose second record does not fit into the queue, although its third would."""
+        harness = BridgeHarness(QueueCore(QueueRule(pattern="jobs", bytes_max=3000))).source(queue="jobs")
+        harness.receive_records(
+            BrokerRecord("t", b"a" * 2000, "k", id="1"),
+            BrokerRecord("t", b"b" * 2000, "k", id="2"),
+            BrokerRecord("t", b"c", last_key, id="3"),
+        )
+        harness.core.pass_time(20)
+        return harness
+
+    def test_record_does_not_overtake_a_waiting_one_with_its_key(self):
+        harness = self.fill_queue_by_bytes(last_key="k")
+        self.assertEqual(harness.broker.committed, ["1"])
+
+        worker = harness.core.worker()
+        worker.send(kinds.ACK, "jobs", offset=worker.receive(kinds.PUSH)[0].get(kinds.OFFSET))
+        harness.core.pass_time(6)
+        self.assertEqual(harness.broker.committed, ["1", "2", "3"])
+
+    def test_record_with_another_key_is_not_held_back(self):
+        self.assertEqual(self.fill_queue_by_bytes(last_key="other").broker.committed, ["1", "3"])
+
+    def test_retry_waits_for_the_outcome_of_the_previous_record_with_its_key(self):
+        attempts = []
+
+        def refuse_later(importer, record, keyed):
+            attempts.append(record.id)
+            return deferLater(harness.core.clock, 0.01, lambda: fail(errors.Unavailable("the store is away")))
+
+        self.patch(RecordImporter, "deliver", refuse_later)
+        harness = BridgeHarness().source(queue="jobs")
+        harness.receive_records(BrokerRecord("t", b"a", "k", id="1"), BrokerRecord("t", b"b", "k", id="2"))
+        harness.core.pass_time(20)
+        self.assertEqual((attempts[:4], attempts.count("2")), (["1", "2", "1", "1"], 1))
 
     def test_retry_has_a_reason_until_it_succeeds(self):
         harness = BridgeHarness(QueueCore(QueueRule(pattern="jobs", messages_max=1))).source(queue="jobs")
