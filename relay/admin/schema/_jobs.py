@@ -74,6 +74,7 @@ class WithdrawJob(OneQueue, frozen=True, kw_only=True):
         str, field(3, "the `cancel_key` that was given to `enqueue`", min_length=1, max_length=TEXT_LETTERS_MAX)
     ]
     running: Annotated[bool, field(4, "cancel the job even if a consumer has it")] = False
+    node: Annotated[str, _ASKED_NODE] = ""
 
     def redacted(self) -> Request:
         """Remove the key, for logging."""
@@ -200,6 +201,7 @@ WITHDRAW_JOB: Final = Operation(
     reply=JobCancelled,
     permission="publish",
     is_idempotent=True,
+    nodes="one",
 )
 JOB_STATUS: Final = Operation(
     name="job.status",
