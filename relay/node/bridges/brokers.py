@@ -184,6 +184,10 @@ class BridgeService(NodeService):
 
         return self._node[WorkerLinkService]
 
+    def sinks_with_outboxes(self) -> list[tuple[Sink, DurableOutbox]]:
+        """Return the sinks of this process with their outboxes. A sink that forwards a queue has none."""
+        return [(sink, self._outboxes[sink.config.name].outbox) for sink in self._sinks if not sink.config.queue]
+
     def describe_routes(self) -> Iterator[BridgeShown]:
         """Describe the sources and sinks of this process for the admin API."""
         return describe_routes(self._node.config.bridges, [*self._sources, *self._sinks], self._core.router.queues)

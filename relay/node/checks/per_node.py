@@ -22,8 +22,8 @@ def per_node_warnings(config: Config) -> list[str]:
     has_sinks = any(bridge.sinks for bridge in config.bridges)
     if has_sinks and has_other_nodes(config) and config.store.kind != "redis":
         warnings.append(
-            "pending messages of broker sinks are per node: no other node sends them; remove a node only when its "
-            "sinks have caught up, or use store.kind: redis"
+            "pending messages of broker sinks are per node: after a crash, no other node sends them; start that node "
+            "again, or use store.kind: redis"
         )
     return warnings
 
