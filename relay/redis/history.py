@@ -411,6 +411,19 @@ class RedisHistory:
         reply = self._evaluate(scripts.PURGE, partition, key, _deletion_counter(realm, channel), durable=True)
         reply.addCallbacks(lambda _: done(None), lambda failure: done(to_relay_error(failure)))
 
+    async def find_purged(self, partition: int, since_ms: int) -> dict[tuple[str, str], int]:
+        """Return the realms and names of the purged channels that had a publication since ``since_ms``.
+
+        Each has the time of the latest publication that was purged. Raises ``RelayError``.
+        """
+        reply = self._evaluate(scripts.FIND_PURGED, partition, since_ms)
+        rows = await reply.addErrback(lambda failure: Failure(to_relay_error(failure)))
+        purged = {}
+        for key, published_ms in zip(rows[::2], rows[1::2], strict=True):
+            realm, _, channel = key.decode().removeprefix(f"{self._prefix(partition)}:h:").partition("\0")
+            purged[realm, channel] = int(published_ms)
+        return purged
+
     async def measure(self, realm: str, channels: Iterable[str]) -> dict[str, HistorySize]:
         """Return the sizes of those of ``channels`` that have publications. Raises ``RelayError``."""
         names = list(channels)

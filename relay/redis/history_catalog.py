@@ -104,6 +104,10 @@ class RedisHistoryCatalog:
         except RedisError as error:
             raise _listing_error(error) from None
 
+    async def find_purged(self, partition: int, since_ms: int) -> dict[ChannelKey, int]:
+        """Return the channels that no scan finds any longer; see ``RedisHistory.find_purged``."""
+        return await self._history.find_purged(partition, since_ms)
+
     async def _select_active(
         self, primary: RedisConnection, channels: dict[bytes, ChannelKey], since_ms: Callable[[ChannelKey], int | None]
     ) -> list[ChannelKey]:

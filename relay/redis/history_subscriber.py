@@ -22,6 +22,7 @@ from twisted.internet.interfaces import IReactorTime
 
 from relay.interfaces import IHistory
 from relay.interfaces.records import HistoryQuery, HistoryResult, Publication
+from relay.util.bounded_table import BoundedTable
 
 if TYPE_CHECKING:
     from relay.redis.history_confirmer import HistoryConfirmer
@@ -181,6 +182,8 @@ class RedisHistorySubscriber:
         self.open_gaps: dict[int, int] = {}
         """For each partition that has yet to be searched, when its subscription was restored."""
         self._searched_until_ms: dict[int, int] = {}
+        self._missed_since_ms: BoundedTable[ChannelKey, int] = BoundedTable(CHANNELS_MAX)
+        """For the channels that have caught up in an open gap, the time from which they had missed publications."""
         self._receiving_since_ms = self._started_at_ms
 
     @property
@@ -347,6 +350,16 @@ class RedisHistorySubscriber:
         evicted_ms = self._evicted_ms.get(partition, 0)
         return max(subscribed_ms, self._receiving_since_ms, self._searched_until_ms.get(partition, 0), evicted_ms + 1)
 
+    def gap_start_ms(self, partition: int) -> int:
+        """Return the earliest time at which a partition's open gap can have begun."""
+        return self._searched_until_ms.get(partition, self._started_at_ms)
+
+    def has_missed(self, key: ChannelKey, published_ms: int) -> bool:
+        """Return whether a channel's subscribers have missed, in an open gap, what was published at that time."""
+        subscribed_ms = None if self._subscribers is None else self._subscribers.subscribed_since_ms(key)
+        since_ms = self._missed_since_ms.get(key, self.unseen_since_ms(key))
+        return subscribed_ms is not None and since_ms is not None and published_ms >= max(subscribed_ms, since_ms)
+
     def catch_up_unseen(self, key: ChannelKey) -> None:
         """Fetch a channel's publications, if all of them may have been missed in an open gap."""
         since_ms = self.unseen_since_ms(key)
@@ -377,6 +390,8 @@ class RedisHistorySubscriber:
         for partition, restored_ms in gaps.items() & self.open_gaps.items():
             del self.open_gaps[partition]
             self._searched_until_ms[partition] = restored_ms
+        if not self.open_gaps:
+            self._missed_since_ms.clear()
 
     def _catch_up(self, key: ChannelKey, since_ms: int) -> None:
         """Queue a catch-up from the channel's position, or from ``since_ms`` if the position is unknown or stale."""
@@ -391,6 +406,9 @@ class RedisHistorySubscriber:
             catch_up = ChannelCatchUp(key, partition, epoch="", after=0, since_ms=since_ms)
         else:
             catch_up = ChannelCatchUp(key, partition, last.epoch, last.offset, since_ms if last.stale else 0)
+        if partition in self.open_gaps and key not in self._missed_since_ms:
+            # The catch-up moves the position, which then no longer shows whether a purged publication was delivered.
+            self._missed_since_ms[key] = max(catch_up.since_ms, 0 if last is None else last.latest_ms + 1)
         self._catching_up[key] = catch_up
         self._waiting.append(catch_up)
 

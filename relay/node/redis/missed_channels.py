@@ -1,7 +1,7 @@
 """Finds the channels that pattern subscribers have missed in an interruption, and reports what cannot be fetched.
 
 Redis has no index of its active channels, so the search scans its keys. It runs only while a client of this process
-subscribes to a pattern that can match a history in Redis.
+subscribes to a pattern that can match a history in Redis. A purged channel has no keys, but is listed in Redis.
 """
 
 from __future__ import annotations
@@ -74,6 +74,11 @@ class MissedChannels:
                 self._is_scan_denied = True
                 log.warn("new channels under a pattern catch up only with their next event: {error}", error=str(error))
                 return
+        for partition in gaps:
+            purged = await self._catalog.find_purged(partition, subscriber.gap_start_ms(partition))
+            for key, published_ms in purged.items():
+                if subscriber.has_missed(key, published_ms):
+                    self._report_purged(key)
         subscriber.close_gaps(gaps)
 
     def _history_patterns(self) -> list[Channel]:
@@ -90,6 +95,13 @@ class MissedChannels:
         _, name = key
         for session in self._sessions_of(key):
             session.report_loss(Gone(MISSED), name)
+
+    def _report_purged(self, key: ChannelKey) -> None:
+        _, name = key
+        self._report_to_pattern_subscribers(
+            session for session in self._sessions_of(key) if name not in session.subscriptions
+        )
+        self.report_trimmed(key)
 
     def check_first_page(self, key: ChannelKey, page: HistoryResult) -> None:
         """Report a loss if the channel's limits have removed publications that were missed, or may have."""

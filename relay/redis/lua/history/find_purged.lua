@@ -1,0 +1,1 @@
+return redis.call('ZRANGEBYSCORE', key_prefix .. 'purged', ARGV[1], '+inf', 'WITHSCORES')
