@@ -9,6 +9,16 @@ const { connect } = await import(`${modules}/relay.js`);
 const { Queues } = await import(`${modules}/relay-queues.js`);
 
 const checks = {
+  async "a request of a closed client is not worth retrying"(ann) {
+    ann.close();
+    await assert.rejects(ann.call("anything"), { code: 44, temporary: false, outcome: "not_done" });
+  },
+
+  async "a refused first login has had no effect"() {
+    const login = connect(url, { user: "tokened", token: "wrong" }).then((client) => client.close());
+    await assert.rejects(login, { code: 20, temporary: false, outcome: "not_done" });
+  },
+
   async "events skipped by skipOwn are not recovered for a later listener"(ann, bob) {
     const values = [];
     await ann.subscribe("kept.own", null, { skipOwn: true });
