@@ -86,6 +86,9 @@ class Hooks:
 
     Each hook is an attribute, which is None if no plugin defines it.
 
+    Args:
+        decompress: Undoes a message's transfer filters for the hooks that inspect it. With None, they get it as sent.
+
     Attributes:
         seconds: Time spent in each hook, by ``PLUGIN.HOOK`` label, for the metrics.
         errors: Number of errors in each hook, by the same label.
@@ -101,6 +104,7 @@ class Hooks:
         slow_operation_ms: int = 100,
         plugins: Iterable[Any] = (),
         host: Host | None = None,
+        decompress: Callable[[Session, Message], Message] | None = None,
     ) -> None:
         # Plugins are typed as Any because all their hooks are optional (see IRelayPlugin).
         self._clock = clock
@@ -117,6 +121,7 @@ class Hooks:
         self._ticking: set[PluginHook] = set()
         self.seconds = self._timer.seconds
         self.errors = self._timer.errors
+        self._decompress = decompress
         self.use(plugins)
 
     def use(self, plugins: Iterable[Any]) -> None:
@@ -355,7 +360,18 @@ class Hooks:
                 message = replacement or message
             return message
 
-        return rewrite
+        decompress = self._decompress
+        if decompress is None:
+            return rewrite
+
+        def rewrite_decompressed(session: Session, message: Message) -> Message | Awaitable[Message]:
+            is_filtered = message.fields is not None and kinds.FILTERS in message.fields
+            if not is_filtered or not any(step.applies_to((session, message)) for step in steps):
+                return rewrite(session, message)
+            plain = decompress(session, message)
+            return _restore_if_unchanged(rewrite(session, plain), plain, message)
+
+        return rewrite_decompressed
 
     def _combine_checks(self, steps: list[PluginHook]) -> Callable[..., Awaitable[None] | None] | None:
         """Combine hooks that reject a request by raising an exception. Their return values are ignored."""
@@ -451,3 +467,17 @@ class Hooks:
 
 # Former names, kept for compatibility.
 Step = PluginHook
+
+
+def _restore_if_unchanged(
+    result: Message | Awaitable[Message], plain: Message, original: Message
+) -> Message | Awaitable[Message]:
+    """Return the hooks' result, with ``original`` in place of ``plain``, so that a kept message stays compressed."""
+    if isinstance(result, Message):
+        return original if result is plain else result
+
+    async def restore() -> Message:
+        message = await result
+        return original if message is plain else message
+
+    return start_coroutine(restore())

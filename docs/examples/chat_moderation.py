@@ -78,7 +78,7 @@ class ChatModeration:
         if session.identity.acting_user in self._muted:
             raise Refused("you are muted")
         if message.fields is not None and kinds.FILTERS in message.fields:
-            # Hooks see bodies as they were sent: a compressed one would bypass the word filter.
+            # Without handlers.decompress_for_hooks, a compressed body would bypass the word filter.
             raise Refused("publications in rooms must not be compressed")
         if message.codec not in (kinds.TEXT, kinds.JSON):
             raise Refused("publications in rooms must be text or JSON")

@@ -166,6 +166,9 @@ class Handlers(Section, frozen=True, kw_only=True):
         bool,
         Meta(description="`$raft`, the key groups and `$config.put` refuse an unknown argument, instead of warning"),
     ] = False
+    decompress_for_hooks: Annotated[
+        bool, Meta(description="`before_message` and `before_publish` get a compressed body decompressed")
+    ] = False
     costly_body_bytes_max: Annotated[
         Positive | None,
         Meta(

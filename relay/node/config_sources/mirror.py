@@ -120,6 +120,11 @@ class Mirror:
         previous_documents, self._previous_documents = self._previous_documents, documents
         if previous_documents is None:
             return True
+        if not documents and not self._section.allow_empty:
+            if previous_documents:
+                return True
+            if self._report_vanished_documents(entries, records):
+                return False
 
         names = {*documents, *entries, *records}
         self._finished = {name: item for name, item in self._finished.items() if name in names}
@@ -134,6 +139,26 @@ class Mirror:
             if item.documents == previous_documents.get(name, ()) and item != self._finished.get(name):
                 await self._run_or_report(mirror_item, item)
         return documents != previous_documents
+
+    def _report_vanished_documents(self, entries: dict[str, Pair], records: dict[str, Pair]) -> bool:
+        """Report the entries that have lost their documents in an empty source, and return whether there are any.
+
+        The source is then probably a volume that is not mounted, or a registry that has lost its data. Nothing may be
+        written to it either, because one new document would make all the others count as deleted.
+        """
+        vanished = []
+        for name in sorted(entries.keys() & records.keys()):
+            record = decode_record(records[name])
+            if record.path and "" not in record.sent:  # Otherwise relay has deleted it, to change its format.
+                vanished.append(_Item(name, (), entries[name], records[name]))
+        if not vanished:
+            return False
+
+        self._finished.clear()  # A fault ends only when its item is mirrored again.
+        self.faults = {item.name: self.faults[item.name] for item in vanished if item.name in self.faults}
+        for item in vanished:
+            self._report(item, "the source has become empty; if that is intended, add a document or set allow_empty")
+        return True
 
     async def _write_deletions(self, entries: dict[str, Pair], records: dict[str, Pair]) -> None:
         """Delete the documents whose entries have been deleted, which can bring the source back within its limits."""

@@ -341,6 +341,50 @@ class EmptiedFileTests(SourceCase):
         self.assertEqual(self.problems(), [])
 
 
+class EmptiedSourceTests(SourceCase):
+    writable = True
+
+    def start_with(self, **settings):
+        super().start_with(defaults_version=2, **settings)
+
+    def empty_source(self):
+        (self.directory / "prices.yaml").unlink()
+        self.wait_for_problem()
+
+    def test_entries_keep_their_values(self):
+        self.empty_source()
+        self.pass_time(ROUNDS_S)
+        self.assertEqual(self.value("shop.prices"), {"tea": 2})
+
+    def test_returning_documents_end_the_problem(self):
+        self.empty_source()
+        self.write("prices.yaml", "tea: 2")
+        self.wait_until(lambda: not self.problems())
+
+    def test_another_document_confirms_the_deletion(self):
+        self.empty_source()
+        self.write("tax.json", "19")
+        self.wait_for("shop.prices", None)
+        self.wait_until(lambda: not self.problems())
+
+    def test_new_entry_is_not_written_meanwhile(self):
+        self.empty_source()
+        self.put("shop.tax", 19)
+        self.pass_time(ROUNDS_S)
+        self.assertEqual((self.files(), self.value("shop.prices")), ({}, {"tea": 2}))
+
+    def test_client_may_delete_the_last_entry_and_add_another(self):
+        self.wait(self.client.config.delete("shop.prices"))
+        self.wait_until(lambda: not self.files())
+        self.put("shop.tax", 19)
+        self.wait_until(self.files)
+        self.assertEqual(self.problems(), [])
+
+    def test_only_document_may_change_its_format(self):
+        self.put("shop.prices", {"tea": 3})
+        self.wait_until(lambda: list(self.files()) == ["prices.json"])
+
+
 class AmbiguityTests(SourceCase):
     def test_document_keeps_its_value_and_is_logged_once(self):
         with capturedLogs() as events:
