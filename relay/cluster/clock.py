@@ -166,6 +166,15 @@ class ClusterClock:
         if agreeing:
             self._agreed_offset = agreeing[0]
 
+    @property
+    def agreed_offset_s(self) -> float | None:
+        """The cluster's time minus the monotonic time, which is the same in all processes of a machine."""
+        return self._agreed_offset
+
+    def follow(self, agreed_offset_s: float) -> None:
+        """Adopt the ``agreed_offset_s`` of the primary worker, which alone receives the other nodes' readings."""
+        self._agreed_offset = agreed_offset_s
+
     def problems(self) -> Iterator[Problem]:
         """Yield the current problem with the clocks, if there is one."""
         skew_s = self.skew_s

@@ -37,7 +37,7 @@ class Deployment:
         local_store_kind: The kind of this process's own store. If the data is elsewhere, it is ``memory``.
         local_users_max: The number of users per realm whose last-seen times that store keeps.
         key_services: The services that provide keys and elections, unless one of the other services does.
-        cluster_clock: The cluster's time, in a process that runs Raft.
+        cluster_clock: The cluster's time, in any process of a cluster node.
         redis_clock: Redis's time, in a process that shares a Redis.
         clock_skew: The difference between that time and the system's.
         store_time: Returns the Unix time by which stored data expires, unless Raft replicates that data.

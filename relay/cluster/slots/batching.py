@@ -90,7 +90,7 @@ class CommandBatcher(Generic[Item]):
                     raise LimitExceeded(
                         f"the cluster replicates at most {self._bytes_max} bytes at once (cluster.proposal_bytes_max)"
                     )
-                # Only this process follows the cluster's time. Its workers and bridges read the system clock.
+                # Bridges read the system clock, and so does a worker until it has been told the cluster's time.
                 if is_clock_skewed and clock.is_from_system_clock(item.at_ms):  # type: ignore[attr-defined]  # see ``checked``
                     raise Unavailable("this node's clock is wrong, so it assigns no timestamps; use another node")
                 try:

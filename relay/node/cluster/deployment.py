@@ -34,6 +34,7 @@ class _ClusterDeployment(Deployment):
         self._section = config.cluster
         self.message_settings = config.cluster.messages
         self.key_services = ()
+        self.cluster_clock = ClusterClock(self._section.node, time.time, monotonic_with_suspend)
 
     def link_services(self) -> ServiceClasses:
         services = self._raft_services + self.process.worker_services(*self._worker_services)
@@ -47,10 +48,6 @@ class _ClusterDeployment(Deployment):
     def _create_replicated_stores(self, node: NodeServices) -> Stores:
         return self.process.create_stores(node, run_id="", disk_id="")  # Epochs must be the same on all nodes.
 
-    def is_time_trusted(self) -> bool:
-        """With several nodes, this is False until the cluster's time is known. Only the primary worker learns it."""
-        return self._section.alone or (self.cluster_clock is not None and self.cluster_clock.is_trusted())
-
 
 class RaftDeployment(_ClusterDeployment):
     """The process that runs Raft: the node's only process, or its primary worker."""
@@ -58,9 +55,9 @@ class RaftDeployment(_ClusterDeployment):
     _raft_services = (ClusterNodeService,)
     _worker_services = (workers.ClusterPrimaryLinkService, workers.ClusterPrimaryStateService)
 
-    def __init__(self, config: Config, process: SingleProcess) -> None:
-        super().__init__(config, process)
-        self.cluster_clock = ClusterClock(self._section.node, time.time, monotonic_with_suspend)
+    def is_time_trusted(self) -> bool:
+        """With several nodes, this is False until the cluster's time is known."""
+        return self._section.alone or (self.cluster_clock is not None and self.cluster_clock.is_trusted())
 
     def _create_replicated_stores(self, node: NodeServices) -> Stores:
         def slots() -> SlotStores:
@@ -82,6 +79,10 @@ class ClusterWorkerDeployment(_ClusterDeployment):
     """A secondary worker, which reaches the cluster through the primary worker."""
 
     _worker_services = (workers.ClusterSecondaryLinkService, workers.ClusterSecondaryStateService)
+
+    def is_time_trusted(self) -> bool:
+        """With several nodes, this is False, because the primary worker decides what has expired."""
+        return self._section.alone
 
     def cluster_backend(self, node: NodeServices) -> ClusterBackend:
         return node[workers.ClusterSecondaryStateService].member

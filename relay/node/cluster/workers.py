@@ -29,6 +29,7 @@ from relay.wire.internode import process_of
 
 SETTLE_S: Final = 2.0
 NUMBER_BITS: Final = 62
+CLUSTER_TIME: Final = "cluster_time"
 
 
 class ClusterPrimaryLinkService(WorkerLinkService):
@@ -86,8 +87,20 @@ class ClusterPrimaryStateService(PrimaryStateService):
         self._rpc.register("told", None, handle_catch_up)
 
     def tick(self, now_s: float) -> None:
-        """Send any change in the cluster's state to the other workers."""
+        """Send the cluster's time, and any change in its state, to the other workers."""
         self._server.poll()
+        for worker in range(1, self._node.process.count):
+            self._send_time(worker)
+
+    def _send_values(self, worker: int, answer: Answer) -> None:
+        self._send_time(worker)  # A starting worker needs the time before it checks its first token.
+        super()._send_values(worker, answer)
+
+    def _send_time(self, worker: int) -> None:
+        clock = self._core.cluster_clock
+        assert clock is not None
+        if clock.agreed_offset_s is not None and self._rpc.is_linked(worker):
+            self._rpc.notify(worker, CLUSTER_TIME, clock.agreed_offset_s)
 
 
 class ClusterSecondaryStateService(SecondaryStateService):
@@ -99,6 +112,9 @@ class ClusterSecondaryStateService(SecondaryStateService):
         core = self._core
         config = self._node.config
         assert config.cluster is not None
+        clock = core.cluster_clock
+        assert clock is not None
+        self._rpc.register(CLUSTER_TIME, float, lambda worker, offset_s, answer: clock.follow(offset_s))
         view = ClusterView(self._rpc)
         self.member = RemoteClusterBackend(view)
         ProcedureProxy(core.hub, self._rpc, config.cluster.api)

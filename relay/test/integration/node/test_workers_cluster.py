@@ -16,6 +16,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.client.aio import connect
 from relay.client.api import Client
+from relay.test.support.faults.settable_clock import SteppedClock
 from relay.test.support.fixtures import mqtt
 from relay.test.support.polling import until, until_response, when_available
 from relay.test.support.scenarios.workers import Values, connect_to_each_worker, worker_of
@@ -33,6 +34,22 @@ def with_workers(nodes: ClusterProcesses) -> None:
 async def retry_during_elections(request: Callable[[], Awaitable[T]]) -> T:
     """Return the result of ``request``, which must be idempotent."""
     return await when_available(request, may_repeat=True)
+
+
+class WrongClockTests(SynchronousTestCase):
+    def test_every_worker_of_a_node_with_a_wrong_clock_stores_messages(self):
+        with cluster(before=self.set_first_node_back, channels=CHANNELS, cluster={"profile": "wan"}) as nodes:
+            asyncio.run(self.publish_at_each_worker(nodes))
+
+    def set_first_node_back(self, nodes: ClusterProcesses) -> None:
+        nodes.nodes[1].config["workers"] = 2
+        SteppedClock(nodes.nodes[1].folder).set(-3600)
+
+    async def publish_at_each_worker(self, nodes: ClusterProcesses) -> None:
+        await until(lambda: "time jumped forward" in nodes.nodes[1].log, "the cluster's time", timeout_s=60)
+        async with AsyncExitStack() as stack:
+            for client in await connect_to_each_worker(stack, nodes.url(1)):
+                await retry_during_elections(partial(client.publish, "kept.a", 1))
 
 
 class WorkerNodeTests(SynchronousTestCase):
