@@ -6,10 +6,14 @@ that list. The table brings an entry to the nodes that were paused, cut off or n
 The table keeps only the last write to a row, so a row can be overwritten with an older entry, deleted by a node that
 had not seen its replacement or has a wrong clock, or lost by Redis. Each node therefore compares a changed row with
 its own list, and writes the row again if something is missing.
+
+Nodes that only exchange messages have no table. Each sends its whole list to a peer that has just been linked, and
+repeats an entry until the peer has confirmed it.
 """
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterable
 from itertools import islice
 from typing import TYPE_CHECKING, Final
@@ -21,6 +25,7 @@ from twisted.logger import Logger
 
 from relay.core.auth.revocation_entries import Key, Revocation, decode_revocation
 from relay.errors import LimitExceeded, NotFound, RelayError, Unauthenticated, Unavailable
+from relay.util.coroutines import start_coroutine
 from relay.util.log_throttle import LogThrottle
 
 if TYPE_CHECKING:
@@ -54,6 +59,9 @@ class RevocationSync:
         self._unchecked: dict[Key, None] = {}
         """The rows that may differ from the list, oldest first."""
         self._is_repairing = False
+        self._unsent: dict[NodeId, OrderedDict[Key, None]] = {}
+        """Without a table: for each linked peer, the entries that it may lack."""
+        self._sending_to: set[NodeId] = set()
         self._next_sweep_s = 0.0
         self._log_throttle = LogThrottle(hub.clock, period_s=60.0)
         self._check_later(entry.key for entry in revocations)
@@ -111,11 +119,16 @@ class RevocationSync:
         calls = [requests.call(peer, APPLY, revocation, None, REPLICATE_S) for peer in peers]
         results = await DeferredList(calls, consumeErrors=True)
         # An earlier version does not know this request, and gets the revocation from the table.
-        return {
+        failures = {
             peer: result.getErrorMessage()
             for peer, (succeeded, result) in zip(peers, results, strict=True)
             if not succeeded and not result.check(NotFound)
         }
+        # This includes a peer that is not linked now, since no poll may notice that it was away.
+        for peer, keys in self._unsent.items():
+            if peer in failures or peer not in peers:
+                keys[revocation.key] = None
+        return failures
 
     # --- revocations from other processes -----------------------------------------------------------------------------
 
@@ -184,6 +197,7 @@ class RevocationSync:
         tables = self._hub.shared_tables
         if tables is None:
             self._unchecked.clear()
+            self._update_peers()
         elif self._unchecked and not self._is_repairing:
             Deferred.fromCoroutine(self._repair(tables))
 
@@ -244,6 +258,43 @@ class RevocationSync:
     def _may_delete(self, row: Revocation) -> bool:
         # The bucket must reach the table first, or a node that starts in between would find neither.
         return self.revocations.has_expired(row) or row.is_packed_in(self._rows.get(row.key.bucket_key()))
+
+    def _update_peers(self) -> None:
+        """Start sending each linked peer the entries that it may lack."""
+        requests = self._hub.peer_requests
+        if requests is None:
+            return
+        peers = requests.peers()
+        self._unsent = {peer: keys for peer, keys in self._unsent.items() if peer in peers}
+        for peer in peers:
+            if peer not in self._unsent:
+                self._unsent[peer] = OrderedDict.fromkeys(entry.key for entry in self.revocations)
+            if self._unsent[peer] and peer not in self._sending_to:
+                sending = start_coroutine(self._send_unsent(requests, peer))
+                sending.addErrback(lambda failure: log.failure("sending revocations to another node failed", failure))
+
+    async def _send_unsent(self, requests: PeerRequests, peer: NodeId) -> None:
+        """Send a peer its unsent entries. After a failure, the next poll continues."""
+        self._sending_to.add(peer)
+        try:
+            while keys := self._unsent.get(peer):
+                batch = [keys.popitem(last=False)[0] for _ in range(min(WRITES_MAX, len(keys)))]
+                entries = [entry for key in batch if (entry := self.revocations.get(key)) is not None]
+                calls = [requests.call(peer, APPLY, entry, None, REPLICATE_S) for entry in entries]
+                results = await DeferredList(calls, consumeErrors=True)
+                # A version that does not know the request will never accept it.
+                failed = [
+                    entry.key
+                    for entry, (succeeded, result) in zip(entries, results, strict=True)
+                    if not succeeded and not result.check(NotFound)
+                ]
+                if failed:
+                    keys.update(dict.fromkeys(failed))  # At the back, one that keeps failing holds up no other.
+                    if self._log_throttle.check("send") is not None:
+                        log.warn("node {node} has not confirmed the revocations that it may lack; retrying", node=peer)
+                    return
+        finally:
+            self._sending_to.discard(peer)
 
     async def _save(self) -> None:
         try:

@@ -94,6 +94,7 @@ class StartUpTests(SynchronousTestCase):
         node = NodeServices(config, Core().clock, [StorageService, core.CoreService, auth.AuthService])
         self.core = node[core.CoreService]
         self.core.hub.shared_tables = None
+        self.core.hub.peer_requests = None
         self.auth = node[auth.AuthService]
         self.clock = self.core.cluster_clock
         if len(nodes) > 1:
