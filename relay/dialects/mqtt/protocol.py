@@ -281,7 +281,12 @@ class MqttProtocol(DialectProtocol, BirthReporter):
         if kind == kinds.EVENT:
             self._outbound.deliver_event(shared, key, flags)
         elif kind >= kinds.SESSION_KIND_MIN:
-            if self._session_state.window.record_unnumbered() and kind in (kinds.REPLY, kinds.ERROR) and message.seq:
+            is_new = self._session_state.window.record_unnumbered()
+            if is_new and kind == kinds.UNSUBSCRIBE:
+                # MQTT has no packet with which a server ends a subscription, so only the operator can be told.
+                reason = message.body.decode(errors="replace")
+                self.line.rejected(Denied(f"the subscription has ended: {reason}"), kinds.SUBSCRIBE, message.name)
+            elif is_new and kind in (kinds.REPLY, kinds.ERROR) and message.seq:
                 calls = self._inbound.calls
                 result = calls.convert_reply(message) if calls else None
                 if result is not None:

@@ -10,6 +10,7 @@ from relay.config._http_hooks import HttpHook
 from relay.config.due import Due, DueRoute
 from relay.dialects.mqtt import codec, codes
 from relay.node.http_hooks import install_http_hooks
+from relay.protocols.dialect_output import StreamOutput
 from relay.test.support.fakes_app import FakeAgent
 from relay.test.support.fixtures import mqtt
 from relay.test.support.fixtures.events import EventsNode
@@ -104,6 +105,15 @@ class MqttTests(PublishTestsMixin, SubscribeTestsMixin, SynchronousTestCase):
         self.application.respond(403)
         self.application.respond(200)
         self.assertEqual(self.client.receive(), [(mqtt.SUBACK, 1, codes.DENIED, codes.SUCCESS, codes.DENIED)])
+
+    def test_operator_is_told_of_an_expired_approval(self):
+        rejections = []
+        self.patch(StreamOutput, "rejected", lambda output, error, kind, name: rejections.append((name, str(error))))
+        self.subscribe()
+        self.application.agent.answer(200, b'{"expires_in_s": 2}')
+        self.core.pass_time(3)
+        reason = "the subscription has ended: the application's approval has expired"
+        self.assertEqual(rejections, [("room.1", reason)])
 
     def test_puback_reports_a_rejection(self):
         self.publish()
