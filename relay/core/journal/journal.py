@@ -6,8 +6,10 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from twisted.logger import Logger
+
 from relay import errors
-from relay.config import ChannelRule
+from relay.config import ChannelRule, Config
 from relay.config.history import ChannelHistory
 from relay.core.channels.histories import HistoryManager, HistoryPolicy
 from relay.core.journal.cursor import JournalCursor
@@ -27,6 +29,19 @@ if TYPE_CHECKING:
 
 SUBSCRIBE_WAIT_S: Final = 10.0
 """The longest time for which the reply to a subscription waits for the journal."""
+MEMORY_HISTORY_EFFECT: Final = (
+    "so persistent MQTT sessions can miss its QoS 1 and 2 messages when a node fails; if they must not, "
+    "use kind: durable, or no history"
+)
+
+log = Logger()
+
+
+def unprotected_patterns(config: Config) -> list[str]:
+    """Return the patterns of the channels that a cluster keeps neither in the journal nor in a durable history."""
+    if config.cluster is None or config.cluster.alone:
+        return []
+    return [rule.pattern for rule in config.channels if rule.history is not None and rule.history.kind == "memory"]
 
 
 class SessionJournal:
@@ -41,6 +56,7 @@ class SessionJournal:
         self._readers: dict[str, JournalReader] = {}
         """The readers, by the channel of their journal."""
         self._policy = HistoryPolicy(ChannelRule(pattern="**"), ChannelHistory(kind="durable"), hub.stores)
+        self._warned_patterns: set[str] = set()
         histories.on_journal_entry.append(self._entry_stored)
 
     def open_policy(self) -> HistoryPolicy:
@@ -110,11 +126,21 @@ class SessionJournal:
         reliable_names = getattr(session.protocol_state, "reliable_names", None)
         if reliable_names is None or hub.shared_tables is None or not hub.config.stored_sessions.journal_bytes_max:
             return set()
-        return {
-            name
-            for name in session.subscriptions.keys() & reliable_names()
-            if not name.startswith("$") and (names.is_pattern(name) or hub.channel_rule(name).history is None)
-        }
+        reliable = {name for name in session.subscriptions.keys() & reliable_names() if not name.startswith("$")}
+        self._warn_of_memory_histories(reliable)
+        return {name for name in reliable if names.is_pattern(name) or hub.channel_rule(name).history is None}
+
+    def _warn_of_memory_histories(self, subscriptions: set[str]) -> None:
+        """Warn once for each channel rule whose history keeps one of these subscriptions out of the journal."""
+        patterns = set(unprotected_patterns(self._hub.config)) - self._warned_patterns
+        if not patterns:
+            return
+        channels = (name for name in subscriptions if not names.is_pattern(name))
+        for pattern in patterns & {self._hub.channel_rule(name).pattern for name in channels}:
+            self._warned_patterns.add(pattern)
+            log.warn(
+                "the history of {pattern} has kind: memory, {effect}", pattern=pattern, effect=MEMORY_HISTORY_EFFECT
+            )
 
     def when_subscribed(self, session: Session, name: str, callback: Callable[[], object]) -> None:
         """Call ``callback`` once a persistent session's new subscription would survive the loss of this node."""

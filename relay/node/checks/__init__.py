@@ -21,6 +21,7 @@ The application:
     declarations, hook_names         declarations and misspelt hooks that relay will not use
 
 Valid settings with surprising effects:
+    mqtt_histories                   memory histories that weaken MQTT's QoS in a cluster
     warnings, per_node               general warnings, and features that nodes do not share
     guards, wide_access              access rules that have no effect, or grant more than they seem to
     costly_models                    pydantic models with which one message could end the node

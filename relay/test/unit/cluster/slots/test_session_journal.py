@@ -1,7 +1,11 @@
 """Tests for MQTT's QoS 1 and 2 between nodes, on topics without a history."""
 
 from msgspec import structs
+from twisted.logger import capturedLogs
 
+from relay.config import ChannelRule
+from relay.config.cluster import Cluster
+from relay.config.history import ChannelHistory
 from relay.config.sessions import StoredSessions
 from relay.core.hub import error_message
 from relay.core.journal import filters
@@ -44,6 +48,17 @@ class JournalCase(Qos2Case):
         _, is_present, return_code = self.connected(node, "ann", clean=False).welcome
         self.assertEqual(return_code, 0)
         return bool(is_present)
+
+
+class MemoryHistoryTests(JournalCase):
+    def test_subscription_is_warned_of_once(self):
+        rules = tuple(ChannelRule(pattern=pattern, history=ChannelHistory()) for pattern in ("lobby.*", "unused.*"))
+        hub = self.all.cores[1].hub
+        hub.reconfigure(structs.replace(hub.config, channels=rules, cluster=Cluster(node=1)))
+        with capturedLogs() as events:
+            self.listen("lobby/a")
+            self.listen("lobby/b")
+        self.assertEqual([event["pattern"] for event in events if "effect" in event], ["lobby.*"])
 
 
 class DeliveryTests(JournalCase):
