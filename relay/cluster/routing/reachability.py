@@ -47,7 +47,7 @@ class PeerReachability:
         self._remote_nodes = exchange.remote_nodes
         self._requests = requests
         self._clock = clock
-        self._is_cut_off = is_cut_off
+        self.is_cut_off = is_cut_off
         self._on_departure = on_departure
         self._cut_off_at = -math.inf
         self._forget_at_by_node: dict[NodeId, float] = {}
@@ -60,7 +60,7 @@ class PeerReachability:
     def poll(self) -> None:
         """Forget the peers that have been lost for long enough. Call this about once a second."""
         now = self._clock.seconds()
-        is_cut_off = self._remote_nodes.startup.is_finished and self._is_cut_off()
+        is_cut_off = self._remote_nodes.startup.is_finished and self.is_cut_off()
         if is_cut_off:
             self._cut_off_at = now
 
@@ -73,7 +73,7 @@ class PeerReachability:
     def count_unreachable(self) -> int:
         """Return how many processes may have clients that a message would miss. It is at least 1 if that is unknown."""
         is_rejoining = not self._peers.usable_mask and self._clock.seconds() < self._cut_off_at + REJOIN_S
-        return len(self._forget_at_by_node) or int(is_rejoining or self._is_cut_off())
+        return len(self._forget_at_by_node) or int(is_rejoining or self.is_cut_off())
 
     def require_all(self) -> int:
         """Raise ``Unavailable`` unless a message can reach all processes now. Return a mark for ``confirm``."""

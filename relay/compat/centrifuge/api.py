@@ -146,7 +146,11 @@ class ApiError(Exception):
 
 
 class CentrifugoMethods:
-    """Translates each Centrifugo API method into admin operations."""
+    """Translates each Centrifugo API method into admin operations.
+
+    Args:
+        is_cut_off: Returns whether this node has lost the server or the majority through which it knows the others.
+    """
 
     def __init__(
         self,
@@ -154,11 +158,13 @@ class CentrifugoMethods:
         user_counter: UserCounter,
         wall: Callable[[], float],
         namespaces: GetNamespaces = tuple,
+        is_cut_off: Callable[[], bool] = lambda: False,
     ) -> None:
         self._namespaces = namespaces
         self._dispatcher = dispatcher
         self._user_counter = user_counter
         self._wall = wall
+        self._is_cut_off = is_cut_off
 
     async def execute(self, method: str, data: bytes, caller: Caller) -> Json:
         """Run a method and return a JSON object with its ``result`` or ``error``."""
@@ -334,7 +340,7 @@ class CentrifugoMethods:
             await self._dispatcher.execute(channels.UNSUBSCRIBE, channels.Member(channel=name, user=user), caller)
         request = channels.Remove(channel=name, user=user, session=params.client)
         removed = await self._dispatcher.execute(channels.REMOVE, request, caller)
-        _require_answers(_unchecked_nodes(params.client, removed.sessions, removed.missing))
+        _require_answers(self._unchecked_nodes(params.client, removed.sessions, removed.missing))
         return {}
 
     async def _disconnect(self, params: ApiParams, caller: Caller) -> Json:
@@ -351,7 +357,7 @@ class CentrifugoMethods:
                 user=_require_user(params), session=params.client, limit=PAGE_MAX, after=after
             )
             page = await self._dispatcher.execute(sessions.LIST_SESSIONS, request, caller)
-            unchecked += _unchecked_nodes(params.client, len(page.sessions), page.missing)
+            unchecked += self._unchecked_nodes(params.client, len(page.sessions), page.missing)
             for entry in page.sessions:
                 if entry.session not in params.whitelist:
                     unchecked += await self._end_sessions(params, entry.session, caller)
@@ -367,7 +373,7 @@ class CentrifugoMethods:
             user=_require_user(params), session=session, text=disconnect.reason[:REASON_MAX], code=disconnect.code
         )
         ended = await self._dispatcher.execute(sessions.END_SESSIONS, end, caller)
-        return _unchecked_nodes(session, ended.sessions, ended.missing)
+        return self._unchecked_nodes(session, ended.sessions, ended.missing)
 
     async def _refresh(self, params: ApiParams, caller: Caller) -> Json:
         """Require the client to present a new token by ``expire_at``, or immediately if ``expired`` is set."""
@@ -375,8 +381,23 @@ class CentrifugoMethods:
         if params.expired or params.expire_at:
             request = sessions.RefreshSessions(user=_require_user(params), session=params.client, within_s=within_s)
             refreshed = await self._dispatcher.execute(sessions.REFRESH_SESSIONS, request, caller)
-            _require_answers(_unchecked_nodes(params.client, refreshed.sessions, refreshed.missing))
+            _require_answers(self._unchecked_nodes(params.client, refreshed.sessions, refreshed.missing))
         return {}
+
+    def _unchecked_nodes(self, session: str, found: int, missing: tuple[Missing, ...]) -> list[Missing]:
+        """Return the nodes that did not answer a request, and may have a session that it is for.
+
+        A node without a link counts as down, and so has no sessions, unless it is this node that is cut off.
+
+        Args:
+            session: The only session that the request is for, or "".
+            found: The number of sessions that the other nodes have found.
+        """
+        if session and found:
+            return []
+        if self._is_cut_off():
+            return [*missing] or [Missing(node="unknown", why="this node is cut off from the others")]
+        return [entry for entry in missing if entry.was_linked]
 
     # --- the node ---------------------------------------------------------------------------------------------------
 
@@ -445,8 +466,9 @@ class CentrifugoApi:
         request_bytes_max: int,
         wall: Callable[[], float],
         namespaces: GetNamespaces = tuple,
+        is_cut_off: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._methods = CentrifugoMethods(dispatcher, user_counter, wall, namespaces)
+        self._methods = CentrifugoMethods(dispatcher, user_counter, wall, namespaces, is_cut_off)
         self._dispatcher = dispatcher
         self._keys = keys
         self._limits = RouteLimits(request_bytes_max, 60.0, None)
@@ -600,20 +622,6 @@ def _require_user(params: ApiParams) -> str:
     if not params.user:
         raise ApiError(codes.BAD_REQUEST, "user is needed")
     return params.user
-
-
-def _unchecked_nodes(session: str, found: int, missing: tuple[Missing, ...]) -> list[Missing]:
-    """Return the nodes that did not answer a request, and may have a session that it is for.
-
-    A node without a link counts as down, and so has no sessions.
-
-    Args:
-        session: The only session that the request is for, or "".
-        found: The number of sessions that the other nodes have found.
-    """
-    if session and found:
-        return []
-    return [entry for entry in missing if entry.was_linked]
 
 
 def _require_answers(unchecked: list[Missing]) -> None:

@@ -105,6 +105,10 @@ class CentrifugeIntegration(BuiltinIntegration):
             context = core.listener_contexts.get(label)
             return () if context is None else context.listener.centrifuge.namespaces
 
+        def is_cut_off() -> bool:
+            reachability = core.hub.reachability
+            return reachability is not None and reachability.is_cut_off()
+
         yield from http_transports.routes(core.hub)
         if listener.http.api:
             keys = node[AdminService].api.keys
@@ -115,6 +119,7 @@ class CentrifugeIntegration(BuiltinIntegration):
                 node.config.api.request_bytes_max,
                 core.hub.token_time,
                 current_namespaces,
+                is_cut_off,
             ).routes()
 
     def outbox_parser(self, node: NodeServices, row_format: str, caller: Caller) -> RowParser | None:

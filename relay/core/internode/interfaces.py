@@ -64,6 +64,9 @@ class Reachability(Protocol):
     def count_unreachable(self) -> int:
         """Return how many processes may have clients that a message would miss. It is at least 1 if that is unknown."""
 
+    def is_cut_off(self) -> bool:
+        """Return whether this process has lost the server or the majority through which it knows its peers."""
+
     def require_all(self) -> int:
         """Raise ``Unavailable`` unless a message can reach all processes now. Return a mark for ``confirm``."""
 

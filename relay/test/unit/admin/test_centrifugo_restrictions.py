@@ -43,6 +43,7 @@ class RestrictionCase(SynchronousTestCase):
     old_nodes = ()
     api = None
     reply_s = 0.2
+    is_cut_off = False
 
     def setUp(self):
         self.cluster = MessageCluster(self.nodes)
@@ -77,7 +78,8 @@ class RestrictionCase(SynchronousTestCase):
     def _post(self, path, document):
         hub = self.core.hub
         keys = ApiKeyAuthenticator(Api(this_machine="operate"), hub.wheel)
-        api = CentrifugoApi(self.dispatcher, self.core.router.presence.user_counter, keys, 10_000, hub.unix_time)
+        counter = self.core.router.presence.user_counter
+        api = CentrifugoApi(self.dispatcher, counter, keys, 10_000, hub.unix_time, is_cut_off=lambda: self.is_cut_off)
         talk = HttpConversation(*api.routes(), client=LOCAL_CLIENT, wheel=hub.wheel)
         body = json.dumps(document)
         talk.transport.feed(
@@ -317,6 +319,21 @@ class SilentNodeTests(RestrictionCase):
 
         self.patch(self.dispatcher, "execute", silence_before_the_end)
         self.assertEqual(self.request("path", "disconnect", whitelist=["another"]), INTERNAL)
+
+    def test_request_to_a_node_that_is_cut_off_fails_after_it_was_carried_out_there(self):
+        self.cluster.kill(2)
+        self.cluster.kill(3)
+        self.is_cut_off = True
+        for method, params in self.requests:
+            clients = self.connect_subscribers(1)
+            self.assertEqual(self.request("path", method, **params), INTERNAL, params)
+            self.assertEqual(self.reached(clients, "open"), [0], params)
+
+    def test_node_that_is_cut_off_confirms_a_request_for_its_own_session(self):
+        self.is_cut_off = True
+        for method, params in self.requests:
+            (client,) = self.connect_subscribers(1)
+            self.assertEqual(self.request("path", method, client=id_of(client), **params), 0, params)
 
     def test_request_succeeds_if_the_node_is_down(self):
         self.cluster.kill(3)
