@@ -113,6 +113,13 @@ class Anonymous(Section, frozen=True, kw_only=True):
         bool,
         Meta(description="keep anonymous access although a plugin authenticates; false: it ends, as with `auth.jwt`"),
     ] = True
+    any_realm: Annotated[
+        bool,
+        Meta(
+            description="let anonymous clients choose their realm; false: only the listener's. For WAMP, "
+            "`wamp.realms` decides"
+        ),
+    ] = True
 
 
 class ListenerAnonymous(Section, frozen=True, kw_only=True):
@@ -140,6 +147,7 @@ class ListenerAnonymous(Section, frozen=True, kw_only=True):
             names=node.names if self.names is None else self.names,
             permissions=node.permissions if self.permissions is None else self.permissions,
             authrole=self.authrole or node.authrole,
+            any_realm=node.any_realm,
         )
 
 
@@ -245,6 +253,9 @@ class Jwt(Section, frozen=True, kw_only=True):
     jwks_url: Annotated[str | SecretRef, Meta(description="URL of the issuer's key set (RFC 7517)"), DIALED] = ""
     jwks_cache_s: Annotated[PositiveSeconds, Meta(description="how often the key set is fetched again")] = 300.0
     jwks_timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for fetching the key set")] = 5.0
+    jwks_recheck_sessions: Annotated[
+        bool, Meta(description="require a new token from the sessions whose signing key has left the key set")
+    ] = False
     audience: Annotated[
         str | tuple[Text, ...],
         Meta(
@@ -481,6 +492,13 @@ class Auth(Section, frozen=True, kw_only=True):
         Meta(
             description="let every session drop its user with an empty `bind`; false: only if its permission `bind` "
             "lists the user of its login"
+        ),
+    ] = True
+    allow_publisher_info: Annotated[
+        bool,
+        Meta(
+            description="let clients of other protocols set the metadata `centrifuge.info`, which Centrifuge clients "
+            "see as the publisher's `connInfo`; false: remove it from their publications"
         ),
     ] = True
     duplicate_device: Annotated[

@@ -77,6 +77,12 @@ class ExternalAuthorizer(Protocol):
             message: The request itself, if the authorizer is to be told its WAMP options.
         """
 
+    def rules_digest(self, session: Session) -> str:
+        """Return a text that changes with the ``rules`` of the session's role, or "" if it has none."""
+
+    def refusal_by_rules(self, session: Session, request: AccessRequest, prefix: str = "") -> Denied | None:
+        """Return the error with which the ``rules`` of the session's role refuse a request, or None."""
+
 
 # --- decisions --------------------------------------------------------------------------------------------------------
 

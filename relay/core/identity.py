@@ -56,6 +56,10 @@ class Identity:
         is_helper: Whether the node itself uses it, to act for an API caller or for its own work. Such a session has no
             role, so only its permissions apply. relay sets it, and clears it in the result of every authenticator.
         plugin_name: The plugin that has opened this in-process client, or "". relay sets it, as a label for operators.
+        signing_key: The fingerprint of the key in a key set (JWKS) that signed its token, or "".
+        rules_digest: Identifies the role's ``rules`` that have allowed what the session holds. It is "" for no rules,
+            and None if the session comes from a version that does not record them. relay sets it.
+        subscription_expiries: The Unix times at which some of ``subscriptions`` end, by channel.
     """
 
     user: str
@@ -94,6 +98,9 @@ class Identity:
     has_default_role: bool = False
     is_helper: bool = False
     plugin_name: str = ""
+    signing_key: str = ""
+    rules_digest: str | None = ""
+    subscription_expiries: dict[str, float] | None = None
 
     @property
     def source_kind(self) -> str:

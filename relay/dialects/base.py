@@ -282,6 +282,8 @@ class DialectProtocol:
     """Whether the client responds even to a cancelled call. The response may merely confirm the cancellation."""
     uses_expire_at = False
     """Whether tokens may set the expiry of a connection or subscription with the ``expire_at`` claim."""
+    verifies_publisher_info = False
+    """Whether the metadata ``PUBLISHER_INFO`` of a publication comes from a token, instead of from the client."""
     aligned_records = False
     """Whether TLS records must end between frames, because the client reads each frame with a single call."""
     reads_partial_messages = False

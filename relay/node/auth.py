@@ -259,6 +259,7 @@ class AuthService(NodeService):
             login_time=self.revocations.login_time,
             host=core.host,
             skew=core.hub.clock_skew,
+            review_sessions=core.sessions.rights.review_all,
         )
 
 

@@ -39,7 +39,11 @@ class HookError(msgspec.Struct, frozen=True):
 
 
 class HookResponse(msgspec.Struct, frozen=True, kw_only=True):
-    """The application's approval. ``user`` and ``subscriptions`` apply only to logins in another server's format."""
+    """The application's approval. ``user`` and the fields after it apply only to logins in another server's format.
+
+    Attributes:
+        subscription_expiries: The Unix times at which some of ``subscriptions`` end, by channel.
+    """
 
     body: Raw | UnsetType = UNSET
     body_base64: bytes = b""
@@ -50,6 +54,7 @@ class HookResponse(msgspec.Struct, frozen=True, kw_only=True):
     error: HookError | None = None
     user: str | int | None = None
     subscriptions: tuple[str, ...] = ()
+    subscription_expiries: dict[str, float] | None = None
 
 
 class DeniedByHook(Denied):

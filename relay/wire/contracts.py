@@ -26,6 +26,8 @@ DISCLOSE: Final = "wamp.disclose"
 
 The node sets the key's value to the sender's role.
 """
+PUBLISHER_INFO: Final = "centrifuge.info"
+"""The metadata key under which a publication carries its publisher's info for Centrifuge clients, as JSON."""
 OTHER_POLICY: Final = "share it by the policy"
 """A phrase in the ``Conflict`` error that is raised when a procedure's providers disagree on the sharing policy.
 

@@ -80,6 +80,9 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
     },
     Version.TWO: {
         "auth.allow_empty_bind": False,
+        "auth.allow_publisher_info": False,
+        "auth.anonymous.any_realm": False,
+        "auth.jwt.*.jwks_recheck_sessions": True,
         "handlers.costly_body_bytes_max": 16_384,
         "handlers.strict_annotations": True,
         "rooms.validate_requests": True,

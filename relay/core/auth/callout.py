@@ -193,4 +193,9 @@ class ForeignCallOutAuthenticator(CallOutAuthenticator):
             response.user, subscriptions=response.subscriptions, expires_in_s=response.expires_in_s, meta=response.meta
         )
         data = None if response.body is msgspec.UNSET else msgspec.json.decode(response.body)
-        return attrs.evolve(self._build_identity(grant), info=response.info, extra=data)
+        return attrs.evolve(
+            self._build_identity(grant),
+            info=response.info,
+            extra=data,
+            subscription_expiries=response.subscription_expiries,
+        )

@@ -10,7 +10,7 @@ synchronously, without a Deferred or coroutine. If none accepts the client, the 
 the message of the first ``Declined`` error.
 
 A session's realm comes from its credentials, or else from the listener. The hello may also name a realm, but only
-anonymous clients can use this to choose a different realm.
+anonymous clients can use this to choose a different realm, within the limits in ``wamp_logins``.
 """
 
 from __future__ import annotations
@@ -182,6 +182,7 @@ class AuthenticatorChain:
         login_time: Returns the time to record for a login that begins now. The default is ``unix_time``.
         skew: The difference between ``unix_time`` and the system clock. Authenticators work with the earlier of the
             two, and the expiry of their identities is converted to ``unix_time``.
+        review_sessions: Is called when ``revalidate`` may refuse an open session, because a key set has changed.
 
     Raises:
         ConfigError: If the configuration is invalid.
@@ -205,6 +206,7 @@ class AuthenticatorChain:
         login_time: Callable[[], float] | None = None,
         host: Host | None = None,
         skew: ClockSkew = NO_SKEW,
+        review_sessions: Callable[[], None] = lambda: None,
     ) -> None:
         def earliest_time() -> float:
             return unix_time() - skew.behind_s()
@@ -233,7 +235,9 @@ class AuthenticatorChain:
             self._chain += create_authenticators(config, earliest_time)
 
         passwords = passwords or PasswordCheckPool(reactor, threads, config.scrypt_threads_max)
-        by_name = _build_authenticators(config, reactor, agent, passwords, earliest_time, skew, hook_format, listeners)
+        by_name = _build_authenticators(
+            config, reactor, agent, passwords, earliest_time, skew, hook_format, listeners, review_sessions
+        )
         is_anonymous_default = allows_anonymous(config, sole_source, plugins)
         anonymous: IAuthenticator = AnonymousAuthenticator(
             structs.replace(config.anonymous, enabled=is_anonymous_default),
@@ -488,6 +492,7 @@ def _build_authenticators(
     skew: ClockSkew,
     hook_format: Callable[[str], HookFormat] | None,
     listeners: Sequence[Listener],
+    review_sessions: Callable[[], None],
 ) -> dict[str, list[IAuthenticator]]:
     """Build the authenticators for the configured credentials.
 
@@ -502,7 +507,9 @@ def _build_authenticators(
         by_name["static"].append(static_authenticator)
 
     for issuer in config.jwt:
-        authenticator = jwt_authenticator(issuer, agent=agent, clock=reactor, unix_time=unix_time, skew=skew)
+        authenticator = jwt_authenticator(
+            issuer, agent=agent, clock=reactor, unix_time=unix_time, skew=skew, review_sessions=review_sessions
+        )
         _add_named_authenticator(by_name, "jwt", authenticator)
     for webhook in config.http:
         if agent is None:

@@ -13,6 +13,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable, Collection, Mapping
+from functools import lru_cache
+from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -56,6 +58,8 @@ if TYPE_CHECKING:
 
 NAME: Final = "procedure"
 GUEST_NAME_BYTES: Final = 12
+RULES_DIGEST_CHARACTERS: Final = 12
+RULES_DIGESTS_MAX: Final = 256
 ANONYMOUS: Final = "anonymous"
 WAMP_ACTIONS: Final = {"presence": "subscribe", "push": "call", "broadcast": "call"}
 """The actions that are sent to the authorizer under a WAMP name. All other actions keep their relay name."""
@@ -489,6 +493,26 @@ class ProcedureAuthorizer:
                 query = query._replace(wamp_options=self._wamp_options(message))
             _check_result(await self._call_authorizer(settings, session, identity, query), query)
 
+    def rules_digest(self, session: Session) -> str:
+        """Return a text that changes with the ``rules`` of the session's role, or "" if it has none."""
+        role = self._role_with_rules(session)
+        return "" if role is None else _digest_of(role.rules)
+
+    def refusal_by_rules(self, session: Session, request: AccessRequest, prefix: str = "") -> errors.Denied | None:
+        """Return the error with which the ``rules`` of the session's role refuse a request, or None."""
+        role = self._role_with_rules(session)
+        if role is None:
+            return None
+        try:
+            _evaluate_rules(role, _build_query(request, self._spelling(), None, prefix))
+        except errors.Denied as error:
+            return error.with_traceback(None)
+        return None
+
+    def _role_with_rules(self, session: Session) -> Role | None:
+        settings = self._authorizer_of(session, session.identity)
+        return settings if isinstance(settings, Role) and settings.rules else None
+
     def _spelling(self) -> Spelling:
         return SPELLINGS[uris_of_node(self._hub.config)]
 
@@ -600,6 +624,11 @@ def _build_query(
     if match != EXACT:
         return AuthorizerQuery(uri, wamp_action, (*options, ("match", match)))
     return AuthorizerQuery(uri, wamp_action, options)
+
+
+@lru_cache(maxsize=RULES_DIGESTS_MAX)
+def _digest_of(rules: tuple[UriRule, ...]) -> str:
+    return sha256(msgspec.json.encode(rules)).hexdigest()[:RULES_DIGEST_CHARACTERS]
 
 
 def _evaluate_rules(role: Role, query: AuthorizerQuery) -> AuthorizerResult:

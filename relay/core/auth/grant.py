@@ -37,7 +37,7 @@ class Declined(Unauthenticated):
 
 
 class KeyReplaced(Unauthenticated):
-    """Raised when a token's signing key is no longer configured.
+    """Raised when a token's signing key is no longer configured, or has left its key set.
 
     It is raised only if JWT authentication is still configured. The client may then be able to fetch a new
     token, so callers treat this error like an expiry.

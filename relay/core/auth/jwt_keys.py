@@ -14,11 +14,15 @@ so that made-up IDs cannot cause a flood of requests.
 If a request fails, the previous set remains valid for ``STALE_S_MAX`` seconds. If there is no previous set, logins fail
 with ``AuthUnavailable``. A fetched set with no usable keys invalidates the previous set, because it means that the
 issuer has withdrawn its keys.
+
+A session's key counts as withdrawn only if it is missing from a set that was requested after the login. An older set
+proves nothing, because the session may have logged in on another node, which already had the issuer's next key.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from hashlib import sha256
 from itertools import islice
 from typing import Any, Final, Protocol
 
@@ -28,7 +32,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
-from cryptography.hazmat.primitives.serialization import load_pem_public_key
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_public_key
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
@@ -47,6 +51,7 @@ REFETCH_S_MIN: Final = 5.0
 RETRY_AFTER_S_MAX: Final = 300.0
 """The longest ``Retry-After`` delay that is honoured from a key set server."""
 STALE_S_MAX: Final = 86_400.0
+FINGERPRINT_CHARACTERS: Final = 16
 
 ALGORITHM_ALIASES: Final = {"Ed25519": "EdDSA"}
 """Maps alternative algorithm names to the canonical ones."""
@@ -63,11 +68,15 @@ class KeysUnavailable(AuthUnavailable):
 
 @attrs.frozen
 class VerifyKey:
-    """A verification key and the only algorithm it may be used with. An empty ``kid`` matches any key ID."""
+    """A verification key and the only algorithm it may be used with. An empty ``kid`` matches any key ID.
+
+    Only the keys of a key set have a ``fingerprint``. Unlike ``kid``, an issuer cannot reuse it for another key.
+    """
 
     algorithm: str
     key: Any = attrs.field(repr=False)
     kid: str = ""
+    fingerprint: str = ""
 
 
 class KeySource(Protocol):
@@ -192,11 +201,16 @@ def _parse_jwk(jwk: dict[str, Any], rsa_algorithm: str) -> VerifyKey | None:
     declared = jwk.get("alg", algorithm)
     if algorithm is None or algorithm not in (declared, ALGORITHM_ALIASES.get(str(declared))):
         return None
-    return VerifyKey(algorithm, key, kid)
+    encoded = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    return VerifyKey(algorithm, key, kid, sha256(encoded).hexdigest()[:FINGERPRINT_CHARACTERS])
 
 
 class RemoteKeys:
-    """A key source that fetches and caches a JSON Web Key Set. ``clock`` must be monotonic."""
+    """A key source that fetches and caches a JSON Web Key Set. ``clock`` must be monotonic.
+
+    Args:
+        review_sessions: Is called after a fetch that may have changed an answer of ``has_withdrawn``.
+    """
 
     def __init__(
         self,
@@ -208,6 +222,7 @@ class RemoteKeys:
         timeout_s: float,
         unix_time: Callable[[], float] = lambda: 0.0,
         rsa_algorithm: str = "RS256",
+        review_sessions: Callable[[], None] = lambda: None,
     ) -> None:
         self._url = url
         self._rsa_algorithm = rsa_algorithm
@@ -219,6 +234,10 @@ class RemoteKeys:
         self._refetch_delay_s = REFETCH_S_MIN
         self._keys: list[VerifyKey] | None = None
         self._fetched_at = 0.0
+        self._review_sessions = review_sessions
+        self._fingerprints: frozenset[str] = frozenset()
+        self._fingerprints_unix_time = 0.0
+        self._has_undecided_sessions = False
         self._requested_at: float | None = None
         self._waiters: list[Deferred[None]] = []
         self._request: Deferred[None] | None = None
@@ -245,12 +264,26 @@ class RemoteKeys:
         """Return the matching keys of the cached set, without starting a request."""
         return matching_keys(self._valid_keys(), kid, algorithm)
 
+    def has_withdrawn(self, fingerprint: str, valid_at: float) -> bool:
+        """Return whether a key that was valid at the Unix time ``valid_at`` is known to have left the set since."""
+        if fingerprint in self._fingerprints:
+            return False
+        if self._fingerprints_unix_time > valid_at:
+            return True
+
+        self._has_undecided_sessions = True
+        if self._requested_at is None:  # The session was restored or has migrated, and nobody has logged in here yet.
+            self._start_fetch()
+        return False
+
     def inherit(self, previous: RemoteKeys) -> None:
         """Take over the cached set of ``previous`` if it is the same set, and refresh it in the background."""
         is_same_set = self._url == previous._url and self._rsa_algorithm == previous._rsa_algorithm
         if is_same_set and self._keys is None and previous._keys is not None:
             self._keys = previous._keys
             self._fetched_at = previous._fetched_at
+            self._fingerprints = previous._fingerprints
+            self._fingerprints_unix_time = previous._fingerprints_unix_time
             self._start_fetch()
 
     def stop(self) -> None:
@@ -318,7 +351,7 @@ class RemoteKeys:
     def _on_fetch_ended(self, _: object) -> None:
         self._request = None
         # Without a timer, a quiet node would accept a withdrawn key for its next login, however much later that is.
-        if self._keys is not None and not self._is_stopped:
+        if (self._keys is not None or self._has_undecided_sessions) and not self._is_stopped:
             delay_s = max(self._cache_s, self._refetch_delay_s)
             self._refresh_timer = self._clock.callLater(delay_s, self._start_fetch)
 
@@ -327,8 +360,19 @@ class RemoteKeys:
         for waiter in waiters:
             waiter.callback(None)
 
+    def _record_fingerprints(self, keys: Sequence[VerifyKey], requested_unix_time: float) -> None:
+        """Note which keys the issuer publishes, and have the sessions reviewed if any may have lost its key."""
+        fingerprints = frozenset(key.fingerprint for key in keys)
+        needs_review = self._has_undecided_sessions or not fingerprints.issuperset(self._fingerprints)
+        self._fingerprints = fingerprints
+        self._fingerprints_unix_time = requested_unix_time
+        self._has_undecided_sessions = False
+        if needs_review:
+            self._review_sessions()
+
     async def _fetch(self) -> None:
         self.fetches += 1
+        requested_unix_time = self._unix_time()
         self._refetch_delay_s = REFETCH_S_MIN
         try:
             response = await fetch(
@@ -347,6 +391,7 @@ class RemoteKeys:
                 raise FetchFailed(response.problem or f"status {response.status}")
 
             keys = parse_key_set(response.body, self._rsa_algorithm)
+            self._record_fingerprints(keys, requested_unix_time)
             if not keys:
                 self._keys = None
                 raise FetchFailed("the key set has no usable key; tokens of this issuer are refused until it has one")

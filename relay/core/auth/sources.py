@@ -109,7 +109,7 @@ class CredentialSources:
         self._procedures = config.procedures
         self._push_implies_enqueue = config.push_implies_enqueue
         self._has_procedure = any(isinstance(authenticator, ProcedureAuthenticator) for authenticator in chain)
-        self._has_issuer = any(isinstance(authenticator, JwtAuthenticator) for authenticator in chain)
+        self._issuers: dict[str, JwtAuthenticator] = {}
         for authenticator in chain:
             self._add_sources(config, authenticator)
 
@@ -140,6 +140,10 @@ class CredentialSources:
             return identity
 
         entry = self._entries.get(identity.source) or self._resolve_unlisted_source(identity)
+        issuer = self._issuers.get(identity.source)
+        if issuer is not None and issuer.has_withdrawn_key_of(identity):
+            raise KeyReplaced("the key that signed the token was withdrawn from the key set (jwks_url of auth.jwt)")
+
         identity = _with_current_role(identity, entry)
         previous = identity.permissions
         permit = entry.permit
@@ -204,7 +208,7 @@ class CredentialSources:
             if method and not has_authenticator_for(self._procedures, method, identity.wamp_listener):
                 raise Unauthenticated(f"the authenticator for logins by {method} was removed (auth.procedures)")
             return self._entry_of_role(detail, identity.realm)
-        if kind == JWT and self._has_issuer:
+        if kind == JWT and self._issuers:
             raise KeyReplaced("the key that signed the token was replaced or removed (auth.jwt)")
         locality, _, listener = detail.partition(":")
         if kind != self._guest_kind(listener):
@@ -253,6 +257,7 @@ class CredentialSources:
                     user_subscriptions=issuer.subscriptions,
                 ),
             )
+            self._issuers[self._by_authenticator[id(authenticator)]] = authenticator
         elif isinstance(authenticator, CallOutAuthenticator):
             webhook = next(webhook for webhook in config.http if webhook.name == name)
             entry = Entry(

@@ -90,7 +90,7 @@ def check_wamp_login(config: Config, identity: Identity) -> None:
 
 
 def _check_guest_of_another_protocol(config: Config, identity: Identity) -> None:
-    """Hold the other guests of a Crossbar listener to its ``wamp.realms`` too.
+    """Apply ``auth.anonymous.any_realm``, and hold the other guests of a Crossbar listener to its ``wamp.realms`` too.
 
     Every WebSocket also speaks relay's own protocol, and after an import nothing else keeps its guests out of a realm.
     A listener that lists another protocol, which no import does, is meant to serve those clients in its own realm.
@@ -99,7 +99,14 @@ def _check_guest_of_another_protocol(config: Config, identity: Identity) -> None
         return
     label = identity.source.split(":", 2)[-1]  # The source names the locality, and then the listener.
     listener = _find_listener(config, label)
-    if listener is None or not (listener.wamp.follows_crossbar and listener.wamp.realms):
+    if listener is None:
+        return
+    if not (listener.wamp.follows_crossbar and listener.wamp.realms):
+        if not config.auth.anonymous.any_realm and identity.realm != listener.realm:
+            raise Unauthenticated(
+                f"guests may join only the listener's realm, not {identity.realm!r}; log in, "
+                "or set auth.anonymous.any_realm"
+            )
         return
     invites_other_protocols = not _WAMP_AND_CARRIERS.issuperset(listener.protocols)
     if invites_other_protocols and identity.realm == listener.realm:

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from relay import errors
-from relay.core.authorization import require
+from relay.core.authorization import require, subscription_request
 from relay.core.channel_access import Reason, SubscriptionGrant, grant_of, is_admitted, subscribe_hook_for
 from relay.core.identity import Identity
 from relay.dialects.base import PersistentSessionState
@@ -98,8 +98,24 @@ class SubscriptionGrants:
         self._lift_limits(session, name)
         grant = grant_of(session, name)
         has_token = grant is not None and grant.token is not None
-        if not has_token and not is_admitted(session, name, None):
+        authorizer = self._hub.authorizer
+        refusal = None if authorizer is None else authorizer.refusal_by_rules(session, subscription_request(name))
+        if not has_token and (refusal is not None or not is_admitted(session, name, None)):
             self.set(session, name, SubscriptionGrant(Reason.SERVER, session.user))
+
+    def set_until(self, session: Session, name: str, expires_at: float) -> None:
+        """Record that the session's login has subscribed it until the Unix time ``expires_at``."""
+        self.set(session, name, SubscriptionGrant(Reason.SERVER, session.user, expires_at, ends_with_user=True))
+
+    def move_limit(self, session: Session, name: str, expires_at: float | None) -> None:
+        """Change the end of a subscription that ``set_until`` has limited. With None, it no longer ends."""
+        grant = grant_of(session, name)
+        if grant is None or not grant.ends_with_user:
+            return
+        if expires_at is None:
+            self.forget(session, name)
+        else:
+            self.set_until(session, name, expires_at)
 
     def set_by_membership(self, session: Session, name: str) -> None:
         """Record that a membership made a subscription, unless a token admits it."""

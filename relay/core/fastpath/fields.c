@@ -57,7 +57,8 @@ static int64_t metadata_cost(struct span map)
     for (; map.size; count++) {
         struct span *key = keys + count;
         if (count == METADATA_ENTRIES_MAX || !next_pair(&map, key, &value) || !key->size || !is_utf8(*key) ||
-            !is_utf8(value) || starts_with(*key, "relay.") || starts_with(*key, "wamp.disclose"))
+            !is_utf8(value) || starts_with(*key, "relay.") || starts_with(*key, "wamp.disclose") ||
+            starts_with(*key, "centrifuge.info"))
             return -1;
         for (size_t each = 0; each < count; each++)
             if (is_same(keys[each], *key))

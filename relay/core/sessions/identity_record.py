@@ -42,6 +42,7 @@ class IdentityRecord(msgspec.Struct, frozen=True):
         if fields.get("issued_at") is None:
             # Earlier versions record no time of login. Without a token's time either, any logout may be later.
             fields.setdefault("authenticated_at", 0.0)
+        fields.setdefault("rules_digest", None)
         for name in ("subscriptions", "configured_subscriptions", "granted_channels"):
             fields[name] = tuple(fields.get(name, ()))
         return Identity(permissions=permissions_for(self.permit, fields["user"]), **fields)

@@ -146,6 +146,7 @@ class SessionManager:
         session.filters = filters_of(hello)
         session.has_unique_device = isinstance(hello, Login)
         session.wants_bind_notices = BIND_FEATURE in hello.features
+        self.role_changes.record_rules(session)
 
         hub.sessions[session.id] = session
         _emit_event(hub, "session_started", session)
@@ -228,6 +229,14 @@ class SessionManager:
         the user in ``subscribe_for``, and the user's channel memberships.
         """
         subscriptions = dict.fromkeys(session.identity.subscriptions, "")
+        for name, expires_at in (session.identity.subscription_expiries or {}).items():
+            if expires_at <= self._hub.unix_time():
+                subscriptions.pop(name, None)
+        return subscriptions | self._subscriptions_of_user(session)
+
+    def _subscriptions_of_user(self, session: Session) -> dict[str, str]:
+        """Return those of the ``server_subscriptions`` that do not depend on the session's credential."""
+        subscriptions = {}
         for rule in self._hub.config.channels:
             if session.user and session.user in rule.subscribe_for:
                 subscriptions[rule.pattern] = ""
@@ -236,8 +245,13 @@ class SessionManager:
 
     def _join_server_subscriptions(self, session: Session, roles: dict[str, str]) -> None:
         channels = self._router.channels
+        expiries = session.identity.subscription_expiries or {}
         for name, role in roles.items():
+            is_limited = name in expiries and name not in self._subscriptions_of_user(session)
+            is_new = name not in session.subscriptions
             channels.join(session, name, SubscribeOptions(role=role))
+            if is_limited and is_new:
+                channels.grants.set_until(session, name, expiries[name])
             # A node that restores the session may not know its memberships yet.
             if name in self.memberships.of(session):
                 channels.grants.set_by_membership(session, name)
@@ -629,6 +643,8 @@ class SessionManager:
         if session.identity.permissions.rooms:
             permissions = identity.permissions.in_rooms(session.identity.permissions.rooms)
             identity = attrs.evolve(identity, permissions=permissions)
+        if identity.known_as == previous.known_as and identity.rules_digest != previous.rules_digest:
+            identity = attrs.evolve(identity, rules_digest=previous.rules_digest)  # It describes the session's rights.
         session.bind(identity)
         budgets.assign(session)
         came_online = session.realm.add_session(session)
@@ -642,6 +658,8 @@ class SessionManager:
                 presence.users.user_connected(session.realm, identity.user)
 
         new_channels = self.server_subscriptions(session)
+        for name in new_channels.keys() & (previous.subscription_expiries or {}).keys():
+            self._router.channels.grants.move_limit(session, name, (identity.subscription_expiries or {}).get(name))
         for name in old_channels.keys() - new_channels.keys():
             self._router.channels.leave(session, name)
         if session.persistent is not None:

@@ -111,7 +111,13 @@ class SessionRights:
             )
 
     def review(self, session: Session) -> bool:
-        """Check the session's credentials again and update its permissions. Return False if the session was closed."""
+        """Check the session's credentials and its role's rules again. Return False if the session was closed."""
+        is_open = self._review_credential(session)
+        if is_open and session.migration is None:
+            self._sessions.role_changes.apply_changed_rules(session)
+        return is_open
+
+    def _review_credential(self, session: Session) -> bool:
         if session.is_in_process:  # It has no credential.
             self._recheck_subscriptions(session)
             return True

@@ -2,6 +2,9 @@
 
 Permissions are rechecked by ``relay.core.sessions.rights``, which never waits. An authorizer is a procedure, so this is
 a separate step that may. Rules are answered at once, and then the coroutines here finish without suspending.
+
+Rules can also change under a session, by a reload or a restart, or when it moves to another node. Its identity
+therefore has a digest of the rules that it was last held to.
 """
 
 from __future__ import annotations
@@ -9,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
+
+import attrs
 
 from relay import errors
 from relay.core.authorization import AccessRequest, subscription_request
@@ -72,12 +77,32 @@ class RoleChanges:
                     return  # The login looks for the device's session again.
                 right.end(error)
 
-    def _rights_of(self, session: Session) -> Iterator[_Right]:
+    def record_rules(self, session: Session) -> None:
+        """Note that the current rules of the session's role allow everything that it holds."""
+        digest = "" if self._hub.authorizer is None else self._hub.authorizer.rules_digest(session)
+        if digest != session.identity.rules_digest:
+            session.identity = attrs.evolve(session.identity, rules_digest=digest)
+            if session.persistent is not None:
+                session.persistent.mark_core_changed()
+
+    def apply_changed_rules(self, session: Session) -> None:
+        """End the rights that the rules of the session's role refuse, if those have changed since ``record_rules``."""
+        previous_digest = session.identity.rules_digest
+        self.record_rules(session)
+        # An earlier version did not mark the subscriptions that a plugin made despite the rules, so all of them stay.
+        if previous_digest in (None, session.identity.rules_digest) or self._hub.authorizer is None:
+            return
+        for right in list(self._rights_of(session, exempt=(Reason.SERVER, Reason.MEMBERSHIP))):
+            refusal = self._hub.authorizer.refusal_by_rules(session, right.request, right.prefix)
+            if refusal is not None and not session.ended:
+                right.end(refusal)
+
+    def _rights_of(self, session: Session, exempt: tuple[Reason, ...] = (Reason.SERVER,)) -> Iterator[_Right]:
         rights = self._sessions.rights
         configured = self._sessions.server_subscriptions(session)
         for name in self._router.channels.names_of(session):
             grant = grant_of(session, name)
-            if name in configured or (grant is not None and grant.reason is Reason.SERVER):
+            if name in configured or (grant is not None and grant.reason in exempt):
                 continue
             subscription = session.subscriptions.get(name)
             for prefix in ("",) if subscription is None else subscription.prefixes:

@@ -14,13 +14,13 @@ from typing import Any, Final
 
 import msgspec
 
+from relay.wire.contracts import PUBLISHER_INFO
+
 Json = dict[str, Any]
 """A JSON object."""
 
 CONNECTION: Final = "conn_info"
 CHANNEL: Final = "chan_info"
-PUBLISHER_INFO: Final = "centrifuge.info"
-"""The metadata key under which a publication carries its publisher's info, as JSON."""
 
 
 def combine_info(connection: Any, channel: Any) -> Any:
@@ -49,4 +49,4 @@ def publisher_info(metadata: dict[str, str] | None) -> Any:
     try:
         return msgspec.json.decode(metadata[PUBLISHER_INFO])
     except (msgspec.DecodeError, RecursionError):
-        return None  # Clients of other protocols can set any metadata.
+        return None  # Not only Centrifuge clients can set this metadata.

@@ -69,6 +69,7 @@ class CentrifugeProtocol(DialectProtocol):
 
     serializer: ClassVar[Encoding]
     uses_expire_at = True
+    verifies_publisher_info = True
     implies_no_count = True
     answers_pings = True
     """Whether the client answers pings."""

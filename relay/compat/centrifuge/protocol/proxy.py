@@ -17,6 +17,8 @@ from relay.wire._server_filters import FILTER_UNSUPPORTED, filters_a_subscriptio
 
 TRANSPORT_NAMES: Final = {"ws": "websocket", "wss": "websocket", "http": "http_stream", "https": "http_stream"}
 
+_UnixTime = Annotated[int, Meta(le=10**14)]
+
 
 class _Error(msgspec.Struct):
     code: Annotated[int, Meta(ge=0, lt=2**31)] = codes.INTERNAL
@@ -33,7 +35,7 @@ class _Result(msgspec.Struct):
     """The fields of all proxies' results. Go reads null like a missing field."""
 
     user: str | None = None
-    expire_at: Annotated[int, Meta(le=10**14)] | None = None
+    expire_at: _UnixTime | None = None
     expired: bool | None = None
     info: Any = None
     b64info: bytes | None = None
@@ -112,10 +114,23 @@ class ProxyFormat(HookFormat):
             expires_in_s=result.expire_at - unix_time if result.expire_at else None,
             skip_history=bool(result.skip_history),
             subscriptions=tuple(map(name_of, channels)),
+            subscription_expiries=_read_expiries(result.subs or {}) or None,
         )
 
     def member_info(self, login_info: Any, hook_info: Any) -> Any:
         return combine_info(login_info, hook_info)
+
+
+def _read_expiries(subs: dict[str, Any]) -> dict[str, float]:
+    """Return the ``expire_at`` of each channel in a connect result's ``subs`` that has one."""
+    expiries: dict[str, float] = {}
+    for channel, options in subs.items():
+        if not isinstance(options, dict):
+            continue
+        expire_at = {key.lower(): value for key, value in options.items()}.get("expire_at")
+        if expire_at:
+            expiries[name_of(channel)] = msgspec.convert(expire_at, _UnixTime)
+    return expiries
 
 
 def _parse_response(body: bytes) -> _Response:

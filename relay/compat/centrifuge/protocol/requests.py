@@ -15,7 +15,7 @@ import msgspec
 
 from relay.compat.centrifuge.protocol import codes, commands
 from relay.compat.centrifuge.protocol.channels import SEPARATOR, Subscription, is_private, name_of
-from relay.compat.centrifuge.protocol.client_info import PUBLISHER_INFO, combine_info
+from relay.compat.centrifuge.protocol.client_info import combine_info
 from relay.compat.centrifuge.protocol.codes import INVALID_TOKEN, CentrifugeProtocolError
 from relay.compat.centrifuge.protocol.encodings import Encoding, Json
 from relay.compat.centrifuge.protocol.filters import compile_filter
@@ -27,6 +27,7 @@ from relay.dialects.shown_channels import ShownChannels
 from relay.errors import BadBody, LimitExceeded
 from relay.wire import kinds
 from relay.wire._subscribe_fields import DROP_DENIED_OPTIONS, HOOK_DATA
+from relay.wire.contracts import PUBLISHER_INFO
 from relay.wire.handshake import HistoryOptions, Position, RefreshOptions, SubscribeOptions, write
 from relay.wire.message import Fields, Message
 

@@ -143,6 +143,11 @@ class MetadataTests(BrowserCase):
             [message.get(kinds.METADATA) for message in (call, *self.ann.take())], [{"a": "é"}, {"b": "c"}]
         )
 
+    def test_python_checks_the_info_for_centrifuge_clients(self):
+        self.connect_clients("tcp")
+        claimed = msgspec.structs.replace(PUBLISH, fields={kinds.METADATA: {"centrifuge.info": "1"}})
+        self.assertTrue(self.ann.send(claimed))
+
     def test_python_checks_reserved_keys_and_the_limit(self):
         self.connect_clients("tcp", config=Config(limits=Limits(metadata_bytes_max=100)))
         cases = ({"a": "b" * 93}, {"a": "b" * 94}, {"relay.x": ""}, {"wamp.disclose": "admin"})

@@ -66,6 +66,7 @@ class Logins:
         self.auth = settings["auth"]
         self.procedures = self.auth.get("procedures", {})
         self.has_old_defaults = not settings.get("defaults_version")
+        self._guests_choose_realm = settings.get("defaults_version") != 2
         self._public_key = public_key
         self._closed_to_guests = closed_to_guests
         self._order = self.auth.get("order", DEFAULT_ORDER)
@@ -123,7 +124,10 @@ class Logins:
             wamp = listener.get("wamp", {})
             follows_crossbar = wamp.get("conventions") in CROSSBAR_CONVENTIONS
             is_held = identity.source == "anonymous" and follows_crossbar and "realms" in wamp
-            return not is_held or identity.realm in wamp["realms"]
+            if is_held:
+                return identity.realm in wamp["realms"]
+            may_choose = identity.source != "anonymous" or self._guests_choose_realm
+            return may_choose or identity.realm == listener.get("realm", "default")
         if not identity.is_guest and attempt.method != "anonymous":
             return self._accepts_method(identity.listener, attempt.method)
         is_assigned = not identity.is_guest and attempt.realm not in (identity.realm, "realm1")

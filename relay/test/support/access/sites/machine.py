@@ -262,13 +262,14 @@ class SiteMachine(SiteComparison):
         """Check which sessions, subscriptions and registrations have outlasted a change."""
         for actor in list(self.actors):
             self.model.check_again(actor.session)
-            if actor.session.is_open and not self.knows_what_is_kept(actor.session):
-                self.remove(actor)
+            if not actor.session.is_open:
+                continue
+            if self.search.release and self.model.outlives_its_rules(actor.session):
+                self.remove(actor)  # Up to version 0.8, a reload does not end what rules refuse.
+            else:
+                self.model.apply_rules(actor.session)
         self.clients_get_exactly_what_they_may_read()
         self.each_actor(self.check_registrations)
-
-    def knows_what_is_kept(self, session):
-        return True
 
     def is_valid(self, configuration):
         """Return whether no setting names a listener that has been removed."""
@@ -332,7 +333,3 @@ class ImportedSiteMachine(SiteMachine):
     def apply(self, configuration):
         self.nodes.configure_from_crossbar(configuration)
         return crossbar.meaning_of(configuration, is_exact=not self.search.release)
-
-    def knows_what_is_kept(self, session):
-        """A reload ends what permissions refuse, but not what rules do, and the import may express a role as either."""
-        return not self.model.outlives_its_rules(session)

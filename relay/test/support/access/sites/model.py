@@ -166,7 +166,7 @@ class SiteModel:
         return self.logins.grant_of(session.identity)
 
     def check_again(self, session):
-        """End the session, or what its permissions no longer allow. A role's checks apply only to later requests."""
+        """End the session, or what its permissions no longer allow. An authorizer sees only later requests."""
         grant = self.grant_of(session)
         expires_at = session.identity.expires_at
         has_expired = expires_at is not None and expires_at <= self.now
@@ -181,6 +181,12 @@ class SiteModel:
         session.login = login
         if self.grant_of(session).role != role:
             session.keep_only(lambda action, name: self.may(session, action, name))
+
+    def apply_rules(self, session):
+        """End what the ``rules`` of the session's role refuse."""
+        role = self.grant_of(session).role
+        if session.identity.source != IN_PROCESS and "rules" in (self.logins.find_role(role, session.realm) or {}):
+            session.keep_only(lambda action, name: self.role_allows(role, session.realm, action, name))
 
     def outlives_its_rules(self, session):
         """Return whether the session holds something that its role's ``rules`` would now refuse."""

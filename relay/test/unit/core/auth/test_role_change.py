@@ -1,4 +1,4 @@
-"""Tests that a session which gets another role keeps only what that role's rules or authorizer allow."""
+"""Tests that a session which gets another role, or other rules, keeps only what the rules or authorizer allow."""
 
 import json
 
@@ -6,6 +6,7 @@ import msgspec
 
 from relay.config.auth import Procedures
 from relay.core.auth.dynamic import install_authorizer
+from relay.core.sessions.identity_record import IdentityRecord
 from relay.test.support.fixtures.credentials import ALL, issuer, token
 from relay.test.support.fixtures.mqtt import MqttNode
 from relay.test.support.fixtures.session_rights import UNDO, RightsCase
@@ -13,8 +14,10 @@ from relay.test.support.fixtures.session_store import FakeSessionStore
 from relay.wire import kinds
 
 OPEN = {"uri": "open.", "match": "prefix", "allow": ["subscribe", "register", "call"], "disclose": ["call"]}
+STAFF = {"uri": "staff.", "match": "prefix", "allow": ["subscribe", "register"]}
 ROLES = [{"name": "former", "rules": [OPEN]}, {"name": "intern", "authorizer": "may"}]
 HELD = ((kinds.SUBSCRIBE, "staff.board"), (kinds.REGISTER, "staff.payroll"), (kinds.CONSUME, "staff.letters"))
+ALLOWED_BY_STAFF = HELD[:2]  # No rule can allow consuming.
 
 
 def token_as(role):
@@ -60,6 +63,57 @@ class RefreshTests(RoleCase):
     def test_same_role_ends_nothing(self):
         self.succeeds(self.ann, kinds.REFRESH, body={"token": token_as("staff")})
         self.assertEqual(self.ended(self.ann), set())
+
+
+class ChangedRulesTests(RoleCase):
+    def setUp(self):
+        super().setUp()
+        self.reload_rules(OPEN, STAFF)
+        self.ann = self.core.connect(token=token_as("former"))
+        self.session = self.ann.connection.session
+        for kind, name in (*ALLOWED_BY_STAFF, (kinds.SUBSCRIBE, "open.news")):
+            self.succeeds(self.ann, kind, name)
+
+    def reload_rules(self, *rules):
+        self.node.reload(procedures=msgspec.convert({"roles": [{"name": "former", "rules": rules}]}, Procedures))
+
+    def test_reload_ends_what_the_new_rules_refuse(self):
+        self.reload_rules(OPEN)
+        self.assertEqual(self.ended(self.ann), {(UNDO[kind], name) for kind, name in ALLOWED_BY_STAFF})
+
+    def test_reload_that_refuses_nothing_more_ends_nothing(self):
+        self.reload_rules(STAFF, OPEN)
+        self.assertEqual(self.ended(self.ann), set())
+
+    def test_subscription_that_a_plugin_made_despite_the_rules_stays(self):
+        self.core.node.subscribe(self.session, "private.ann")
+        self.reload_rules(STAFF, OPEN)
+        self.assertEqual(self.ended(self.ann), set())
+
+    def test_session_of_an_earlier_version_keeps_its_rights_when_it_arrives(self):
+        record = IdentityRecord.of(self.session.identity)
+        del record.said["rules_digest"]
+        self.session.identity = record.identity()
+        self.reload_rules(OPEN)
+        self.assertEqual(self.ended(self.ann), set())
+
+    def test_restart_with_other_rules_ends_a_stored_subscription(self):
+        store = FakeSessionStore()
+        login = {"clean": False, "user": "bob", "password": token_as("former").encode()}
+        mqtt = MqttNode(store, core=self.core)
+        phone = mqtt.client("phone", **login)
+        phone.receive()
+        phone.subscribe("staff/board", "open/news", options=1)
+        phone.lose()
+        self.core.pass_time(5)
+
+        RoleCase.setUp(self)
+        mqtt = MqttNode(store, core=self.core)
+        phone = mqtt.client("phone", **login)
+        for channel in ("staff.board", "open.news"):
+            self.service.send(kinds.PUBLISH, channel, b"text")
+        mqtt.turn()
+        self.assertEqual([packet.topic for packet in phone.receive()[1:]], ["open/news"])
 
 
 class ContinuedSessionTests(RoleCase):
