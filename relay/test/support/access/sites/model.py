@@ -113,13 +113,14 @@ class SiteModel:
         other = login.identity
         is_open_to_all = identity.is_guest and other.source == "anonymous"
         is_same_login = (other.source, other.role) == (identity.source, identity.role)
-        if is_same_login and identity.source == "approved guest":
-            # A user's role reveals which realm's procedure has answered, but all give a guest the same role.
+        if is_same_login and identity.source in ("approved guest", "procedure"):
+            # The procedures of two realms can give the same role, and are different authenticators all the same.
             is_same_login = self._approving_realm(other) == self._approving_realm(identity)
         return other.realm == identity.realm and (is_open_to_all or is_same_login)
 
-    def _approving_realm(self, guest):
-        return self.logins.procedure_for("anonymous", guest.listener).get("realm", guest.realm)
+    def _approving_realm(self, identity):
+        method = identity.attempt.method if identity.source == "procedure" else "anonymous"
+        return self.logins.procedure_for(method, identity.listener).get("realm", identity.realm)
 
     def _is_exact(self, identity):
         listener = self.logins.listeners.get(identity.listener, {})
