@@ -63,6 +63,7 @@ class Endings:
                 time=room_time,
                 input=occupant.applied_seq,
                 state=states_by_view[id(view)],
+                rollbacks=runner.unconfirmed_rollbacks(occupant),
             )
             seat = _SeatId(runner.realm, runner.name, occupant.member.user, occupant.key)
             if seat not in self._by_seat:  # A checkpointed room can be restored and dismissed again.

@@ -194,6 +194,10 @@ class RoomGateway:
 
         A client that still has the membership takes the messages. A reloaded page has only the error.
         """
+        if ending.rollbacks:
+            event = RoomEvent(room, ending.member, messages.ROLLBACK_EVENT, ending.rollbacks)
+            self._deliver(session, Message(kinds.PUSH, rooms.EVENT, msgspec.json.encode(event), kinds.JSON))
+
         data: dict[str, object] = {"reason": "closed", "interruption": ending.interruption}
         needed_bytes = len(ending.state) + ENDING_OVERHEAD_BYTES
         bytes_max = self._hub.config.limits.frame_bytes_max

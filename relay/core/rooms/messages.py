@@ -17,6 +17,8 @@ BACK: Final = "back"
 """Sent to a room when a member's session disconnects (``AWAY``) or reconnects (``BACK``)."""
 REPEAT: Final = "again"
 """A second copy of a state snapshot, in case the first is lost. It is sent to the gateway on the session's node."""
+ROLLBACK_EVENT: Final = "$rollback"
+"""The event that tells a member that play has gone back to a checkpoint."""
 ROLLBACK: Final = "rollback"
 """The event that play has gone back. A room repeats it, and the gateway passes each one on once."""
 HEARTBEAT: Final = "beat"
@@ -88,7 +90,11 @@ class FindRequest(RoomRequest, frozen=True, tag="Find"):
 
 
 class Ending(msgspec.Struct, frozen=True):
-    """How a match ended for one member. ``state`` is the final state as JSON, or empty if there is none."""
+    """How a match ended for one member.
+
+    ``state`` is the final state as JSON, or empty if there is none. ``rollbacks`` is the value of the rollback event
+    that the member may have missed, or 0.
+    """
 
     member: str
     interruption: str
@@ -96,6 +102,7 @@ class Ending(msgspec.Struct, frozen=True):
     time: float
     input: int
     state: bytes
+    rollbacks: int = 0
 
 
 class FindResponse(msgspec.Struct, frozen=True):

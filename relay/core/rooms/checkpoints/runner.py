@@ -26,8 +26,6 @@ from relay.wire import kinds, rooms
 from relay.wire.message import Message
 from relay.wire.rooms import Seat
 
-ROLLBACK: Final = "$rollback"
-"""The event that tells a member that play has gone back to a checkpoint."""
 RETURN_S_MIN: Final = 30.0
 """How long the members have to return after a pause, however short the room's ``hold_s`` is."""
 INFO_BYTES_MAX: Final = 32_768
@@ -227,6 +225,10 @@ class CheckpointedRunner(RoomRunner):
     def _await_members(self) -> None:
         self.holds_seats_until = self.environment.hub.clock.seconds() + max(self.settings.hold_s, RETURN_S_MIN)
 
+    def unconfirmed_rollbacks(self, occupant: MemberState) -> int:
+        is_unaware = occupant.member.id in self.standing.unaware and not occupant.base
+        return self.standing.rollbacks if is_unaware else 0
+
     def _announce_rollback(self, occupant: MemberState) -> None:
         """Repeat the event until the member confirms a state, because a failing link may lose it."""
         standing = self.standing
@@ -234,7 +236,7 @@ class CheckpointedRunner(RoomRunner):
         if occupant.base:
             standing.unaware.discard(member_id)
         if member_id in standing.unaware:
-            event = self._encode_event(occupant, messages.ROLLBACK, ROLLBACK, standing.rollbacks)
+            event = self._encode_event(occupant, messages.ROLLBACK, messages.ROLLBACK_EVENT, standing.rollbacks)
             self.environment.nodes.to_session(self.realm, self.name, occupant.session, event)
 
     # --- events -------------------------------------------------------------------------------------------------------

@@ -327,6 +327,21 @@ class CrashTests(CheckpointCase):
         bob.read()
         self.assertEqual(bob.events, [("$rollback", 1)])
 
+    def test_player_who_returns_after_the_end_is_told_of_the_rollback(self):
+        bob = self.player("bob", self.home.links.node_id)
+        seat = bob.call("join", room=ROOM)
+        self.kill(self.home)
+        self.wait(RECOVERY_S)
+        self.ann.ask("win")
+        self.wait(0.5)
+
+        bob = self.player("bob")
+        bob.seat = seat
+        self.assertRaises(errors.NotFound, bob.join, ROOM, key=seat["key"])
+        bob.read()
+
+        self.assertEqual(bob.events, [("$rollback", 1), ("closed", None)])
+
     def test_name_of_an_orphan_is_not_given_away(self):
         self.kill(self.home)
         self.assertRaises(errors.Unavailable, self.player("bob").join, ROOM)
