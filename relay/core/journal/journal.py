@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from twisted.logger import Logger
 
 from relay import errors
-from relay.config import ChannelRule, Config
+from relay.config import ChannelRule
 from relay.config.history import ChannelHistory
 from relay.core.channels.histories import HistoryManager, HistoryPolicy
 from relay.core.journal.cursor import JournalCursor
@@ -37,11 +37,9 @@ MEMORY_HISTORY_EFFECT: Final = (
 log = Logger()
 
 
-def unprotected_patterns(config: Config) -> list[str]:
+def memory_history_patterns(rules: Iterable[ChannelRule]) -> list[str]:
     """Return the patterns of the channels that a cluster keeps neither in the journal nor in a durable history."""
-    if config.cluster is None or config.cluster.alone:
-        return []
-    return [rule.pattern for rule in config.channels if rule.history is not None and rule.history.kind == "memory"]
+    return [rule.pattern for rule in rules if rule.history is not None and rule.history.kind == "memory"]
 
 
 class SessionJournal:
@@ -56,6 +54,8 @@ class SessionJournal:
         self._readers: dict[str, JournalReader] = {}
         """The readers, by the channel of their journal."""
         self._policy = HistoryPolicy(ChannelRule(pattern="**"), ChannelHistory(kind="durable"), hub.stores)
+        self.warns_of_memory_histories = False
+        """Set where a node's failure can lose a memory history, although the sessions survive it."""
         self._warned_patterns: set[str] = set()
         histories.on_journal_entry.append(self._entry_stored)
 
@@ -127,12 +127,13 @@ class SessionJournal:
         if reliable_names is None or hub.shared_tables is None or not hub.config.stored_sessions.journal_bytes_max:
             return set()
         reliable = {name for name in session.subscriptions.keys() & reliable_names() if not name.startswith("$")}
-        self._warn_of_memory_histories(reliable)
+        if self.warns_of_memory_histories:
+            self._warn_of_memory_histories(reliable)
         return {name for name in reliable if names.is_pattern(name) or hub.channel_rule(name).history is None}
 
     def _warn_of_memory_histories(self, subscriptions: set[str]) -> None:
         """Warn once for each channel rule whose history keeps one of these subscriptions out of the journal."""
-        patterns = set(unprotected_patterns(self._hub.config)) - self._warned_patterns
+        patterns = set(memory_history_patterns(self._hub.config.channels)) - self._warned_patterns
         if not patterns:
             return
         channels = (name for name in subscriptions if not names.is_pattern(name))

@@ -6,12 +6,14 @@ from collections.abc import Iterator
 
 from relay.config import Config, Listener
 from relay.config.mqtt import Mqtt
-from relay.core.journal.journal import MEMORY_HISTORY_EFFECT, unprotected_patterns
+from relay.core.journal.journal import MEMORY_HISTORY_EFFECT, memory_history_patterns
 
 
 def memory_history_warnings(config: Config) -> Iterator[str]:
     """Warn of ``memory`` histories if a listener is evidently meant for persistent MQTT sessions."""
-    patterns = unprotected_patterns(config)
+    if config.cluster is None or config.cluster.alone:
+        return
+    patterns = memory_history_patterns(config.channels)
     if patterns and any(_is_meant_for_mqtt_sessions(listener) for listener in config.listeners):
         yield f"the history of {', '.join(patterns)} has kind: memory, {MEMORY_HISTORY_EFFECT}"
 

@@ -4,7 +4,6 @@ from msgspec import structs
 from twisted.logger import capturedLogs
 
 from relay.config import ChannelRule
-from relay.config.cluster import Cluster
 from relay.config.history import ChannelHistory
 from relay.config.sessions import StoredSessions
 from relay.core.hub import error_message
@@ -54,7 +53,8 @@ class MemoryHistoryTests(JournalCase):
     def test_subscription_is_warned_of_once(self):
         rules = tuple(ChannelRule(pattern=pattern, history=ChannelHistory()) for pattern in ("lobby.*", "unused.*"))
         hub = self.all.cores[1].hub
-        hub.reconfigure(structs.replace(hub.config, channels=rules, cluster=Cluster(node=1)))
+        hub.reconfigure(structs.replace(hub.config, channels=rules))
+        self.all.cores[1].router.channels.journal.warns_of_memory_histories = True
         with capturedLogs() as events:
             self.listen("lobby/a")
             self.listen("lobby/b")
