@@ -29,6 +29,7 @@ from relay.hosting.portable_deferred import PortableDeferred
 from relay.util.coroutines import start_coroutine
 from relay.util.node_ids import NodeId, NodeMask
 from relay.wire import internode, kinds, rooms
+from relay.wire._masked_repr import masked_repr
 from relay.wire.bodies import check_nesting
 from relay.wire.internode import ROOM, Target
 from relay.wire.message import Message
@@ -74,19 +75,25 @@ class RoomLocation:
         silent: The number of seconds since that message.
         has_sent_state: Whether the room has sent a state, which the client confirms, in the current second.
         last_rollback: The body of the latest rollback event that the session has been sent.
+        is_seeking_ending: Whether the nodes are being asked how the match ended.
     """
 
     node: NodeMask
     silent: int = 0
     has_sent_state: bool = False
     last_rollback: bytes = b""
+    is_seeking_ending: bool = False
 
 
 class SeatsRecord(msgspec.Struct, frozen=True):
-    """The rooms of a migrating session with their nodes, if known, and the rooms from which it is barred."""
+    """The rooms of a migrating session with their nodes, if known, the rooms from which it is barred, and its keys."""
 
     nodes_by_room: dict[str, NodeId | None]
     barred: set[str]
+    seat_keys: dict[str, str] = {}
+
+    def __repr__(self) -> str:
+        return masked_repr(self, "seat_keys")
 
 
 class RoomGateway:
@@ -122,6 +129,8 @@ class RoomGateway:
 
         Those rooms may still be reserving a seat for the session, and may still send it messages.
         """
+        self._seat_keys: WeakKeyDictionary[Session, dict[str, str]] = WeakKeyDictionary()
+        """Each session's seat keys by room. A room may have no location yet when its key arrives."""
         hub.on_identity_changed.append(self._recheck)
         hub.migrating_services[self.name] = self
 
@@ -189,6 +198,17 @@ class RoomGateway:
             correction = messages.BACK if is_connected else messages.AWAY
             self._nodes.to_room(node, session, room, Message(kinds.PUSH, correction))
 
+    def remember_key(self, session: Session, seat: Seat) -> None:
+        """Keep the key of a session's new seat, to ask how the match ended if the room falls silent."""
+        keys = self._seat_keys.setdefault(session, {})
+        keys.pop(seat.room, None)  # The newest key must come last.
+        keys[seat.room] = seat.key
+
+        # If a membership ends before its join has finished, nothing else removes the key.
+        rooms_without_location = [room for room in keys if room not in self.locations.get(session, ())]
+        for room in rooms_without_location[: -self._hub.config.rooms.rooms_per_session_max]:
+            del keys[room]
+
     def deliver_ending(self, session: Session, room: str, ending: messages.Ending) -> dict[str, object]:
         """Send a returning member the last messages of a closed room, and return the data for its join's error.
 
@@ -243,9 +263,38 @@ class RoomGateway:
             self._probe(session, locations)
             for room, location in list(locations.items()):
                 location.silent += 1
-                if location.silent > self._hub.config.rooms.lost_s and not self._may_return(session, room, location):
-                    body = msgspec.json.encode(RoomEvent(room, "", "lost"))
-                    self._leave_room(session, room, Message(kinds.PUSH, rooms.LEFT, body, kinds.JSON))
+                is_overdue = location.silent > self._hub.config.rooms.lost_s
+                if is_overdue and not self._may_return(session, room, location) and not location.is_seeking_ending:
+                    leaving = start_coroutine(self._leave_silent_room(session, room, location))
+                    leaving.addErrback(lambda failure: log.failure("leaving a silent room failed", failure))
+
+    async def _leave_silent_room(self, session: Session, room: str, location: RoomLocation) -> None:
+        """End a membership as ``closed`` if a node knows how the match ended, and otherwise as ``lost``.
+
+        A room's last messages are sent once, so this node misses them if it is frozen or cut off at the time. The
+        search takes at most ``rooms.nodes_timeout_s``.
+        """
+        ending = None
+        key = self._seat_keys.get(session, {}).get(room)
+        if key is not None:
+            find = messages.FindRequest(JoinCriteria(room, key=key), ending_for=session.user)
+            location.is_seeking_ending = True
+            try:
+                responses = (await self._nodes.search.ask_all(session.realm.name, find)).values()
+            finally:
+                location.is_seeking_ending = False
+            ending = next((response.ending for response in responses if response.ending is not None), None)
+
+        # Meanwhile, the session may have left, ended or migrated, or the room may have been heard from.
+        is_member = self.locations.get(session, {}).get(room) is location
+        if not is_member or location.silent <= self._hub.config.rooms.lost_s:
+            return
+        if ending is not None and session_may(session, "call", "room", room):
+            self._forget_room(session, room)
+            self.deliver_ending(session, room, ending)
+        else:
+            body = msgspec.json.encode(RoomEvent(room, "", "lost"))
+            self._leave_room(session, room, Message(kinds.PUSH, rooms.LEFT, body, kinds.JSON))
 
     def _may_return(self, session: Session, room: str, location: RoomLocation) -> bool:
         if self._stored_rooms is None:
@@ -268,6 +317,7 @@ class RoomGateway:
         """
         self._notify_rooms(session, messages.AWAY)
         self.locations.pop(session, None)
+        self._seat_keys.pop(session, None)
 
     def has_session(self, session: Session) -> bool:
         """Return whether a session is in any room."""
@@ -277,11 +327,12 @@ class RoomGateway:
         """Remove and return the seats of a session that is migrating to another node."""
         locations = self.locations.pop(session, {})
         barred = self._barred.pop(session, set())
+        seat_keys = self._seat_keys.pop(session, {})
         if not locations and not barred:
             return b""
         node_ids = self._nodes.node_ids_by_mask()
         nodes_by_room = {room: node_ids.get(location.node) for room, location in locations.items()}
-        return msgspec.json.encode(SeatsRecord(nodes_by_room, barred))
+        return msgspec.json.encode(SeatsRecord(nodes_by_room, barred, seat_keys))
 
     def import_session(self, session: Session, state: bytes) -> None:
         """Restore the seats of a session that has migrated here, and the permissions that depend on them."""
@@ -292,6 +343,7 @@ class RoomGateway:
                 location = self._enter_room(session, room)
                 # If the node is unreachable, the room either reports its new location or times out as lost.
                 location.node = masks.get(node, LOCAL)
+        self._seat_keys.setdefault(session, {}).update(record.seat_keys)
         for room in record.barred:
             self.bar(session, room)
 
@@ -350,6 +402,7 @@ class RoomGateway:
         """Remove a session from a room, and revoke the subscriptions that depended on being in that room."""
         locations = self.locations.get(session, {})
         locations.pop(room, None)
+        self._seat_keys.get(session, {}).pop(room, None)
         if not locations:
             self.locations.pop(session, None)
         self._update_permissions(session)
@@ -424,6 +477,8 @@ class RoomProcedures:
             if isinstance(result, Seat) and not session_may(session, "call", "room", result.room):
                 self._gateway.bar(session, result.room)
                 result = Failure(errors.Denied(f"the session no longer has the permission `call` for {result.room}"))
+            if isinstance(result, Seat):
+                self._gateway.remember_key(session, result)
             if not seat.called:
                 seat.callback(result)
             elif isinstance(result, Failure) and not isinstance(result.value, errors.RelayError):

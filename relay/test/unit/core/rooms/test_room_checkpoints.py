@@ -599,6 +599,17 @@ class FinishTests(CheckpointCase):
         self.wait(Match.hold_s / 2)
         self.assertEqual(self.return_with_key(errors.NotFound).data["state"], {"moves": ["win"]})
 
+    def test_player_whose_gate_missed_the_end_learns_the_result(self):
+        self.patch(Match, "hold_s", 120)
+        bob = self.player("bob", self.home.links.node_id)
+        bob.join(ROOM)
+        self.nodes[-1].links.silent = True
+        bob.ask("win")
+        self.wait(1)
+        self.nodes[-1].links.silent = False
+        self.wait(15)
+        self.assertEqual((self.events(), self.moves()), ([("closed", None)], ["win"]))
+
     def test_returning_player_waits_for_a_result_that_only_closed_can_store(self):
         stored = Deferred()
         self.store_result = lambda result: stored
