@@ -424,6 +424,7 @@ NOT_CARRIED = {
     "file cluster/snapshots": _OF_CLUSTER,
     "file cluster.recovering": _OF_CLUSTER,
     "file member": _OF_CLUSTER,
+    "keys relay.internal.epoch": _OF_CLUSTER,
     "keys relay.internal.import.": _OF_CLUSTER,
     "keys relay.internal.key_groups": _OF_CLUSTER,
     "shared table journal": "the nodes derive it from their sessions",
