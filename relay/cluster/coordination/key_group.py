@@ -35,7 +35,8 @@ class KeyGroupProcedures(KeyValueProcedures, LogProcedures):
     async def _write(self, operation: Operation, client: int = 0, seq: int = 0, ack: int = 0) -> Result:
         # The leader sets the limits only a moment after its election, and a new group must not be overfilled meanwhile.
         state = self._keys.state
-        if not state.keys.revision and state.limits != self._limits:
+        is_unused = not state.keys and not state.keys.history  # After a restore, its revision need not be 0.
+        if is_unused and state.limits != self._limits:
             await self._keys.execute(SetLimits(self._limits))
         return await super()._write(operation, client, seq, ack)
 

@@ -30,7 +30,7 @@ class LocalCommandLog:
     """Loads ``machine`` from ``file``, and stores its commands in batches. ``KeyValueClient`` limits their number.
 
     Args:
-        position_min: The position to which the log skips ahead, if it ends earlier.
+        position_min: The position to which the log skips ahead, if it ends earlier. The keys' revision skips with it.
     """
 
     number = node = leader = 1
@@ -48,6 +48,7 @@ class LocalCommandLog:
         self.applied = restore_machine(machine, snapshot, commands)
         self._bytes_since_snapshot = sum(len(data) for _, data in commands)
         if self.applied < position_min:
+            machine.state.keys.skip_to_revision(position_min)
             file.append([], (position_min, b"".join(machine.snapshot())))
             self.applied = position_min
             self._bytes_since_snapshot = 0

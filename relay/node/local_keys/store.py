@@ -92,6 +92,7 @@ def _open_log(node: NodeServices, machine: KeyValueMachine, group: str) -> Local
         path = keys_path_for(store_path, group)
         # Positions are fencing tokens and lease IDs, so those of lost writes must not be used again. As on Redis, they
         # continue from the time, which no log outruns. That keeps them increasing in a later move to Redis, too.
+        # The same holds for revisions, which never exceed the position.
         position_min = last_rollback_us(store_path)
     file = KeyLogFile(path)
     try:

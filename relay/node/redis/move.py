@@ -2,6 +2,8 @@
 
 An interrupted move can be repeated. Publications that Redis already has are skipped, queue messages carry idempotency
 keys, and a session replaces the earlier one of its device. Only pending webhook and sink events may be copied twice.
+
+The revisions of each key group jump ahead before its keys are written, so that none that a client has seen is reused.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ from twisted.internet.task import deferLater
 
 from relay.cluster.coordination.key_quota import with_shared_space
 from relay.cluster.coordination.kv_client import KeyValueClient
+from relay.cluster.coordination.procedures import as_deferred
 from relay.cluster.coordination.shared_tables import row_key
 from relay.cluster.kv.commands import Put, SetLimits, Txn
 from relay.cluster.kv.machine import KeyValueMachine
@@ -144,6 +147,7 @@ class DataMove:
         try:
             await keys.read_barrier()
             await keys.execute(SetLimits(with_shared_space(self._limits)))
+            await as_deferred(log.skip_revisions)
             await self._put_missing(keys, self._data.keys)
             for revocation in self._data.revocations:
                 key = row_key(REVOKED, revocation.key.row_name)
@@ -167,6 +171,7 @@ class DataMove:
         try:
             await keys.read_barrier()
             await keys.execute(SetLimits(settings.with_other_limits(self._config.redis.keys).limits()))
+            await as_deferred(log.skip_revisions)
             await self._put_missing(keys, records)
         except Full as error:
             raise Full(f"key group {name}: {error}") from None

@@ -26,7 +26,6 @@ from zope.interface import implementer
 
 from relay.cluster.kv.commands import AdvanceTime, Command, encode
 from relay.cluster.kv.machine import KeyValueMachine
-from relay.cluster.kv.watch_history import WatchHistory
 from relay.cluster.raft.types import Entry
 from relay.errors import Full, RelayError, Unavailable, Unsupported
 from relay.interfaces import IRaftGroup
@@ -153,6 +152,10 @@ class RedisCommandLog:
         if not self._epoch:
             self._epoch = (await self._keyspace.run(_READ_EPOCH)).decode()
         return self._epoch
+
+    def skip_revisions(self, done: Done) -> None:
+        """Make the store's revision jump ahead to the time in microseconds, as a change of primary does."""
+        self.propose(b"", done)
 
     def _admit(self, done: Done) -> bool:
         if len(self._proposals) + len(self._reads) >= REQUESTS_MAX:
@@ -309,9 +312,7 @@ def _apply(machine: KeyValueMachine, entry: Entry) -> object:
     if entry.data:
         return machine.apply([entry])[0]
 
-    keys = machine.state.keys
-    keys.revision = max(keys.revision, entry.index)
-    keys.history = WatchHistory(keys.revision)
+    machine.state.keys.skip_to_revision(entry.index)
     _report_new_state(machine)
     return None
 

@@ -15,7 +15,7 @@ node compares the file with its markers::
 A rollback loses the data that was stored after the copy was made, so the offsets and message numbers of that data could
 be assigned again. Clients must not mistake the new messages for ones that they have already seen. :func:`reset_epochs`
 therefore gives every channel a new epoch (the ID of its history), and makes queue message numbers skip ahead. It also
-records the time, to which a single node's fencing tokens skip ahead.
+records the time, to which a single node's fencing tokens and key revisions skip ahead.
 """
 
 from __future__ import annotations
@@ -142,7 +142,7 @@ def reset_epochs(connection: sqlite3.Connection) -> None:
 
 
 def record_rollback_time(connection: sqlite3.Connection) -> None:
-    """Record that writes have been lost now, so that the node's fencing tokens skip ahead at its next start."""
+    """Record that writes have been lost now, so that fencing tokens and revisions skip ahead at the next start."""
     connection.execute("REPLACE INTO counters VALUES (?, ?)", (ROLLBACK_TIME_COUNTER, time.time_ns() // 1000))
 
 

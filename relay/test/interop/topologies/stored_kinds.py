@@ -21,6 +21,7 @@ import relay
 from relay.cluster.kv import internal_keys
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.config.node import DATA_ENTRIES
+from relay.errors import Gone
 from relay.interfaces.backup_records import Record
 from relay.node.cluster.shared_tables import SharedTableSync
 from relay.node.local_keys.command_log import restore_machine
@@ -348,6 +349,33 @@ class Documents(Kind):
 
     async def check(self):
         self.expect((await self.client.config.get("prices")).value, {"tea": 2})
+
+
+class Revisions(Kind):
+    """A revision from before a step must not name another write after it."""
+
+    places = ()
+    lost_by = (TO_CLUSTER, CLUSTER_BACKUP)
+
+    @property
+    def groups(self):
+        return self.client.keys, self.client.key_group("orders")
+
+    async def write(self):
+        for number in range(20):
+            self.latest = [await keys.put("balance", number) for keys in self.groups]
+
+    before_loss = write
+
+    async def check(self):
+        earlier = self.latest
+        self.latest = [await keys.put("balance", 0) for keys in self.groups]
+        for keys, new, old in zip(self.groups, self.latest, earlier, strict=True):
+            self.case.assertGreater(new, old)
+            self.case.assertLess(new, 2**53)
+            with self.case.assertRaises(Gone):
+                async with keys.watch("balance", revision=old + 1) as changes:
+                    await anext(changes)
 
 
 class FencingTokens(Kind):

@@ -12,7 +12,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.cli.store import store
 from relay.client import Put
 from relay.config import Config
-from relay.errors import BadName, ConfigError, Conflict, Denied, Full, NoProvider, NotFound, Unavailable
+from relay.errors import BadName, ConfigError, Conflict, Denied, Full, Gone, NoProvider, NotFound, Unavailable
 from relay.node.checks.config import problems
 from relay.store.key_log import KeyLogFile
 from relay.test.support.fixtures.in_process import InProcessCase
@@ -158,6 +158,58 @@ class AccessTests(InProcessCase):
 
     def test_stranger_cannot_tell_which_groups_exist(self):
         self.assertRaises(Denied, self.wait, self.log_in("**").key_group("typo").range(""))
+
+
+class RestoredRevisionTests(InProcessCase):
+    """A node is restored from a backup, which lacks the write that had the revision ``lost``."""
+
+    def setUp(self):
+        self.data = self.mktemp()
+        backup = self.mktemp()
+        self.start_node()
+        self.kept = self.wait(self.orders.put("key", "kept"))
+        self.stop()
+        self.run_store_command("backup", self.data, backup)
+        self.start_node()
+        self.lost = self.wait(self.orders.put("key", "lost"))
+        self.stop()
+        self.run_store_command("restore", backup, self.data)
+        self.start_node()
+
+    def start_node(self):
+        self.start(data=self.data, store={}, key_groups=GROUPS)
+        self.client = self.connect()
+        self.orders = self.client.key_group("orders")
+
+    def run_store_command(self, *arguments):
+        self.assertEqual(CliRunner().invoke(store, arguments, catch_exceptions=False).exit_code, 0)
+
+    def first_change(self, revision):
+        watch = self.orders.watch("", revision=revision)
+        self.addCleanup(watch.stop)
+        return self.wait(anext(aiter(watch)))
+
+    def test_write_at_a_lost_revision_is_refused(self):
+        self.wait(self.orders.put("key", "new"))
+        self.assertRaises(Conflict, self.wait, self.orders.put("key", "stale", revision=self.lost))
+
+    def test_watch_from_a_lost_revision_is_gone(self):
+        for value in ("skipped", "seen"):
+            self.wait(self.orders.put("key", value))
+        self.assertRaises(Gone, self.first_change, self.lost + 1)
+
+    def test_restored_key_keeps_its_revision(self):
+        self.assertEqual(self.wait(self.orders.get("key")).revision, self.kept)
+
+    def test_watch_from_a_new_range_survives_a_restart(self):
+        revision = self.wait(self.orders.range("")).revision
+        self.wait(self.orders.put("key", "new"))
+        self.stop()
+        self.start_node()
+        self.assertEqual(self.first_change(revision + 1).value, "new")
+
+    def test_quota_applies_to_the_first_write_of_a_new_group(self):
+        self.assertRaises(Full, self.wait, self.client.key_group("tiny-one").put("a", "x" * 100))
 
 
 class StorageTests(InProcessCase):
