@@ -7,6 +7,9 @@ A value is written at the end of the reactor iteration if its publisher is waiti
 ``WRITE_S``. Publishing an empty body deletes the last value. A value that is restricted to certain receivers stays in
 memory, because the restriction cannot be stored.
 
+In a cluster, the value that reaches the log last wins. The publisher of a will cannot wait for that before it publishes
+again, on another node. A will is therefore written at once, and so is any value that arrives during that write.
+
 The table also holds the last values of channels with history, so that a lookup by pattern finds them. The history store
 already persists the last value of such a channel, so the table does not write it to disk. If such a value does not fit
 in the table, its publication still succeeds.
@@ -100,6 +103,8 @@ class LastValueCache:
         self._unwritten: dict[tuple[str, str], LastValue] = {}
         self._write_callbacks: list[Callable[[errors.RelayError | None], None]] = []
         self._write_scheduled = False
+        self._urgent_writes: dict[tuple[str, str], LastValue] = {}
+        """The latest unfinished write of each channel's will, or of a value that has to follow the will."""
         self._log_throttle = LogThrottle(hub.clock, 60.0)
         self.store: ILastValues | None = None
         self.source: LastValueSource | None = None
@@ -128,7 +133,7 @@ class LastValueCache:
 
     # --- changes --------------------------------------------------------------------------------------------------
 
-    def publish(self, realm: str, event: Message, arrived: bool = False) -> None:
+    def publish(self, realm: str, event: Message, arrived: bool = False, is_will: bool = False) -> None:
         """Make ``event`` the last value of its channel, which must not have a history.
 
         Raises:
@@ -164,7 +169,10 @@ class LastValueCache:
             observer(LastValue(realm, event.name, storable_frame, now_ms, expires_ms), arrived)
         if self.unconfirmed is not None:
             self.unconfirmed[realm, event.name] = self._hub.clock.seconds()
-        if self.store is not None and not (arrived and self._shared_bytes_max):
+        is_replicated = bool(self._shared_bytes_max) and self.source is None
+        # A write that waits for a leader can be overtaken by the other node's, so this node repeats the newer value.
+        is_urgent = is_replicated and (is_will or (realm, event.name) in self._urgent_writes)
+        if self.store is not None and (is_urgent or not (arrived and self._shared_bytes_max)):
             audience = event.get(kinds.AUDIENCE)
             if self.source is not None and isinstance(audience, Audience):
                 value = RestrictedLastValue(realm, event.name, frame, now_ms, expires_ms, audience=audience)
@@ -172,7 +180,8 @@ class LastValueCache:
                 return
             if audience is not None:
                 frame = b""
-            self._schedule_write(LastValue(realm, event.name, frame, now_ms, expires_ms if frame else 0))
+            write = self._write_urgently if is_urgent else self._schedule_write
+            write(LastValue(realm, event.name, frame, now_ms, expires_ms if frame else 0))
 
     def cache(self, realm: str, event: Message, at_ms: int, expires_ms: int) -> None:
         """Cache a last value that is stored elsewhere, such as in a history.
@@ -350,6 +359,21 @@ class LastValueCache:
             else:
                 self._hub.flusher.at_turn_end(self._write_pending)
 
+    def _write_urgently(self, value: LastValue) -> None:
+        key = value.realm, value.channel
+
+        def finished(error: errors.RelayError | None) -> None:
+            if self._urgent_writes.get(key) is value:
+                del self._urgent_writes[key]
+
+        self._urgent_writes[key] = self._unwritten[key] = value
+        self._submit_at_turn_end(finished)
+
+    def _submit_at_turn_end(self, done: Callable[[errors.RelayError | None], None]) -> None:
+        if not self._write_callbacks:
+            self._hub.flusher.at_turn_end(self.submit)
+        self._write_callbacks.append(done)
+
     def _write_pending(self) -> None:
         self._write_scheduled = False
         self.submit()
@@ -399,9 +423,7 @@ class LastValueCache:
             tallies.append(tally)
             finish()
 
-        if not self._write_callbacks:
-            self._hub.flusher.at_turn_end(self.submit)
-        self._write_callbacks.append(on_stored)
+        self._submit_at_turn_end(on_stored)
         self._sequencer.begin_writes(session, LAST_VALUES)
         return on_delivered
 
