@@ -43,13 +43,20 @@ class Birth(NamedTuple):
 
 
 class RestoredWill(NamedTuple):
-    """Describes a will that was restored ``age_s`` seconds ago."""
+    """Describes a will that was restored ``age_s`` seconds ago, or has been held for that long (see ``held_wills``).
+
+    Attributes:
+        session_id: The will's session, whose own birth does not outdate it.
+        device: If set, a connected session of this device also outdates the will.
+    """
 
     realm: str
     user: str
     channel: str
     checksum: int
     age_s: float
+    session_id: str
+    device: str
 
 
 Question = tuple[RestoredWill, Callable[[bool], object]]
@@ -74,11 +81,15 @@ class Births:
     def _record(self, key: tuple[str, str, str], session_id: str, will_checksum: int) -> None:
         self._latest.put_newest(key, Birth(self._hub.clock.seconds(), session_id, will_checksum))
 
-    def check(self, session: Session, will: Message, restored_at_s: float, done: Callable[[bool], object]) -> None:
+    def check(
+        self, session: Session, will: Message, restored_at_s: float, done: Callable[[bool], object], device: str = ""
+    ) -> None:
         """Tell ``done`` whether a restored will is outdated. It is called at once unless others must be asked."""
         hub = self._hub
         age_s = hub.clock.seconds() - restored_at_s
-        restored = RestoredWill(session.realm.name, session.user, will.name, crc32(will.body), age_s)
+        restored = RestoredWill(
+            session.realm.name, session.user, will.name, crc32(will.body), age_s, session.id, device
+        )
         if hub.peer_requests is None or not hub.peer_requests.peers():
             done(self._is_outdated(restored))
             return
@@ -110,8 +121,13 @@ class Births:
         return [index for index, will in enumerate(wills) if self._is_outdated(will)]
 
     def _is_outdated(self, will: RestoredWill) -> bool:
+        realm = self._hub.realms.get(will.realm)
+        successor = None if realm is None else realm.devices.get((will.user, will.device))
+        if successor is not None and successor.peer is not None:
+            return True
+
         birth = self._latest.get((will.realm, will.user, will.channel))
-        if birth is None:
+        if birth is None or birth.session_id == will.session_id:
             return False
         if self._hub.clock.seconds() - birth.at_s <= will.age_s:
             return True

@@ -87,7 +87,9 @@ class SessionManager:
         self.detached_count = 0
         self.connections: dict[Session, Connection] = {}
         """The open connection of each attached session."""
-        self.wills = Wills(hub, router, lambda session: self.persistence.will_changed(session))
+        self.wills = Wills(
+            hub, router, lambda session: self.persistence.will_changed(session), lambda: self.persistence.replicated
+        )
         self.persistence = SessionPersistence(hub, self, router, self.wills)
         self.local_wills = LocalWills(hub, self)
 

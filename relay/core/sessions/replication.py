@@ -20,7 +20,7 @@ State:
 
 When a node pauses or returns:
     - Its sessions are adopted, and it is not told. The store answers its next write with ``lost``, and it then discards
-      its copy without publishing the wills.
+      its copy without publishing the wills. Those that fall due before that answer wait for it (``held_wills``).
     - All this assumes that the store keeps what it has confirmed. If Redis loses writes, holders store their sessions
       again (``rewrite``), and the store gives them time for that before it lets another node adopt the older copy. The
       changes are lost only if their holder is lost too.
@@ -158,6 +158,8 @@ class ReplicatedSessions:
         batch = []
         submitted = []
         for session in changed:
+            if session in self._sessions.wills.held:
+                continue  # Its record must stay, to show who holds the wills, and in case this node is lost.
             number, stored_state = self._wills.get(session, (0, b""))
             state = encode_wills(self._sessions, session)
             needs_deletion = number and not state
@@ -224,6 +226,18 @@ class ReplicatedSessions:
         if stored is not None:
             stored.mark_changed()
             self._hub.wheel.call_later(RETRY_S, stored.mark_changed)  # The other copy may not be stored yet.
+
+    def check_owners(self, sessions: Iterable[Session]) -> Deferred[None]:
+        """Write ``sessions``, and fire once the store has answered with ``lost`` for those that are no longer here."""
+        batch = []
+        for session in sessions:
+            if session.persistent is not None:
+                session.persistent.mark_changed()
+            elif session in self._wills:
+                number, _ = self._wills[session]
+                batch.append(SessionChange(number))
+        self._store.change(batch, lambda error: None)  # It changes nothing, so there is nothing to retry.
+        return self.when_stored()
 
     def start_replacing_copy(self, stored: PersistentSession) -> None:
         """Prepare the first write of a session that has migrated here. The store may answer it with ``lost``."""
@@ -396,6 +410,9 @@ class ReplicatedSessions:
         """
         self._released.discard(number)
         session = self._sessions_by_number.pop(number, None)
+        if session is not None and session in self._sessions.wills.held:
+            self._wills.pop(session, None)
+            self._sessions.wills.held.discard(session)
         if session is None or self._hub.sessions.get(session.id) is not session:
             return
         if session.migration is not None and not isinstance(session.migration, GapFill):

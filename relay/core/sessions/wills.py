@@ -5,7 +5,8 @@
                                       ├─ the session ends ─────▶ published
                                       └─ the client returns ───▶ discarded
 
-A will that was restored after a crash is also discarded if its program has started again (see ``births``).
+A will that was restored after a crash is also discarded if its program has started again (see ``births``). A
+process that wakes from a pause first checks whether its wills are still its own to publish (see ``held_wills``).
 
 A will is published as if the client had sent it, with the permissions that the session has at that time. It passes
 through the ``before_message`` and ``before_publish`` hooks, and therefore also through the external authorizer.
@@ -28,6 +29,7 @@ from twisted.logger import Logger
 from relay import errors
 from relay.core.authorization import authorize, require
 from relay.core.sessions.births import Births
+from relay.core.sessions.held_wills import HeldWills
 from relay.core.sessions.session import buffered_bytes
 from relay.core.sessions.will_confirmations import WillConfirmations
 from relay.dialects.base import BirthReporter, DialectProtocol
@@ -41,6 +43,7 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.identity import Identity
     from relay.core.router import Router
+    from relay.core.sessions.replication import ReplicatedSessions
     from relay.core.sessions.session import Session
     from relay.interfaces import IPeer
 
@@ -87,9 +90,16 @@ class Wills:
 
     Args:
         changed: Called with a session whenever the result of ``dump`` may have changed.
+        find_replicated: Returns the sessions that this node shares with others, or None if there is no shared store.
     """
 
-    def __init__(self, hub: Hub, router: Router, changed: Callable[[Session], object]) -> None:
+    def __init__(
+        self,
+        hub: Hub,
+        router: Router,
+        changed: Callable[[Session], object],
+        find_replicated: Callable[[], ReplicatedSessions | None],
+    ) -> None:
         self._hub = hub
         self._router = router
         self._waiting: dict[Session, list[Will]] = {}
@@ -98,6 +108,7 @@ class Wills:
         self.changed = changed
         self.confirmations = WillConfirmations(hub)
         self.births = Births(hub)
+        self.held = HeldWills(hub, self.births, self._mark_changed, find_replicated)
         router.handlers[kinds.WILL] = self.set_will
 
     def __len__(self) -> int:
@@ -178,7 +189,8 @@ class Wills:
     def dump(self, session: Session) -> list[tuple[float, float, Message]]:
         """Return the session's wills as (delay, due time, message). The due time is 0 while the client is connected."""
         if session.peer is None:
-            return [(0.0, will.due_at, will.message) for will in self._waiting.get(session, ())]
+            held = [(0.0, self._hub.unix_time(), message) for message in self.held.messages_of(session)]
+            return held + [(0.0, will.due_at, will.message) for will in self._waiting.get(session, ())]
         return [(delay_s, 0.0, message) for delay_s, message in self._wills_of(session, session.peer)]
 
     def restore(self, session: Session, delay_s: float, due_at: float, message: Message) -> None:
@@ -294,10 +306,12 @@ class Wills:
         waiting.remove(will)
         if not waiting:
             del self._waiting[will.session]
+        self._mark_changed(will.session)
 
-        self.changed(will.session)
-        if will.session.persistent is not None:
-            will.session.persistent.mark_core_changed()
+    def _mark_changed(self, session: Session) -> None:
+        self.changed(session)
+        if session.persistent is not None:
+            session.persistent.mark_core_changed()
 
     def _close_if_finished(self, session: Session) -> None:
         """Close a placeholder that has no wills left."""
@@ -308,7 +322,7 @@ class Wills:
         Deferred.fromCoroutine(self._run_hooks_and_publish(session, message))
 
     async def _run_hooks_and_publish(self, session: Session, message: Message) -> None:
-        """Publish a will, synchronously unless a hook suspends.
+        """Publish a will, synchronously unless it is held or a hook suspends.
 
         The will cannot go through the router. The router drops a frame if its session ends while a hook is running, and
         a will is often published at just that time.
@@ -317,6 +331,9 @@ class Wills:
         shared = MessageContext(session)
         is_placeholder = session in self._placeholders
         try:
+            if self.held.applies_to(session) and not await self.held.hold(session, message):
+                self._close_if_finished(session)
+                return
             for hook in (hub.hooks.before_message, hub.hooks.before_publish):
                 if hook is not None:
                     result = hub.hooks.host.call_for_message(shared, hook, session, message)

@@ -1,0 +1,114 @@
+"""Tests that a node which wakes from a pause publishes only the wills that are not outdated."""
+
+from twisted.internet.defer import Deferred
+
+from relay.cluster.routing.peer_rpc import PeerRpc
+from relay.cluster.routing.peers import AFTER_PAUSE_S
+from relay.core.sessions.held_wills import POLL_S, POLLS_MAX, STORE_S_MAX
+from relay.core.sessions.replication import ReplicatedSessions
+from relay.test.support.clusters.stored_session_case import StoredSessionCase
+from relay.test.support.fixtures.mqtt import publish, subscribe
+
+WILL = ("status", b"offline", 1, False)
+
+
+class HeldWillTests(StoredSessionCase):
+    """The nodes share one clock, so a partition stands for the pause, and node 1 is told when it has woken."""
+
+    def setUp(self):
+        self.begin()
+        self.exchange(self.bob, subscribe(1, "status"))
+        for node, core in self.all.cores.items():
+            requests = PeerRpc(self.all.messages.messages[node], core.hub.wheel)
+            core.add_collaborators(peer_requests=requests)
+            core.sessions.wills.births.serve(requests)
+
+    def wake(self, seconds=AFTER_PAUSE_S):
+        hub = self.all.cores[1].hub
+        until_s = hub.clock.seconds() + seconds
+        self.patch(hub.remote_nodes, "was_paused", lambda: hub.clock.seconds() < until_s)
+
+    def published_within(self, seconds=3.0):
+        self.all.run(seconds)
+        return [packet.payload for packet in self.bob.receive()]
+
+    def lose_after_a_takeover(self, client):
+        """Have node 1 find the connection closed once it is linked again, but before its Raft groups catch up."""
+        self.wake()
+        self.all.messages.join(1)
+        self.all.run(0.2)
+        client.lose()
+        self.all.join(1)
+
+    def test_will_that_another_node_has_published_is_not_repeated(self):
+        ann = self.connected(1, "ann", will=WILL)
+        self.all.partition(1)
+        self.assertEqual(self.published_within(), [b"offline"])
+        self.lose_after_a_takeover(ann)
+        self.assertEqual(self.published_within(), [])
+
+    def test_will_of_an_adopted_persistent_session_is_left_to_its_new_node(self):
+        ann = self.connected(1, "ann", clean=False, will=WILL)
+        self.all.partition(1)
+        self.all.run(3)
+        self.lose_after_a_takeover(ann)
+        self.assertEqual(self.published_within(), [])
+
+    def test_birth_under_a_new_client_id_discards_the_will(self):
+        ann = self.connected(1, "ann", will=WILL)
+        self.exchange(self.connected(3, "ann-2", will=WILL), publish("status", b"online"))
+        self.wake()
+        ann.lose()
+        self.assertEqual(self.published_within(), [b"online"])
+
+    def test_newer_session_discards_the_will(self):
+        self.connected(1, "ann", will=WILL)
+        self.wake()
+        self.connected(3, "ann")
+        self.assertEqual(self.published_within(), [])
+
+    def test_other_will_is_published_once(self):
+        ann = self.connected(1, "ann", will=WILL)
+        self.wake()
+        ann.lose()
+        self.assertEqual(self.published_within(), [b"offline"])
+        self.all.kill(1)
+        self.assertEqual(self.published_within(), [])
+
+    def test_other_will_of_a_persistent_session_is_published_once(self):
+        ann = self.connected(1, "ann", clean=False, will=WILL)
+        self.wake()
+        ann.lose()
+        self.assertEqual(self.published_within(), [b"offline"])
+        self.all.kill(1)
+        self.assertEqual(self.published_within(), [])
+
+    def test_own_birth_keeps_the_will(self):
+        ann = self.connected(1, "ann", will=WILL)
+        self.wake()
+        ann.send_raw(publish("status", b"online"))
+        ann.lose()
+        self.assertEqual(self.published_within(), [b"online", b"offline"])
+
+    def test_held_will_survives_a_crash(self):
+        ann = self.connected(1, "ann", will=WILL)
+        self.wake()
+        ann.lose()
+        self.assertEqual(self.published_within(0.5), [])
+        self.all.kill(1)
+        self.assertEqual(self.published_within(), [b"offline"])
+
+    def test_held_will_of_a_persistent_session_survives_a_crash(self):
+        ann = self.connected(1, "ann", clean=False, will=WILL)
+        self.wake()
+        ann.lose()
+        self.assertEqual(self.published_within(0.5), [])
+        self.all.kill(1)
+        self.assertEqual(self.published_within(), [b"offline"])
+
+    def test_waits_are_bounded(self):
+        ann = self.connected(1, "ann", will=WILL)
+        self.patch(ReplicatedSessions, "check_owners", lambda *arguments: Deferred())
+        self.wake(3600)
+        ann.lose()
+        self.assertEqual(self.published_within(2 * POLL_S * POLLS_MAX + STORE_S_MAX), [b"offline"])
