@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from relay.config import Config, Listener
-from relay.config.mqtt import Mqtt
 from relay.core.journal.journal import MEMORY_HISTORY_EFFECT, memory_history_patterns
 
 
@@ -19,7 +18,8 @@ def memory_history_warnings(config: Config) -> Iterator[str]:
 
 
 def _is_meant_for_mqtt_sessions(listener: Listener) -> bool:
-    # ``relay init`` lists MQTT among several protocols, so that alone is no sign that the site uses it.
+    # ``relay init`` lists MQTT among several protocols, and the newer defaults give it settings. Neither is a
+    # sign that the site uses it.
     if "mqtt" not in listener.protocols or not listener.mqtt.session_s_max:
         return False
-    return set(listener.protocols) <= {"mqtt", "websocket"} or listener.mqtt != Mqtt()
+    return set(listener.protocols) <= {"mqtt", "websocket"}

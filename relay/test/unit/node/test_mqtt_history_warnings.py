@@ -22,8 +22,8 @@ class WarningTests(SynchronousTestCase):
     def test_listener_only_for_mqtt(self):
         self.assertTrue(is_warned())
 
-    def test_shared_listener_with_mqtt_settings(self):
-        self.assertTrue(is_warned(("relay", "mqtt"), {"in_flight_max": 5}))
+    def test_no_warning_for_a_shared_listener_with_the_newer_defaults(self):
+        self.assertFalse(is_warned(("relay", "mqtt"), {"packet_items_max": 1000}))
 
     def test_no_warning_if_mqtt_is_only_one_of_several_protocols(self):
         self.assertFalse(is_warned(("relay", "wamp", "mqtt")))
