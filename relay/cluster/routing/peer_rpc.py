@@ -70,7 +70,8 @@ class PeerRpc:
     def call_each(self, nodes: Iterable[NodeId], method: str, content: object, result_type: Any) -> Deferred[list[Any]]:
         """Send a request to several processes, and return the result or the ``RelayError`` of each."""
         responses = [self.call(node, method, content, result_type).addErrback(_error_as_result) for node in nodes]
-        return gatherResults(responses, consumeErrors=True)
+        # A cancellation must reach the caller as such, and not inside a FirstError.
+        return gatherResults(responses, consumeErrors=True).addErrback(lambda failure: failure.value.subFailure)
 
 
 def _error_as_result(failure: Failure) -> object:

@@ -101,10 +101,12 @@ class PeerTunnels:
         tunnel = self._registry.mux_session_of(session).tunnels[number]
 
         self._opening[tunnel] = None
-        self._update_endpoints()
-        await self._announce()
-        await self._fetch_all()  # Another node may have opened the same name meanwhile.
-        conflict = self._opening.pop(tunnel, None)
+        try:
+            self._update_endpoints()
+            await self._announce()
+            await self._fetch_all()  # Another node may have opened the same name meanwhile.
+        finally:
+            conflict = self._opening.pop(tunnel, None)
         if conflict is not None:
             raise conflict
         return grant
@@ -186,7 +188,9 @@ class PeerTunnels:
         nodes = self.nodes()
         for lost_node in self._tunnels_by_node.keys() - nodes:
             self._forget(lost_node)
-        return gatherResults([Deferred.fromCoroutine(self._fetch(node)) for node in nodes])
+        fetched = gatherResults([Deferred.fromCoroutine(self._fetch(node)) for node in nodes], consumeErrors=True)
+        # If a client leaves while its tunnel opens, the caller must see a cancellation, and not a FirstError.
+        return fetched.addErrback(lambda failure: failure.value.subFailure)
 
     async def _fetch(self, node: NodeId) -> None:
         data = b""

@@ -5,7 +5,7 @@ import os
 from hashlib import sha256
 
 import msgspec
-from twisted.internet.defer import ensureDeferred
+from twisted.internet.defer import CancelledError, ensureDeferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cluster.routing.peer_rpc import PeerRpc
@@ -78,6 +78,16 @@ class TakeoverTests(SynchronousTestCase):
         new = self.announce("new", allow=("127.0.0.0/8",))
         self.assertIsNot(new, old)
         self.assertIs(new, self.registry.endpoints["shop"].ingress)
+
+    def test_opening_that_is_cancelled_while_it_fetches_ends_as_cancelled(self):
+        opening = ensureDeferred(self.peers.open(None, 1, TunnelRequest(name="shop", kind="tcp")))
+        opening.cancel()
+        self.failureResultOf(opening, CancelledError)
+
+    def test_cancelled_request_to_several_nodes_ends_as_cancelled(self):
+        announced = self.other_node.call_each([1], CHANGED, 2, None)
+        announced.cancel()
+        self.failureResultOf(announced, CancelledError)
 
     def withdraw(self, *, is_draining):
         self.announce("old")
