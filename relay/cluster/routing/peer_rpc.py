@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from twisted.internet.defer import Deferred, gatherResults, maybeDeferred
+from twisted.internet.defer import Deferred, FirstError, gatherResults, maybeDeferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -70,8 +70,13 @@ class PeerRpc:
     def call_each(self, nodes: Iterable[NodeId], method: str, content: object, result_type: Any) -> Deferred[list[Any]]:
         """Send a request to several processes, and return the result or the ``RelayError`` of each."""
         responses = [self.call(node, method, content, result_type).addErrback(_error_as_result) for node in nodes]
-        # A cancellation must reach the caller as such, and not inside a FirstError.
-        return gatherResults(responses, consumeErrors=True).addErrback(lambda failure: failure.value.subFailure)
+        return gatherResults(responses, consumeErrors=True).addErrback(_unwrap_first_error)
+
+
+def _unwrap_first_error(failure: Failure) -> Failure:
+    """Let a cancellation reach the caller as such."""
+    assert isinstance(failure.value, FirstError)
+    return failure.value.subFailure
 
 
 def _error_as_result(failure: Failure) -> object:

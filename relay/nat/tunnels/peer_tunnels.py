@@ -13,10 +13,11 @@ from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 import msgspec
-from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.defer import Deferred, FirstError, gatherResults
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
+from twisted.python.failure import Failure
 
 from relay import errors
 from relay.nat.tunnels.endpoints import Tunnel, TunnelEndpoint
@@ -189,8 +190,13 @@ class PeerTunnels:
         for lost_node in self._tunnels_by_node.keys() - nodes:
             self._forget(lost_node)
         fetched = gatherResults([Deferred.fromCoroutine(self._fetch(node)) for node in nodes], consumeErrors=True)
-        # If a client leaves while its tunnel opens, the caller must see a cancellation, and not a FirstError.
-        return fetched.addErrback(lambda failure: failure.value.subFailure)
+
+        def unwrap(failure: Failure) -> Failure:
+            # If a client leaves while its tunnel opens, the caller must see a cancellation.
+            assert isinstance(failure.value, FirstError)
+            return failure.value.subFailure
+
+        return fetched.addErrback(unwrap)
 
     async def _fetch(self, node: NodeId) -> None:
         data = b""
