@@ -17,6 +17,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay.errors import Full, RelayError, Unavailable
+from relay.util.coroutines import unwrap_first_error
 from relay.util.timer_wheel import TimerWheel
 from relay.wire.message import Message
 
@@ -52,7 +53,7 @@ def derive_id(*parts: object) -> str:
 
 def gather_writes(writes: list[Deferred[None]]) -> Deferred[None]:
     """Return a Deferred that fires after all ``writes``, or fails as the first of them does."""
-    return gatherResults(writes, consumeErrors=True).addCallbacks(lambda _: None, lambda first: first.value.subFailure)
+    return gatherResults(writes, consumeErrors=True).addCallbacks(lambda _: None, unwrap_first_error)
 
 
 def confirm(write: Deferred[None], wheel: TimerWheel) -> Confirmation:

@@ -11,7 +11,7 @@ from types import TracebackType
 from types import coroutine as generator_coroutine
 from typing import Any, Final, TypeVar
 
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import CancelledError, Deferred, FirstError
 from twisted.python.failure import Failure
 
 T = TypeVar("T")
@@ -125,3 +125,9 @@ def _continue(coroutine: Coroutine[Any, Any, T], awaited: Any) -> Generator[Any,
         except StopIteration as stop:
             result: T = stop.value
             return result
+
+
+def unwrap_first_error(failure: Failure) -> Failure:
+    """Return the failure that made ``gatherResults`` fail, so that a caller sees a cancellation or an error as such."""
+    assert isinstance(failure.value, FirstError)
+    return failure.value.subFailure

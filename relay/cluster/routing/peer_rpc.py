@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from twisted.internet.defer import Deferred, FirstError, gatherResults, maybeDeferred
+from twisted.internet.defer import Deferred, gatherResults, maybeDeferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -13,7 +13,7 @@ from relay.cluster.routing.codec import PEER_REQUEST, PEER_RESPONSE
 from relay.cluster.routing.exchange import PEER_REQUESTS, MessageExchange
 from relay.cluster.routing.internal_rpc import Answer, InternalRpc
 from relay.errors import InternalError, RelayError
-from relay.util.coroutines import AcyclicDeferred
+from relay.util.coroutines import AcyclicDeferred, unwrap_first_error
 from relay.util.node_ids import NodeId, NodeMask
 from relay.util.timer_wheel import TimerWheel
 
@@ -70,13 +70,7 @@ class PeerRpc:
     def call_each(self, nodes: Iterable[NodeId], method: str, content: object, result_type: Any) -> Deferred[list[Any]]:
         """Send a request to several processes, and return the result or the ``RelayError`` of each."""
         responses = [self.call(node, method, content, result_type).addErrback(_error_as_result) for node in nodes]
-        return gatherResults(responses, consumeErrors=True).addErrback(_unwrap_first_error)
-
-
-def _unwrap_first_error(failure: Failure) -> Failure:
-    """Let a cancellation reach the caller as such."""
-    assert isinstance(failure.value, FirstError)
-    return failure.value.subFailure
+        return gatherResults(responses, consumeErrors=True).addErrback(unwrap_first_error)
 
 
 def _error_as_result(failure: Failure) -> object:

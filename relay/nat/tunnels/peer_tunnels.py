@@ -13,11 +13,10 @@ from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 import msgspec
-from twisted.internet.defer import Deferred, FirstError, gatherResults
+from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
-from twisted.python.failure import Failure
 
 from relay import errors
 from relay.nat.tunnels.endpoints import Tunnel, TunnelEndpoint
@@ -25,6 +24,7 @@ from relay.nat.tunnels.forwarding import RemoteTunnel, VisitorForwarder
 from relay.nat.tunnels.ownership import Ownership, TunnelDescription, shared_settings
 from relay.nat.tunnels.peer_streams import PeerStreams
 from relay.nat.tunnels.registry import TunnelRegistry
+from relay.util.coroutines import unwrap_first_error
 from relay.util.node_ids import NodeId
 from relay.wire.internode import worker_of
 from relay.wire.tunnels.messages import TunnelGrant, TunnelRequest
@@ -190,13 +190,7 @@ class PeerTunnels:
         for lost_node in self._tunnels_by_node.keys() - nodes:
             self._forget(lost_node)
         fetched = gatherResults([Deferred.fromCoroutine(self._fetch(node)) for node in nodes], consumeErrors=True)
-
-        def unwrap(failure: Failure) -> Failure:
-            # If a client leaves while its tunnel opens, the caller must see a cancellation.
-            assert isinstance(failure.value, FirstError)
-            return failure.value.subFailure
-
-        return fetched.addErrback(unwrap)
+        return fetched.addErrback(unwrap_first_error)
 
     async def _fetch(self, node: NodeId) -> None:
         data = b""
