@@ -450,6 +450,8 @@ class ServerTests(WithServers):
             member.startService()
             endpoint = f"drpc://{address}?is_secure=false"
             await self.until(lambda: registered() == [(endpoint, "work")])
+            # Registering and looking for nodes are separate requests, and either can finish first.
+            await self.until(lambda: "due.2" in core.hub.local_providers)
             self.assertEqual([name for name in core.hub.local_providers if name.startswith("due.")], ["due.0", "due.2"])
             member.drain()
             etcd.put("/services/node/node-1", b"")
