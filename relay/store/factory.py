@@ -30,6 +30,7 @@ from relay.store.memory.store import MemoryStore
 from relay.util.reactor_interface import IReactor
 
 if TYPE_CHECKING:
+    from relay.store.memory.eviction import EvictingQuota
     from relay.store.memory.history_transfer import TransferableHistory
     from relay.store.sqlite.store import SqliteStore
 
@@ -167,6 +168,11 @@ class StoreFactory:
     def evictions(self) -> int:
         """The number of publications that have been evicted because the in-memory store was full."""
         return 0 if self._memory is None else self._memory.quota.evictions
+
+    @property
+    def memory_quota(self) -> EvictingQuota | None:
+        """The usage of the in-memory store, or None if that has not been needed yet."""
+        return None if self._memory is None else self._memory.quota
 
     def statistics(self) -> dict[str, int]:
         """Return statistics of the stores in use. ``full`` is 1 while the disk is full."""

@@ -13,7 +13,8 @@ old
     sessions, and memory that is in use is not scanned again and again.
 full
     Scans the frozen objects too. Reference counting still frees those, so this is needed only for cycles that were in
-    use when they were frozen. It runs when the process has grown by half in spite of the old collections.
+    use when they were frozen. It runs when the process has grown by half in spite of the old collections, not counting
+    the growth of relay's own sessions, tables and buffers.
 
 This module is imported before the rest of relay, and must stay cheap to import.
 """
@@ -30,7 +31,7 @@ from relay.util.process_limits import resident_bytes
 from relay.util.young_objects import count_objects, young_objects
 
 if TYPE_CHECKING:
-    from collections.abc import Sized
+    from collections.abc import Callable, Sized
 
     from twisted.internet.interfaces import IReactorTime
 
@@ -99,11 +100,21 @@ class CollectionScheduler:
         sessions: The process's sessions.
         limit_bytes: The process's part of the memory that the node may use.
         has_application: Whether the node runs application code. Without any, a full collection is only a safeguard.
+        estimate_data_bytes: Returns the memory of relay's own tables and buffers. It may visit every session, so it is
+            called only around a full collection that would otherwise be due.
     """
 
-    def __init__(self, clock: IReactorTime, sessions: Sized, limit_bytes: int, has_application: bool) -> None:
+    def __init__(
+        self,
+        clock: IReactorTime,
+        sessions: Sized,
+        limit_bytes: int,
+        has_application: bool,
+        estimate_data_bytes: Callable[[], int],
+    ) -> None:
         self._clock = clock
         self._sessions = sessions
+        self._estimate_data_bytes = estimate_data_bytes
         self._limit_bytes = limit_bytes
         self._has_application = has_application
         self._growth_bytes = min(GROWTH_BYTES, limit_bytes * GROWTH_SHARE)
@@ -121,6 +132,8 @@ class CollectionScheduler:
         self._bytes_after_full = self._bytes_after_collection
         self._sessions_after_full = len(sessions)
         self._peak_sessions = len(sessions)
+        self._data_bytes_after_full = estimate_data_bytes()
+        self._peak_data_bytes = self._data_bytes_after_full
         self._middle_collections = 0
 
         self._is_old_requested = False
@@ -147,6 +160,10 @@ class CollectionScheduler:
         has_grown = resident_bytes() - self._bytes_after_collection >= self._growth_bytes
         if has_grown or self._may_objects_pile_up():
             self._collect_old()
+        if not self._is_full_collection_due():
+            return
+
+        self._peak_data_bytes = max(self._peak_data_bytes, self._estimate_data_bytes())
         if self._is_full_collection_due():
             self._collect_all()
             # This may be the height of a burst, whose work in progress has now been frozen.
@@ -180,7 +197,8 @@ class CollectionScheduler:
 
         baseline = self._bytes_after_full
         new_sessions = self._peak_sessions - self._sessions_after_full
-        allowance = baseline // 2 + new_sessions * SESSION_BYTES
+        new_data_bytes = self._peak_data_bytes - self._data_bytes_after_full
+        allowance = baseline // 2 + new_sessions * SESSION_BYTES + new_data_bytes
         half_of_headroom = (self._limit_bytes - baseline) // 2
         # The lower bound keeps a process that really needs all of its memory from collecting without end.
         allowance = max(min(allowance, half_of_headroom), baseline // 16)
@@ -199,6 +217,8 @@ class CollectionScheduler:
         self._bytes_after_full = self._bytes_after_collection
         self._sessions_after_full = len(self._sessions)
         self._peak_sessions = len(self._sessions)
+        self._data_bytes_after_full = self._estimate_data_bytes()
+        self._peak_data_bytes = self._data_bytes_after_full
         self._middle_collections = 0
 
     def _collect_and_measure(self) -> None:

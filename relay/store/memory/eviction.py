@@ -90,6 +90,10 @@ class EvictingQuota(StorageQuota):
             if not channels:
                 del self._channels[channel.realm]
 
+    def count_channels(self) -> int:
+        """Return about how many channels have publications, in all the histories that share this quota."""
+        return sum(map(len, self._channels.values()))
+
     def make_room(self, realm: str, size: int) -> str:
         """Evict publications until ``size`` more bytes fit. Return an error message if they do not, otherwise ""."""
         is_store_full = self.bytes + size > self.bytes_max

@@ -49,8 +49,9 @@ class SchedulerCase(SynchronousTestCase):
         self.patch(garbage_collection, "resident_bytes", lambda: self.used_bytes + self.trimmable_bytes)
         self.patch(garbage_collection, "load_trim_function", lambda: self.trim)
         self.sessions = []
+        self.data_bytes = 0
         self.clock = Clock()
-        CollectionScheduler(self.clock, self.sessions, limit_bytes, has_application).start()
+        CollectionScheduler(self.clock, self.sessions, limit_bytes, has_application, lambda: self.data_bytes).start()
         self.addCleanup(gc.callbacks.remove, gc.callbacks[0])
 
     def trim(self):
@@ -233,6 +234,32 @@ class FullCollectionTests(SchedulerCase):
         self.sessions.clear()
         self.run_middle_collections()
         self.assertIsNotNone(garbage())
+
+    def test_data_that_comes_and_goes_causes_none(self):
+        self.start()
+        garbage = self.frozen_garbage()
+        self.data_bytes = 500 * MIB
+        self.grow(500 * MIB)
+        self.data_bytes = 0
+        self.run_middle_collections()
+        self.assertIsNotNone(garbage())
+
+    def test_growth_beside_the_data_frees_frozen_garbage(self):
+        self.start()
+        garbage = self.frozen_garbage()
+        self.data_bytes = 500 * MIB
+        self.grow(500 * MIB)
+        self.grow(100 * MIB)
+        self.assertIsNone(garbage())
+
+    def test_data_explains_growth_only_once(self):
+        self.start()
+        self.frozen_garbage()
+        self.data_bytes = 500 * MIB
+        self.grow(600 * MIB)
+        garbage = self.frozen_garbage()
+        self.grow(400 * MIB)
+        self.assertIsNone(garbage())
 
     def test_it_runs_halfway_to_the_limit_at_the_latest(self):
         self.start(limit_bytes=300 * MIB)
