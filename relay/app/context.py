@@ -111,6 +111,8 @@ class Context:
             node.check_if_stored(message, value)
         publish = getattr(node, "publish_and_confirm", node.publish)
         reached: int | Awaitable[int] = publish(self.session.realm.name, message)
+        if isinstance(reached, int):  # This is the usual case, and much cheaper to test for than an abstract class.
+            return reached
         return await reached if isinstance(reached, Awaitable) else reached
 
     async def push_user(

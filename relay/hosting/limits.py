@@ -49,7 +49,7 @@ class RunningLimit:
         self._reserved = reserved
         self._caller_limit = caller_limit
         self._full_callers: set[Hashable] = set()
-        self._count_by_caller: Counter[Hashable] = Counter()
+        self._count_by_caller: dict[Hashable, int] = {}
         self._refused_at = -math.inf
         self._cause = ""
         host.limits.add(self)
@@ -73,7 +73,7 @@ class RunningLimit:
         """
         if self.is_caller_full(caller):
             return False
-        if len(self.running) < self._limit or self._count_by_caller[caller] < self._reserved:
+        if len(self.running) < self._limit or self._count_by_caller.get(caller, 0) < self._reserved:
             return True
         now = self._clock.seconds()
         if now - self._refused_at >= REPORT_S / 2:
@@ -132,7 +132,7 @@ class RunningLimit:
         return outcome
 
     def _count_for_caller(self, caller: Hashable, added: int) -> None:
-        count = self._count_by_caller[caller] = self._count_by_caller[caller] + added
+        count = self._count_by_caller[caller] = self._count_by_caller.get(caller, 0) + added
         if not count:
             del self._count_by_caller[caller]
         if 0 < self._caller_limit <= count:

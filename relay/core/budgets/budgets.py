@@ -181,9 +181,12 @@ class UserBudgets:
     ) -> None:
         """Charge a metered session's publication, if it will be stored. Raises ``Denied`` or ``LimitExceeded``."""
         if _is_stored(rule, request) and _is_metered(session.identity, "channel", request.name):
-            self.check_retaining(session.budget_owner, session.identity, rule, request)
-            # A history also stores the idempotency key, which is not a part of the event.
-            size = len(encode_frame(event)) + len(request.get(kinds.IDEMPOTENCY_KEY, "").encode())
+            if _is_retained(rule, request):
+                self.check_retaining(session.budget_owner, session.identity, rule, request)
+            size = len(encode_frame(event))
+            if request.fields is not None:
+                # A history also stores the idempotency key, which is not a part of the event.
+                size += len(request.fields.get(kinds.IDEMPOTENCY_KEY, "").encode())
             self._charge_storage(session, ("channel", request.name), size, is_will)
 
     def check_retaining(
@@ -306,7 +309,7 @@ def _is_retained(rule: ChannelRule, request: Message) -> bool:
 def _is_stored(rule: ChannelRule, request: Message) -> bool:
     """Return whether a publication takes space. Without a history, an empty one only deletes the last value."""
     if rule.history is not None:
-        return request.get(kinds.AUDIENCE) is None
+        return request.fields is None or request.fields.get(kinds.AUDIENCE) is None
     return _is_retained(rule, request) and bool(request.body)
 
 

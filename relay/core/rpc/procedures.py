@@ -16,6 +16,7 @@ from msgspec import structs
 
 from relay import errors
 from relay.core.authorization import authorize
+from relay.core.budgets.backlogs import paused_outbox
 from relay.core.internode.outbound import CANNOT_RECEIVE, NOT_CONNECTED, able_to_receive, resolve_receivers
 from relay.core.realm import Procedure, Registration, procedure_key
 from relay.core.rpc.load_balancing import (
@@ -312,7 +313,8 @@ class ProcedureRouter:
         if flags & kinds.MORE or (fields is not None and kinds.METADATA in fields):
             check_supported(provider, request)
         budget_name = ""
-        if session.budget_owner is not None:
+        # Only a provider that has fallen behind costs anything, which it may also do before a stream's later parts.
+        if session.budget_owner is not None and (flags & kinds.MORE or paused_outbox(provider) is not None):
             procedure = "" if registration is None else message.get(kinds.PROCEDURE, message.name)
             budget_name = self._hub.budgets.name_for(session, procedure)
             self._hub.budgets.charge_backlogs(budget_name, (provider,), request)

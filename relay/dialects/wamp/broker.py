@@ -17,6 +17,7 @@ from relay.wire.audience import KNOWN, ROLE, SESSION, Audience, AudienceList
 from relay.wire.audience import USER as AUTHID
 from relay.wire.contracts import DISCLOSE
 from relay.wire.message import Message
+from relay.wire.names import cached_by_name
 
 if TYPE_CHECKING:
     from relay.dialects.wamp.encoded_message import EncodedMessage
@@ -25,6 +26,13 @@ if TYPE_CHECKING:
 ANONYMOUS: Final = "anonymous"
 USER: Final = "user"
 NO_OPTIONS: Final = PublishOptions()
+PLAIN_OPTIONS: Final = (
+    NO_OPTIONS,
+    PublishOptions(acknowledge=True),
+    PublishOptions(exclude_me=False),
+    PublishOptions(acknowledge=True, exclude_me=False),
+)
+"""The usual options, none of which adds metadata or an audience."""
 OFFSETS: Final = 2**32
 EPOCHS: Final = ID_MAX // OFFSETS
 
@@ -98,7 +106,7 @@ class Broker:
         flags = 0 if options.exclude_me is False else kinds.NO_ECHO
         if options.retain:
             flags |= kinds.RETAINED
-        if options is NO_OPTIONS:
+        if options in PLAIN_OPTIONS:
             return Message(kinds.PUBLISH, name, body, codec, flags)
 
         fields: dict[int, Any] = {}
@@ -257,12 +265,16 @@ def history_id_of(message: Message) -> int:
 
     The ID holds the publication's offset. Its remaining bits come from a hash of the history's ID (epoch).
     """
-    offset: int = message.get(kinds.OFFSET, 0)
+    fields = message.fields
+    if fields is None:
+        return 0
+    offset: int = fields.get(kinds.OFFSET, 0)
     if not offset:
         return 0
-    return epoch_hash_of(message.get(kinds.EPOCH, "")) * OFFSETS + offset % OFFSETS
+    return epoch_hash_of(fields.get(kinds.EPOCH, "")) * OFFSETS + offset % OFFSETS
 
 
+@cached_by_name
 def epoch_hash_of(epoch: str) -> int:
     """Return the part of a publication ID that identifies the history."""
     return wamp_id_of(epoch) % EPOCHS

@@ -17,6 +17,7 @@ from relay.wire import kinds
 from relay.wire.audience import authid_of
 from relay.wire.contracts import DISCLOSE
 from relay.wire.message import Message
+from relay.wire.names import cached_by_name
 
 MESSAGE: Final = 1
 """Makes ``EncodedMessage.frame`` return only the serialized EVENT, to be sent as a WebSocket message."""
@@ -39,12 +40,13 @@ class PublicationIds:
 
         The ID is derived from the event's history position or message ID. If it has neither, a new ID is generated.
         """
-        history_id = history_id_of(message)
-        if history_id:
-            return history_id
-        message_id = message.get(kinds.MESSAGE_ID)
-        if message_id:
-            return int.from_bytes(message_id) % m.ID_MAX or 1
+        if message.fields is not None:
+            history_id = history_id_of(message)
+            if history_id:
+                return history_id
+            message_id = message.fields.get(kinds.MESSAGE_ID)
+            if message_id:
+                return int.from_bytes(message_id) % m.ID_MAX or 1
         if message is not self._last:
             self._last = message
             self._id = hash((id(self), next(self._count))) % m.ID_MAX or 1
@@ -52,6 +54,7 @@ class PublicationIds:
 
 
 PUBLICATIONS: Final = PublicationIds()
+_subscription_id_of: Final = cached_by_name(entry_id_of)
 
 
 class EncodedMessage(SharedEncoding):
@@ -97,16 +100,14 @@ class EncodedMessage(SharedEncoding):
         """Encode the EVENT for exact-match subscribers, who all have the same subscription ID."""
         if number & FOR_AUTOBAHN_PYTHON and self.autobahn_python_error:
             return b""
-        event = (codes.EVENT, entry_id_of(self.message.name), self.publication, self.details("publisher"))
+        event = (codes.EVENT, _subscription_id_of(self.message.name), self.publication, self.details("publisher"))
         data = self.serializer.write(event, self.tail)
         return data if number & MESSAGE else len(data).to_bytes(4) + data
 
     def _serialize_payload(self, message: Message) -> serializers.Tail:
-        original = (
-            None
-            if message.fields is None or _is_history_entry(message)
-            else originals.tail_of(self.serializer, message)
-        )
+        original = None
+        if message.fields is not None and self.serializer is not serializers.JSON and not _is_history_entry(message):
+            original = originals.tail_of(self.serializer, message)
         return original or serializers.tail_of(self.serializer, message, BARE in self.passthru_options)
 
     def details(self, role: str) -> dict[str, Any]:
