@@ -507,10 +507,18 @@ def shop_on_relay(
 
 
 @contextlib.contextmanager
-def shop_on_uvicorn(name: str, module: str, dialect: str, path: str) -> Iterator[Deployment]:
+def on_uvicorn(name: str, module: str, dialect: str, path: str, *variables: str) -> Iterator[Deployment]:
     """Run an ASGI application from ``peers`` in one process, with uvicorn's fast loop and parser."""
     port = free_port()
-    command = [peers.python_for_peers(), "-m", "uvicorn", f"{module}:app", f"--app-dir={PEER_PROGRAMS}"]
+    command = [
+        "env",
+        *variables,
+        peers.python_for_peers(),
+        "-m",
+        "uvicorn",
+        f"{module}:app",
+        f"--app-dir={PEER_PROGRAMS}",
+    ]
     command += [f"--host={LOCAL}", f"--port={port}", "--loop=uvloop", "--http=httptools", "--log-level=warning"]
     with running_process(command, {"ws": f"ws://{LOCAL}:{port}{path}"}) as server:
         version = f"{peers.required_version(name)} on uvicorn {peers.required_version('uvicorn')}"
@@ -708,8 +716,8 @@ STARTERS: dict[str, Starter] = {
     "relay-shop-asyncio": functools.partial(shop_on_relay, "shop_relay:OnAsyncio"),
     "relay-shop-pydantic": functools.partial(shop_on_relay, "shop_relay_pydantic:OnAsyncio", validate_results=True),
     "relay-worker": jobs_on_relay,
-    "fastapi": lambda: shop_on_uvicorn("FastAPI", "shop_fastapi", "relay-json", "/ws"),
-    "python-socketio": lambda: shop_on_uvicorn(
+    "fastapi": lambda: on_uvicorn("FastAPI", "shop_fastapi", "relay-json", "/ws"),
+    "python-socketio": lambda: on_uvicorn(
         "python-socketio", "shop_socketio", "socketio", "/socket.io/?EIO=4&transport=websocket"
     ),
     "celery": lambda: jobs_on_redis("Celery"),
@@ -736,7 +744,7 @@ FOR_REVISIONS = (
     *("relay", "relay-cluster", "relay-hs256", "relay-durable-rooms", "relay-redis", "relay-redis-4"),
     *(name for name in STARTERS | STARTERS_ON_REDIS if name.startswith("relay-web")),
     *("relay-shop", "relay-shop-sdk", "relay-shop-asyncio", "relay-shop-pydantic", "relay-worker"),
-    *("relay-game", "relay-tunnels"),
+    *("relay-site", "relay-game", "relay-tunnels"),
 )
 """The deployments that another revision can run too."""
 

@@ -19,6 +19,7 @@ from relay.errors import ConfigError
 
 PAGES = {
     "frameworks": "internals/benchmarks.md",
+    "site": "internals/benchmarks.md",
     "games": "internals/benchmarks.md",
     "tunnels": "internals/benchmarks.md",
     "production": "internals/benchmarks.md",

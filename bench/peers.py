@@ -153,19 +153,25 @@ def mosquitto_version(program: str) -> str:
 @contextlib.contextmanager
 def crossbar() -> Iterator[Peer]:
     """Run crossbar from PyPI, serving WAMP with JSON over RawSocket and WebSocket."""
-    program = venv() / "crossbar"
-    if not program.exists():
-        raise Missing("crossbar cannot be installed from PyPI here")
     port, web = free_port(), free_port()
     config = json.loads((HERE / "peers" / "crossbar.json").read_text())
     for transport, its in zip(config["workers"][0]["transports"], (port, web), strict=True):
         transport["endpoint"]["port"] = its
+    with crossbar_server(config, {"tcp": f"tcp://127.0.0.1:{port}", "ws": f"ws://127.0.0.1:{web}/ws"}) as server:
+        yield Peer("crossbar", package("crossbar"), server, "wamp")
+
+
+@contextlib.contextmanager
+def crossbar_server(config: object, addresses: dict[str, str]) -> Iterator[Server]:
+    """Run crossbar with a configuration that listens on ``addresses``."""
+    program = venv() / "crossbar"
+    if not program.exists():
+        raise Missing("crossbar cannot be installed from PyPI here")
     with temp_directory() as at:
         (at / "config.json").write_text(json.dumps(config))
         argv = [str(program), "start", "--cbdir", str(at), "--loglevel", "warn"]
-        addresses = {"tcp": f"tcp://127.0.0.1:{port}", "ws": f"ws://127.0.0.1:{web}/ws"}
         with Server(argv, addresses, at) as server:
-            yield Peer("crossbar", package("crossbar"), server, "wamp")
+            yield server
 
 
 def go_program(module: str, version: str) -> Path:

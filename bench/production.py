@@ -17,12 +17,15 @@ from pathlib import Path
 import attrs
 import footprint
 import rounds
-from deployments import API_KEY, HISTORY_MESSAGES, WEB_HISTORY_MESSAGES, Deployment, Pool
+import sites
+from deployments import API_KEY, HISTORY_MESSAGES, STARTERS, WEB_HISTORY_MESSAGES, Deployment, Pool
 from figures import Figure, Target
 from rounds import Generator, Round
 
 from relay.bench.load import LoadFailed
 from relay.bench.server import cpu_s
+
+STARTERS.update(sites.STARTERS)
 
 WARMUP_S = 0.05
 INTEREST_S = 0.5
@@ -62,6 +65,9 @@ WEB = {"workload": "post", "connections": 200, "members": 1, "window": 16, "user
 NOTIFY = {"workload": "notify", "connections": 200, "members": 1, "window": 16, "users": 400}
 HANDLER_CALLS = {"workload": "echo", "connections": 16, "window": 1, "users": 16}
 HANDLER_BROADCASTS = {"workload": "bursts", "connections": 500, "window": 1, "publish-by": "shop.share", "users": 501}
+LOBBY = {"workload": "chat", "connections": 1, "window": 16, "users": sites.USERS}
+SAY = LOBBY | {"window": 1, "topic": "chat", "publish-by": "chat.say"}
+SINGLE_CALLS = CALLS | {"window": 1}
 SINGLE_JOBS = {"workload": "jobs", "users": 1}
 TICK_RATE = 20
 GAME = {"workload": "game", "members": 8, "rate": TICK_RATE, "users": 0}
@@ -280,7 +286,9 @@ def describe_load(options: Options) -> str:
             return f"**Batches** of {window} to channels without subscribers"
         case "store":
             return f"**Batched**: {in_flight} on {options['channels']} channels without subscribers"
-        case "rpc":
+        case "chat":
+            return f"{_count(window, 'sender')} with 1 in flight, and {_count(connections, 'subscriber')}"
+        case "rpc" if window > 1:
             return f"**Batched**: {in_flight} on one connection"
         case "push":
             return f"{in_flight} among {connections} pairs"
@@ -372,6 +380,11 @@ def _handler(
     name: str, title: str, workload: Options, peer: str, target: Target | None = None, relay: str = "relay-shop"
 ) -> Row:
     return Comparison(name, title, workload, target, Side(relay), Side(peer), "ws")
+
+
+def _site(name: str, title: str, workload: Options, peer: str, target: Target | None = None) -> Row:
+    sides = Side("relay-site"), Side(f"{peer}-site")
+    return Comparison(f"{name}-{peer}", title, workload, target, *sides, "ws", has_idle_sessions=False)
 
 
 def _single_jobs(peer: str, target: Target) -> Row:
@@ -483,6 +496,14 @@ GROUPS: dict[str, Sequence[Row]] = {
         _handler("broadcast-socketio", "Broadcast from a handler", HANDLER_BROADCASTS, "python-socketio"),
         _single_jobs("celery", Target(1.7, 2.7)),
         _single_jobs("dramatiq", Target(0.65, 1)),
+    ),
+    "site": (
+        _site("lobby", "Publication to `lobby`", LOBBY, "crossbar"),
+        _site("lobby", "Publication to `lobby`", LOBBY, "fastapi", Target(0.95, 1.3)),
+        _site("say", "Call of `chat.say`", SAY, "crossbar"),
+        _site("say", "Call of `chat.say`", SAY, "fastapi", Target(0.57, 0.8)),
+        _site("say-50", "Call of `chat.say`", SAY | {"connections": 50}, "fastapi"),
+        _site("call", "Call to another client", SINGLE_CALLS, "crossbar"),
     ),
     "games": (
         *_games(entities=50, rooms=16, target=Target(0.55, 1)),

@@ -93,7 +93,7 @@ class Side:
         # The clock of clock_getcpuclockid(3). ``cpu_s`` also looks for children, which takes longer than a turn.
         return time.clock_gettime(~self._node.pid << 3 | 2)
 
-    def measure_turn(self, workload: str) -> float:
+    def measure_turn(self, workload: str, batch_size: int) -> float:
         """Run one batch, and return the node's processor time for each request, in µs."""
         before_s = self._cpu_s()
         if workload == LOGIN:
@@ -101,12 +101,12 @@ class Side:
             return 1e6 * (self._cpu_s() - before_s)
 
         kind, name, fields = REQUESTS[workload]
-        self._user.send(Message(kind, name, BODY, kinds.JSON, seq=seq + 1, fields=fields) for seq in range(BATCH_SIZE))
+        self._user.send(Message(kind, name, BODY, kinds.JSON, seq=seq + 1, fields=fields) for seq in range(batch_size))
         if kind == kinds.PULL:
-            calls = self._service.receive(kinds.PULL, BATCH_SIZE)
+            calls = self._service.receive(kinds.PULL, batch_size)
             self._service.send(Message(kinds.REPLY, "", BODY, kinds.JSON, seq=call.seq) for call in calls)
-        self._user.receive(kinds.REPLY, BATCH_SIZE)
-        return 1e6 * (self._cpu_s() - before_s) / BATCH_SIZE
+        self._user.receive(kinds.REPLY, batch_size)
+        return 1e6 * (self._cpu_s() - before_s) / batch_size
 
 
 def permitting(*actions: str) -> dict[str, Any]:
@@ -120,6 +120,7 @@ def main() -> None:
     parser.add_argument("revision")
     parser.add_argument("--starts", type=int, default=5)
     parser.add_argument("--turns", type=int, default=40)
+    parser.add_argument("--batch", type=int, default=BATCH_SIZE, help="requests in one write (%(default)s)")
     options = parser.parse_args()
     base, folder = beside.sources(options.revision, ROOT / "bench" / ".build")
     plans = {
@@ -137,7 +138,7 @@ def main() -> None:
             for workload in (*REQUESTS, LOGIN):
                 for turn in range(-WARM_UP_TURNS, options.turns):
                     random.shuffle(sides)
-                    costs = {name: side.measure_turn(workload) for name, side in sides}
+                    costs = {name: side.measure_turn(workload, options.batch) for name, side in sides}
                     if turn >= 0:
                         turns[workload].append(costs)
 

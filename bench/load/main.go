@@ -71,7 +71,7 @@ var dialects = map[string]func(options) dialect{
 	"nats":           func(o options) dialect { return &nats{options: o} },
 	"mqtt":           func(o options) dialect { return &mqtt{options: o} },
 	"centrifuge":     func(o options) dialect { return &centrifuge{options: o} },
-	"wamp":           func(options) dialect { return &wamp{} },
+	"wamp":           func(o options) dialect { return &wamp{ticket: o.token} },
 	"socketio":       func(options) dialect { return socketIO{} },
 	"topics":         func(options) dialect { return topics{} },
 }
@@ -89,7 +89,7 @@ func main() {
 		dialectName = flag.String("dialect", "relay", "what to speak")
 		workload    = flag.String("workload", "echo",
 			"echo, fanout, bursts, rooms, push, rpc, connect, join, idle, sessions, spread, groups, put, etcd, store, "+
-				"scatter, post, notify, events, tunnel")
+				"scatter, post, notify, events, tunnel, chat")
 		loginFile = flag.String("logins", "", "file with a user name and a token on each line; each connection takes the next")
 		ca        = flag.String("ca", "", "PEM file with the certificates to trust, instead of the system's")
 		rounds    = flag.Bool("rounds", false, "measure once for each line on standard input, and pause in between")
@@ -101,6 +101,7 @@ func main() {
 		apiKey    = flag.String("api-key", "", "post: the key for the server's HTTP API")
 		prefix    = flag.String("store-prefix", "", "notify: what publishers put before a room's name, for a server that republishes")
 		service   = flag.String("service", "127.0.0.1:8001", "tunnel: where to run the web server that the tunnel leads to")
+		topic     = flag.String("topic", "lobby", "chat: the channel of all clients")
 		expected  = flag.String("expect", "", "echo: text that the body of every reply must contain")
 	)
 	flag.StringVar(&r.address, "address", "tcp://127.0.0.1:8000",
@@ -117,7 +118,7 @@ func main() {
 	flag.StringVar(&r.user, "user", "u", "what names of users begin with")
 	flag.StringVar(&r.channel, "channel", "bench", "channel")
 	flag.StringVar(&r.procedure, "procedure", "bench.echo", "procedure")
-	flag.StringVar(&r.publishBy, "publish-by", "", "bursts: instead of publishing, call this procedure, which publishes to CHANNEL.0")
+	flag.StringVar(&r.publishBy, "publish-by", "", "bursts, chat: instead of publishing, call this procedure, which publishes to CHANNEL.0 or TOPIC")
 	flag.IntVar(&r.connections, "connections", 100, "connections, subscribers or pairs")
 	flag.IntVar(&r.window, "window", 1, "in flight: per connection (echo) or in all")
 	flag.IntVar(&r.payload, "payload", 128, "bytes of a body, at least 16")
@@ -148,6 +149,8 @@ func main() {
 		err = r.fanOut()
 	case "bursts":
 		err = r.bursts()
+	case "chat":
+		err = r.chat(*topic)
 	case "rooms":
 		err = r.rooms(*members)
 	case "scatter":

@@ -224,7 +224,7 @@ func (m *mqtt) parse(data []byte, ev *event) (int, error) {
 // WAMP with JSON, over RawSocket or in the messages of a WebSocket. The body is a string.
 type wamp struct {
 	inMessages, opened, joined bool
-	user                       string
+	user, ticket               string
 }
 
 func (w *wamp) open(dst []byte, user string) []byte {
@@ -236,8 +236,15 @@ func (w *wamp) open(dst []byte, user string) []byte {
 }
 
 func (w *wamp) hello(dst []byte) []byte {
-	return w.frame(dst, `[1,"realm1",{"roles":{"caller":{},"callee":{},"publisher":{},"subscriber":{}}}]`)
+	login := ""
+	if w.ticket != "" {
+		login = fmt.Sprintf(`,"authmethods":["ticket"],"authid":%q`, w.user)
+	}
+	return w.frame(dst, `[1,"realm1",{"roles":{"caller":{},"callee":{},"publisher":{},"subscriber":{}}%s}]`, login)
 }
+
+// hasMailbox reports whether the client subscribes to a topic for pushes. The sites that need a ticket allow none.
+func (w *wamp) hasMailbox() bool { return w.user != "" && w.ticket == "" }
 
 func (w *wamp) frame(dst []byte, format string, values ...any) []byte {
 	if w.inMessages {
@@ -297,12 +304,14 @@ func (w *wamp) message(text []byte, ev *event) error {
 	switch kind {
 	case 2:
 		ev.kind = ready
-		if w.user != "" {
+		if w.hasMailbox() {
 			ev.kind, ev.answer = nothing, w.subscribe(nil, "bench.user."+w.user)
 		}
+	case 4:
+		ev.answer = w.frame(nil, `[5,%q,{}]`, w.ticket)
 	case 33, 65:
 		ev.kind = ack
-		if w.user != "" && !w.joined {
+		if w.hasMailbox() && !w.joined {
 			w.joined, ev.kind = true, ready
 		}
 	case 36:

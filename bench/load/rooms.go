@@ -64,6 +64,25 @@ func (r *run) bursts() error {
 	return nil
 }
 
+// chat has window publishers take turns on one channel, so that each has only one publication in flight.
+func (r *run) chat(channel string) error {
+	subscribers, err := r.open(r.connections, "", func(c *conn) error { return c.ask(c.speak.subscribe(nil, channel)) })
+	if err != nil {
+		return err
+	}
+	publishers, err := r.openGated(r.window, "", nil)
+	if err != nil {
+		return err
+	}
+	for _, c := range publishers {
+		r.serve(c, func(*conn, *event) {}, nil)
+	}
+	r.publishInTurn(subscribers, len(subscribers), 1, func(write int) (*conn, string) {
+		return publishers[write%len(publishers)], channel
+	})
+	return nil
+}
+
 // openRooms opens the connections, and subscribes each to a room with the given number of members.
 func (r *run) openRooms(members int) ([]*conn, error) {
 	if r.connections%members != 0 {

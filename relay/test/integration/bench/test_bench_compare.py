@@ -83,7 +83,7 @@ class CompareTests(SynchronousTestCase):
         result, _ = self.compare("--only", "stream,nonsense")
         self.assertEqual(result.returncode, 2)
         self.assertRegex(
-            result.stderr, "unknown name nonsense; choose from frameworks, games, tunnels, production, .*fan-out"
+            result.stderr, "unknown name nonsense; choose from frameworks, site, games, tunnels, production, .*fan-out"
         )
 
 
@@ -108,6 +108,10 @@ class WorkloadTests(SynchronousTestCase):
     def test_handler_with_pydantic(self):
         require("go")
         self.assertGreater(self.measure("call-pydantic-fastapi")["median"], 0)
+
+    def test_new_site_over_wamp(self):
+        require("go")
+        self.assertGreater(self.measure("say-crossbar")["median"], 0)
 
     def test_single_jobs(self):
         self.assertGreater(self.measure("jobs-dramatiq")["median"], 0)
