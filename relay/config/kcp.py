@@ -42,6 +42,10 @@ class Kcp(Section, frozen=True, kw_only=True):
     rate_bytes_max: Annotated[
         Count, Meta(description="bytes per second sent to one session; 0: the profile's value")
     ] = 0
+    ack_interval_ms: Annotated[
+        int,
+        Meta(ge=0, le=1000, description="longest time for which relay collects acknowledgements; 0: sent at once"),
+    ] = 0
     idle_timeout_s: Annotated[
         PositiveSeconds, Meta(description="a session that sends nothing for this long is closed")
     ] = 90.0

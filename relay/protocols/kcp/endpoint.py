@@ -20,7 +20,7 @@ from relay.wire.kcp.options import KcpOptions, options_for
 
 def options_of(settings: Kcp) -> KcpOptions:
     """Return the session options of the configured KCP profile, with any overrides applied. Raises ``ConfigError``."""
-    overrides: dict[str, int] = {}
+    overrides = {"ack_interval_ms": settings.ack_interval_ms}
     if settings.window:
         overrides |= {"send_window": settings.window, "receive_window": settings.window}
     if settings.rate_bytes_max:

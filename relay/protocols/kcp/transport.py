@@ -72,6 +72,7 @@ class KcpTransport(DatagramTransport):
         if self._closing:
             if not queued:
                 # Acknowledge the peer's last segment now. Nothing will do it later, and the peer would keep waiting.
+                self.session.kcp.make_acks_due()
                 self._port.transmit(self)
                 self.lost(DONE)
         elif self._is_send_buffer_full and queued <= self._port.low_bytes:

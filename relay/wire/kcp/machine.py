@@ -5,7 +5,8 @@ are acknowledged. A segment is sent again after a timeout, or sooner if the peer
 early retransmission).
 
 ``input`` processes an incoming payload. Its segments wait in ``early`` until they are in order, and then in ``ready``
-until ``receive`` returns them. The next ``flush`` sends their acknowledgements (acks).
+until ``receive`` returns them. The next ``flush`` sends their acknowledgements (acks). With
+``ack_interval_ms``, they wait for that long, unless there is data to send or a segment is missing.
 
 ``now`` is monotonic time in milliseconds. A payload is the content of one datagram, before error correction and
 encryption. Call ``flush`` after ``input`` or ``send``, and when ``next_timer`` is due. An idle session needs no timer,
@@ -67,6 +68,7 @@ class Kcp:
 
     __slots__ = (
         "_acks",
+        "_acks_due_at",
         "_congestion",
         "_early",
         "_has_ack_gap",
@@ -127,6 +129,7 @@ class Kcp:
         self._early: dict[int, tuple[int, bytes]] = {}
         self._ready: list[tuple[int, bytes]] = []
         self._acks: list[tuple[int, int]] = []
+        self._acks_due_at = 0
 
     # --- out ------------------------------------------------------------------------------------------------------
 
@@ -216,11 +219,17 @@ class Kcp:
             payloads.append(b"".join(parts))
         return payloads
 
+    def make_acks_due(self) -> None:
+        """Make the next ``flush`` send the acks that are waiting for the end of ``ack_interval_ms``."""
+        self._acks_due_at = 0
+
     def next_timer(self) -> int | None:
         """Return when ``flush`` is next due, in milliseconds, or None if no timer is needed."""
-        if self._acks or self._window_probe_due or self._window_update_due:
+        if self._window_probe_due or self._window_update_due:
             return 0
         wake_at = self._pace_at
+        if self._acks:
+            wake_at = min(wake_at, self._acks_due_at)
         if self.in_flight:
             wake_at = min(wake_at, self._resend_at)
         elif self._queue and self._peer_window == 0:
@@ -236,6 +245,9 @@ class Kcp:
         out of date. Raises ``RemoteProtocolError`` at the first invalid segment; the segments before it remain
         processed.
         """
+        if self._options.ack_interval_ms and not self._acks:
+            self._acks_due_at = now + self._options.ack_interval_ms
+
         size = len(payload)
         offset = 0
         una_before = self.una
@@ -396,7 +408,8 @@ class Kcp:
         conv = self.conv
         una = self.expected & MASK
         acks = self._acks
-        if acks:
+        # After a gap, the peer needs the acks at once for its fast retransmit.
+        if acks and (now >= self._acks_due_at or self._queue or self._early):
             expected = self.expected
             for sn, ts in acks:
                 if sn >= expected:

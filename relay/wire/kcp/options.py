@@ -36,6 +36,7 @@ class KcpOptions(msgspec.Struct, frozen=True, kw_only=True):
         mtu: The maximum datagram size, including all KCP overhead.
         rate_bytes_max: The pacing limit in bytes per second, or 0 for none.
         dead_after: The number of timeouts of one segment after which the link is dead.
+        ack_interval_ms: The longest time for which acks are collected, or 0 to send them with the next flush.
     """
 
     nodelay: bool = False
@@ -50,6 +51,7 @@ class KcpOptions(msgspec.Struct, frozen=True, kw_only=True):
     parity_shards: int = 0
     rate_bytes_max: int = 0
     dead_after: int = 20
+    ack_interval_ms: int = 0
 
     def __post_init__(self) -> None:
         if self.nc and not self.rate_bytes_max:

@@ -30,6 +30,45 @@ def encode_frames(*messages: Any) -> bytes:
     return b"".join(map(encode_stream, messages))
 
 
+class AckIntervalTests(SynchronousTestCase):
+    def connect(self, **settings):
+        self.world = KcpHarness(on_receive=None, **settings)
+        self.client = Client(self.world, options=PROFILES["default"])
+        self.client.send(binary_stream(publication("first")))
+
+    def unacknowledged_after(self, seconds):
+        self.world.clock.advance(seconds)
+        self.world.settle()
+        return list(self.client.session.kcp.in_flight)
+
+    def test_acks_do_not_wait_by_default(self):
+        self.connect()
+        self.assertEqual(self.unacknowledged_after(0), [])
+
+    def test_acks_are_collected_for_the_interval(self):
+        self.connect(ack_interval_ms=50)
+        self.assertEqual(self.unacknowledged_after(0.03), [0])
+        self.client.send(encode_frames(publication("second")))
+        self.assertEqual(self.unacknowledged_after(0.015), [0, 1])
+        self.assertEqual(self.unacknowledged_after(0.015), [])
+
+    def test_delivery_does_not_wait(self):
+        self.connect(ack_interval_ms=50)
+        self.assertEqual(self.world.gate.last.names, ["first"])
+
+    def test_gap_is_reported_at_once(self):
+        self.connect(ack_interval_ms=50)
+        self.client.session.send(encode_frames(publication("lost")))
+        self.client.datagrams()
+        self.client.send(encode_frames(publication("third")))
+        self.assertEqual(self.world.gate.last.names, ["first", "lost", "third"])
+
+    def test_closing_session_sends_its_acks(self):
+        self.connect(ack_interval_ms=50)
+        self.world.port.sessions[HOME].loseConnection()
+        self.assertEqual(self.unacknowledged_after(0), [])
+
+
 class SessionTests(SynchronousTestCase):
     def test_both_encodings_work(self):
         for profile in ("default", "game", "bulk"):
