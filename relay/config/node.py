@@ -122,6 +122,15 @@ class Handlers(Section, frozen=True, kw_only=True):
             "join; after that, the node is ready and reports a problem"
         ),
     ] = 60.0
+    light_election_timeout_s: Annotated[
+        float,
+        Meta(
+            ge=0.1,
+            le=3600,
+            description="another node takes over a `@singleton(light=True)` task once its leader has been silent for "
+            "this long; give all nodes the same value",
+        ),
+    ] = 1.5
     wait_in_tests: Annotated[
         bool, Meta(description="`relay.testing` waits for plugins to start and components to join before a test runs")
     ] = False

@@ -1,7 +1,7 @@
 """Best-effort leader elections based on heartbeats, without a replicated log.
 
 Every ``interval_s``, each candidate broadcasts ``[version, election, candidate, epoch, state]``. If there has been no
-heartbeat from a leader for three intervals, the live candidate whose name sorts first becomes the leader. The epoch is
+heartbeat from a leader for ``timeout_s``, the live candidate whose name sorts first becomes the leader. The epoch is
 a counter that each new leader increases by one. If two leaders receive each other's heartbeats, the leader with the
 lower epoch steps down. If their epochs are equal, the leader whose name sorts later steps down. A resignation is
 broadcast immediately, so the successor does not wait for the timeout.
@@ -77,6 +77,7 @@ class HeartbeatElections:
 
     Args:
         send: Broadcasts bytes, unreliably, to the ``receive`` method on every other node.
+        timeout_s: How long a candidate may be silent before it is considered gone. The default is three intervals.
     """
 
     def __init__(
@@ -86,12 +87,13 @@ class HeartbeatElections:
         send: Callable[[bytes], object],
         interval_s: float = INTERVAL_S,
         candidacies_max: int = CANDIDACIES_MAX,
+        timeout_s: float | None = None,
     ) -> None:
         self.candidate = candidate
         self._clock = clock
         self._send = send
         self._interval_s = interval_s
-        self._timeout_s = interval_s * MISSED_HEARTBEATS_MAX
+        self._timeout_s = timeout_s or interval_s * MISSED_HEARTBEATS_MAX
         self._candidacies_max = candidacies_max
         self._elections: dict[str, _Election] = {}
         self._heartbeat_call: IDelayedCall | None = None

@@ -17,7 +17,7 @@ from relay.client.coordination.leases import LeaseLost
 from relay.client.options import ClientOptions
 from relay.client.tx import TwistedRuntime
 from relay.cluster.coordination.candidacy import ELECTED, Candidacy
-from relay.cluster.coordination.heartbeat_elections import INTERVAL_S, HeartbeatElections
+from relay.cluster.coordination.heartbeat_elections import INTERVAL_S, MISSED_HEARTBEATS_MAX, HeartbeatElections
 from relay.config import Config
 from relay.config.cluster import ClusterKeys
 from relay.core.internode.interfaces import PeerRequests
@@ -69,13 +69,17 @@ class StrictElections:
 class LightElections:
     """Holds heartbeat elections over the links between nodes, whatever carries those."""
 
-    def __init__(self, requests: PeerRequests | None, node_id: str, reactor: IReactor) -> None:
+    def __init__(self, requests: PeerRequests | None, node_id: str, reactor: IReactor, config: Config) -> None:
         self._requests = requests
         self._reactor = reactor
         self._runtime = TwistedRuntime(reactor, ClientOptions())
         self._candidacies: dict[str, Candidacy] = {}
         # Nodes whose data directory was copied have the same ID, and would ignore each other's heartbeats.
-        self._elections = HeartbeatElections(f"{node_id}.{os.urandom(4).hex()}", reactor, self._broadcast)
+        candidate = f"{node_id}.{os.urandom(4).hex()}"
+        timeout_s = config.handlers.light_election_timeout_s
+        # A longer timeout does not slow the heartbeats, or nodes that still have the default would depose this one.
+        interval_s = min(INTERVAL_S, timeout_s / MISSED_HEARTBEATS_MAX)
+        self._elections = HeartbeatElections(candidate, reactor, self._broadcast, interval_s, timeout_s=timeout_s)
         if requests is not None:
             requests.register(HEARTBEAT, bytes, self._elections.receive)
 

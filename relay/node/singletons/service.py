@@ -75,7 +75,7 @@ class SingletonService(NodeService):
             return
 
         strict = StrictElections(node.api.connect, core.node_id, node.config)
-        light = LightElections(core.hub.peer_requests, core.node_id, node.reactor)
+        light = LightElections(core.hub.peer_requests, core.node_id, node.reactor, node.config)
         for plugin, name, method in self._methods:
             elections = light if method.is_light else strict
             self._tasks.append(SingletonTask(name, plugin, method, elections, node.reactor, core.host))

@@ -20,7 +20,7 @@ from relay.client import LeaseLost
 from relay.client.coordination.cancel_scope import Aborted
 from relay.cluster.coordination.candidacy import ELECTED, STANDBY
 from relay.cluster.routing.peer_rpc import PeerRpc
-from relay.config import Config
+from relay.config import Config, Handlers
 from relay.errors import ConfigError
 from relay.hosting.invocation import current_invocation
 from relay.hosting.threads import REACTOR_POOL, ThreadWork
@@ -463,20 +463,51 @@ class StrictElectionTests(CoordinationCase):
         self.assertEqual(len(self.flushLoggedErrors(CancelledError)), 1)
 
 
-class LightElectionTests(SynchronousTestCase):
-    def setUp(self):
+class LightElectionCase(SynchronousTestCase):
+    def start_nodes(self, *configs):
         self.cluster = MessageCluster(3)
         self.tasks = {}
         self.plugins = {}
         for node, core in self.cluster.cores.items():
             requests = PeerRpc(self.cluster.messages[node], core.hub.wheel)
             self.plugins[node] = Light()
-            elections = LightElections(requests, f"n{node}", self.cluster.clock)
+            elections = LightElections(requests, f"n{node}", self.cluster.clock, configs[node - 1])
             self.tasks[node] = start_task(self, self.plugins[node], elections, self.cluster.clock)
         self.cluster.settle(3)
 
     def running(self):
         return [node for node, plugin in self.plugins.items() if plugin.events[-1:] == ["task began"]]
+
+
+class LightElectionTimeoutTests(LightElectionCase):
+    def start_with_timeouts(self, *timeouts_s):
+        self.start_nodes(*(Config(handlers=Handlers(light_election_timeout_s=each)) for each in timeouts_s))
+
+    def test_longer_timeout_delays_the_takeover(self):
+        self.start_with_timeouts(6, 6, 6)
+        self.cluster.settle(4)
+        self.cluster.partition(1)
+        self.cluster.settle(5)
+        self.assertEqual(self.running(), [1])
+        self.cluster.settle(2)
+        self.assertEqual(self.running(), [1, 2])
+
+    def test_shorter_timeout_speeds_up_the_takeover(self):
+        self.start_with_timeouts(0.3, 0.3, 0.3)
+        self.assertEqual(self.running(), [1])
+        self.cluster.partition(1)
+        self.cluster.settle(0.6)
+        self.assertEqual(self.running(), [1, 2])
+
+    def test_leader_with_a_longer_timeout_is_not_deposed(self):
+        self.start_with_timeouts(9, 1.5, 1.5)
+        self.cluster.settle(15)
+        self.assertEqual([plugin.events for plugin in self.plugins.values()], [["task began"], [], []])
+
+
+class LightElectionTests(LightElectionCase):
+    def setUp(self):
+        self.start_nodes(Config(), Config(), Config())
 
     def test_one_node_runs_it_and_the_others_know(self):
         self.assertEqual(self.running(), [1])
@@ -503,7 +534,7 @@ class LightElectionTests(SynchronousTestCase):
 
     def test_leader_that_is_elected_again_during_its_cleanup_is_told_of_the_loss(self):
         clock = self.cluster.clock
-        elections = LightElections(None, "alone", clock)
+        elections = LightElections(None, "alone", clock, Config())
         cleanup = Deferred()
 
         async def lead():
