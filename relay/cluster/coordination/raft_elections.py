@@ -3,7 +3,9 @@
     grant ─▶ campaign ─▶ the state machine picks the leader ─▶ every node sees the key change ─▶ on-duty / standby
     give_up ─▶ resign: the same log entry makes the next candidate the leader
 
-Each election has at most one leader. All of a node's candidacies share one lease, which is renewed three times per TTL.
+Each election has at most one leader. A node's candidacies share one lease, unless they need another TTL. A lease is
+renewed three times per TTL.
+
 A candidate acts as the leader only while it is certain that its lease is valid. It counts the TTL from the moment at
 which it *sent* the last successful renewal, and subtracts an allowance for clock drift. A node that is cut off from the
 cluster therefore steps down before a successor is chosen. Time during which the host was suspended also counts towards
@@ -72,9 +74,11 @@ class RaftElections:
         self._keys = keys
         self._clock = keys.clock
         self._now: Callable[[], float] = lambda: float(keys.clock.seconds()) + suspended_s()
-        self._ttl_s = ttl_s
+        self._suspended_s = suspended_s
+        self.ttl_s = ttl_s
         self._candidacies_max = candidacies_max
         self._candidacies: dict[str, Candidacy] = {}
+        self._candidacies_with_own_lease: dict[str, Candidacy] = {}
         self._lease = 0
         self._valid_until_s = 0.0
         self._is_acquiring_lease = False
@@ -87,14 +91,7 @@ class RaftElections:
     # --- IElections -----------------------------------------------------------------------------------------------
 
     def campaign(self, election: str, changed: Callable[[ICandidacy], object], value: bytes = b"") -> Candidacy:
-        problem = check_election(election, self.candidate)
-        if problem:
-            raise BadName(problem)
-        if election in self._candidacies:
-            raise Conflict(f"{self.candidate} is already a candidate of {election}")
-        if len(self._candidacies) >= self._candidacies_max:
-            raise LimitExceeded(f"at most {self._candidacies_max} candidacies per node (cluster.keys.candidacies_max)")
-
+        self._check_new_candidacy(election)
         if self._stop_listening is None:
             self._stop_listening = self._keys.listen(PREFIX, self._keys_changed)
         candidacy = self._candidacies[election] = Candidacy(election, value, changed, self._withdraw)
@@ -104,9 +101,35 @@ class RaftElections:
             self._run_in_background(self._acquire_lease())
         return candidacy
 
+    def campaign_with_own_lease(self, election: str, changed: Callable[[ICandidacy], object], ttl_ms: int) -> Candidacy:
+        """Like ``campaign``, but with a separate lease of ``ttl_ms``, which is revoked when the candidate gives up."""
+        self._check_new_candidacy(election)
+        limits = self._keys.state.limits
+        if not limits.lease_ttl_ms_min <= ttl_ms <= limits.lease_ttl_ms_max:
+            raise LimitExceeded(
+                f"an election's timeout must be from {limits.lease_ttl_ms_min} to {limits.lease_ttl_ms_max} ms "
+                "(cluster.keys.lease_ttl_ms_min and lease_ttl_ms_max)"
+            )
+        lease_holder = RaftElections(self._keys, self.candidate, ttl_ms / 1000, suspended_s=self._suspended_s)
+
+        def withdraw(candidacy: Candidacy) -> Deferred[None]:
+            if candidacy.state == OUT:
+                return succeed(None)
+            del self._candidacies_with_own_lease[election]
+            return lease_holder.stop()
+
+        def copy_state(leased: ICandidacy) -> None:
+            assert isinstance(leased, Candidacy)
+            candidacy.set_state(leased.state, leased.duty, leased.token)
+
+        candidacy = self._candidacies_with_own_lease[election] = Candidacy(election, b"", changed, withdraw)
+        lease_holder.campaign(election, copy_state)
+        return candidacy
+
     def stop(self) -> Deferred[None]:
-        """Resign from every election and revoke the lease."""
-        resignations = [candidacy.give_up() for candidacy in list(self._candidacies.values())]
+        """Resign from every election and revoke the leases."""
+        candidacies = [*self._candidacies.values(), *self._candidacies_with_own_lease.values()]
+        resignations = [candidacy.give_up() for candidacy in candidacies]
 
         def finished(_: object) -> Deferred[None]:
             lease = self._lease
@@ -132,9 +155,13 @@ class RaftElections:
             while not self._lease and self._candidacies:
                 sent_at_s = self._now()
                 try:
-                    granted = await self._keys.execute(Grant(int(self._ttl_s * 1000)))
+                    granted = await self._keys.execute(Grant(round(self.ttl_s * 1000)))
                 except RelayError as error:
                     await self._wait_before_retry("acquiring the election lease", error)
+                    continue
+                if not self._candidacies:
+                    # They gave up while the grant was under way, and nothing may ever use this lease.
+                    await self._revoke(granted.ids[0])
                     continue
                 self._lease = granted.ids[0]
                 self._renewed(sent_at_s)
@@ -151,9 +178,9 @@ class RaftElections:
         is already over, the next renewal is sent immediately.
         """
         self._stop_timers()
-        self._valid_until_s = sent_at_s + self._ttl_s * (1 - DRIFT)
+        self._valid_until_s = sent_at_s + self.ttl_s * (1 - DRIFT)
         remaining_s = self._valid_until_s - self._now()
-        delay_s = self._ttl_s / RENEWALS_PER_TTL if remaining_s > 0 else 0
+        delay_s = self.ttl_s / RENEWALS_PER_TTL if remaining_s > 0 else 0
         self._renewal_call = self._clock.callLater(delay_s, lambda: self._run_in_background(self._renew(self._lease)))
         self._watch_lease()
 
@@ -217,6 +244,15 @@ class RaftElections:
             log.info("could not revoke the election lease, so it will expire: {error}", error=str(error))
 
     # --- candidacies ----------------------------------------------------------------------------------------------
+
+    def _check_new_candidacy(self, election: str) -> None:
+        problem = check_election(election, self.candidate)
+        if problem:
+            raise BadName(problem)
+        if election in self._candidacies or election in self._candidacies_with_own_lease:
+            raise Conflict(f"{self.candidate} is already a candidate of {election}")
+        if len(self._candidacies) + len(self._candidacies_with_own_lease) >= self._candidacies_max:
+            raise LimitExceeded(f"at most {self._candidacies_max} candidacies per node (cluster.keys.candidacies_max)")
 
     async def _join(self, candidacy: Candidacy) -> None:
         election = candidacy.election

@@ -89,6 +89,7 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
         "handlers.strict_key_arguments": True,
         "handlers.decompress_for_hooks": True,
         "config_sources.*.allow_empty": False,
+        "majula.use_base_overtime": True,
         "listeners.*.mqtt.payload_bytes_max": "auto",
         "standby_listeners.*.mqtt.payload_bytes_max": "auto",
         "listeners.*.mqtt.packet_items_max": 1000,

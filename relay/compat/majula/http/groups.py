@@ -29,6 +29,7 @@ from relay.wire.message import Message
 if TYPE_CHECKING:
     from relay.cluster.coordination.candidacy import Candidacy
     from relay.cluster.coordination.raft_elections import RaftElections
+    from relay.config.majula import Majula
 
 KEY_VALUE_PERMISSIONS: Final = Permissions(Permit(call=("$raft.put", "$raft.get", "$raft.delete")))
 STATES: Final = {"standby": 1, "on-duty": 2}
@@ -43,6 +44,8 @@ Pull = Callable[[Caller, Message], Awaitable[Message]]
 @attrs.define
 class _JoinedElection:
     candidacy: Candidacy
+    own_ttl_ms: int | None
+    """The TTL of the candidacy's own lease, or None if it shares the node's."""
     state_changes: int = 0
 
 
@@ -51,13 +54,13 @@ class RaftGroupApi:
 
     Args:
         elections: Returns the node's elections, or raises ``RelayError`` if they are unavailable.
-        local_id: Returns the node's Majula ID.
+        config: Returns the current ``majula`` section.
     """
 
-    def __init__(self, pull: Pull, elections: Callable[[], RaftElections], local_id: Callable[[], str]) -> None:
+    def __init__(self, pull: Pull, elections: Callable[[], RaftElections], config: Callable[[], Majula]) -> None:
         self._call_procedure = pull
         self._elections = elections
-        self._local_id = local_id
+        self._config = config
         self._joined: dict[str, _JoinedElection] = {}
         """The elections that the node has joined. Their number is bounded by the node's limit on candidacies."""
 
@@ -88,15 +91,7 @@ class RaftGroupApi:
 
         (group,) = require_strings(args, "group")
         if action == "join":
-            if group in self._joined:
-                raise errors.Conflict(f"candidate for group {group} already exists")
-            self._joined[group] = _JoinedElection(self._campaign(elections, group))
-            base_timeout = args.get("base_overtime_t")
-            config = {
-                "BaseOvertimeT": base_timeout if isinstance(base_timeout, int) else OVERTIME_MS,
-                "GroupName": group,
-            }
-            return {"status": "ok", "group": group, "config": config}
+            return self._join(elections, group, args.get("base_overtime_t"))
 
         if group not in self._joined:
             raise errors.NotFound(NO_GROUP)
@@ -107,21 +102,40 @@ class RaftGroupApi:
         self._joined[group].candidacy.give_up()
         joined = self._joined.pop(group)
         if action == "giveup":
-            self._joined[group] = _JoinedElection(self._campaign(elections, group), joined.state_changes)
+            candidacy = self._campaign(elections, group, joined.own_ttl_ms)
+            self._joined[group] = attrs.evolve(joined, candidacy=candidacy)
         return {"status": "ok", "group": group, "action": action}
 
-    def _campaign(self, elections: RaftElections, group: str) -> Candidacy:
+    def _join(self, elections: RaftElections, group: str, requested_ms: object) -> Args:
+        if group in self._joined:
+            raise errors.Conflict(f"candidate for group {group} already exists")
+
+        own_ttl_ms = None
+        if not self._config().use_base_overtime:
+            reported_ms = requested_ms if isinstance(requested_ms, int) else OVERTIME_MS
+        elif isinstance(requested_ms, int) and requested_ms > 0:
+            reported_ms = own_ttl_ms = requested_ms
+        else:
+            reported_ms = round(elections.ttl_s * 1000)
+
+        self._joined[group] = _JoinedElection(self._campaign(elections, group, own_ttl_ms), own_ttl_ms)
+        return {"status": "ok", "group": group, "config": {"BaseOvertimeT": reported_ms, "GroupName": group}}
+
+    def _campaign(self, elections: RaftElections, group: str, own_ttl_ms: int | None) -> Candidacy:
         def count_change(candidacy: object) -> None:
             if group in self._joined:
                 self._joined[group].state_changes += 1
 
-        return elections.campaign(f"majula.{quote(group, safe='')}", count_change)
+        election = f"majula.{quote(group, safe='')}"
+        if own_ttl_ms is None:
+            return elections.campaign(election, count_change)
+        return elections.campaign_with_own_lease(election, count_change, own_ttl_ms)
 
     def _stats(self, group: str) -> Args:
         joined = self._joined[group]
         state = joined.candidacy.state
         return {
-            "id": self._local_id(),
+            "id": self._config().node,
             "state": STATES.get(state, 0),
             "group": group,
             "heartbeat_count": 0,

@@ -101,7 +101,7 @@ class MajulaOperations:
         self._router = router
         self._dispatcher = dispatcher
         self._requester = RouterRequester(hub)
-        self._groups = RaftGroupApi(self._call_procedure, elections, lambda: self.config.node)
+        self._groups = RaftGroupApi(self._call_procedure, elections, lambda: self.config)
 
     @property
     def config(self) -> Majula:
