@@ -27,23 +27,34 @@ LAST_VALUE_BYTES: Final = 1000
 """The size of a last value beyond what ``last_values.bytes_max`` counts."""
 
 
-def estimate_data_bytes(hub: Hub, last_values: LastValueCache, stores: StoreFactory) -> int:
-    """Return the approximate size of the subscriptions, undelivered messages, last values and in-memory stores."""
-    total = sum(map(_estimate_session_data, hub.sessions.values()))
-    for realm in hub.realms.values():
-        total += len(realm.channels) * CHANNEL_BYTES + len(realm.patterns) * PATTERN_BYTES
-    total += last_values.bytes + last_values.count * LAST_VALUE_BYTES
+class DataSize:
+    """Estimates the size of one process's data."""
 
-    quota = stores.memory_quota
-    if quota is not None:
-        total += quota.bytes + quota.count_channels() * HISTORY_BYTES
-    return total
+    def __init__(self, hub: Hub, last_values: LastValueCache, stores: StoreFactory) -> None:
+        self._hub = hub
+        self._last_values = last_values
+        self._stores = stores
+
+    def table_bytes(self) -> int:
+        """Return the size of the channels, patterns, last values and in-memory stores."""
+        total = self._last_values.bytes + self._last_values.count * LAST_VALUE_BYTES
+        for realm in self._hub.realms.values():
+            total += len(realm.channels) * CHANNEL_BYTES + len(realm.patterns) * PATTERN_BYTES
+
+        quota = self._stores.memory_quota
+        if quota is not None:
+            total += quota.bytes + quota.count_channels() * HISTORY_BYTES
+        return total
+
+    def total_bytes(self) -> int:
+        """Return the size of the tables, subscriptions and undelivered messages. This visits every session."""
+        return self.table_bytes() + sum(map(_estimate_session_data, self._hub.sessions.values()))
 
 
 def _estimate_session_data(session: Session) -> int:
-    total = len(session.subscriptions) * SUBSCRIPTION_BYTES
+    total = len(session.subscriptions) * SUBSCRIPTION_BYTES + session.subscribed_bytes
     if session.unacked:
         total += session.resume_memory_bytes()
     if isinstance(session.peer, BufferedPeer):
-        total += session.peer.outbox.memory_bytes()
+        total += session.peer.memory_bytes()
     return total

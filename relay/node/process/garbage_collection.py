@@ -31,9 +31,11 @@ from relay.util.process_limits import resident_bytes
 from relay.util.young_objects import count_objects, young_objects
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sized
+    from collections.abc import Sized
 
     from twisted.internet.interfaces import IReactorTime
+
+    from relay.node.process.data_size import DataSize
 
 GC_THRESHOLDS: Final = (5_000, 1, 2_000)
 """The thresholds for the collector's three generations, as in ``gc.set_threshold``.
@@ -66,6 +68,8 @@ FIRST_SURVIVORS_MAX: Final = 150_000
 Python can only unfreeze everything, so that first step leads to full collections, which also scan the 170,000 objects
 of the start-up. Until a node has about as many of its own, scanning those in each old collection is the shorter pause.
 """
+SMALL_TABLES_BYTES_MAX: Final = 16 << 20
+"""With larger tables, which one user of a new site cannot fill, a node does not wait for ``FIRST_SURVIVORS_MAX``."""
 FREQUENT_GARBAGE_S: Final = 2.0
 """If two collections within this time find garbage, their total cost matters more than the longest pause."""
 SESSION_BYTES: Final = 48 << 10
@@ -100,21 +104,15 @@ class CollectionScheduler:
         sessions: The process's sessions.
         limit_bytes: The process's part of the memory that the node may use.
         has_application: Whether the node runs application code. Without any, a full collection is only a safeguard.
-        estimate_data_bytes: Returns the memory of relay's own tables and buffers. It may visit every session, so it is
-            called only around a full collection that would otherwise be due.
+        data_size: Estimates the memory of relay's own tables and buffers.
     """
 
     def __init__(
-        self,
-        clock: IReactorTime,
-        sessions: Sized,
-        limit_bytes: int,
-        has_application: bool,
-        estimate_data_bytes: Callable[[], int],
+        self, clock: IReactorTime, sessions: Sized, limit_bytes: int, has_application: bool, data_size: DataSize
     ) -> None:
         self._clock = clock
         self._sessions = sessions
-        self._estimate_data_bytes = estimate_data_bytes
+        self._data_size = data_size
         self._limit_bytes = limit_bytes
         self._has_application = has_application
         self._growth_bytes = min(GROWTH_BYTES, limit_bytes * GROWTH_SHARE)
@@ -132,7 +130,7 @@ class CollectionScheduler:
         self._bytes_after_full = self._bytes_after_collection
         self._sessions_after_full = len(sessions)
         self._peak_sessions = len(sessions)
-        self._data_bytes_after_full = estimate_data_bytes()
+        self._data_bytes_after_full = data_size.total_bytes()
         self._peak_data_bytes = self._data_bytes_after_full
         self._middle_collections = 0
 
@@ -163,7 +161,8 @@ class CollectionScheduler:
         if not self._is_full_collection_due():
             return
 
-        self._peak_data_bytes = max(self._peak_data_bytes, self._estimate_data_bytes())
+        # The estimate visits every session, so it is renewed only when it could spare a full collection.
+        self._peak_data_bytes = max(self._peak_data_bytes, self._data_size.total_bytes())
         if self._is_full_collection_due():
             self._collect_all()
             # This may be the height of a burst, whose work in progress has now been frozen.
@@ -207,6 +206,8 @@ class CollectionScheduler:
     # --- collecting ---------------------------------------------------------------------------------------------------
 
     def _collect_old(self) -> None:
+        if not self._has_frozen_survivors and self._data_size.table_bytes() > SMALL_TABLES_BYTES_MAX:
+            self._survivors_max = SURVIVORS_MAX
         self._middle_collections += gc.get_count()[_OLDEST_GENERATION]
         self._is_old_requested = True
         self._collect_and_measure()
@@ -217,7 +218,7 @@ class CollectionScheduler:
         self._bytes_after_full = self._bytes_after_collection
         self._sessions_after_full = len(self._sessions)
         self._peak_sessions = len(self._sessions)
-        self._data_bytes_after_full = self._estimate_data_bytes()
+        self._data_bytes_after_full = self._data_size.total_bytes()
         self._peak_data_bytes = self._data_bytes_after_full
         self._middle_collections = 0
 

@@ -4,7 +4,7 @@ import tracemalloc
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.node.process.data_size import estimate_data_bytes
+from relay.node.process.data_size import DataSize
 from relay.store.factory import StoreFactory
 from relay.test.support.fixtures.history import core_with_history
 from relay.wire import kinds
@@ -29,7 +29,7 @@ class EstimateTests(SynchronousTestCase):
             self.client.receive()
         used_bytes, _ = tracemalloc.get_traced_memory()
 
-        estimate = estimate_data_bytes(self.core.hub, self.core.router.last_values, self.stores)
+        estimate = DataSize(self.core.hub, self.core.router.last_values, self.stores).total_bytes()
         self.assertGreater(estimate, used_bytes / 2)
         self.assertLess(estimate, used_bytes * 2)
 

@@ -3,6 +3,7 @@
 import gc
 import sys
 import weakref
+from types import SimpleNamespace
 
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
@@ -50,8 +51,9 @@ class SchedulerCase(SynchronousTestCase):
         self.patch(garbage_collection, "load_trim_function", lambda: self.trim)
         self.sessions = []
         self.data_bytes = 0
+        data_size = SimpleNamespace(table_bytes=lambda: self.data_bytes, total_bytes=lambda: self.data_bytes)
         self.clock = Clock()
-        CollectionScheduler(self.clock, self.sessions, limit_bytes, has_application, lambda: self.data_bytes).start()
+        CollectionScheduler(self.clock, self.sessions, limit_bytes, has_application, data_size).start()
         self.addCleanup(gc.callbacks.remove, gc.callbacks[0])
 
     def trim(self):
@@ -196,6 +198,11 @@ class FirstFreezeTests(SchedulerCase):
         before = count_pauses(CollectionKind.FULL)
         self.grow(200 * MIB)
         self.assertEqual(count_pauses(CollectionKind.FULL), before)
+
+    def test_large_tables_are_not_scanned_again_and_again(self):
+        self.data_bytes = 20 * MIB
+        self.grow(20 * MIB)
+        self.assertLess(len(gc.get_objects()), SURVIVORS_MAX)
 
     def test_objects_that_are_freed_at_once_cause_no_old_collection(self):
         before = count_pauses(CollectionKind.OLD)
