@@ -125,15 +125,22 @@ class NameTable(Generic[T]):
             return
 
         segments = pattern.split(".")
-        unvisited = [(self._root, "", 0)]
+        # Each level is an iterator, because listing the visits to 100,000 children at once would be a long step.
+        unvisited: list[Iterator[tuple[_Node[T], str, int]]] = [iter([(self._root, "", 0)])]
         while unvisited:
-            node, prefix, depth = unvisited.pop()
+            visit = next(unvisited[-1], None)
+            if visit is None:
+                unvisited.pop()
+                continue
+
+            node, prefix, depth = visit
             segment = segments[depth]
             is_last = depth == len(segments) - 1
             matching: list[str | None] = []
             if segment == "**":
                 matching += node.values
-                unvisited += [(child, prefix, depth) for child in reversed(node.children.values())]
+                if node.children:
+                    unvisited.append(_visit_children(node, prefix, depth))
             elif node.is_bucket:
                 remaining = segments[depth:]
                 matching += [name for name in node.values if _matches(remaining, name[len(prefix) :])]
@@ -143,10 +150,16 @@ class NameTable(Generic[T]):
                 if prefix + segment in node.values:
                     matching.append(prefix + segment)
             elif segment == "*":
-                unvisited += [(child, f"{prefix}{key}.", depth + 1) for key, child in reversed(node.children.items())]
+                unvisited.append(_visit_children(node, prefix, depth + 1))
             elif segment in node.children:
-                unvisited.append((node.children[segment], f"{prefix}{segment}.", depth + 1))
+                unvisited.append(iter([(node.children[segment], f"{prefix}{segment}.", depth + 1)]))
             yield from matching or [None]
+
+
+def _visit_children(node: _Node[T], prefix: str, depth: int) -> Iterator[tuple[_Node[T], str, int]]:
+    """Return an iterator over the node's present children, which later changes of the table do not affect."""
+    children = node.children.copy()
+    return ((child, f"{prefix}{segment}.", depth) for segment, child in children.items())
 
 
 def _matches(pattern_segments: list[str], name: str) -> bool:
