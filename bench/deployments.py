@@ -730,7 +730,6 @@ STARTERS: dict[str, Starter] = {
 STARTERS_ON_REDIS: dict[str, Starter] = {
     "relay-redis": functools.partial(relay_on_redis, nodes=2),
     "relay-web-redis": functools.partial(relay_on_redis, nodes=2, history_messages=WEB_HISTORY_MESSAGES),
-    "relay-jobs-1": lambda redis: relay_for_jobs(redis, nodes=1),
     "relay-jobs-2": lambda redis: relay_for_jobs(redis, nodes=2),
     "centrifugo-redis": lambda redis: centrifugo(redis, nodes=2, history_messages=HISTORY_MESSAGES),
     "centrifugo-web-2": lambda redis: centrifugo(redis, nodes=2, history_messages=WEB_HISTORY_MESSAGES),

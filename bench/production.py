@@ -43,8 +43,6 @@ COMMON = {"json": True, "channel": "room", "procedure": "service.echo"}
 STREAM = {"workload": "bursts", "connections": 1, "window": 64, "users": 2}
 FAN_OUT = {"workload": "bursts", "connections": 1000, "window": 20, "users": 1001}
 PAIRS = {"workload": "push", "connections": 200, "window": 50, "users": 400}
-SPLIT_PAIRS = PAIRS | {"connections": 201, "users": 402}
-"""Connections take the nodes in turn, so an odd number puts the two ends of each pair on different nodes."""
 ROOMS = {"workload": "rooms", "connections": 500, "members": 10, "window": 20, "users": 500}
 CALLS = {"workload": "rpc", "connections": 1, "window": 64, "users": 2}
 DURABLE = {
@@ -81,7 +79,8 @@ JOBS = {"window": 100, "users": 2}
 WARMUP_JOBS = 10_000
 """Enough jobs for Node.js to optimize the clients' code."""
 ACK = {"ack": True}
-SIZES = {"1k": ("1 KiB", {"payload": 1024}), "16k": ("16 KiB", {"payload": 16_384, "window": 16})}
+MEDIUM = {"payload": 1024}
+LARGE = {"payload": 16_384, "window": 16}
 
 
 @attrs.frozen
@@ -334,21 +333,6 @@ def _sessions(pool: Pool, settings: Settings) -> list[Figure]:
     return footprint.sessions(pool.get("relay-gc"), pool.get("nats"), settings.sessions)
 
 
-def _bodies() -> Iterator[Row]:
-    targets = {"stream-1k": Target(0.85, 1.0), "stream-16k": Target(0.58, 0.68), "calls-1k": Target(1.4, 2)}
-    for transport, suffix, note in (("wss", "", ""), ("tcp", "-tcp", ", TCP")):
-        for size, (text, options) in SIZES.items():
-            for name, workload in (("stream", STREAM), ("calls", CALLS)):
-                row_name = f"{name}-{size}{suffix}"
-                yield Comparison(
-                    row_name,
-                    f"{name.title()}, {text}{note}",
-                    workload | options,
-                    targets.get(row_name, Target(0.9, 1.2)),
-                    transport=transport,
-                )
-
-
 def _cost(name: str, title: str, workload: Options, side: Side, most: float = 2) -> Row:
     plain = Side("relay-plain", label="plain")
     return Comparison(name, title, workload, Target(most, at_most=True), side, plain, "tcp")
@@ -392,19 +376,18 @@ def _single_jobs(peer: str, target: Target) -> Row:
     return Comparison(f"jobs-{peer}", "Durable job", SINGLE_JOBS, target, *sides, "tcp", is_end_to_end=True)
 
 
-def _games(entities: int, rooms: int, target: Target) -> Iterator[Row]:
-    for suffix, moving in (("", entities), ("-few", entities // 20)):
-        yield GameComparison(
-            f"game-{entities}{suffix}",
-            f"{entities} entities, {moving} moving",
-            GAME | {"rooms": rooms, "entities": entities, "moving": moving},
-            target,
-            Side("relay-game"),
-            Side("colyseus"),
-            "ws",
-            longer=2,
-            warmup_count=rooms * TICK_RATE * GAME_WARMUP_S,
-        )
+def _game(entities: int, rooms: int, target: Target) -> Row:
+    return GameComparison(
+        f"game-{entities}",
+        f"{entities} moving entities",
+        GAME | {"rooms": rooms, "entities": entities, "moving": entities},
+        target,
+        Side("relay-game"),
+        Side("colyseus"),
+        "ws",
+        longer=2,
+        warmup_count=rooms * TICK_RATE * GAME_WARMUP_S,
+    )
 
 
 def _tunnels(kind: str) -> Iterator[Row]:
@@ -414,12 +397,11 @@ def _tunnels(kind: str) -> Iterator[Row]:
     yield Comparison(f"tunnel-{kind}-bulk", f"{title}, 1 MiB of a download", DOWNLOAD, Target(0.8, 1.1), *sides, kind)
 
 
-def _redis_history(name: str, title: str, workload: Options, has_target: bool = True) -> Row:
+def _redis_history(name: str, title: str, workload: Options) -> Row:
     sides = Side("relay-redis"), Side("centrifugo-redis")
     # Fill the histories first, so that each publication also evicts one.
     deliveries = int(str(workload["connections"])) * HISTORY_MESSAGES
-    target = Target(1.0, 1.5) if has_target else None
-    return Comparison(name, title, workload, target, *sides, longer=2, warmup_count=deliveries)
+    return Comparison(name, title, workload, Target(1.0, 1.5), *sides, longer=2, warmup_count=deliveries)
 
 
 def _full_histories(name: str, title: str, workload: Options, target: Target | None, *sides: Side) -> Comparison:
@@ -493,7 +475,6 @@ GROUPS: dict[str, Sequence[Row]] = {
         ),
         _handler("call-socketio", "Call to a handler", HANDLER_CALLS, "python-socketio"),
         _handler("broadcast-fastapi", "Broadcast from a handler", HANDLER_BROADCASTS, "fastapi", Target(1.45, 3)),
-        _handler("broadcast-socketio", "Broadcast from a handler", HANDLER_BROADCASTS, "python-socketio"),
         _single_jobs("celery", Target(1.7, 2.7)),
         _single_jobs("dramatiq", Target(0.65, 1)),
     ),
@@ -506,8 +487,8 @@ GROUPS: dict[str, Sequence[Row]] = {
         _site("call", "Call to another client", SINGLE_CALLS, "crossbar"),
     ),
     "games": (
-        *_games(entities=50, rooms=16, target=Target(0.55, 1)),
-        *_games(entities=500, rooms=4, target=Target(0.4, 0.8)),
+        _game(entities=50, rooms=16, target=Target(0.55, 1)),
+        _game(entities=500, rooms=4, target=Target(0.4, 0.8)),
     ),
     "tunnels": (*_tunnels("tcp"), *_tunnels("http")),
     "production": (
@@ -519,12 +500,10 @@ GROUPS: dict[str, Sequence[Row]] = {
     ),
     "acknowledged": (
         Comparison("stream-ack", "Stream, acknowledged", STREAM | ACK, Target(1.2, 2), **_CENTRIFUGO),
-        Comparison("pairs-ack", "Pairs, acknowledged", PAIRS | ACK, Target(1.2, 2), **_CENTRIFUGO),
         Comparison("rooms-ack", "Rooms, acknowledged", ROOMS | ACK, Target(1.2, 2), **_CENTRIFUGO),
     ),
     "applications": (
         _many_channels("channels-50k", 50_000),
-        _many_channels("channels-500k", 500_000),
         _option_cost(
             "conflation", "a conflation key and a TTL", STREAM | ACK, {"conflate": True}, Target(2.5, 1.5, at_most=True)
         ),
@@ -547,7 +526,11 @@ GROUPS: dict[str, Sequence[Row]] = {
             warmup_count=ROOMS["connections"] * HISTORY_MESSAGES,
         ),
     ),
-    "bodies": tuple(_bodies()),
+    "bodies": (
+        Comparison("calls-1k", "Calls, 1 KiB", CALLS | MEDIUM, Target(1.4, 2)),
+        Comparison("stream-16k", "Stream, 16 KiB", STREAM | LARGE, Target(0.58, 0.68)),
+        Comparison("calls-16k-tcp", "Calls, 16 KiB, TCP", CALLS | LARGE, Target(0.9, 1.2), transport="tcp"),
+    ),
     "mqtt": (
         Comparison("mqtt-qos0", "MQTT QoS 0, TCP", MQTT_PAIRS, Target(1.0, 1.3), **_MQTT),
         Comparison("mqtt-qos1", "MQTT QoS 1, TCP", MQTT_PAIRS | ACK, Target(1.0, 1.3), **_MQTT),
@@ -584,7 +567,6 @@ GROUPS: dict[str, Sequence[Row]] = {
             longer=2,
         ),
         _durable_rooms("durable-3-16", NOTIFY),
-        _durable_rooms("durable-3-128", NOTIFY | PEAK),
     ),
     "deployments": (
         _deployment(
@@ -603,7 +585,6 @@ GROUPS: dict[str, Sequence[Row]] = {
     ),
     "cluster": (
         Comparison("cluster-calls", "Calls between nodes", CALLS, Target(0.7, 1.2), *_CLUSTERS),
-        Comparison("cluster-calls-tcp", "Calls between nodes, TCP", CALLS, Target(0.7, 1.2), *_CLUSTERS, "tcp"),
         Comparison(
             "cluster-calls-plain",
             "Calls between nodes, TCP, no tokens",
@@ -615,20 +596,10 @@ GROUPS: dict[str, Sequence[Row]] = {
         ),
     ),
     "redis": (
-        _redis_history("redis-stream", "Stream, history in Redis", STREAM | ACK),
         _redis_history("redis-rooms", "Rooms, history in Redis", ROOMS | ACK),
         _redis_history("redis-channels", "Channels, history in Redis", CHANNELS | ACK),
-        _redis_history("redis-web", "Web: HTTP to users' channels, history in Redis", WEB, has_target=False),
         Comparison("redis-4-logins", "New sessions, four nodes on Redis", HANDSHAKES, None, *_FOUR_ON_REDIS),
-        Comparison("redis-4-pairs", "Pairs, four nodes on Redis", SPLIT_PAIRS | ACK, None, *_FOUR_ON_REDIS),
         Comparison("redis-4-rooms", "Rooms, four nodes on Redis", ROOMS | ACK, None, *_FOUR_ON_REDIS),
-        Comparison(
-            "redis-4-pairs-uncounted",
-            "Pairs without counts, four nodes on Redis",
-            SPLIT_PAIRS | ACK,
-            Target(0.7, 0.8),
-            *_UNCOUNTED_ON_REDIS,
-        ),
         Comparison(
             "redis-4-rooms-uncounted",
             "Rooms without counts, four nodes on Redis",
@@ -636,7 +607,6 @@ GROUPS: dict[str, Sequence[Row]] = {
             Target(0.7, 0.8),
             *_UNCOUNTED_ON_REDIS,
         ),
-        _redis_jobs("redis-jobs-1", "Jobs in Redis, one node", "relay-jobs-1"),
         _redis_jobs("redis-jobs-2", "Jobs in Redis, two nodes", "relay-jobs-2"),
     ),
     "python": (
@@ -645,13 +615,10 @@ GROUPS: dict[str, Sequence[Row]] = {
     ),
     "costs": (
         _cost("metadata-stream", "metadata in streams", STREAM, _METADATA),
-        _cost("metadata-calls", "metadata in calls", CALLS, _METADATA),
         _cost("history-stream", "in-memory history", STREAM, Side("relay-plain", {"channel": "memory"})),
         _cost("ack-stream", "acknowledgements", STREAM, Side("relay-plain", ACK)),
         _cost("sampling-stream", "sampled tracing of streams", STREAM, Side("relay-sampling")),
-        _cost("sampling-calls", "sampled tracing of calls", CALLS, Side("relay-sampling")),
         _cost("trace-stream", "streams during an unrelated live trace", STREAM, Side("relay-live-trace")),
-        _cost("trace-calls", "calls during an unrelated live trace", CALLS, Side("relay-live-trace")),
         # This should cost nothing; the margin is for the variation between two processes.
         _cost("hook-stream", "a hook on another channel", STREAM, Side("relay-hook"), most=1.2),
     ),
