@@ -17,8 +17,7 @@ from twisted.web.static import Data
 from zope.interface import implementer
 
 from relay.admin import AdminResource
-from relay.config import Config, Listener
-from relay.config.auth import Anonymous, Auth, Permit
+from relay.config.auth import Permit
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.service import IIdentity, PortalAuthenticator, RelayService
@@ -63,12 +62,13 @@ portal = Portal(ShopRealm(), [users])
 
 application = service.Application("shop")
 
-relay = RelayService(
-    Config(
-        data="relay-data",
-        listeners=(Listener(name="clients", address=f"tcp:{CLIENT_PORT}:interface=127.0.0.1"),),
-        auth=Auth(anonymous=Anonymous(enabled=False)),
-    )
+relay = RelayService.from_settings(
+    {
+        "defaults_version": 2,
+        "data": "relay-data",
+        "listeners": [{"name": "clients", "address": f"tcp:{CLIENT_PORT}:interface=127.0.0.1"}],
+        "auth": {"anonymous": {"enabled": False}},
+    }
 )
 relay.add_plugin(PortalAuthenticator(portal))
 relay.setServiceParent(application)

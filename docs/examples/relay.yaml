@@ -3,6 +3,7 @@
 #
 #   relay run --config=docs/examples/relay.yaml
 
+defaults_version: 2
 data: ./relay-data                  # the node's identity and stored messages
 
 listeners:

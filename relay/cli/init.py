@@ -28,8 +28,11 @@ from relay.util.extras import install_hint
 
 SECRETS_DIRECTORY: Final = "relay-secrets"
 GIT_TIMEOUT_S: Final = 10
-SAMPLE_SHA256: Final = "ee96ba2f76f87fc81c7b3168192ed870a64d0842b3c4e69258b013849407bdd2"
-"""The digest of the ``relay.yaml`` in relay's repository, which is the only file that this command replaces."""
+SAMPLE_SHA256: Final = (
+    "48b18b83f499d07506d4918cf0ce7294545746a9dd5004f7e84789d889904c4c",
+    "ee96ba2f76f87fc81c7b3168192ed870a64d0842b3c4e69258b013849407bdd2",
+)
+"""The digests of the repository's ``relay.yaml``, now and in 0.8. This command replaces no other file."""
 LOCAL_NODES_MAX: Final = 9
 
 
@@ -206,7 +209,7 @@ def _is_unmodified_sample(path: Path) -> bool:
     if not path.is_file():
         return False
     content = path.read_bytes().replace(b"\r\n", b"\n")  # git may have converted the line endings.
-    return hashlib.sha256(content).hexdigest() == SAMPLE_SHA256
+    return hashlib.sha256(content).hexdigest() in SAMPLE_SHA256
 
 
 def _keep_data_out_of_git(directory: Path, may_write: bool) -> None:

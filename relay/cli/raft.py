@@ -15,6 +15,7 @@ from relay.cli.aliases import alias
 from relay.cli.client import connection
 from relay.cli.confirmation import require_confirmation
 from relay.cli.raft_locks import key_group_option
+from relay.config.loader.versioned_defaults import NEWEST_VERSION
 
 REMOVAL_WARNING: Final = "Remove node {node} from the cluster permanently."
 
@@ -71,6 +72,14 @@ def _run(name: str, options: dict[str, Any]) -> NoReturn:
 @click.option("--name", default="relay", show_default=True, help="The cluster's name.")
 @click.option("--force", is_flag=True, help="Replace existing files.")
 @click.option("--json", "as_json", is_flag=True, help="Print the files' names as JSON.")
+@click.option(
+    "--defaults",
+    "version",
+    type=click.IntRange(0, NEWEST_VERSION),
+    default=0,
+    metavar="N",
+    help="Use this version of the defaults; a new site should use 2.",
+)
 def init(**options: Any) -> int:
     """Write a configuration file for each node of a new cluster to DIRECTORY: n1.yaml, n2.yaml and so on.
 

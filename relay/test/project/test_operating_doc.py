@@ -15,7 +15,6 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.admin.auth import hash_of
 from relay.cli.config_check import examine
 from relay.cli.main import cli
-from relay.config import Api, Config
 from relay.config.loader import load as config_load
 from relay.errors import ConfigError
 from relay.node.checks import preflight
@@ -67,8 +66,9 @@ class InitTests(CopyCase):
         self.assertIn("algorithms: [HS256]", staged)
         self.assertNotIn(config_load.load(str(file), {}).auth.jwt[0].secret, staged)
 
-    def test_sample_has_the_settings_of_a_node_without_a_file(self):
-        self.assertEqual(config_load.load(str(ROOT / "relay.yaml"), {}), Config(api=Api(this_machine="publish")))
+    def test_sample_has_the_settings_of_a_node_without_a_file_but_the_newest_defaults(self):
+        variables = {"RELAY_DEFAULTS_VERSION": "2", "RELAY_API__THIS_MACHINE": "publish"}
+        self.assertEqual(config_load.load(str(ROOT / "relay.yaml"), {}), config_load.load(None, variables))
 
     def test_init_lets_wamp_clients_use_names_with_dots(self):
         file = self.folder / "relay.yaml"

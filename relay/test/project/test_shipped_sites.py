@@ -266,20 +266,20 @@ class DeploymentTests(SiteCase):
 class ExampleTests(SiteCase):
     test_arena = example("arena/relay.yaml", version=2)
     test_chat = example("chat/relay.yaml", version=2)
-    test_cluster = example("cluster/n1.yaml", "cluster/n2.yaml", "cluster/n3.yaml")
+    test_cluster = example("cluster/n1.yaml", "cluster/n2.yaml", "cluster/n3.yaml", version=2)
     test_django = example("django/relay.yaml", version=2)
     test_export = example("export/relay.yaml", version=2)
     test_fleet = example("fleet/relay.yaml", version=2, password="fleet-demo")
     test_greenhouse = example("greenhouse/relay.yaml", version=2)
     test_nat = example("nat.yaml", version=2)
-    test_public_node = example("relay.yaml", password="correct horse")
-    test_redis = example("redis/n1.yaml", "redis/n2.yaml", recipe=recipes.redis_example)
+    test_public_node = example("relay.yaml", version=2, password="correct horse")
+    test_redis = example("redis/n1.yaml", "redis/n2.yaml", recipe=recipes.redis_example, version=2)
     test_wamp = example("wamp/relay.yaml", version=2)
 
     @covers("relay.yaml")
     def test_file_of_the_clone(self):
         recipes.files(self.site, "relay.yaml")
-        self.live()
+        self.live(version=2)
 
 
 class CoverageTests(SynchronousTestCase):
