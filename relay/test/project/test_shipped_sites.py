@@ -265,7 +265,9 @@ class DeploymentTests(SiteCase):
 
 class ExampleTests(SiteCase):
     test_arena = example("arena/relay.yaml", version=2)
+    test_call_log = example("call-log/relay.yaml", version=2)
     test_chat = example("chat/relay.yaml", version=2)
+    test_cloud_logs = example("cloud-logs/relay.yaml", version=2)
     test_cluster = example("cluster/n1.yaml", "cluster/n2.yaml", "cluster/n3.yaml", version=2)
     test_django = example("django/relay.yaml", version=2)
     test_export = example("export/relay.yaml", version=2)

@@ -23,6 +23,7 @@ from relay.test.support.polling import wait_until
 from relay.test.support.requirements import require
 from relay.test.support.servers import browsers
 from relay.test.support.servers.node_process import WAIT_S, NodeProcess, inherited
+from relay.test.support.servers.server_process import ServerProcess
 from relay.util.ports import free_port
 
 
@@ -31,6 +32,25 @@ class ExampleCase(SynchronousTestCase):
         require("checkout")
         self.directory = Path(tempfile.mkdtemp(prefix="relay-example-"))
         self.addCleanup(shutil.rmtree, self.directory)
+
+
+class PeersTests(SynchronousTestCase):
+    def start(self, *arguments):
+        peer = ServerProcess("peer")
+        self.addCleanup(peer.close)
+        peer.spawn([sys.executable, str(EXAMPLES / "peers.py"), *arguments], inherited())
+        return peer
+
+    def test_each_side_calls_the_other(self):
+        require("checkout")
+        port = str(free_port())
+        ann = self.start("listen", port, "ann", "bob")
+        ann.wait_until(lambda: "waiting for bob" in ann.log)
+        bob = self.start("dial", port, "bob", "ann")
+        bob.wait_until(lambda: "ann greets bob" in bob.log)
+        ann.wait_until(lambda: "bob greets ann" in ann.log)
+        self.assertEqual((bob.stop(), ann.stop()), (0, 0))
+        self.assertNotIn("Traceback", ann.log + bob.log)
 
 
 class EmbeddedTests(ExampleCase):

@@ -20,7 +20,7 @@ from relay.test.support.servers.server_process import ServerProcess, is_listenin
 from relay.testing._process import responds_ok
 from relay.util.ports import free_port
 
-PORT = r"(?:80[08]\d|9080|740\d|347[89])"
+PORT = r"(?:80[08]\d|9080|740\d|347[89]|4318)"
 LEFTOVERS = shutil.ignore_patterns("node_modules", ".venv", "relay-data", "secrets.env", "__pycache__")
 
 
