@@ -34,9 +34,11 @@ LEVEL_3: Final = 3
 """The third feature level, which allows the ``_ResetEpochs`` command and the generations of stored sessions."""
 LEVEL_4: Final = 4
 """The fourth feature level, which allows Raft groups for key groups."""
+LEVEL_5: Final = 5
+"""The fifth feature level, which allows the ``SkipRevisions`` command."""
 OLDER_SCHEMAS: Final = {0: 4, LEVEL_1: 5}
 """Maps each earlier level to the newest store schema version that every node at that level can open."""
-SUPPORTED_LEVEL: Final = LEVEL_4
+SUPPORTED_LEVEL: Final = LEVEL_5
 """The highest level that this release can apply. A node that announces none is at level 0."""
 FEATURE: Final = f"level {SUPPORTED_LEVEL}"
 """The string in ``Hello.features`` with which this node announces its supported level in the link handshake."""

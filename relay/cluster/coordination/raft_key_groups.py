@@ -133,6 +133,11 @@ class RaftKeyGroups:
         for replica in self.running.values():
             replica.stop()
 
+    @property
+    def configured_names(self) -> list[str]:
+        """The names of the groups that this node offers to its clients. They need not exist yet."""
+        return list(self._configured)
+
     def client_of(self, name: str) -> KeyValueClient:
         """Return the client of a group. Raises ``Unavailable`` unless the group is running."""
         if name in self.running:

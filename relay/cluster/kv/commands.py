@@ -18,6 +18,7 @@ An operation is an array that starts with one of these names:
     open      Open a client session. Its ID is the entry's index, or the negative index if a node opened it for itself.
     close     Close a client session.
     limits    Replace the limits.
+    skip      Make the store's revision jump ahead.
 """
 
 from __future__ import annotations
@@ -234,7 +235,29 @@ class SetLimits(_Value, frozen=True, array_like=True, tag="limits"):
     limits: Limits
 
 
-Operation = Txn | Grant | KeepAlive | Revoke | AdvanceTime | Campaign | Resign | OpenSession | CloseSession | SetLimits
+class SkipRevisions(_Value, frozen=True, array_like=True, tag="skip"):
+    """Raises the store's revision to at least ``revision``. It needs feature level 5.
+
+    With ``compact``, a watch can no longer start at an earlier revision.
+    """
+
+    revision: int
+    compact: bool
+
+
+Operation = (
+    Txn
+    | Grant
+    | KeepAlive
+    | Revoke
+    | AdvanceTime
+    | Campaign
+    | Resign
+    | OpenSession
+    | CloseSession
+    | SetLimits
+    | SkipRevisions
+)
 
 
 class Command(_Value, frozen=True, array_like=True):

@@ -130,10 +130,11 @@ class KeySpace:
             self.history.append(events, limits)
         return events
 
-    def skip_to_revision(self, revision: int) -> None:
-        """Raise the store's revision to at least ``revision``, and treat all revisions so far as compacted."""
+    def skip_to_revision(self, revision: int, *, compact: bool = True) -> None:
+        """Raise the store's revision to at least ``revision``. With ``compact``, discard the history up to it."""
         self.revision = max(self.revision, revision)
-        self.history = WatchHistory(self.revision)
+        if compact:
+            self.history = WatchHistory(self.revision)
 
     def load(self, revision: int, pairs: list[Pair], history: WatchHistory) -> None:
         """Replace the contents with those of a snapshot. ``pairs`` must be in key order."""

@@ -32,6 +32,7 @@ from relay.cluster.kv.commands import (
     Result,
     Revoke,
     SetLimits,
+    SkipRevisions,
     Txn,
     decode,
 )
@@ -78,6 +79,7 @@ class KeyValueMachine:
             OpenSession: self._open_session,
             CloseSession: self._close_session,
             SetLimits: self._set_limits,
+            SkipRevisions: self._skip_revisions,
         }
 
     # --- IStateMachine --------------------------------------------------------------------------------------------
@@ -169,6 +171,10 @@ class KeyValueMachine:
 
     def _txn(self, term: int, index: int, txn: Txn) -> Result:
         return transact(self.state, txn)
+
+    def _skip_revisions(self, term: int, index: int, skip: SkipRevisions) -> Result:
+        self.state.keys.skip_to_revision(skip.revision, compact=skip.compact)
+        return Result(0)
 
     # --- leases ---------------------------------------------------------------------------------------------------
 

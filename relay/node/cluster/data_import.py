@@ -33,8 +33,8 @@ from twisted.python.failure import Failure
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.coordination.procedures import as_deferred
 from relay.cluster.coordination.raft_key_groups import RaftKeyGroups
-from relay.cluster.feature_level import LEVEL_1, FeatureLevel
-from relay.cluster.kv.commands import Compare, Put, Txn
+from relay.cluster.feature_level import LEVEL_1, LEVEL_5, FeatureLevel
+from relay.cluster.kv.commands import Compare, Put, SkipRevisions, Txn
 from relay.cluster.kv.internal_keys import describes_cluster
 from relay.cluster.multiraft.group import RaftGroup
 from relay.cluster.slots.batching import COMMAND_BYTES_MAX, split_by_size
@@ -106,6 +106,7 @@ class DataImport:
         self._keys: KeyValueClient | None = None
         self._key_groups: RaftKeyGroups | None = None
         self._task: Deferred[None] | None = None
+        self._revision_jump: SkipRevisions | None = None
         self._stopped = False
         self._percent = 0
         self._blocked_reason = ""
@@ -164,6 +165,7 @@ class DataImport:
         slots = self._slots
         staged = self.staged
         if slots is None:
+            await self._raise_revisions(keys, level, is_in_use=False)
             await self._import_staged_keys(keys)
             return
 
@@ -178,6 +180,7 @@ class DataImport:
             await self._wait_until(lambda: next(iter(unfinished_imports(keys)), node) == node)
             if staged is None and self.staged_keys is None:
                 log.warn("the data that this node was to import has been removed; the cluster starts without the rest")
+            await self._raise_revisions(keys, level, is_in_use=False)
             await self._import_staged_keys(keys)
             if staged is not None and origin is not None:
                 plan = structs.replace(plan, origin=origin.id)
@@ -194,6 +197,7 @@ class DataImport:
 
         if self.staged_keys is not None:
             await self._wait_until(lambda: slots.is_serving)
+            await self._raise_revisions(keys, level, is_in_use=True)
             await self._import_staged_keys(keys)
 
         if staged is not None:
@@ -213,6 +217,40 @@ class DataImport:
         await self._in_thread(self.staged_keys.remove)
         self.staged_keys = None
         log.info("imported this node's keys and documents into the cluster")
+
+    async def _wait_for_level(self, level: FeatureLevel) -> None:
+        """Wait until the cluster has a feature level. Its first one is the highest that all nodes support."""
+        self._blocked_reason = "waiting until every node is running and has been upgraded"
+        await self._wait_until(lambda: level.allows(LEVEL_1))
+        self._blocked_reason = ""
+
+    async def _raise_revisions(self, keys: KeyValueClient, level: FeatureLevel, *, is_in_use: bool) -> None:
+        """Make the cluster's next revisions greater than all of the store from which this node brings keys.
+
+        A client may still hold one of those, which must not name another write here. Revisions therefore continue from
+        the time in microseconds, which no store outruns. A cluster that ``is_in_use`` keeps the history of its keys, so
+        that its watches continue.
+        """
+        if not self.brings_keys:
+            return
+        await self._wait_for_level(level)
+        if not level.allows(LEVEL_5):
+            log.warn("a node runs an older release, so key revisions may be reused; have clients read their keys again")
+            return
+
+        self._revision_jump = SkipRevisions(time.time_ns() // 1000, compact=not is_in_use)
+        await self._retry(partial(self._apply_revision_jump, keys))
+        if self._key_groups is not None and not is_in_use:
+            # A backup does not mention a group that had no keys at the time.
+            names = self._key_groups.configured_names
+            await self._retry(partial(self._key_groups.create, names))
+            for name in names:
+                await self._retry(partial(self._open_key_group, name))
+
+    async def _apply_revision_jump(self, keys: KeyValueClient) -> None:
+        jump = self._revision_jump
+        if jump is not None and keys.state.keys.revision < jump.revision:
+            await keys.execute(jump)
 
     async def _raise_terms(self, keys: KeyValueClient, origin: Origin) -> None:
         """Make the fencing tokens of a restored cluster greater than all that its predecessor has issued.
@@ -246,9 +284,7 @@ class DataImport:
         plan: PlannedImport | None,
     ) -> None:
         """Store all staged records in the cluster. ``plan`` is None if the cluster is already serving clients."""
-        self._blocked_reason = "waiting until every node is running and has been upgraded"
-        await self._wait_until(lambda: level.allows(LEVEL_1))
-        self._blocked_reason = ""
+        await self._wait_for_level(level)
 
         log.info("importing {path} into the cluster", path=staged.path)
         command = ImportRecords(origin.id, plan is not None, [])
@@ -346,10 +382,15 @@ class DataImport:
         await gatherResults([Deferred.fromCoroutine(send(slot)) for slot in by_slot], consumeErrors=True)
 
     async def _open_key_group(self, name: str) -> KeyValueClient:
-        """Return the client of a key group. It is created even if it is not configured, so that no data is skipped."""
+        """Return the client of a key group, once its revision has jumped like that of the default group.
+
+        The group is created even if it is not configured, so that no data is skipped.
+        """
         assert self._key_groups is not None
         await self._key_groups.create([name])
-        return self._key_groups.client_of(name)
+        client = self._key_groups.client_of(name)
+        await self._apply_revision_jump(client)
+        return client
 
     async def _send(self, slot: SlotGroup, command: ImportRecords) -> int:
         """Commit a command in the Raft group ``slot``. Return the position of the group's last imported record."""

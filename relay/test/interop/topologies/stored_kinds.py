@@ -352,24 +352,25 @@ class Documents(Kind):
 
 
 class Revisions(Kind):
-    """A revision from before a step must not name another write after it."""
+    """A revision from before a step must not name another write after it, also in a group that had no keys."""
 
     places = ()
-    lost_by = (TO_CLUSTER, CLUSTER_BACKUP)
 
     @property
     def groups(self):
-        return self.client.keys, self.client.key_group("orders")
+        return self.client.keys, self.client.key_group("orders"), self.client.key_group("locks")
 
     async def write(self):
         for number in range(20):
             self.latest = [await keys.put("balance", number) for keys in self.groups]
+        await self.client.key_group("locks").delete("balance")
 
     before_loss = write
 
     async def check(self):
         earlier = self.latest
         self.latest = [await keys.put("balance", 0) for keys in self.groups]
+        await self.client.key_group("locks").delete("balance")
         for keys, new, old in zip(self.groups, self.latest, earlier, strict=True):
             self.case.assertGreater(new, old)
             self.case.assertLess(new, 2**53)

@@ -22,6 +22,7 @@ from relay.test.interop.topologies.stored_kinds import (
     FencingTokens,
     KeyGroups,
     Keys,
+    Revisions,
 )
 from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess, inherited
@@ -157,7 +158,7 @@ class MoveTests(SynchronousTestCase):
 
     def test_cluster_of_one_node_has_the_keys_and_documents(self):
         site = Site(self, self.closing(NodeProcess(self.settings)).start())
-        site.write([Keys, KeyGroups, Documents, FencingTokens])
+        site.write([Keys, KeyGroups, Documents, Revisions, FencingTokens])
         site.node.stop()
         node = self.closing(ClusterProcesses(1, **self.settings)).nodes[1]
         node.config["data"] = site.node.config["data"]

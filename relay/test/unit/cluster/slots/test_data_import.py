@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
+import time
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -14,7 +15,7 @@ from twisted.internet.task import deferLater
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cluster.coordination.procedures import KeyValueProcedures
-from relay.cluster.feature_level import FeatureLevel
+from relay.cluster.feature_level import LEVEL_4, FeatureLevel
 from relay.cluster.kv.commands import Command, Grant, Pair, Put, Txn, encode
 from relay.cluster.slots.import_plan import FEATURE, find_importers
 from relay.cluster.slots.manager import SLOT_COUNT, SLOT_MAP_KEY, SlotMap, _decode_slot_map
@@ -23,7 +24,7 @@ from relay.config import Config
 from relay.config.cluster import Cluster
 from relay.config.store import Store
 from relay.core.queues.tracking.ends import JobEnd, end_log_of
-from relay.errors import ConfigError, Conflict, Full, LimitExceeded, NotFound, Unavailable
+from relay.errors import ConfigError, Conflict, Full, Gone, LimitExceeded, NotFound, Unavailable
 from relay.interfaces.backup_records import KeyRecord
 from relay.interfaces.records import DEAD, RETRY, HistoryAppend, QueuePut, QueueSettlement, Retention
 from relay.interfaces.slot_commands import SessionRow, SetLastValues, UpdateSessions, ValueRow
@@ -351,6 +352,27 @@ class KeyImportTests(ImportCase):
         self.run_coroutine(self.new_cluster().nodes[1].keys.execute(Txn((Put("both", b"new"),))))
         self.finish(self.start_import(3, self.data))
         self.assertEqual((self.value_of("own"), self.value_of("both")), (b"old", b"new"))
+
+    def import_and_read_revision(self, level=None):
+        self.finish(self.start_import(1, self.data, level))
+        return self.cluster.nodes[1].keys.state.keys.get("own").mod_revision
+
+    def test_new_cluster_reuses_no_revision(self):
+        keys = self.new_cluster(importers=[1]).nodes[1].keys
+        earlier = time.time_ns() // 1000  # A restored node has such revisions.
+        self.assertGreater(self.import_and_read_revision(), earlier)
+        self.assertRaises(Gone, self.run_coroutine, keys.watch("", earlier).read(10))
+
+    def test_late_import_raises_the_revision_without_ending_a_watch(self):
+        watch = self.new_cluster().nodes[2].keys.watch("own", 0)
+        earlier = time.time_ns() // 1000
+        self.import_and_read_revision()
+        (change,) = self.run_coroutine(watch.read(10))
+        self.assertGreater(change.revision, earlier)
+
+    def test_import_beside_an_older_release_skips_no_revisions(self):
+        self.new_cluster(importers=[1])
+        self.assertLess(self.import_and_read_revision(FeatureLevel(LEVEL_4)), 100)
 
     def test_imported_keys_are_not_imported_again(self):
         self.new_cluster()
