@@ -30,3 +30,11 @@ class StoredSessions(Section, frozen=True, kw_only=True):
             "QoS 1 and 2 subscriptions; 0: no journal, so a node failure can lose or repeat such messages"
         ),
     ] = 67_108_864
+    discard_after_gap: Annotated[
+        bool,
+        Meta(
+            description="in a cluster or with the Redis store, a session that has missed messages is discarded with "
+            "its remaining ones at its next login, which tells its client; false: it continues, and the node logs "
+            "a warning"
+        ),
+    ] = True

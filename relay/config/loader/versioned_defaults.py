@@ -90,6 +90,7 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
         "handlers.decompress_for_hooks": True,
         "config_sources.*.allow_empty": False,
         "majula.use_base_overtime": True,
+        "stored_sessions.discard_after_gap": False,
         "listeners.*.mqtt.payload_bytes_max": "auto",
         "standby_listeners.*.mqtt.payload_bytes_max": "auto",
         "listeners.*.mqtt.packet_items_max": 1000,

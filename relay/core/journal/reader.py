@@ -230,12 +230,11 @@ class JournalReader:
             log.error(
                 "entry {offset} of the journal is damaged and was skipped: {error}", offset=entry.offset, error=error
             )
-            # A loss makes a client start a new session, so only those that may have needed the entry are told.
             channel = frame_name(entry.frame)
             waiting = filter(is_included, self._cursors_between(epoch, start_offset, entry.offset - 1))
-            self._report_loss(
-                cursor for cursor in waiting if not channel or cursor.covers(channel, epoch, entry.offset)
-            )
+            for waiter in waiting:
+                if not channel or waiter.covers(channel, epoch, entry.offset):
+                    waiter.session.report_loss(errors.Gone(ENTRIES_MISSING), may_discard=False)
             return
 
         receivers = []

@@ -51,7 +51,7 @@ from relay.dialects.base import DialectProtocol, PersistentSessionState
 from relay.dialects.registry import SPECS_BY_NAME
 from relay.errors import RelayError
 from relay.interfaces.records import _GENERATION_PART, _REDO_RECORD, SessionChange, StoredSession
-from relay.util.log_throttle import LogThrottle
+from relay.util.log_throttle import LogThrottle, suppressed_suffix
 from relay.util.scheduler import Job
 from relay.wire import kinds
 from relay.wire.audience import Audience
@@ -256,7 +256,7 @@ class PersistentSession:
         positions: The last offset that the session received in each durable channel. It is None outside a cluster,
             where the offsets are not needed.
         cursor: The session's place in the session journal, or None if it does not read the journal.
-        is_incomplete: Whether ``mark_incomplete`` has taken effect.
+        is_incomplete: Whether it has missed messages, and its client's next login is to start a new session.
         adoptable: Whether the cluster may have stored a copy of the session. If this node fails, another node can adopt
             the session by restoring that copy.
         adopted: Whether this node adopted the session from a node that was unreachable.
@@ -355,11 +355,18 @@ class PersistentSession:
         if self.session.persistent is self:
             self.session.persistent = None
 
-    def mark_incomplete(self) -> None:
-        """Record that messages were missed. If the session is replicated, its client's next login starts a new one."""
-        if self._owner.replicated is not None:
+    def announce_gap(self, error: RelayError, *, may_discard: bool) -> None:
+        """Tell the client or the operator that the session has missed messages.
+
+        A client can be told only by a new session at its next login, which costs it the remaining messages. So
+        ``may_discard`` is true only for the causes that ``stored_sessions.discard_after_gap`` is documented to cover.
+        """
+        settings = self.session.hub.config.stored_sessions
+        if may_discard and settings.discard_after_gap and self._owner.replicated is not None:
             self.is_incomplete = True
             self.mark_changed()
+        else:
+            self._owner.warn_of_gap(self.session, error)
 
     def load_positions(self, parts: Mapping[str, bytes], *, stored: bool) -> None:
         """Load the result of ``dump_positions``. ``stored`` is true if it comes from the store."""
@@ -550,6 +557,18 @@ class SessionPersistence:
         stored.away_s = min(away_s, FOREVER_S)
         stored.ends_ms = 0
         stored.mark_core_changed()
+
+    def warn_of_gap(self, session: Session, error: RelayError) -> None:
+        """Log that a session continues although it may have missed messages."""
+        suppressed = self._log_throttle.check("gap")
+        if suppressed is not None:
+            log.warn(
+                "the persistent session of {device!r} may have missed publications ({error}); it keeps its stored "
+                "messages, and `relay node rejections` lists such sessions{more}",
+                device=session.device,
+                error=str(error),
+                more=suppressed_suffix(suppressed),
+            )
 
     def detached(self, session: Session, window_s: float) -> None:
         """Record that a disconnected session expires in ``window_s`` seconds.

@@ -417,11 +417,11 @@ class Session:
         if self.hub.on_refused is not None:
             self.hub.on_refused(self, Message(kinds.EVENT, name), error)
 
-    def report_loss(self, error: errors.RelayError, name: str = "") -> None:
-        """Like ``report_drop``, for events that the client was promised. See ``PersistentSession.mark_incomplete``."""
+    def report_loss(self, error: errors.RelayError, name: str = "", *, may_discard: bool = True) -> None:
+        """Like ``report_drop``, for events that the client was promised. See ``PersistentSession.announce_gap``."""
         self.report_drop(error, name)
         if self.persistent is not None:
-            self.persistent.mark_incomplete()
+            self.persistent.announce_gap(error, may_discard=may_discard)
 
     def send_control(self, message: Message) -> None:
         """Send a connection-level frame, which is neither counted nor buffered."""

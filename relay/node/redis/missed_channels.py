@@ -97,11 +97,12 @@ class MissedChannels:
             session.report_loss(Gone(MISSED), name)
 
     def _report_purged(self, key: ChannelKey) -> None:
+        """Record the loss, and end the ordinary sessions that no new epoch can tell of it. Stored ones continue."""
         _, name = key
-        self._report_to_pattern_subscribers(
-            session for session in self._sessions_of(key) if name not in session.subscriptions
-        )
-        self.report_trimmed(key)
+        for session in self._sessions_of(key):
+            session.report_loss(Gone(MISSED), name, may_discard=False)
+            if session.persistent is None and name not in session.subscriptions:
+                session.close(kinds.UNAVAILABLE, MISSED)
 
     def check_first_page(self, key: ChannelKey, page: HistoryResult) -> None:
         """Report a loss if the channel's limits have removed publications that were missed, or may have."""
@@ -135,7 +136,7 @@ class MissedChannels:
         return [session for session in subscribers_of(realm, name) if is_subscribed_to(session, name)]
 
     def _report_to_pattern_subscribers(self, sessions: Iterable[Session]) -> None:
-        """End the sessions, because no offset reveals this loss. A stored session is told at its next login."""
+        """End the sessions, because no offset reveals this loss. A stored session stays open."""
         for session in sessions:
             session.report_loss(Gone(MISSED))
             if session.persistent is None:

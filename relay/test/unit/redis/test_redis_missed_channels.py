@@ -20,3 +20,11 @@ class TrimmedChannelTests(StoredSessionCase):
 
     def test_other_sessions_continue(self):
         self.assertEqual(self.connack_after_trimming("other"), SESSION_PRESENT)
+
+
+class PurgedChannelTests(StoredSessionCase):
+    def test_subscriber_keeps_its_session(self):
+        self.begin()
+        self.subscribe_and_disconnect("ann", node=1)
+        MissedChannels(self.all.cores[1].hub, catalog=None, subscriber=None)._report_purged(("default", "t"))
+        self.assertEqual(self.connected(1, "ann", clean=False).welcome, SESSION_PRESENT)

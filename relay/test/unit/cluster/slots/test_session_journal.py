@@ -1,18 +1,18 @@
 """Tests for MQTT's QoS 1 and 2 between nodes, on topics without a history."""
 
 from msgspec import structs
-from twisted.logger import capturedLogs
+from twisted.logger import capturedLogs, formatEvent
 
 from relay.config import ChannelRule
 from relay.config.history import ChannelHistory
 from relay.config.sessions import StoredSessions
 from relay.core.hub import error_message
-from relay.core.journal import filters
+from relay.core.journal import filters, reader
 from relay.core.journal.entries import JOURNAL_REALM, journal_channel
 from relay.dialects.mqtt.codec import SESSION_EXPIRY
 from relay.dialects.mqtt.inbound import InboundPublishes
 from relay.dialects.mqtt.packets import V5
-from relay.errors import Unavailable
+from relay.errors import RemoteProtocolError, Unavailable
 from relay.interfaces.records import HistoryQuery
 from relay.test.support.clusters.stored_session_case import PUBREC, Qos2Case
 from relay.test.support.fixtures.mqtt import MqttNode, Published, publish, subscribe, unsubscribe
@@ -396,6 +396,34 @@ class SessionPresentTests(JournalCase):
         self.receive(self.exchange(self.ann))
         self.assertEqual(self.delivered, [b"1", b"2"])
         self.assertFalse(self.is_session_present(1))
+
+    def assert_continues_after(self, cause_gap):
+        self.listen("plain/a")
+        self.ann.lose()
+        self.send(b"1")
+        self.all.run(0.1)
+        with capturedLogs() as events:
+            cause_gap()
+            self.send(b"2")
+            self.all.run(0.1)
+        self.reconnect()
+        self.assertEqual(self.delivered, [b"1", b"2"])
+        self.assertIn("session of 'ann' may have missed publications", "".join(map(formatEvent, events)))
+
+    def test_session_can_keep_its_messages_after_the_journal_was_lost(self):
+        self.configure(discard_after_gap=False)
+        self.assert_continues_after(lambda: self.all.slots.nodes[2].history.purge(*JOURNAL, self.assertIsNone))
+
+    def test_damaged_entry_costs_a_session_no_other_message(self):
+        decode_entry = reader.decode_entry
+
+        def decode_unless_damaged(entry):
+            if b"damaged" in entry.frame:
+                raise RemoteProtocolError("not a frame")
+            return decode_entry(entry)
+
+        self.patch(reader, "decode_entry", decode_unless_damaged)
+        self.assert_continues_after(lambda: self.send(b"damaged"))
 
 
 class FilterTests(JournalCase):
