@@ -37,7 +37,8 @@ FAILED: Final = 1
 INTERRUPTED: Final = 130
 
 COMPLETION_VARIABLE: Final = "_RELAY_COMPLETE"
-EPILOG: Final = """\
+EPILOG: Final = "`relay --help-all` lists all commands; `relay COMMAND --help` explains one."
+EXIT_STATUSES: Final = """\
 Exit status: 0 success, 1 failure, 2 invalid usage or configuration, 3 cannot connect, 4 not authorized, 5 timed out,
 6 outcome of a write unknown, 130 interrupted."""
 
@@ -107,12 +108,27 @@ SECTIONS: Final = {
         "bench": ("relay.cli.bench:bench", "Measure a node under load."),
     },
 }
-"""The sections of ``relay --help``.
+"""The sections of ``relay --help-all``.
 
 Each section maps a command's name to its ``module:attribute`` and its summary. The summary is repeated here so that the
 help can be shown without importing any command.
 """
 COMMANDS: Final = {name: row for section in SECTIONS.values() for name, row in section.items()}
+EVERYDAY_COMMANDS: Final = (
+    "new",
+    "run",
+    "demo",
+    "config",
+    "token",
+    "publish",
+    "subscribe",
+    "call",
+    "queue",
+    "expose",
+    "status",
+    "completion",
+)
+"""The commands that ``relay --help`` lists, so that it fits on one screen."""
 ALIASES: Final = {"start": "run", "pub": "publish", "sub": "subscribe", "retained": "last-values"}
 """Other names for commands. They are accepted, but not listed or completed."""
 
@@ -146,6 +162,12 @@ class LazyGroup(click.Group):
         return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the everyday commands, without importing them."""
+        names = self._visible_commands()
+        with formatter.section("Everyday commands"):
+            formatter.write_dl([(name, self._help(name)) for name in EVERYDAY_COMMANDS if name in names])
+
+    def format_all_commands(self, formatter: click.HelpFormatter) -> None:
         """List the commands by section, without importing them."""
         names = self._visible_commands()
         width = max(map(len, names))
@@ -174,8 +196,28 @@ def _is_installed(target: str) -> bool:
     return importlib.util.find_spec(target.partition(":")[0]) is not None
 
 
+def _print_full_help(ctx: click.Context, _option: click.Parameter, is_given: bool) -> None:
+    if not is_given or ctx.resilient_parsing:
+        return
+    group = cast(LazyGroup, ctx.command)
+    formatter = ctx.make_formatter()
+    group.format_usage(ctx, formatter)
+    group.format_all_commands(formatter)
+    echo(formatter.getvalue(), multiline=True)
+    echo(click.wrap_text(EXIT_STATUSES), multiline=True)
+    ctx.exit()
+
+
 @click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]}, epilog=EPILOG)
 @click.version_option(package_name="relay-messaging", prog_name="relay", message="%(prog)s %(version)s")
+@click.option(
+    "--help-all",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_print_full_help,
+    help="List all commands and exit.",
+)
 def cli() -> None:
     """Run, use and manage relay, a real-time messaging server."""
 

@@ -32,7 +32,7 @@ export function showHelp(unused) {
     h("h3", {}, "Keyboard"),
     h("dl", { class: "shortcuts" }, ...pairs(KEYS)),
     h("h3", {}, "On the command line"),
-    h("p", {}, ...marked("`relay --help` lists the commands, and `relay config docs` describes every setting.")),
+    h("p", {}, ...marked("`relay --help-all` lists the commands, and `relay config docs` describes every setting.")),
     h("div", { class: "answers" }, h("button", {}, "Close")),
   );
   const dialog = h("dialog", { class: "help", "aria-label": "Help", close: () => dialog.remove() }, form);

@@ -19,8 +19,8 @@ WIDTH: Final = 100
 INTRODUCTION: Final = """\
 # Command line
 
-`relay --help` lists the commands, and `relay COMMAND --help` prints all options of one. `python -m relay` is the same
-as `relay`.
+`relay --help` lists the everyday commands, and `relay --help-all` all of them. `relay COMMAND --help` prints all
+options of one. `python -m relay` is the same as `relay`.
 """
 OPERATION_COMMANDS: Final = """\
 ## Commands for API operations

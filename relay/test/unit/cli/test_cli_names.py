@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cli import admin_run, client_run, queue_run
-from relay.cli.main import COMMANDS, SECTIONS, cli
+from relay.cli.main import COMMANDS, EVERYDAY_COMMANDS, SECTIONS, cli
 
 SECRET = "a secret that is long enough for HS256"
 
@@ -23,13 +23,20 @@ def relay(*arguments):
 
 def listed(*group):
     """Return the command names that a group's help lists."""
-    return re.findall(r"^  ([a-z][a-z-]*)  ", relay(*group, "--help").output, re.MULTILINE)
+    option = "--help" if group else "--help-all"
+    return re.findall(r"^  ([a-z][a-z-]*)  ", relay(*group, option).output, re.MULTILINE)
 
 
 class HelpTests(SynchronousTestCase):
-    def test_commands_are_listed_by_section(self):
+    def test_help_fits_on_a_screen_and_points_to_the_full_list(self):
         output = relay("--help").output
-        self.assertEqual(re.findall(r"^(\w[\w ]+):$", output, re.MULTILINE), ["Options", *SECTIONS])
+        self.assertLessEqual(len(output.splitlines()), 24)
+        self.assertEqual(re.findall(r"^  ([a-z]+)  ", output, re.MULTILINE), list(EVERYDAY_COMMANDS))
+        self.assertIn("`relay --help-all`", output)
+
+    def test_commands_are_listed_by_section(self):
+        output = relay("--help-all").output
+        self.assertEqual(re.findall(r"^(\w[\w ]+):$", output, re.MULTILINE), list(SECTIONS))
         self.assertRegex(output, r"Send and receive messages:\n  publish +Publish .*\n  subscribe ")
         self.assertEqual(listed(), [*COMMANDS, "completion"])
 
