@@ -230,6 +230,9 @@ class Log(Section, frozen=True, kw_only=True):
     extra_fields: Annotated[
         bool, Meta(description="JSON entries and their exports include the `extra` fields of Python's `logging`")
     ] = False
+    journal_priorities: Annotated[
+        bool, Meta(description="if standard output is systemd's journal, give each line its priority"), NEEDS_RESTART
+    ] = False
     syslog: Annotated[Syslog | None, Meta(description="also send the log to a syslog server"), NEEDS_RESTART] = None
     otlp: Annotated[
         OtlpLogs | None, Meta(description="also send the log to an OpenTelemetry collector"), NEEDS_RESTART

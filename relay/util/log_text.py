@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from twisted.logger import LogEvent, formatEvent
 from twisted.python.failure import Failure
 
 from relay.util.redaction import redact
+
+SYSLOG_SEVERITIES: Final = {"critical": 2, "error": 3, "warn": 4, "info": 6, "debug": 7}
+"""The number of each log level in syslog and in systemd's journal."""
 
 
 def format_log_message(event: LogEvent) -> str:

@@ -21,12 +21,12 @@ from relay.bridges.logs.exporter import LogRecord
 from relay.config.addresses import host_and_port
 from relay.config.log_export import Syslog
 from relay.errors import ConfigError, Unavailable
+from relay.util.log_text import SYSLOG_SEVERITIES
 from relay.util.reactor_interface import IReactor
 from relay.util.stdlib_tls import create_tls_context
 from relay.util.threads import BLOCKING_CLIENTS
 
 FACILITIES: Final = {"user": 1, "daemon": 3} | {f"local{number}": 16 + number for number in range(8)}
-SEVERITIES: Final = {"critical": 2, "error": 3, "warn": 4, "info": 6, "debug": 7}
 RECORD_BYTES_MAX: Final = 8000
 """Longer records are truncated. This is just under rsyslog's default limit."""
 APP_NAME_MAX: Final = 48
@@ -66,7 +66,7 @@ class SyslogSink:
     def encode(self, record: LogRecord) -> bytes:
         """Return the bytes to write for a record."""
         entry = record.entry
-        priority = FACILITIES[self._section.facility] * 8 + SEVERITIES[entry["level"]]
+        priority = FACILITIES[self._section.facility] * 8 + SYSLOG_SEVERITIES[entry["level"]]
         if self._scheme == "unix":
             header = f"<{priority}>{self._program}[{os.getpid()}]:"
         else:

@@ -88,6 +88,7 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
         "rooms.validate_requests": True,
         "handlers.strict_key_arguments": True,
         "handlers.decompress_for_hooks": True,
+        "log.journal_priorities": True,
         "config_sources.*.allow_empty": False,
         "majula.use_base_overtime": True,
         "stored_sessions.discard_after_gap": False,
@@ -111,9 +112,14 @@ def version_of(tree: Tree) -> int:
     return version if isinstance(version, int) else 0
 
 
+def row_name(path: Path) -> str:
+    """Return the name that the setting at ``path`` would have in ``DEFAULTS``."""
+    return ".".join(EACH_ENTRY if isinstance(step, int) else step for step in path)
+
+
 def default_at(path: Path, version: int) -> Tree:
     """Return a setting's default as a file would write it, or None if it has none."""
-    name = ".".join(EACH_ENTRY if isinstance(step, int) else step for step in path)
+    name = row_name(path)
     rows = _rows_of(version)
     if name in rows:
         return copy.deepcopy(rows[name])

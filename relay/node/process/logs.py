@@ -17,6 +17,7 @@ import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TextIO
 
@@ -31,7 +32,7 @@ from relay.config.types import WHOLE_MAX
 from relay.core.observers import CURRENT_TRACE
 from relay.errors import ConfigError
 from relay.util import platforms
-from relay.util.log_text import format_log_message, format_log_traceback
+from relay.util.log_text import SYSLOG_SEVERITIES, format_log_message, format_log_traceback
 from relay.util.redaction import MASK, is_secret_name, is_secret_number_name, redact, redact_repr
 from relay.wire.trace_context import SPAN_ID, TRACE_ID
 
@@ -371,7 +372,28 @@ def create_log_observer(log: Log, levels: LogLevelFilter, default_file: str = ""
     """
     path = log.file or default_file
     out: LogFile | _Stream = LogFile(path) if path else _Stream(sys.stdout)
-    return LogWriter(FORMATS[log.format], levels, out, sys.stderr)
+    format_event = FORMATS[log.format]
+    if log.journal_priorities and not path and _is_journal(sys.stdout):
+        format_event = partial(_with_priority, format_event)
+    return LogWriter(format_event, levels, out, sys.stderr)
+
+
+def _is_journal(stream: TextIO) -> bool:
+    """Return whether ``stream`` is systemd's journal. A process with redirected output inherits the variable too."""
+    if "JOURNAL_STREAM" not in os.environ:
+        return False
+    try:
+        status = os.fstat(stream.fileno())
+    except (OSError, ValueError):  # The stream is closed, or is not a file.
+        return False
+    return os.environ["JOURNAL_STREAM"] == f"{status.st_dev}:{status.st_ino}"
+
+
+def _with_priority(format_event: Callable[[LogEvent], str], event: LogEvent) -> str:
+    """Format an event, and begin each line with the prefix from which the journal reads its priority."""
+    priority = SYSLOG_SEVERITIES[_level(event)]
+    lines = format_event(event).removesuffix("\n").split("\n")
+    return "".join(f"<{priority}>{line}\n" for line in lines)
 
 
 def _escape_controls(text: str) -> str:

@@ -6,13 +6,16 @@ import io
 import json
 import os
 import sys
+from contextlib import redirect_stdout
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.logger import ILogFilterPredicate, ILogObserver, Logger, LogLevel, PredicateResult
 from twisted.python import log as legacy_log
+from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
@@ -260,3 +263,36 @@ class WriterTests(SynchronousTestCase):
 def _writer(stream: io.StringIO, form: str = "text") -> logs.LogWriter:
     levels = logs.LogLevelFilter(Log(level="debug"))
     return logs.LogWriter(logs.FORMATS[form], levels, logs._Stream(stream), io.StringIO())
+
+
+class JournalTests(SynchronousTestCase):
+    def written(self, log, is_journal=True, **values):
+        """Log an event, and return the lines on standard output."""
+        path = Path(self.mktemp())
+        with path.open("w") as output, redirect_stdout(output):
+            status = (path if is_journal else path.parent).stat()
+            with mock.patch.dict(os.environ, JOURNAL_STREAM=f"{status.st_dev}:{status.st_ino}"):
+                writer = logs.create_log_observer(log, logs.LogLevelFilter(log))
+            writer(event(**values))
+            writer.close()
+        return path.read_text().splitlines()
+
+    def test_entry_has_its_priority(self):
+        lines = self.written(Log(journal_priorities=True), log_level=LogLevel.warn, log_format="a\n<0>b")
+        self.assertEqual(lines, [f"<4>{MOMENT} warn  relay.core.sessions: a\\n<0>b"])
+
+    def test_traceback_has_the_priority_of_its_entry(self):
+        lines = self.written(Log(journal_priorities=True), log_level=LogLevel.error, log_failure=Failure(KeyError()))
+        self.assertGreater(len(lines), 1)
+        self.assertEqual({line[:3] for line in lines}, {"<3>"})
+
+    def test_earlier_defaults_add_no_priority(self):
+        self.assertTrue(self.written(Log())[0].startswith(MOMENT))
+
+    def test_redirected_output_gets_no_priority(self):
+        self.assertTrue(self.written(Log(journal_priorities=True), is_journal=False)[0].startswith(MOMENT))
+
+    def test_log_file_gets_no_priority(self):
+        file = Path(self.mktemp())
+        self.written(Log(journal_priorities=True, file=str(file)))
+        self.assertTrue(file.read_text().startswith(MOMENT))
