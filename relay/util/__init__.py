@@ -34,6 +34,7 @@ The host:
     bounded_table                      a dictionary that evicts its oldest entries
     cycles                             avoids reference cycles
     atomic_write, own_files            replace a file, and recognize the node's private ones
+    file_owner                         keeps the owner of the files that root replaces
     extras, version                    optional libraries, and the installed version
 
 Text for operators:

@@ -17,6 +17,7 @@ import re
 import select
 import signal
 import socket
+import stat
 import subprocess
 import sys
 import tempfile
@@ -209,6 +210,21 @@ def copy_permissions(original: os.stat_result, descriptor: int) -> None:
     mode = original.st_mode & 0o777
     if os.fstat(descriptor).st_mode & 0o777 != mode:  # Some file systems have one fixed mode, and refuse the call.
         os.fchmod(descriptor, mode)
+
+
+def give_away_from_root(path: Path, owner: os.stat_result) -> None:
+    """If this process is root's and so is ``path``, give it the user and group of ``owner``. Links are left alone."""
+    if not IS_POSIX or os.geteuid() != 0 or owner.st_uid == 0 or path.is_symlink() or not path.exists():
+        return
+    # The other user can write to the directory, and must not gain one of root's files by putting a link there.
+    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+    try:
+        status = os.fstat(descriptor)
+        if status.st_uid == 0 and (status.st_nlink == 1 or stat.S_ISDIR(status.st_mode)):
+            with contextlib.suppress(PermissionError):  # A container's root may lack the capability.
+                os.fchown(descriptor, owner.st_uid, owner.st_gid)
+    finally:
+        os.close(descriptor)
 
 
 def read_at(descriptor: int, size: int, offset: int) -> bytes:

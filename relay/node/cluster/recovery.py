@@ -50,6 +50,7 @@ from relay.store.sqlite.tools.records import StoreRecords
 from relay.store.sqlite.tools.replace import unused_path
 from relay.store.wal.log import WriteAheadLog
 from relay.store.wal.writer import GroupWrite
+from relay.util.file_owner import FileOwner
 
 REPLACED_SUFFIX: Final = ".replaced"
 COPY_BYTES: Final = 1_048_576
@@ -81,9 +82,11 @@ def stage_backup(backup: str, data: str, progress: Progress) -> tuple[Origin, Co
         )
 
     verify(backup, lambda done: progress("verifying", done, size))
+    owner = FileOwner(data)
     Path(data).mkdir(parents=True, exist_ok=True, mode=0o700)
     OsFileSystem().make_directory(str(directory))
     with open(backup, "rb") as source, open_for_replacement(str(directory / RESTORE)) as copy:
+        owner.hand_over(copy.name)
         while chunk := source.read(COPY_BYTES):
             copy.write(chunk)
             progress("copying", copy.tell(), size)

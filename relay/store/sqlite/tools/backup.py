@@ -29,13 +29,14 @@ from relay.store.key_log import keys_path_for, stored_key_groups
 from relay.store.sqlite.checkpoint import wal_size
 from relay.store.sqlite.connection import connect
 from relay.store.sqlite.errors import is_full
-from relay.store.sqlite.file import prepare_schema
+from relay.store.sqlite.file import LOCK_SUFFIX, prepare_schema
 from relay.store.sqlite.rollback_markers import advance_counter, generation_of
 from relay.store.sqlite.tools.check import CACHE_BYTES, CheckReport, check_database, check_file, open_store
 from relay.store.sqlite.tools.keys import add_keys, extract_keys, key_groups_in_backup
 from relay.store.sqlite.tools.replace import StoreLock, put_in_place, remove_database
 from relay.store.sqlite.tools.revocations import add_revocations, check_revocations, extract_revocations
 from relay.store.sqlite.tools.side_files import check_side_tables
+from relay.util.file_owner import FileOwner
 from relay.wire.key_groups import DEFAULT_GROUP
 
 PART_SUFFIX: Final = ".part"
@@ -101,6 +102,8 @@ def restore(
 ) -> tuple[str, CheckReport]:
     """Replace the store at ``path`` with the copy at ``source_path``, and add its revocations to ``revocations``.
 
+    If root does this, the files go to the owner of the replaced store, or else to the owner of its directory.
+
     Returns:
         The new path of the replaced store ("" if there was none), and a report on the copy.
 
@@ -117,6 +120,7 @@ def restore(
     if report.problems and not even_if_damaged:
         raise ConfigError(f"{source_path}: {report.problems[0]}; use --force to restore it anyway")
 
+    owner = FileOwner(path)
     OsFileSystem().make_directory(os.path.dirname(path))
     lock = StoreLock(path)
     try:
@@ -136,6 +140,9 @@ def restore(
         return put_in_place(path, new_path, REPLACED_SUFFIX), report
     finally:
         lock.release()
+        keys_paths = [keys_path_for(path, group) for group in (DEFAULT_GROUP, *stored_key_groups(path))]
+        for written in (path, path + LOCK_SUFFIX, str(revocations), *keys_paths):
+            owner.hand_over(written)
 
 
 def copy_database(source: sqlite3.Connection, target: str, on_step: Callable[[], object]) -> None:

@@ -25,8 +25,16 @@ from relay.store.sqlite import store as sqlite
 from relay.store.sqlite.rollback_markers import NUMBERS_SKIPPED
 from relay.store.sqlite.store import SqliteStore
 from relay.store.sqlite.tools import backup
+from relay.test.support.requirements import require
+from relay.util.file_owner import FileOwner
 
 COUNT = 300
+SERVICE = (65534, 65534)
+"""The user and group of a node that does not run as root."""
+
+
+def owners(paths):
+    return {(path.stat().st_uid, path.stat().st_gid) for path in paths}
 
 
 class BackupTests(TestCase):
@@ -200,6 +208,38 @@ class BackupTests(TestCase):
         revocations.write_bytes(encode_lines([Revocation(realm="r", token="newer")]))
         self.assertEqual(self.run_command("restore", self.copy, self.path)[0], 0)
         self.assertEqual([entry.token for entry in read_file(revocations).entries], ["older", "newer"])
+
+    def restore_as_root(self, target):
+        require("root")
+        store = self.open_store()
+        Path(self.directory, "revoked.jsonl").write_bytes(encode_lines([Revocation(realm="r", token="t")]))
+        self.assertEqual(self.run_command("backup", self.path, self.copy)[0], 0)
+        store.stop()
+        os.chown(self.path, *SERVICE)
+        self.assertEqual(self.run_command("restore", self.copy, str(target))[0], 0)
+
+    def test_root_restores_for_the_owner_of_the_replaced_store(self):
+        self.restore_as_root(self.path)
+        self.assertEqual(owners([Path(self.path), Path(self.directory, "revoked.jsonl")]), {SERVICE})
+
+    def test_root_restores_a_lost_directory_for_the_owner_of_its_parent(self):
+        require("root")
+        home = Path(self.mktemp())
+        home.mkdir()
+        os.chown(home, *SERVICE)
+        self.restore_as_root(home / "relay-data")
+        self.assertEqual(owners(home.rglob("*")), {SERVICE})
+
+    def test_root_gives_away_no_linked_file(self):
+        require("root")
+        os.chown(self.directory, *SERVICE)
+        for make_link in (os.symlink, os.link):
+            private = Path(self.mktemp()).absolute()
+            private.touch()
+            link = Path(self.directory, make_link.__name__)
+            make_link(private, link)
+            FileOwner(self.directory).hand_over(link)
+            self.assertEqual(private.stat().st_uid, 0)
 
     def test_store_must_be_named_once_and_be_sqlite(self) -> None:
         config = self.mktemp() + ".yaml"

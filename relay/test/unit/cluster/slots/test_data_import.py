@@ -41,6 +41,7 @@ from relay.store.sqlite.store import SqliteStore
 from relay.store.sqlite.tools.check import check_file
 from relay.store.sqlite.tools.export import StagedData, count_histories_and_queues, stage_for_import
 from relay.test.support.clusters.slot_cluster import COMMAND_BYTES_MAX, NOW_MS, SlotCluster
+from relay.test.support.requirements import require
 from relay.wire import kinds
 from relay.wire.binary import encode_frame
 from relay.wire.job_tracking import TRACKING_LABEL
@@ -557,6 +558,15 @@ class BackupTests(ImportCase):
         with closing(sqlite3.connect(cluster.slot(1, "c0").store.path)) as file, file:
             file.execute("INSERT INTO session_frames VALUES (1, 1, x'00', 0)")  # no session refers to it
         self.assertIn("1 publications", str(self.restore(self.download(1), 3)))
+
+    def test_root_restores_for_the_owner_of_the_data_directory(self):
+        require("root")
+        self.new_cluster()
+        data = Path(self.mktemp())
+        data.mkdir()
+        os.chown(data, 65534, 65534)
+        stage_backup(self.download(1), str(data), lambda *progress: None)
+        self.assertEqual({path.stat().st_uid for path in data.rglob("*")}, {65534})
 
     def test_backup_is_not_merged_into_a_running_cluster(self):
         cluster = self.new_cluster()
