@@ -18,10 +18,12 @@ import yaml
 from relay.cli.terminal import ask_for_new_password, echo, echo_json
 from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config import Config
+from relay.config.auth import EVERYTHING
 from relay.config.imports.defaults import default_notes
 from relay.config.loader import load as config_load
 from relay.config.loader.invisible import cleaned
 from relay.config.loader.protocol_plugins import load_plugin
+from relay.config.loader.schema import as_written
 from relay.config.loader.versioned_defaults import NEWEST_VERSION
 from relay.errors import ConfigError
 
@@ -44,8 +46,8 @@ def check(file: str, as_json: bool, connect: bool, for_reload: bool) -> int:
     This also reads certificates, imports plugins and rooms, and tests directories and ports. Some problems, such as a
     port in use, may no longer exist when the node starts. Those are reported as notes instead of errors.
     If the application uses pydantic, the plugins' routes() are called, to check their models.
-    If FILE does not have the newest defaults_version, the settings that it would change are listed too. With --json,
-    they are in "newer_defaults".
+    If FILE does not have the newest defaults_version, the changes that would affect it are listed too. With --json,
+    "newer_defaults" has the new values, also for features that FILE does not use.
 
     With --connect, it logs in to Redis, PostgreSQL and brokers, and checks the versions and permissions that the
     configuration needs of the first two. It also connects to the URLs of hooks, webhooks and key sets, but sends no
@@ -64,7 +66,7 @@ def check(file: str, as_json: bool, connect: bool, for_reload: bool) -> int:
         echo_json(report)
     else:
         if newer_defaults:
-            echo(f"{file}: {_describe_newer_defaults(newer_defaults)}", err=True, multiline=True)
+            _print_newer_defaults(file)
         for note in notes:
             echo(f"{file}: note: {note}", err=True)
         for problem in problems:
@@ -74,10 +76,27 @@ def check(file: str, as_json: bool, connect: bool, for_reload: bool) -> int:
     return 2 if problems else 0
 
 
-def _describe_newer_defaults(changes: dict[str, object]) -> str:
+def _print_newer_defaults(file: str) -> None:
+    from relay.node.plugins import load_plugins
+
+    handlers = config_load.read(file, os.environ).handlers
+    # The listed plugins are not created a second time. Without any, this finds the installed ones.
+    has_plugins = bool(handlers.plugins or load_plugins(handlers))
+    changes = config_load.relevant_default_changes(file, os.environ, has_plugins)
+    if not changes:
+        return
     heading = f"`defaults_version: {NEWEST_VERSION}` would change these settings; see docs/reference/defaults.md"
-    lines = [f"  {name}: {json.dumps(value)}" for name, value in changes.items()]
-    return "\n".join([heading, *lines])
+    echo(f"{file}: {heading}", err=True)
+    for name, (old, new) in changes.items():
+        echo(f"  {name}: {_describe_default(old)} -> {_describe_default(new)}", err=True)
+
+
+def _describe_default(value: object) -> str:
+    if value is None:
+        return "not set"
+    if value == as_written(EVERYTHING):
+        return "everything but `bind`"
+    return json.dumps(value)
 
 
 @config.command()
@@ -122,7 +141,15 @@ class _ServerChoice(click.Choice):  # type: ignore[type-arg]  # generic only sin
 @click.argument("file", type=click.Path())
 @click.option("--run-components", is_flag=True, help="Run the router's Autobahn components inside the node.")
 @click.option("--raft", is_flag=True, help="Convert a cluster with a size to a Raft cluster instead of a mesh.")
-def import_(server: str, file: str, run_components: bool, raft: bool) -> None:
+@click.option(
+    "--defaults",
+    "version",
+    type=click.IntRange(0, NEWEST_VERSION),
+    default=0,
+    metavar="N",
+    help="Use this version of the defaults; a new site should use 2. Clients have the same access with each.",
+)
+def import_(server: str, file: str, run_components: bool, raft: bool, version: int) -> None:
     """Convert FILE, the configuration of another SERVER, and print the result. Comments list what was not converted.
 
     If an access rule cannot be converted, the command prints the result, names the rule, and fails. If a node would
@@ -130,6 +157,7 @@ def import_(server: str, file: str, run_components: bool, raft: bool) -> None:
     """
     from relay.cli.config_check import find_import_conflicts
     from relay.config.imports.source_file import AccessNote
+    from relay.config.imports.versions import with_defaults_version
 
     system = next((system for system in BUILTIN_INTEGRATIONS if system.importer_name == server), None)
     if raft and run_components:
@@ -154,8 +182,11 @@ def import_(server: str, file: str, run_components: bool, raft: bool) -> None:
         msgspec.convert(converted, Config)
     except msgspec.ValidationError as error:
         raise ConfigError(f"{file}: {error}") from None
+    if version:
+        converted, version_notes = with_defaults_version(converted, version)
+        notes = [*notes, *version_notes]
     comments = "".join(f"# {' '.join(note.split())}\n" for note in notes)
-    text = comments + dump_yaml(msgspec.to_builtins(converted))
+    text = f"{dump_yaml(msgspec.to_builtins(converted))}\n{comments}"
     conflicts = find_import_conflicts(text)
     if conflicts:
         summary = f"{file}: a node would refuse the result; change what leads to these settings, and import it again:"

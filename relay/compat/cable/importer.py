@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from relay.config.imports.defaults import NO_CHANNEL_LIMITS, NO_CONNECTION_LIMITS, UNLIMITED, differing_defaults
+from relay.config.imports.defaults import NO_CONNECTION_LIMITS, UNLIMITED, differing_defaults
 from relay.config.imports.go_syntax import parse_integer
 from relay.config.imports.source_file import WEBSOCKET_ONLY, AccessNote, ForeignConfig, Json, hmac_issuer
 from relay.errors import ConfigError
@@ -22,11 +22,8 @@ USER_KIND, GROUP_KIND = 1, 2
 """The two kinds of message that are exchanged with Kafka in the earlier configuration format."""
 _ORIGINAL_DEFAULTS: Final = {
     **NO_CONNECTION_LIMITS,
-    **NO_CHANNEL_LIMITS,
+    "limits.subscriptions_max": UNLIMITED,
     "limits.frame_bytes_max": "16 GiB",
-    "limits.memberships_max": UNLIMITED,
-    "limits.metadata_bytes_max": UNLIMITED,
-    "slow.queue_bytes_max": "1024 packets",
     "timing.heartbeat_s": "to ping only UDP clients",
 }
 LEVELS: Final = {"debug": "debug", "info": "info", "warn": "warn", "error": "error", "fatal": "error"}

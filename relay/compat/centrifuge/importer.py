@@ -20,7 +20,6 @@ from relay.compat.centrifuge.import_tokens import convert_issuers
 from relay.compat.centrifuge.protocol.channels import name_of
 from relay.config.centrifuge import TRANSPORTS
 from relay.config.imports.defaults import (
-    NO_CHANNEL_LIMITS,
     NO_CONNECTION_LIMITS,
     UNLIMITED,
     align_size_limits,
@@ -63,13 +62,9 @@ UNRELATED_TO_ACCESS: Final = re.compile(
 """Matches the settings, in any version, that can be ignored without giving clients more access."""
 _ORIGINAL_DEFAULTS: Final = {
     **NO_CONNECTION_LIMITS,
-    **NO_CHANNEL_LIMITS,
     "limits.frame_bytes_max": "65536 for clients, and no limit for the API",
     "limits.subscriptions_max": 128,
     "limits.presence_list_max": UNLIMITED,
-    "limits.info_bytes_max": UNLIMITED,
-    "limits.metadata_bytes_max": UNLIMITED,
-    "slow.stalled_s_max": "a write timeout of 1 second",
 }
 GENERAL_NOTES: Final = (
     "CENTRIFUGO_* environment variables and command-line flags were not read",

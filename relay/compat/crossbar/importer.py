@@ -14,8 +14,6 @@ from relay.compat.crossbar.import_roles import Realms
 from relay.compat.crossbar.import_source import Section
 from relay.compat.crossbar.import_transports import TransportImporter
 from relay.config.imports.defaults import (
-    NO_CALL_LIMITS,
-    NO_CHANNEL_LIMITS,
     NO_CONNECTION_LIMITS,
     UNLIMITED,
     align_size_limits,
@@ -28,8 +26,7 @@ from relay.errors import ConfigError
 
 _ORIGINAL_DEFAULTS: Final = {
     **NO_CONNECTION_LIMITS,
-    **NO_CHANNEL_LIMITS,
-    **NO_CALL_LIMITS,
+    "limits.subscriptions_max": UNLIMITED,
     "limits.deadline_s_max": UNLIMITED,  # This is the deadline of a WAMP call that sets none.
 }
 

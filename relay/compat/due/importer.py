@@ -6,8 +6,6 @@ import re
 from typing import Final
 
 from relay.config.imports.defaults import (
-    NO_CALL_LIMITS,
-    NO_CHANNEL_LIMITS,
     NO_CONNECTION_LIMITS,
     UNLIMITED,
     differing_defaults,
@@ -29,12 +27,9 @@ _HEARTBEAT_S_DEFAULT: Final = 10
 _DAY_S: Final = 86_400
 _ORIGINAL_DEFAULTS: Final = {
     **NO_CONNECTION_LIMITS,
-    **NO_CALL_LIMITS,
     "limits.deadline_s_default": UNLIMITED,
-    **NO_CHANNEL_LIMITS,
+    "limits.subscriptions_max": UNLIMITED,
     "limits.frame_bytes_max": "5000 for the payloads that it sends",
-    "slow.queue_bytes_max": "1024 messages",
-    "timing.handshake_timeout_s": UNLIMITED,
 }
 PACKET_SETTINGS: Final = {
     "byteOrder": ("byte_order", "big"),

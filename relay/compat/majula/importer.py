@@ -5,7 +5,7 @@ from __future__ import annotations
 from ipaddress import ip_network
 from typing import Final
 
-from relay.config.imports.defaults import NO_CHANNEL_LIMITS, NO_CONNECTION_LIMITS, UNLIMITED, differing_defaults
+from relay.config.imports.defaults import NO_CONNECTION_LIMITS, UNLIMITED, differing_defaults
 from relay.config.imports.source_file import ForeignConfig, Json, udp_listen_address
 from relay.errors import ConfigError
 
@@ -14,12 +14,7 @@ KCP: Final = {"cipher": "null", "smux": False, "error_correction": "10/3"}
 ACCESS_SETTINGS: Final = {"auth": {"anonymous": {"enabled": False}}, "api": {"this_machine": "operate"}}
 _ORIGINAL_DEFAULTS: Final = {
     **NO_CONNECTION_LIMITS,
-    **NO_CHANNEL_LIMITS,
-    "limits.accepts_per_s_max": "max_connections_per_sec for links, and no limit for clients",
-    "limits.registrations_max": UNLIMITED,
-    "limits.pending_pulls_max": UNLIMITED,
-    "limits.pending_bytes_max": UNLIMITED,
-    "slow.queue_bytes_max": "256 messages for a client",
+    "limits.subscriptions_max": UNLIMITED,
     "timing.heartbeat_s": "not to ping clients",
 }
 _SIGNALING_DEFAULTS: Final = {

@@ -4,20 +4,15 @@ from __future__ import annotations
 
 from typing import Final
 
-from relay.config.imports.defaults import NO_CALL_LIMITS, NO_CONNECTION_LIMITS, UNLIMITED, differing_defaults
+from relay.config.imports.defaults import NO_CONNECTION_LIMITS, UNLIMITED, differing_defaults
 from relay.config.imports.source_file import AccessNote, ForeignConfig, Json, listen_address, udp_listen_address
 from relay.errors import ConfigError
 
 NETWORKS: Final = ("tcp", "tcp4", "tcp6", "unix", "unixpacket", "kcp", "udp", "udp4", "udp6", "quic")
 _ORIGINAL_DEFAULTS: Final = {
     **NO_CONNECTION_LIMITS,
-    **NO_CALL_LIMITS,
     "limits.deadline_s_default": UNLIMITED,
     "limits.frame_bytes_max": "1 GiB",
-    "limits.metadata_bytes_max": "the size that a frame allows",
-    "limits.inflate_ratio_max": UNLIMITED,
-    "slow.queue_bytes_max": "to block the sender",
-    "timing.handshake_timeout_s": UNLIMITED,
 }
 ADDRESS_SETTINGS: Final = ("listen_address", "listen_port")
 """The settings that hold a server's listen address, in Teleport 3 and later. A peer without them is only a client."""

@@ -27,23 +27,12 @@ CLIENT_VISIBLE: Final = {
 UNLIMITED: Final = "no limit"
 FRAME_BYTES_CEILING: Final = 2**31 - 1
 
-# Groups of relay's limits that other servers lack. An importer's table includes those that its clients can reach.
+# An importer's table has only the limits that a site is likely to reach. docs/reference/imports.md lists the others.
 NO_CONNECTION_LIMITS: Final = {
+    "limits.frame_bytes_max": UNLIMITED,
     "limits.connections_max": UNLIMITED,
     "limits.connections_per_address_max": UNLIMITED,
-    "limits.accepts_per_s_max": UNLIMITED,
     "limits.sessions_per_user_max": UNLIMITED,
-    "limits.frame_bytes_max": UNLIMITED,
-    "slow.stalled_s_max": UNLIMITED,
-}
-NO_CHANNEL_LIMITS: Final = {
-    "limits.channels_max": UNLIMITED,
-    "limits.channel_members_max": UNLIMITED,
-    "limits.subscriptions_max": UNLIMITED,
-}
-NO_CALL_LIMITS: Final = {
-    "limits.pending_pulls_max": UNLIMITED,
-    "limits.pending_bytes_max": UNLIMITED,
 }
 
 

@@ -15,7 +15,6 @@ from typing import Final
 import attrs
 
 from relay.config.imports.defaults import (
-    NO_CHANNEL_LIMITS,
     NO_CONNECTION_LIMITS,
     UNLIMITED,
     align_size_limits,
@@ -36,25 +35,9 @@ HEADER_BYTES: Final = 16_384
 """The room that a packet needs beside its payload, for the topic and the properties."""
 _ORIGINAL_DEFAULTS: Final = {
     **NO_CONNECTION_LIMITS,
-    **NO_CHANNEL_LIMITS,
+    "limits.subscriptions_max": UNLIMITED,
     "limits.frame_bytes_max": "256 MiB in version 2.0",
-    "limits.patterns_max": UNLIMITED,
-    "limits.metadata_bytes_max": UNLIMITED,
-    "limits.detached_sessions_max": UNLIMITED,
-    "last_values.values_max": UNLIMITED,
-    "last_values.bytes_max": UNLIMITED,
-    "stored_sessions.sessions_max": UNLIMITED,
-    "stored_sessions.session_bytes_max": "1000 messages",
-    "slow.queue_bytes_max": "1000 messages",
-    "timing.handshake_timeout_s": 90,
     "mqtt.session_s_max": UNLIMITED,
-    "mqtt.receive_max": 20,
-    "mqtt.in_flight_max": 20,
-    "mqtt.in_flight_bytes_max": UNLIMITED,
-    "mqtt.waiting_max": 1000,
-    "mqtt.waiting_bytes_max": UNLIMITED,
-    "mqtt.topic_aliases_max": 10,
-    "mqtt.levels_max": 200,
 }
 PERIODS_S: Final = {"h": 3600, "d": 86_400, "w": 604_800, "m": 2_592_000, "y": 31_536_000}
 

@@ -29,6 +29,7 @@ from relay.config.loader._reload import plan_reload, restart_settings
 from relay.config.loader._secret_text import SecretText as SecretText
 from relay.config.loader._urls import expand_urls
 from relay.config.loader.coercion import coerce_to_type
+from relay.config.loader.default_relevance import is_relevant
 from relay.config.loader.env import override, variable_at, variables_for
 from relay.config.loader.error_messages import explain, insert_placeholder, not_one_of
 from relay.config.loader.fabrica_env import with_fabrica_variables
@@ -104,6 +105,19 @@ def changes_in_newest_defaults(path: str | None, environ: Mapping[str, str]) -> 
     """Return the settings that the newest ``defaults_version`` would change, with their new values."""
     changes = versioned_defaults.changes_in_newest_version(_read_merged(path, environ).tree)
     return {dotted(setting_path): value for setting_path, value in changes.items()}
+
+
+def relevant_default_changes(
+    path: str | None, environ: Mapping[str, str], has_plugins: bool
+) -> dict[str, tuple[Tree, Tree]]:
+    """Return the old and new values of those ``changes_in_newest_defaults`` that can affect the node."""
+    config = read(path, environ)
+    changes = versioned_defaults.changes_in_newest_version(_read_merged(path, environ).tree)
+    return {
+        dotted(setting_path): (versioned_defaults.default_at(setting_path, config.defaults_version), value)
+        for setting_path, value in changes.items()
+        if is_relevant(config, setting_path, has_plugins)
+    }
 
 
 def settings_left_to_version(path: str | None, environ: Mapping[str, str]) -> list[Path]:

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
+
+import msgspec
 
 from relay.bridges.brokers.to_broker import RecordExporter
 from relay.cli import config_check
 from relay.config import Config
-from relay.config.auth import Permit
+from relay.config.auth import EVERYTHING, Permit
+from relay.config.imports.versions import with_defaults_version
 from relay.config.loader import load as config_load
+from relay.config.loader.versioned_defaults import NEWEST_VERSION
+from relay.core.auth.passwords import generate_password
 from relay.errors import ConfigError
 from relay.node.checks.config import problems
+from relay.test.support.fixtures.crossbar import endpoint, role, rule
 from relay.test.support.scenarios.config_commands import CommandCase
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -324,9 +331,15 @@ class ImportTests(CommandCase):
             self.assertEqual("default_session_age" in self.import_error, is_limit)
 
     def test_converted_setting_gets_no_note_about_defaults(self) -> None:
-        _, notes = self.imported("mosquitto", "a.conf", "max_inflight_messages 5")
-        self.assertNotIn("mqtt.in_flight_max", notes)
-        self.assertIn("mqtt.topic_aliases_max: relay's default of 100 applies; Mosquitto's default is 10", notes)
+        _, notes = self.imported("mosquitto", "a.conf", "persistent_client_expiration 14d")
+        self.assertNotIn("mqtt.session_s_max", notes)
+        _, notes = self.imported("mosquitto", "a.conf", "")
+        self.assertIn("mqtt.session_s_max: relay's default of", notes)
+
+    def test_settings_come_first_and_few_comments_follow(self) -> None:
+        settings, comments = self.run_import("mosquitto", self.file("")).output.split("\n\n")
+        self.assertNotIn("#", settings)
+        self.assertLess(len(comments.splitlines()), 10)
 
     def test_errors_name_file_and_setting(self) -> None:
         for server, name, text, pattern in (
@@ -341,6 +354,104 @@ class ImportTests(CommandCase):
         ):
             with self.assertRaisesRegex(ConfigError, pattern):
                 self.imported(server, name, text)
+
+
+def changed_settings(old, new, name=""):
+    """Yield the names of the settings that differ, without the positions in lists."""
+    if isinstance(old, msgspec.Struct):
+        for field in old.__struct_fields__:
+            yield from changed_settings(getattr(old, field), getattr(new, field), f"{name}.{field}".lstrip("."))
+    elif isinstance(old, tuple) and len(old) == len(new):
+        for entries in zip(old, new, strict=True):
+            yield from changed_settings(*entries, name)
+    elif old != new:
+        yield name
+
+
+class NewestDefaultsTests(CommandCase):
+    """The other tests show that version 0 has the original's access. These show that the newest version agrees."""
+
+    UNRELATED_TO_ACCESS = (
+        "defaults_version",
+        "listeners.mqtt.packet_items_max",
+        "listeners.mqtt.payload_bytes_max",
+        "listeners.wamp.testament",
+        "log.",
+        "majula.use_base_overtime",
+    )
+    ONLY_IN_RELAY = (
+        "auth.allow_empty_bind",
+        "auth.allow_publisher_info",
+        "auth.anonymous.any_realm",  # Crossbar's guests follow their listener's wamp.realms instead.
+        "auth.anonymous.beside_plugins",
+        "auth.push_implies_enqueue",
+        "handlers.",
+        "limits.realm_documents_percent",
+        "queue_limits.",
+        "redis.api",
+        "rooms.",
+        "yaml_1_2_documents",
+    )
+    MQTT = "auth.local_sys_topics"
+    WAMP = "listeners.wamp.uris"
+    KEY_SETS = "auth.jwt.jwks_recheck_sessions"
+
+    def assert_same_access(self, server, name, text, unused=(MQTT, WAMP)):
+        original = self.file(text, name)
+        old = config_load.read(self.file(self.run_import(server, original).output), {})
+        new = config_load.read(self.file(self.run_import(server, original, f"--defaults={NEWEST_VERSION}").output), {})
+        self.assertEqual((old.defaults_version, new.defaults_version), (0, NEWEST_VERSION))
+        harmless = (*self.UNRELATED_TO_ACCESS, *self.ONLY_IN_RELAY, *unused)
+        self.assertEqual([name for name in changed_settings(old, new) if not name.startswith(harmless)], [])
+
+    def test_cable(self):
+        for method in ("jwt", "redis", "pass"):
+            original = CABLE.replace("METHOD", method)
+            self.assert_same_access("cable", "a.yaml", original, unused=(self.MQTT, self.WAMP, self.KEY_SETS))
+
+    def test_centrifugo(self):
+        client = {
+            "token": {"jwks_public_endpoint": "https://id.example.org/keys"},
+            "allow_anonymous_connect_without_token": True,
+        }
+        self.assert_same_access("centrifugo", "a.json", json.dumps({"client": client}))
+
+    def test_crossbar(self):
+        auth = {
+            "anonymous": {"type": "static", "role": "staff"},
+            "ticket": {"type": "dynamic", "authenticator": "app.check"},
+            "wampcra": {"type": "static", "users": {"ann": {"secret": "secret", "role": "staff"}}},
+        }
+        router = {
+            "type": "router",
+            "realms": [{"name": "shop", "roles": [role("staff", rule("sale.100%", "exact", "call"))]}],
+            "transports": [{"type": "websocket", "endpoint": endpoint(8080), "auth": auth}],
+        }
+        self.assert_same_access(
+            "crossbar", "a.json", json.dumps({"version": 2, "workers": [router]}), unused=[self.MQTT]
+        )
+
+    def test_due(self):
+        self.assert_same_access("due", "a.toml", DUE)
+
+    def test_majula(self):
+        for original in (MAJULA, SIGNALING):
+            self.assert_same_access("majula", "a.yaml", original)
+
+    def test_mosquitto(self):
+        passwords = self.file(f"ann:{generate_password()[1].line()}", "passwords")
+        original = f"listener 1883\nallow_anonymous true\npassword_file {passwords}"
+        self.assert_same_access("mosquitto", "a.conf", original, unused=[self.WAMP])
+        self.assertEqual(self.import_error, "")
+
+    def test_teleport(self):
+        self.assert_same_access("teleport", "a.yaml", TELEPORT)
+
+    def test_plugins_importer_may_rely_on_default_permissions(self):
+        converted = {"auth": {"jwt": [{"algorithms": ["HS256"], "secret": "s" * 32}]}}
+        settings, _ = with_defaults_version(converted, NEWEST_VERSION)
+        config = config_load.read(self.file(json.dumps(settings)), {})
+        self.assertEqual(config.auth.jwt[0].permissions, EVERYTHING)
 
 
 class RefusedResultTests(CommandCase):

@@ -1,6 +1,7 @@
 """Tests for ``defaults_version``."""
 
 import json
+import re
 from pathlib import Path
 
 from click.testing import CliRunner
@@ -14,6 +15,8 @@ from relay.config.loader import schema
 from relay.config.loader.load import differences, load, read_listener
 from relay.config.loader.versioned_defaults import DEFAULTS, NEWEST_VERSION, default_at
 from relay.errors import ConfigError
+from relay.interfaces import IRelayPlugin, implementer
+from relay.node import plugins
 from relay.node.checks.config import problems
 from relay.node.checks.warnings import notes
 from relay.service import RelayService
@@ -22,7 +25,13 @@ from relay.test.support.requirements import require
 from relay.testing.settings import waits_for_plugins
 
 ISSUER = {"algorithms": ["HS256"], "secret": "s" * 32}
+BROKER = {"listeners": [{"address": "127.0.0.1:1883", "protocols": ["mqtt"]}]}
 ROWS = {name: value for rows in DEFAULTS.values() for name, value in rows.items()}
+
+
+@implementer(IRelayPlugin)
+class Shop:
+    name = "shop"
 
 
 def path_of(row):
@@ -195,7 +204,27 @@ class CheckCommandTests(FileCase):
         self.assertNotIn("cluster.api", changes)
 
     def test_list_goes_to_standard_error(self):
-        self.assertIn("  handlers.hook_timeout_s: 30\n", self.check({}).stderr)
+        self.assertIn("  auth.local_sys_topics: true -> false\n", self.check({}).stderr)
+
+    def test_old_permissions_are_summarized(self):
+        result = self.check({"auth": {"jwt": [ISSUER]}})
+        self.assertIn("  auth.jwt[0].permissions: everything but `bind` -> {}\n", result.stderr)
+
+    def test_broker_sees_only_its_own_rows(self):
+        names = re.findall(r"^  (\S+): .* -> ", self.check(BROKER).stderr, re.MULTILINE)
+        mqtt = {"listeners[0].mqtt.payload_bytes_max", "listeners[0].mqtt.packet_items_max"}
+        self.assertEqual(set(names), {"auth.local_sys_topics", "log.journal_priorities", *mqtt})
+
+    def test_json_also_has_the_rows_of_unused_features(self):
+        self.assertIn("handlers.hook_timeout_s", json.loads(self.check(BROKER, "--json").stdout)["newer_defaults"])
+
+    def test_listed_plugin_brings_its_rows(self):
+        result = self.check({"handlers": {"plugins": [f"{__name__}:Shop"]}})
+        self.assertIn("  handlers.hook_timeout_s: 0 -> 30\n", result.stderr)
+
+    def test_discovered_plugin_brings_its_rows(self):
+        self.patch(plugins, "getPlugins", lambda *_: [Shop()])
+        self.assertIn("  handlers.hook_timeout_s: 0 -> 30\n", self.check({}).stderr)
 
     def test_newest_version_has_no_list(self):
         self.assertNotIn("defaults_version", self.check({"defaults_version": NEWEST_VERSION}).stderr)
