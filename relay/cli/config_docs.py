@@ -9,6 +9,7 @@ from typing import Any, Final
 import msgspec
 import msgspec.inspect as inspect
 
+from relay.config._markers import ADVANCED, has_marker
 from relay.config.auth import EVERYTHING
 from relay.config.loader import schema
 from relay.config.loader.load import RESTART
@@ -41,6 +42,9 @@ year.
 `{{file: PATH}}` or `{{env: NAME}}`. **Secrets** are text or a reference.
 
 A linked setting is a section, or with `[]` a list of sections.
+
+**Advanced settings** have a table of their own at the end of a section. They tune relay's internals, so leave them
+alone unless an error, the manual or a measurement points to one.
 """
 
 COMMON_SETTINGS: Final = {
@@ -154,7 +158,7 @@ def _link_to_setting(path: str, all_sections: Sections) -> str:
 def _describe_settings(
     type_info: inspect.StructType, all_sections: Sections, earlier_tables: Tables
 ) -> tuple[list[str], list[str]]:
-    """Return the blocks that describe a section's settings, and the rows of the table among them."""
+    """Return the blocks that describe a section's settings, and the rows of the tables among them."""
     subsections = []
     fields_by_row = {}
     for field in type_info.fields:
@@ -167,15 +171,24 @@ def _describe_settings(
     link, shared_rows = _find_shared_rows(optional_rows, earlier_tables)
     own_rows = [row for row in fields_by_row if row not in shared_rows]
 
+    advanced_rows = [row for row in own_rows if has_marker(fields_by_row[row], ADVANCED)]
+    usual_rows = [row for row in own_rows if row not in advanced_rows]
+
     blocks = []
-    if own_rows:
-        blocks.append("\n".join(["| Setting | Default | Description |", "|---|---|---|", *own_rows]))
+    if usual_rows:
+        blocks.append(_format_table("Setting", usual_rows))
     if shared_rows:
         names = ", ".join(f"`{fields_by_row[row].encode_name}`" for row in shared_rows)
         blocks.append(f"It also has these settings of {link}: {names}.")
     if subsections:
         blocks.append(f"It also contains {', '.join(subsections)}.")
+    if advanced_rows:
+        blocks.append(_format_table("Advanced setting", advanced_rows))
     return blocks, own_rows
+
+
+def _format_table(heading: str, rows: list[str]) -> str:
+    return "\n".join([f"| {heading} | Default | Description |", "|---|---|---|", *rows])
 
 
 def _find_shared_rows(rows: list[str], earlier_tables: Tables) -> tuple[str, list[str]]:

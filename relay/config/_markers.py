@@ -1,4 +1,4 @@
-"""Annotations that declare how a setting reloads, and whether it is a path or the address of a server.
+"""Annotations that declare how a setting reloads, and whether it is advanced, a path or the address of a server.
 
     limits: Annotated[Limits, LIVE] = Limits()
     ca: Annotated[str, Meta(description="…"), INPUT_PATH] = ""
@@ -15,6 +15,9 @@ LIVE: Final = Meta(extra={"reload": "live"})
 """A reload applies the setting."""
 NEEDS_RESTART: Final = Meta(extra={"reload": "restart"})
 """The setting is an exception within a ``LIVE`` section."""
+
+ADVANCED: Final = Meta(extra={"advanced": True})
+"""Only an expert would change the setting, so the reference lists it apart."""
 
 INPUT_PATH: Final = Meta(extra={"path": "input"})
 """The path of something that relay reads. It may be relative to the configuration file."""

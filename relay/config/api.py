@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from relay.config._credentials import AuthRole
-from relay.config._markers import NEEDS_RESTART
+from relay.config._markers import ADVANCED, NEEDS_RESTART
 from relay.config.types import Name, Positive, PositiveSeconds, Section, Text
 
 Role = Literal["read", "publish", "operate", "admin"]
@@ -82,17 +82,17 @@ class Api(Section, frozen=True, kw_only=True):
         PositiveSeconds, Meta(description="lifetime of the temporary keys issued by `POST /api/v1/login`")
     ] = 43_200.0
     logins_max: Annotated[
-        Positive, Meta(description="maximum number of temporary keys; beyond it, the oldest is revoked")
+        Positive, Meta(description="maximum number of temporary keys; beyond it, the oldest is revoked"), ADVANCED
     ] = 1000
     request_bytes_max: Annotated[Positive, Meta(description="largest request body"), NEEDS_RESTART] = 2_097_152
     refusals_max: Annotated[
-        Positive, Meta(description="recent rejections kept for the console; similar ones count as one")
+        Positive, Meta(description="recent rejections kept for the console; similar ones count as one"), ADVANCED
     ] = 200
     nodes_timeout_s: Annotated[
         PositiveSeconds,
         Meta(description="time limit for responses from other nodes; the result lists those that did not respond"),
     ] = 3.0
-    log_lines_max: Annotated[Positive, Meta(description="recent log entries kept for the console")] = 1000
+    log_lines_max: Annotated[Positive, Meta(description="recent log entries kept for the console"), ADVANCED] = 1000
     traces_max: Annotated[Positive, Meta(description="concurrent live traces")] = 10
     traced_per_s_max: Annotated[
         Positive, Meta(description="messages per second shown in live traces; the rest are only counted")

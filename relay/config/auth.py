@@ -6,7 +6,7 @@ from msgspec import UNSET, Meta, UnsetType, field
 
 from relay.config._credentials import AuthRole
 from relay.config._http_hooks import EndpointSettings, HttpToken
-from relay.config._markers import DIALED, INPUT_PATH, NEEDS_RESTART, NOT_PRIVATE
+from relay.config._markers import ADVANCED, DIALED, INPUT_PATH, NEEDS_RESTART, NOT_PRIVATE
 from relay.config._permit_sections import DeniedChannels, SubscriberPermit
 from relay.config._procedures import MethodAuthenticator, Salting, UriRule
 from relay.config.types import Name, Positive, PositiveSeconds, Seconds, Secret, SecretRef, Section, Text
@@ -252,7 +252,7 @@ class Jwt(Section, frozen=True, kw_only=True):
     ] = ""
     jwks_url: Annotated[str | SecretRef, Meta(description="URL of the issuer's key set (RFC 7517)"), DIALED] = ""
     jwks_cache_s: Annotated[PositiveSeconds, Meta(description="how often the key set is fetched again")] = 300.0
-    jwks_timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for fetching the key set")] = 5.0
+    jwks_timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for fetching the key set"), ADVANCED] = 5.0
     jwks_recheck_sessions: Annotated[
         bool, Meta(description="require a new token from the sessions whose signing key has left the key set")
     ] = False
@@ -324,7 +324,7 @@ class Jwt(Section, frozen=True, kw_only=True):
         ),
     ] = ()
     meta_claim: Annotated[str, Meta(description="claim that HTTP hooks receive as `meta`; empty: none")] = ""
-    token_bytes_max: Annotated[Positive, Meta(description="largest token")] = 8192
+    token_bytes_max: Annotated[Positive, Meta(description="largest token"), ADVANCED] = 8192
     authrole: Annotated[
         str, Meta(description="role of users whose token names none, for WAMP and the authorizer; empty: `user`")
     ] = ""
@@ -412,7 +412,7 @@ class Procedures(Section, frozen=True, kw_only=True):
     ] = True
     timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for a reply")] = 5.0
     cached_max: Annotated[
-        Positive, Meta(description="authorizer results with `cache` that are kept for each session")
+        Positive, Meta(description="authorizer results with `cache` that are kept for each session"), ADVANCED
     ] = 1000
     methods: Annotated[
         tuple[Literal["ticket", "wampcra", "cryptosign", "scram", "SCRAM-SHA-256", "anonymous"], ...],
@@ -509,9 +509,11 @@ class Auth(Section, frozen=True, kw_only=True):
         ),
     ] = "replace"
     scrypt_threads_max: Annotated[
-        Positive, Meta(description="concurrent password checks, each in its own thread"), NEEDS_RESTART
+        Positive, Meta(description="concurrent password checks, each in its own thread"), NEEDS_RESTART, ADVANCED
     ] = 2
-    pending_max: Annotated[Positive, Meta(description="logins that may be waiting for an authenticator")] = 4096
+    pending_max: Annotated[Positive, Meta(description="logins that may be waiting for an authenticator"), ADVANCED] = (
+        4096
+    )
     revocations_max: Annotated[
         Positive, Meta(description="revoked token IDs; also, the logouts beyond which older ones are packed")
     ] = 100_000

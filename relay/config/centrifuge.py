@@ -5,6 +5,7 @@ from typing import Annotated, Final, Literal, get_args
 from msgspec import Meta
 
 from relay.config._centrifuge_namespace import CentrifugeNamespace
+from relay.config._markers import ADVANCED
 from relay.config.types import Count, Name, Positive, Section
 
 Transport = Literal["websocket", "http_stream", "sse", "uni_websocket", "uni_http_stream", "uni_sse"]
@@ -24,7 +25,7 @@ class Centrifuge(Section, frozen=True, kw_only=True):
     client_refresh: Annotated[
         bool, Meta(description="tell clients when to refresh their token; turn it off if a refresh hook extends it")
     ] = True
-    commands_max: Annotated[Positive, Meta(description="commands that a client may send in one frame")] = 4000
+    commands_max: Annotated[Positive, Meta(description="commands that a client may send in one frame"), ADVANCED] = 4000
     history_max: Annotated[
         Count, Meta(description="publications in a `history` response; 0: deny `history`, but still allow recovery")
     ] = 300

@@ -6,7 +6,7 @@ from msgspec import Meta
 
 from relay.cluster.kv.commands import Limits
 from relay.config._local_access import LocalAccess
-from relay.config._markers import DIALED, LIVE
+from relay.config._markers import ADVANCED, DIALED, LIVE
 from relay.config.types import (
     WHOLE_MAX,
     Count,
@@ -38,21 +38,23 @@ class ClusterKeys(Section, frozen=True, kw_only=True):
         _LIMITS.keys_max
     )
     bytes_max: Annotated[Positive, Meta(description="total size of keys and values")] = _LIMITS.bytes_max
-    key_bytes_max: Annotated[int, Meta(ge=1, le=4096, description="longest key")] = _LIMITS.key_bytes_max
+    key_bytes_max: Annotated[int, Meta(ge=1, le=4096, description="longest key"), ADVANCED] = _LIMITS.key_bytes_max
     value_bytes_max: Annotated[int, Meta(ge=1, le=262_144, description="largest value")] = _LIMITS.value_bytes_max
     txn_operations_max: Annotated[
-        int, Meta(ge=2, le=4096, description="operations and conditions in one transaction")
+        int, Meta(ge=2, le=4096, description="operations and conditions in one transaction"), ADVANCED
     ] = _LIMITS.txn_operations_max
     delete_keys_max: Annotated[Positive, Meta(description="keys that one delete by prefix removes")] = (
         _LIMITS.delete_keys_max
     )
-    result_bytes_max: Annotated[Positive, Meta(description="total size of the values that one transaction reads")] = (
-        _LIMITS.result_bytes_max
-    )
+    result_bytes_max: Annotated[
+        Positive, Meta(description="total size of the values that one transaction reads"), ADVANCED
+    ] = _LIMITS.result_bytes_max
     leases_max: Annotated[Positive, Meta(description="number of leases")] = _LIMITS.leases_max
-    lease_ttl_ms_min: Annotated[Positive, Meta(description="shortest lease")] = _LIMITS.lease_ttl_ms_min
-    lease_ttl_ms_max: Annotated[Positive, Meta(description="longest lease")] = _LIMITS.lease_ttl_ms_max
-    candidates_max: Annotated[Positive, Meta(description="candidates of one election")] = _LIMITS.candidates_max
+    lease_ttl_ms_min: Annotated[Positive, Meta(description="shortest lease"), ADVANCED] = _LIMITS.lease_ttl_ms_min
+    lease_ttl_ms_max: Annotated[Positive, Meta(description="longest lease"), ADVANCED] = _LIMITS.lease_ttl_ms_max
+    candidates_max: Annotated[Positive, Meta(description="candidates of one election"), ADVANCED] = (
+        _LIMITS.candidates_max
+    )
     sessions_max: Annotated[
         int,
         Meta(
@@ -62,22 +64,23 @@ class ClusterKeys(Section, frozen=True, kw_only=True):
         ),
     ] = _LIMITS.sessions_max
     session_results_max: Annotated[
-        int, Meta(ge=16, le=65_536, description="unacknowledged results kept for each session")
+        int, Meta(ge=16, le=65_536, description="unacknowledged results kept for each session"), ADVANCED
     ] = _LIMITS.session_results_max
     session_bytes_max: Annotated[
         Positive, Meta(description="total size of the values in all sessions' unacknowledged results")
     ] = _LIMITS.session_bytes_max
     history_events_max: Annotated[
-        Positive, Meta(description="past changes kept so that a watch can start from them")
+        Positive, Meta(description="past changes kept so that a watch can start from them"), ADVANCED
     ] = _LIMITS.history_events_max
-    history_bytes_max: Annotated[Positive, Meta(description="total size of the past changes kept for watches")] = (
-        _LIMITS.history_bytes_max
-    )
+    history_bytes_max: Annotated[
+        Positive, Meta(description="total size of the past changes kept for watches"), ADVANCED
+    ] = _LIMITS.history_bytes_max
     writes_max: Annotated[
         Positive,
         Meta(
             description="concurrent writes on this node; renewals of leases, and documents, are each counted separately"
         ),
+        ADVANCED,
     ] = 512
     write_timeout_s: Annotated[
         PositiveSeconds,
@@ -95,7 +98,9 @@ class ClusterKeys(Section, frozen=True, kw_only=True):
         ),
     ] = 5.0
 
-    candidacies_max: Annotated[Positive, Meta(description="elections in which this node is a candidate")] = 1000
+    candidacies_max: Annotated[Positive, Meta(description="elections in which this node is a candidate"), ADVANCED] = (
+        1000
+    )
 
     def limits(self) -> Limits:
         """Return the limits that the replicated key-value state machine enforces."""
@@ -127,6 +132,7 @@ class ClusterMessages(Section, frozen=True, kw_only=True):
             description="how long a starting node makes clients wait while it links to the other running "
             "nodes; it waits three times as long for a node that responds slowly"
         ),
+        ADVANCED,
     ] = 3.0
     members_max: Annotated[
         Positive,
@@ -134,6 +140,7 @@ class ClusterMessages(Section, frozen=True, kw_only=True):
             description="remote members of watched channels that this node tracks, so that it can report them as left "
             "if their node fails"
         ),
+        ADVANCED,
     ] = 100_000
 
 
@@ -216,7 +223,9 @@ class Cluster(Section, frozen=True, kw_only=True):
     interface: Annotated[
         str, Meta(description="address of the network interface for multicast; empty: the system's choice")
     ] = ""
-    look_s: Annotated[PositiveSeconds, Meta(description="interval between discovery announcements and lookups")] = 2.0
+    look_s: Annotated[
+        PositiveSeconds, Meta(description="interval between discovery announcements and lookups"), ADVANCED
+    ] = 2.0
     token: Annotated[
         Secret,
         Meta(
@@ -261,10 +270,10 @@ class Cluster(Section, frozen=True, kw_only=True):
     keys: ClusterKeys = ClusterKeys()
     messages: ClusterMessages = ClusterMessages()
     proposal_bytes_max: Annotated[
-        int, Meta(ge=1024, le=2_097_152, description="largest command that the cluster replicates")
+        int, Meta(ge=1024, le=2_097_152, description="largest command that the cluster replicates"), ADVANCED
     ] = 1_048_576
     proposals_max: Annotated[
-        int, Meta(gt=0, le=262_144, description="pending commands per Raft group on this node")
+        int, Meta(gt=0, le=262_144, description="pending commands per Raft group on this node"), ADVANCED
     ] = 65_536
     uncommitted_bytes_max: Annotated[
         int,
@@ -273,6 +282,7 @@ class Cluster(Section, frozen=True, kw_only=True):
             le=25_165_824,
             description="size of a Raft group's commands that the leader has accepted but not yet committed",
         ),
+        ADVANCED,
     ] = 16_777_216
     request_timeout_s: Annotated[
         PositiveSeconds,
@@ -284,6 +294,7 @@ class Cluster(Section, frozen=True, kw_only=True):
             description="a node that starts while too few voters are running reports ready for `unready_after_s`, so "
             "that a script can start the nodes one at a time"
         ),
+        ADVANCED,
     ] = True
     unready_after_s: Annotated[
         PositiveSeconds, Meta(description="a node that has had no majority for this long answers `/readyz` with 503")
@@ -296,7 +307,7 @@ class Cluster(Section, frozen=True, kw_only=True):
         ),
     ] = 50.0
     snapshot_log_bytes: Annotated[
-        Positive, Meta(description="growth of a group's log after which the group takes a snapshot")
+        Positive, Meta(description="growth of a group's log after which the group takes a snapshot"), ADVANCED
     ] = 16_777_216
     log_bytes_max: Annotated[
         int,
@@ -309,9 +320,9 @@ class Cluster(Section, frozen=True, kw_only=True):
             ),
         ),
     ] = 17_179_869_184
-    groups_max: Annotated[int, Meta(ge=1, le=4096, description="Raft groups on this node")] = 4096
+    groups_max: Annotated[int, Meta(ge=1, le=4096, description="Raft groups on this node"), ADVANCED] = 4096
     link_queue_bytes_max: Annotated[
-        int, Meta(ge=4_194_304, le=WHOLE_MAX, description="send buffer for log entries to one node")
+        int, Meta(ge=4_194_304, le=WHOLE_MAX, description="send buffer for log entries to one node"), ADVANCED
     ] = 33_554_432
     metrics_groups_max: Annotated[
         int,
@@ -320,8 +331,11 @@ class Cluster(Section, frozen=True, kw_only=True):
             le=4096,
             description="Raft groups with their own series on /metrics; the totals always include all groups",
         ),
+        ADVANCED,
     ] = 64
-    links_max: Annotated[Positive, Meta(description="concurrent incoming links; each other node needs two")] = 128
+    links_max: Annotated[
+        Positive, Meta(description="concurrent incoming links; each other node needs two"), ADVANCED
+    ] = 128
 
     @property
     def is_member(self) -> bool:

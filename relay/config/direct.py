@@ -7,6 +7,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from relay.config._markers import ADVANCED
 from relay.config.types import Count, Positive, PositiveSeconds, Secret, Section, Text
 
 Port = Annotated[int, Meta(ge=1024, le=65_535)]
@@ -30,7 +31,7 @@ class Turn(Section, frozen=True, kw_only=True):
         Secret, Meta(description="signs credentials, so that other programs can issue them; empty: the nodes' own keys")
     ] = ""
     credentials_s: Annotated[
-        PositiveSeconds, Meta(description="how long credentials remain valid for new allocations")
+        PositiveSeconds, Meta(description="how long credentials remain valid for new allocations"), ADVANCED
     ] = 3600.0
     allocation_s_max: Annotated[
         PositiveSeconds, Meta(description="longest life of an allocation that is refreshed")
@@ -46,7 +47,9 @@ class Turn(Section, frozen=True, kw_only=True):
     bytes_per_s_per_user_max: Annotated[
         Count, Meta(description="bytes per second relayed for one user, in both directions together; 0: no limit")
     ] = 4_000_000
-    peers_max: Annotated[Positive, Meta(description="TURN permissions per allocation, and separately channels")] = 64
+    peers_max: Annotated[
+        Positive, Meta(description="TURN permissions per allocation, and separately channels"), ADVANCED
+    ] = 64
     allow: Annotated[
         tuple[Text, ...], Meta(description="loopback, link-local or private networks (CIDR) that are allowed as peers")
     ] = ()
@@ -93,7 +96,7 @@ class Direct(Section, frozen=True, kw_only=True):
         Positive, Meta(description="concurrent calls on this node, including unanswered invitations")
     ] = 10_000
     calls_per_session_max: Annotated[
-        Positive, Meta(description="concurrent calls per session, including unanswered invitations")
+        Positive, Meta(description="concurrent calls per session, including unanswered invitations"), ADVANCED
     ] = 16
     turn: Annotated[Turn | None, Meta(description="TURN; without this section, the node relays no datagrams")] = None
 

@@ -4,7 +4,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
-from relay.config._markers import LIVE, OUTPUT_PATH, private_entries
+from relay.config._markers import ADVANCED, LIVE, OUTPUT_PATH, private_entries
 from relay.config.types import Count, Positive, PositiveSeconds, Section
 
 UPLOAD_FILES: Final = ("[0-9a-f]" * 16, "[0-9a-f]" * 16 + ".json")
@@ -33,6 +33,9 @@ class FileStore(Section, frozen=True, kw_only=True):
         LIVE,
     ] = 604_800.0
     unfinished_s: Annotated[
-        PositiveSeconds, Meta(description="an incomplete upload is deleted after this long without progress"), LIVE
+        PositiveSeconds,
+        Meta(description="an incomplete upload is deleted after this long without progress"),
+        LIVE,
+        ADVANCED,
     ] = 86_400.0
-    uploads_max: Annotated[Positive, Meta(description="concurrent uploads; further senders wait"), LIVE] = 256
+    uploads_max: Annotated[Positive, Meta(description="concurrent uploads; further senders wait"), LIVE, ADVANCED] = 256

@@ -5,6 +5,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
+from relay.config._markers import ADVANCED
 from relay.config.types import Positive, PositiveSeconds, Section
 
 
@@ -29,13 +30,14 @@ class Grpc(Section, frozen=True, kw_only=True):
     calls_max: Annotated[
         Annotated[int, Meta(gt=0, le=10_000)], Meta(description="concurrent calls and sessions on one connection")
     ] = 100
-    headers_bytes_max: Annotated[Positive, Meta(description="largest metadata of a call")] = 16_384
+    headers_bytes_max: Annotated[Positive, Meta(description="largest metadata of a call"), ADVANCED] = 16_384
     idle_frames_max: Annotated[
         Positive,
         Meta(
             description="consecutive frames that do no work (pings, settings, cancelled calls) after which the "
             "connection is closed"
         ),
+        ADVANCED,
     ] = 1000
     idle_timeout_s: Annotated[
         PositiveSeconds, Meta(description="a connection without calls is closed after this long; clients open another")

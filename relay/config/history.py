@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from relay.config._markers import ADVANCED
 from relay.config.types import Count, Positive, Seconds, Section
 
 
@@ -49,7 +50,7 @@ class HistoryLimits(Section, frozen=True, kw_only=True):
         Meta(description="publications that one subscription can recover; if it missed more, `recovered` is false"),
     ] = 20_000
     recoveries_max: Annotated[
-        Positive, Meta(description="subscriptions that read history at once; the others wait")
+        Positive, Meta(description="subscriptions that read history at once; the others wait"), ADVANCED
     ] = 256
     page_messages_max: Annotated[
         Positive, Meta(description="publications in one read of the store, for a recovery or an answer to `history`")
@@ -71,8 +72,10 @@ class HistoryLimits(Section, frozen=True, kw_only=True):
             "beyond it are sent early"
         ),
     ] = 16_777_216
-    reads_per_session_max: Annotated[Positive, Meta(description="concurrent `history` requests per session")] = 8
+    reads_per_session_max: Annotated[
+        Positive, Meta(description="concurrent `history` requests per session"), ADVANCED
+    ] = 8
     conflation_keys_max: Annotated[
         Positive, Meta(description="conflation keys of one subscription whose newest event waits to be sent")
     ] = 1000
-    tags_max: Annotated[Positive, Meta(description="tags per subscription")] = 16
+    tags_max: Annotated[Positive, Meta(description="tags per subscription"), ADVANCED] = 16

@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from relay.config._markers import ADVANCED
 from relay.config.types import Count, Positive, PositiveSeconds, Secret, Section
 
 
@@ -45,8 +46,9 @@ class Kcp(Section, frozen=True, kw_only=True):
     ack_interval_ms: Annotated[
         int,
         Meta(ge=0, le=1000, description="longest time for which relay collects acknowledgements; 0: sent at once"),
+        ADVANCED,
     ] = 0
     idle_timeout_s: Annotated[
         PositiveSeconds, Meta(description="a session that sends nothing for this long is closed")
     ] = 90.0
-    unproven_max: Annotated[Positive, Meta(description="sessions whose address is not verified yet")] = 4096
+    unproven_max: Annotated[Positive, Meta(description="sessions whose address is not verified yet"), ADVANCED] = 4096

@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from relay.config._markers import ADVANCED
 from relay.config.types import Count, Positive, PositiveSeconds, Seconds, Section
 
 SlowPolicy = Literal["disconnect", "drop_oldest", "latest"]
@@ -66,13 +67,17 @@ class Limits(Section, frozen=True, kw_only=True):
             description="unsent bytes that the kernel may buffer (TCP_NOTSENT_LOWAT) for a receiver of conflated, "
             "expiring or droppable messages; relay can drop only messages that it still holds"
         ),
+        ADVANCED,
     ] = 16_384
     frames_per_s_max: Annotated[Count, Meta(description="frames per second from one session; 0: no limit")] = 0
     bytes_per_s_max: Annotated[Count, Meta(description="bytes per second from one session; 0: no limit")] = 0
-    rate_burst_s: Annotated[PositiveSeconds, Meta(description="burst above the rate, in seconds of the rate")] = 2.0
+    rate_burst_s: Annotated[
+        PositiveSeconds, Meta(description="burst above the rate, in seconds of the rate"), ADVANCED
+    ] = 2.0
     rate_delay_s_max: Annotated[
         PositiveSeconds,
         Meta(description="a session above its rate is slowed down; it is closed when the delay exceeds this"),
+        ADVANCED,
     ] = 10.0
     subscriptions_max: Annotated[Positive, Meta(description="subscriptions")] = 10_000
     subscription_bytes_max: Annotated[
@@ -99,17 +104,17 @@ class Limits(Section, frozen=True, kw_only=True):
         int, Meta(gt=0, le=49_152, description="size of a message's metadata and other fields")
     ] = 8192
     inflate_ratio_max: Annotated[
-        Positive, Meta(description="largest allowed ratio of a body's decompressed to compressed size")
+        Positive, Meta(description="largest allowed ratio of a body's decompressed to compressed size"), ADVANCED
     ] = 100
     held_frames_max: Annotated[
-        Positive, Meta(description="frames buffered while the session waits for a hook or a store")
+        Positive, Meta(description="frames buffered while the session waits for a hook or a store"), ADVANCED
     ] = 5000
     channels_max: Annotated[Positive, Meta(description="channels and patterns with subscribers, on the node")] = (
         1_000_000
     )
-    channel_members_max: Annotated[Positive, Meta(description="subscribers of one channel")] = 1_000_000
+    channel_members_max: Annotated[Positive, Meta(description="subscribers of one channel"), ADVANCED] = 1_000_000
     memberships_max: Annotated[
-        Positive, Meta(description="user subscriptions created by plugins or operators, on the node")
+        Positive, Meta(description="user subscriptions created by plugins or operators, on the node"), ADVANCED
     ] = 100_000
     presence_list_max: Annotated[Positive, Meta(description="members in one presence response")] = 1000
     absent_members_max: Annotated[
@@ -118,10 +123,11 @@ class Limits(Section, frozen=True, kw_only=True):
             description="members and users whose leave event is being delayed by `presence_grace_s`, on the node; "
             "beyond it, the event is sent immediately"
         ),
+        ADVANCED,
     ] = 100_000
-    info_bytes_max: Annotated[Positive, Meta(description="size of the JSON `info` that a member shows to others")] = (
-        1024
-    )
+    info_bytes_max: Annotated[
+        Positive, Meta(description="size of the JSON `info` that a member shows to others"), ADVANCED
+    ] = 1024
     sessions_per_user_max: Annotated[Positive, Meta(description="sessions of one user")] = 1000
     realm_sessions_max: Annotated[
         Count, Meta(description="sessions of one realm on a node or worker, connected or not; 0: no limit")
@@ -145,7 +151,9 @@ class Limits(Section, frozen=True, kw_only=True):
         Positive, Meta(description="sessions without a connection that can be resumed, on the node")
     ] = 100_000
     moving_sessions_max: Annotated[
-        Positive, Meta(description="concurrent session migrations to this node, or fewer if they are slow; others wait")
+        Positive,
+        Meta(description="concurrent session migrations to this node, or fewer if they are slow; others wait"),
+        ADVANCED,
     ] = 500
     will_bytes_max: Annotated[
         Positive, Meta(description="size of the last will message that relay publishes when a client is lost")

@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from relay.config._client_tls import ClientTls
 from relay.config._credentials import AuthRole
-from relay.config._markers import DIALED, OUTPUT_PATH, PUBLISHED
+from relay.config._markers import ADVANCED, DIALED, OUTPUT_PATH, PUBLISHED
 from relay.config.auth import Permit
 from relay.config.types import Name, Positive, PositiveSeconds, Seconds, Secret, SecretRef, Section, Text
 
@@ -74,9 +74,11 @@ class MajulaSignalingClient(Section, frozen=True, kw_only=True):
         Annotated[float, Meta(ge=2, le=3600)], Meta(description="time between two heartbeats to the server")
     ] = 30.0
     reconnect_s: Annotated[
-        PositiveSeconds, Meta(description="time between two attempts to reach the server or a node")
+        PositiveSeconds, Meta(description="time between two attempts to reach the server or a node"), ADVANCED
     ] = 5.0
-    request_s: Annotated[PositiveSeconds, Meta(description="time limit for a node to report its address")] = 30.0
+    request_s: Annotated[PositiveSeconds, Meta(description="time limit for a node to report its address"), ADVANCED] = (
+        30.0
+    )
 
 
 class Majula(Section, frozen=True, kw_only=True):
@@ -111,7 +113,9 @@ class Majula(Section, frozen=True, kw_only=True):
         Positive, Meta(description="tunnels that the API may open; separately, its maps, joined groups and links")
     ] = 64
     learner_bytes_max: Annotated[
-        Positive, Meta(description="memory for the keys of each Raft group that relay has joined as a learner")
+        Positive,
+        Meta(description="memory for the keys of each Raft group that relay has joined as a learner"),
+        ADVANCED,
     ] = 67_108_864
     streams_max: Annotated[Positive, Meta(description="tunnel connections and file transfers at a time")] = 256
     stream_window_bytes: Annotated[
@@ -120,13 +124,14 @@ class Majula(Section, frozen=True, kw_only=True):
             description="bytes in flight per tunnel connection or file transfer; keep it within a quarter of "
             "`slow.queue_bytes_max`"
         ),
+        ADVANCED,
     ] = 262_144
     stream_idle_s: Annotated[
         PositiveSeconds,
         Meta(description="a tunnel connection or file transfer is closed after this long without traffic"),
     ] = 600.0
     fragment_bytes: Annotated[
-        int, Meta(ge=64, le=65_536, description="largest fragment that relay sends; Majula's `frame_size`")
+        int, Meta(ge=64, le=65_536, description="largest fragment that relay sends; Majula's `frame_size`"), ADVANCED
     ] = 4096
     idle_timeout_s: Annotated[
         Annotated[float, Meta(ge=3, le=3600)],
@@ -142,12 +147,14 @@ class Majula(Section, frozen=True, kw_only=True):
         bool, Meta(description="`base_overtime_t` of `/elect/join` sets that candidacy's lease; false: it is ignored")
     ] = False
     nodes_max: Annotated[Positive, Meta(description="nodes that relay tracks")] = 256
-    links_max: Annotated[Positive, Meta(description="links that relay tracks; also limits its own links")] = 2048
-    topics_max: Annotated[Positive, Meta(description="topics per node, including relay; also limits its functions")] = (
-        1000
+    links_max: Annotated[Positive, Meta(description="links that relay tracks; also limits its own links"), ADVANCED] = (
+        2048
     )
+    topics_max: Annotated[
+        Positive, Meta(description="topics per node, including relay; also limits its functions"), ADVANCED
+    ] = 1000
     seen_max: Annotated[
-        Positive, Meta(description="messages and register messages remembered for duplicate detection")
+        Positive, Meta(description="messages and register messages remembered for duplicate detection"), ADVANCED
     ] = 100_000
     authrole: AuthRole = ""
 

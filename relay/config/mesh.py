@@ -4,7 +4,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from relay.config._markers import DIALED
+from relay.config._markers import ADVANCED, DIALED
 from relay.config.cluster import ClusterMessages
 from relay.config.types import Name, PositiveSeconds, Secret, Section, Text
 
@@ -41,7 +41,9 @@ class Mesh(Section, frozen=True, kw_only=True):
     interface: Annotated[
         str, Meta(description="address of the network interface for multicast; empty: the system's choice")
     ] = ""
-    look_s: Annotated[PositiveSeconds, Meta(description="interval between discovery announcements and lookups")] = 2.0
+    look_s: Annotated[
+        PositiveSeconds, Meta(description="interval between discovery announcements and lookups"), ADVANCED
+    ] = 2.0
     nodes_max: Annotated[int, Meta(gt=0, le=1024, description="other nodes; further ones are refused")] = 32
     hub: Annotated[
         bool,

@@ -4,6 +4,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
+from relay.config._markers import ADVANCED
 from relay.config.types import Count, Name, Positive, Seconds, Section
 
 U16: Final = 65_535
@@ -31,6 +32,7 @@ class Mqtt(Section, frozen=True, kw_only=True):
         Meta(
             description="Receive Maximum sent to MQTT 5 clients: unacknowledged QoS 1 and 2 messages that they may send"
         ),
+        ADVANCED,
     ] = 1000
     in_flight_max: Annotated[
         Annotated[int, Meta(gt=0, le=U16)],
@@ -57,7 +59,7 @@ class Mqtt(Section, frozen=True, kw_only=True):
     topic_aliases_max: Annotated[
         Annotated[int, Meta(ge=0, le=U16)], Meta(description="topic aliases that a client may use; 0: none")
     ] = 100
-    levels_max: Annotated[Positive, Meta(description="levels of a topic or filter")] = 64
+    levels_max: Annotated[Positive, Meta(description="levels of a topic or filter"), ADVANCED] = 64
     packet_items_max: Annotated[
         Count,
         Meta(description="filters and user properties in one packet; more close the connection. 0: no limit"),

@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from relay.config._markers import DIALED, INPUT_PATH, NEEDS_RESTART, NOT_PRIVATE, OUTPUT_PATH
+from relay.config._markers import ADVANCED, DIALED, INPUT_PATH, NEEDS_RESTART, NOT_PRIVATE, OUTPUT_PATH
 from relay.config.types import Count, Positive, PositiveSeconds, Seconds, Section, Text
 
 Policy = Literal["round_robin", "weighted", "least_connections", "two_choices", "hash", "cookie"]
@@ -185,12 +185,14 @@ class Proxy(Table, frozen=True, kw_only=True):
     acme: Annotated[Acme | None, Meta(description="get certificates for the hosts of routes and tunnels")] = None
     connect_s: Annotated[PositiveSeconds, Meta(description="time limit for connecting to a backend")] = 5.0
     tries_max: Annotated[Positive, Meta(description="backends that are tried for one request")] = 3
-    idle_connections_max: Annotated[Count, Meta(description="unused connections kept for each backend")] = 256
+    idle_connections_max: Annotated[Count, Meta(description="unused connections kept for each backend"), ADVANCED] = 256
     idle_s: Annotated[PositiveSeconds, Meta(description="how long an unused connection is kept")] = 4.0
-    answer_head_bytes_max: Annotated[Positive, Meta(description="largest status line and headers of a response")] = (
-        65_536
-    )
+    answer_head_bytes_max: Annotated[
+        Positive, Meta(description="largest status line and headers of a response"), ADVANCED
+    ] = 65_536
     procedure_bytes_max: Annotated[Positive, Meta(description="largest body of a request to a procedure")] = 524_288
     routes_max: Annotated[Positive, Meta(description="routes in the table, and separately routes for tunnels")] = 10_000
-    backends_max: Annotated[Positive, Meta(description="backends in the table, and separately pools")] = 10_000
+    backends_max: Annotated[Positive, Meta(description="backends in the table, and separately pools"), ADVANCED] = (
+        10_000
+    )
     drain_s: Annotated[Seconds, Meta(description="a stopping node waits this long for requests in flight")] = 10.0

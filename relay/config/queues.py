@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
+from relay.config._markers import ADVANCED
 from relay.config.types import WHOLE_MAX, Count, Name, Positive, PositiveSeconds, Seconds, Section
 
 
@@ -121,9 +122,9 @@ class QueueLimits(Section, frozen=True, kw_only=True):
             "exceed it by a tenth, or by 1,000 if that is more"
         ),
     ] = 250_000
-    consumers_max: Annotated[Positive, Meta(description="queues that one session may consume")] = 1000
+    consumers_max: Annotated[Positive, Meta(description="queues that one session may consume"), ADVANCED] = 1000
     credits_max: Annotated[
-        Positive, Meta(description="largest prefetch: messages that one consumer may hold unacknowledged")
+        Positive, Meta(description="largest prefetch: messages that one consumer may hold unacknowledged"), ADVANCED
     ] = 10_000
     pending_max: Annotated[
         Positive,
@@ -154,12 +155,15 @@ class QueueLimits(Section, frozen=True, kw_only=True):
             description="requests buffered while the node loads its queues at start-up; further ones, and those "
             "beyond `pending_bytes_max`, are refused"
         ),
+        ADVANCED,
     ] = 10_000
     metrics_max: Annotated[
         Positive, Meta(description="queues with their own series on /metrics; the others are counted together")
     ] = 100
-    peek_max: Annotated[Positive, Meta(description="messages in one peek response")] = 1000
+    peek_max: Annotated[Positive, Meta(description="messages in one peek response"), ADVANCED] = 1000
     peek_bytes_max: Annotated[
-        Positive, Meta(description="size of the messages in one peek response, which always includes at least one")
+        Positive,
+        Meta(description="size of the messages in one peek response, which always includes at least one"),
+        ADVANCED,
     ] = 262_144
-    offsets_max: Annotated[Positive, Meta(description="messages in one ack, nack or requeue")] = 10_000
+    offsets_max: Annotated[Positive, Meta(description="messages in one ack, nack or requeue"), ADVANCED] = 10_000

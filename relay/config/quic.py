@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta
 
-from relay.config._markers import OUTPUT_PATH
+from relay.config._markers import ADVANCED, OUTPUT_PATH
 from relay.config.types import Count, Positive, PositiveSeconds, Section, Text
 
 
@@ -28,17 +28,19 @@ class Quic(Section, frozen=True, kw_only=True):
             description="with `retry: load`: number of unfinished handshakes, or of failed ones per second, from "
             "which clients must prove their address"
         ),
+        ADVANCED,
     ] = 64
-    opening_max: Annotated[Positive, Meta(description="concurrent incomplete handshakes")] = 1024
+    opening_max: Annotated[Positive, Meta(description="concurrent incomplete handshakes"), ADVANCED] = 1024
     streams_max: Annotated[
         int, Meta(ge=1, le=1024, description="single-message streams that a client may open next to its session")
     ] = 16
     stream_bytes_max: Annotated[
         int,
         Meta(ge=1024, le=2**30, description="largest message on such a stream; larger ones use the session's stream"),
+        ADVANCED,
     ] = 262_144
     queue_bytes_max: Annotated[
-        Positive, Meta(description="unacknowledged bytes to one client at which relay pauses sending to it")
+        Positive, Meta(description="unacknowledged bytes to one client at which relay pauses sending to it"), ADVANCED
     ] = 1_048_576
     tickets_max: Annotated[
         Count,
@@ -46,6 +48,7 @@ class Quic(Section, frozen=True, kw_only=True):
             description="tickets for returning clients, who can then log in with the first datagram (0-RTT); each "
             "works once; 0: none"
         ),
+        ADVANCED,
     ] = 10_000
     alpn: Annotated[
         tuple[Text, ...],
@@ -53,6 +56,7 @@ class Quic(Section, frozen=True, kw_only=True):
             description="ALPN names to accept in addition to those of the listener's protocols, such as `http/1.1` for "
             "erpc clients that offer it; clients that offer no name are then rejected"
         ),
+        ADVANCED,
     ] = ()
     key_log: Annotated[
         str,
@@ -61,4 +65,5 @@ class Quic(Section, frozen=True, kw_only=True):
             "empty: none"
         ),
         OUTPUT_PATH,
+        ADVANCED,
     ] = ""

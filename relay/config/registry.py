@@ -4,7 +4,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
-from relay.config._markers import DIALED, INPUT_PATH, NOT_PRIVATE
+from relay.config._markers import ADVANCED, DIALED, INPUT_PATH, NOT_PRIVATE
 from relay.config.types import Name, Percent, Positive, PositiveSeconds, Secret, SecretRef, Section, Text
 
 REGISTRY: Final = "registry"
@@ -137,7 +137,9 @@ class Registry(Section, frozen=True, kw_only=True):
     look_s: Annotated[PositiveSeconds, Meta(description="interval between registry polls and health checks")] = 2.0
     ttl_s: Annotated[float, Meta(ge=2, le=3600, description="a node that dies stays registered for this long")] = 10.0
     timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for a registry request or health check")] = 3.0
-    instances_max: Annotated[Positive, Meta(description="instances of one service; any more are ignored")] = 1024
+    instances_max: Annotated[Positive, Meta(description="instances of one service; any more are ignored"), ADVANCED] = (
+        1024
+    )
     answer_bytes_max: Annotated[
         Positive, Meta(description="largest response from the registry; `config_sources` add a margin")
     ] = 4_194_304

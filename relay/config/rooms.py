@@ -4,7 +4,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from relay.config._markers import NEEDS_RESTART
+from relay.config._markers import ADVANCED, NEEDS_RESTART
 from relay.config.types import Count, Positive, PositiveSeconds, Seconds, Section, Text
 
 
@@ -21,21 +21,26 @@ class Rooms(Section, frozen=True, kw_only=True):
     rooms_per_creator_max: Annotated[
         Positive, Meta(description="rooms on this node created by one user, or by one session without a user")
     ] = 100
-    joins_waiting_max: Annotated[Positive, Meta(description="join requests queued on this node")] = 1000
+    joins_waiting_max: Annotated[Positive, Meta(description="join requests queued on this node"), ADVANCED] = 1000
     listed_max: Annotated[Positive, Meta(description="rooms in one list")] = 100
     input_bytes_max: Annotated[Positive, Meta(description="largest input of a player")] = 1024
     request_bytes_max: Annotated[Positive, Meta(description="largest join request or room request from a client")] = (
         8192
     )
     move_bytes_max: Annotated[
-        Positive, Meta(description="largest serialized room, including its members, that can migrate to another node")
+        Positive,
+        Meta(description="largest serialized room, including its members, that can migrate to another node"),
+        ADVANCED,
     ] = 524_288
     nodes_timeout_s: Annotated[
-        PositiveSeconds, Meta(description="time within which another node, or an asynchronous `admit`, must answer")
+        PositiveSeconds,
+        Meta(description="time within which another node, or an asynchronous `admit`, must answer"),
+        ADVANCED,
     ] = 5.0
     lost_s: Annotated[
         Annotated[float, Meta(ge=3, le=3600)],
         Meta(description="players are told that their room is lost when its node has been silent for this long"),
+        ADVANCED,
     ] = 10.0
     drain_s: Annotated[
         Seconds, Meta(description="how long a stop or restart waits for running matches that no other node takes over")

@@ -5,6 +5,7 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from relay.config._local_access import LocalAccess
+from relay.config._markers import ADVANCED
 from relay.config.types import WHOLE_MAX, Count, Positive, PositiveSeconds, Section, Text
 
 
@@ -46,10 +47,14 @@ class Store(Section, frozen=True, kw_only=True):
         Positive, Meta(description="size of one user's inbox, including 128 bytes per message")
     ] = 16_777_216
     waiting_bytes_max: Annotated[
-        Positive, Meta(description="size of the writes that wait for the disk; further ones are refused as `full`")
+        Positive,
+        Meta(description="size of the writes that wait for the disk; further ones are refused as `full`"),
+        ADVANCED,
     ] = 67_108_864
     commit_messages_max: Annotated[
-        Positive, Meta(description="messages in one commit (at least one batch); the others wait for the next")
+        Positive,
+        Meta(description="messages in one commit (at least one batch); the others wait for the next"),
+        ADVANCED,
     ] = 10_000
     channels_max: Annotated[Positive, Meta(description="channels with a history, in each store")] = 1_000_000
     channel_idle_s: Annotated[
@@ -65,12 +70,16 @@ class Store(Section, frozen=True, kw_only=True):
         Meta(description="users per realm whose last-seen time is kept; the least recently seen are dropped first"),
     ] = 1_000_000
     trim_rows: Annotated[
-        Positive, Meta(description="messages removed in one step of trimming; each commit may include one step")
+        Positive,
+        Meta(description="messages removed in one step of trimming; each commit may include one step"),
+        ADVANCED,
     ] = 500
-    trim_interval_s: Annotated[PositiveSeconds, Meta(description="how often the store removes expired messages")] = 1.0
-    cache_bytes: Annotated[Positive, Meta(description="page cache of the SQLite store")] = 33_554_432
+    trim_interval_s: Annotated[
+        PositiveSeconds, Meta(description="how often the store removes expired messages"), ADVANCED
+    ] = 1.0
+    cache_bytes: Annotated[Positive, Meta(description="page cache of the SQLite store"), ADVANCED] = 33_554_432
     wal_bytes: Annotated[
-        Positive, Meta(description="size at which SQLite's write-ahead log is copied into the file")
+        Positive, Meta(description="size at which SQLite's write-ahead log is copied into the file"), ADVANCED
     ] = 8_388_608
     keys_api: Annotated[
         LocalAccess,

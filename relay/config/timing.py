@@ -4,6 +4,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from relay.config._markers import ADVANCED
 from relay.config.types import Positive, PositiveSeconds, Seconds, Section
 
 
@@ -20,7 +21,9 @@ class Timing(Section, frozen=True, kw_only=True):
             "as long"
         ),
     ] = 25.0
-    heartbeat_s_min: Annotated[PositiveSeconds, Meta(description="shortest heartbeat that a client may ask for")] = 1.0
+    heartbeat_s_min: Annotated[
+        PositiveSeconds, Meta(description="shortest heartbeat that a client may ask for"), ADVANCED
+    ] = 1.0
     resume_window_s: Annotated[
         Seconds, Meta(description="how long a session can be resumed after its connection was lost; 0: not at all")
     ] = 30.0
@@ -28,7 +31,7 @@ class Timing(Section, frozen=True, kw_only=True):
         Positive, Meta(description="size of the frames kept for a session until the client confirms them")
     ] = 1_048_576
     resume_ack_bytes: Annotated[
-        Positive, Meta(description="each side acknowledges received frames once this many bytes have arrived")
+        Positive, Meta(description="each side acknowledges received frames once this many bytes have arrived"), ADVANCED
     ] = 65_536
     presence_grace_s: Annotated[
         Seconds,
@@ -37,9 +40,9 @@ class Timing(Section, frozen=True, kw_only=True):
             "session has not left"
         ),
     ] = 0.0
-    close_timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for closing a connection gracefully")] = (
-        5.0
-    )
+    close_timeout_s: Annotated[
+        PositiveSeconds, Meta(description="time limit for closing a connection gracefully"), ADVANCED
+    ] = 5.0
     drain_s: Annotated[
         Seconds | None,
         Meta(

@@ -4,7 +4,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from relay.config._markers import DIALED
+from relay.config._markers import ADVANCED, DIALED
 from relay.config.types import Count, Name, Positive, PositiveSeconds, SecretRef, Section, Text
 
 
@@ -30,9 +30,9 @@ class Tracing(Section, frozen=True, kw_only=True):
     traced_per_s_max: Annotated[
         Positive, Meta(description="messages per second that get spans; others keep their `traceparent`")
     ] = 200
-    spans_max: Annotated[Positive, Meta(description="spans buffered for the collector; further ones are dropped")] = (
-        4096
-    )
+    spans_max: Annotated[
+        Positive, Meta(description="spans buffered for the collector; further ones are dropped"), ADVANCED
+    ] = 4096
     timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for a request to the collector")] = 5.0
     pause_s: Annotated[PositiveSeconds, Meta(description="how long to stop recording spans after a failed export")] = (
         10.0

@@ -4,6 +4,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
+from relay.config._markers import ADVANCED
 from relay.config.types import Count, Name, Positive, PositiveSeconds, Seconds, Section, Text
 from relay.wire.tunnels.frames import WINDOW_BYTES
 from relay.wire.tunnels.messages import NAME_PATTERN
@@ -82,10 +83,12 @@ class Tunnels(Section, frozen=True, kw_only=True):
         Positive, Meta(description="connections from one address to one TCP port; loopback has no limit")
     ] = 256
     window_bytes_max: Annotated[
-        int, Meta(ge=WINDOW_BYTES, le=2**30, description="largest flow-control window: bytes in flight on one stream")
+        int,
+        Meta(ge=WINDOW_BYTES, le=2**30, description="largest flow-control window: bytes in flight on one stream"),
+        ADVANCED,
     ] = 16_777_216
     windows_bytes_max: Annotated[
-        Count, Meta(description="total amount by which the windows of one client's streams may grow")
+        Count, Meta(description="total amount by which the windows of one client's streams may grow"), ADVANCED
     ] = 67_108_864
     body_bytes_max: Annotated[Positive, Meta(description="largest body of a request to an HTTP tunnel")] = 1_073_741_824
     answer_s: Annotated[
@@ -94,7 +97,7 @@ class Tunnels(Section, frozen=True, kw_only=True):
     silence_s: Annotated[
         PositiveSeconds, Meta(description="HTTP tunnels: a response or WebSocket may be silent for this long")
     ] = 600.0
-    flows_max: Annotated[Positive, Meta(description="source addresses tracked for one UDP port")] = 1024
+    flows_max: Annotated[Positive, Meta(description="source addresses tracked for one UDP port"), ADVANCED] = 1024
     flow_idle_s: Annotated[
         PositiveSeconds, Meta(description="a UDP source address expires after it has sent nothing for this long")
     ] = 60.0

@@ -131,6 +131,13 @@ class DocumentationTests(CommandCase):
         self.assertEqual(links - anchors, set())
         self.assertGreater(len(links), 10)
 
+    def test_advanced_settings_are_listed_apart(self):
+        store = page().partition("\n## `store`\n")[2].partition("\n## ")[0]
+        usual, advanced = store.split("| Advanced setting |")
+        self.assertIn("| `kind` |", usual)
+        self.assertNotIn("| `trim_rows` |", usual)
+        self.assertIn("| `trim_rows` |", advanced)
+
     def test_numeric_defaults_can_be_copied_into_a_configuration(self):
         for _, shape in sections().values():
             for field in shape.fields:
@@ -198,7 +205,7 @@ class FrameTests(CommandCase):
     def test_help_imports_no_command(self):
         """Listing and completing the commands imports none of them, nor Twisted, msgspec or YAML."""
         script = (
-            "import sys\nfrom relay.cli import main\nmain.run(['--help'])\n"
+            "import sys\nfrom relay.cli import main\nmain.run(['--help'])\nmain.run(['--help-all'])\n"
             "main.cli.shell_complete(main.click.Context(main.cli), 'co')\n"
             "print(sorted({'twisted', 'msgspec', 'yaml', 'relay.cli.config'} & set(sys.modules)))"
         )
