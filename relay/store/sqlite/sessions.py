@@ -31,11 +31,24 @@ if TYPE_CHECKING:
 _WRITE_PARTS: Final = BulkStatement("REPLACE INTO session_parts VALUES {rows}", 4)
 _WRITE_FRAMES: Final = BulkStatement("INSERT INTO session_frames VALUES {rows}", 4)
 _WRITE_MESSAGES: Final = BulkStatement("REPLACE INTO session_messages VALUES {rows}", 3)
-_RELEASE_FRAMES: Final = (
-    "UPDATE session_frames SET refs = refs - 1 WHERE id IN"
-    " (SELECT frame FROM session_messages WHERE session = ?1 AND place <= ?2)"
+_DELIVERED: Final = (
+    "(VALUES {rows}) AS done CROSS JOIN session_messages ON session = done.column1 AND place <= done.column2"
 )
-_DELETE_MESSAGES: Final = "DELETE FROM session_messages WHERE session = ?1 AND place <= ?2"
+"""The messages up to each session's position. CROSS JOIN keeps SQLite from scanning all messages instead."""
+_RELEASE_FRAMES: Final = BulkStatement(
+    "UPDATE OR ROLLBACK session_frames SET refs = refs - released.count FROM"
+    f" (SELECT frame AS id, count(*) AS count FROM {_DELIVERED} GROUP BY frame) AS released"
+    " WHERE session_frames.id = released.id",
+    2,
+)
+_DELETE_MESSAGES: Final = BulkStatement(
+    f"DELETE FROM session_messages WHERE (session, place) IN (SELECT session, place FROM {_DELIVERED})", 2
+)
+_WRITE_ENDS: Final = BulkStatement(
+    "UPDATE OR ROLLBACK sessions SET ends_ms = new.column2 FROM (VALUES {rows}) AS new"
+    " WHERE id = new.column1 AND ends_ms <> new.column2",
+    2,
+)
 _DELETE_UNREFERENCED: Final = "DELETE FROM session_frames WHERE refs <= 0"
 _READ_MESSAGES: Final = (
     "SELECT place, CAST(frames.frame AS BLOB) FROM session_messages AS messages JOIN session_frames AS frames"
@@ -162,6 +175,7 @@ def write(
     """Apply session changes in the current transaction. If the store is full, apply only the deletions.
 
     Args:
+        batch: The changes, at most one for each session.
         frames: The encoded messages that ``batch`` adds, as ``{id(frame): (row_id, frame)}``. ``row_id`` identifies the
             frame in the table ``session_frames``.
     """
@@ -176,9 +190,9 @@ def write(
     references: defaultdict[int, int] = defaultdict(int)
     parts: list[tuple[int, str, bytes, int]] = []
     messages: list[tuple[int, int, int]] = []
+    ends: list[tuple[int, int]] = []
+    _apply_deletions(connection, batch, may_replace=not refusal)
     for change in batch:
-        _apply_deletions(connection, change, is_replaced=change.owner is not None and not refusal)
-
         if change.ended or refusal:
             continue
 
@@ -186,7 +200,7 @@ def write(
         if change.owner is not None:
             execute("REPLACE INTO sessions VALUES (?, ?, ?, ?, ?, ?)", (number, *change.owner, change.ends_ms))
         else:
-            execute("UPDATE sessions SET ends_ms = ?2 WHERE id = ?1 AND ends_ms <> ?2", (number, change.ends_ms))
+            ends.append((number, change.ends_ms))
         for part, value in change.parts.items():
             if value:
                 parts.append((number, part, value, checksum(value, number, part)))
@@ -197,6 +211,7 @@ def write(
             references[frame_id] += 1
             messages.append((number, position, frame_id))
 
+    _WRITE_ENDS.run(connection, ends)
     _WRITE_PARTS.run(connection, parts)
     referenced = [(number, frame) for number, frame in frames.values() if references[number]]
     _WRITE_FRAMES.run(
@@ -207,16 +222,16 @@ def write(
     return Full(refusal) if refusal else None
 
 
-def _apply_deletions(connection: sqlite3.Connection, change: SessionChange, *, is_replaced: bool) -> None:
-    """Delete a session that has ended or is being replaced, and the messages that have been delivered."""
-    execute = connection.execute
-    number = change.number
-    if change.ended or is_replaced:
-        execute(_RELEASE_FRAMES, (number, _POSITION_MAX))
-        execute(_DELETE_MESSAGES, (number, _POSITION_MAX))
-        execute("DELETE FROM session_parts WHERE session = ?", (number,))
-        execute("DELETE FROM sessions WHERE id = ?", (number,))
+def _apply_deletions(connection: sqlite3.Connection, batch: Sequence[SessionChange], *, may_replace: bool) -> None:
+    """Delete the sessions that have ended or are being replaced, and the messages that have been delivered."""
+    delivered: list[tuple[int, int]] = []
+    for change in batch:
+        if change.ended or (change.owner is not None and may_replace):
+            delivered.append((change.number, _POSITION_MAX))
+            connection.execute("DELETE FROM session_parts WHERE session = ?", (change.number,))
+            connection.execute("DELETE FROM sessions WHERE id = ?", (change.number,))
+        elif change.done:
+            delivered.append((change.number, change.done))
 
-    if change.done and not change.ended:
-        execute(_RELEASE_FRAMES, (number, change.done))
-        execute(_DELETE_MESSAGES, (number, change.done))
+    _RELEASE_FRAMES.run(connection, delivered)
+    _DELETE_MESSAGES.run(connection, delivered)

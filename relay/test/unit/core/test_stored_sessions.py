@@ -407,6 +407,14 @@ class OnSqliteTests(FileCase):
         rows = store.writer.connection.execute("SELECT count(*) FROM session_frames").fetchone()
         self.assertEqual(rows, (1,))
 
+    async def test_sessions_release_a_shared_message_in_one_batch(self):
+        store = self.store()
+        messages = [(1, b"for all")]
+        created = [SessionChange(number, self.owner(f"d{number}"), {}, messages) for number in range(1, 31)]
+        await self.changed(store, *created)
+        await self.changed(store, *(SessionChange(number, done=1) for number in range(1, 30)))
+        self.assertEqual(store.writer.connection.execute("SELECT refs FROM session_frames").fetchall(), [(1,)])
+
     async def test_full_store_still_removes_messages(self) -> None:
         store = self.store(file_bytes_max=1_048_576)
         await self.changed(store, SessionChange(1, self.owner("a"), {"core": b"x"}, [(1, bytes(700_000))]))
