@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator, Mapping
+from itertools import takewhile
 from typing import Final, Generic, Self, TypeVar
 
 import msgspec
@@ -126,6 +127,10 @@ class InflightWindow(Generic[T]):
         """Whether the next frame is a replay of one that is still unacknowledged."""
         return self._position + 1 in self._unacked_numbers
 
+    def is_next_new_frame(self, position: int) -> bool:
+        """Return whether the window has been given all frames before ``position``, and will accept that one."""
+        return self._position == self._seen == position - 1 and not self.has_overflowed
+
     def expect(self, frames: int) -> None:
         """Allow a backlog of ``frames`` frames to be queued in addition to the usual limits."""
         self._backlog_allowance = frames
@@ -133,7 +138,7 @@ class InflightWindow(Generic[T]):
     def skip(self, position: int) -> None:
         """Give up on the session frames up to ``position``, and count them as received."""
         self._seen = max(self._seen, position)
-        skipped_positions = [unacked for unacked in self._unacked_numbers if unacked <= position]
+        skipped_positions = list(takewhile(lambda unacked: unacked <= position, self._unacked_numbers))
         for skipped in skipped_positions:
             number = self._unacked_numbers.pop(skipped)
             self._positions.pop(number, None)
@@ -146,6 +151,21 @@ class InflightWindow(Generic[T]):
     def dump(self) -> Mapping[str, bytes]:
         """Serialize the state for storage."""
         return {WINDOW: msgspec.msgpack.encode((self._last_number, self._seen, list(self._unacked_numbers.items())))}
+
+    def dump_without_queue(self, keep_until: int) -> Mapping[str, bytes]:
+        """Like ``dump``, but stop before the first frame after the position ``keep_until`` that has never been sent.
+
+        The result's size then does not depend on the backlog. The restored window takes the remaining frames for new
+        ones, so none of them may be a stored frame that was passed to ``record_unnumbered``.
+        """
+        seen = self._seen
+        unacked = []
+        for position, number in self._unacked_numbers.items():
+            if not number and position > keep_until:
+                seen = position - 1
+                break
+            unacked.append((position, number))
+        return {WINDOW: msgspec.msgpack.encode((self._last_number, seen, unacked))}
 
     def restored(self, parts: Mapping[str, bytes]) -> Self:
         """Load the state that ``dump`` returned, and return self."""

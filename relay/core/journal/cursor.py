@@ -36,7 +36,16 @@ class JournalCursor:
         is_verified: Whether it is known if the journal still has everything that the session missed.
     """
 
-    __slots__ = ("_filters", "is_verified", "names", "own_position", "reader", "session", "start_offsets")
+    __slots__ = (
+        "_dumped_starts",
+        "_filters",
+        "is_verified",
+        "names",
+        "own_position",
+        "reader",
+        "session",
+        "start_offsets",
+    )
 
     def __init__(
         self, session: Session, reader: JournalReader, filters: JournalFilters, parts: Mapping[str, bytes]
@@ -47,6 +56,8 @@ class JournalCursor:
         self.names: set[str] = set()
         self.own_position: Position | None = None
         self.start_offsets: dict[str, int] = {}
+        self._dumped_starts = b""
+        """The encoding of ``start_offsets``, or b"" if they have changed since the last ``dump``."""
         if POSITION_PART in parts:
             self.own_position = _decode_position(parts[POSITION_PART])
             self.start_offsets = _decode_starts(parts[STARTS_PART])
@@ -70,6 +81,7 @@ class JournalCursor:
 
         previous_offsets = self.start_offsets
         self.start_offsets = {}
+        self._dumped_starts = b""
         for name in sorted(names):
             if name in previous_offsets:
                 self.start_offsets[name] = previous_offsets[name]
@@ -77,6 +89,11 @@ class JournalCursor:
                 self.start_offsets[name] = self.reader.end_offset()
             else:
                 self.reader.start_later(self)
+
+    def limit_start_offsets(self, offset_max: int) -> None:
+        """Lower the start offsets, because the journal has lost its entries after ``offset_max``."""
+        self.start_offsets = {name: min(start, offset_max) for name, start in self.start_offsets.items()}
+        self._dumped_starts = b""
 
     def is_starting(self, name: str) -> bool:
         """Return whether a subscription needs the journal, but cannot rely on it yet."""
@@ -95,10 +112,9 @@ class JournalCursor:
         """Serialize the cursor as parts of a stored session."""
         if self.position is None:
             return {}
-        return {
-            POSITION_PART: msgspec.msgpack.encode(self.position),
-            STARTS_PART: msgspec.msgpack.encode(self.start_offsets),
-        }
+        if not self._dumped_starts:
+            self._dumped_starts = msgspec.msgpack.encode(self.start_offsets)
+        return {POSITION_PART: msgspec.msgpack.encode(self.position), STARTS_PART: self._dumped_starts}
 
     def close(self) -> None:
         """Stop reading. The position stays as it is, because the session may still be written once more."""

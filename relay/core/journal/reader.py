@@ -313,7 +313,7 @@ class JournalReader:
             if cursor.position not in successors:
                 continue
             successor = successors[cursor.position]
-            cursor.start_offsets = {name: min(start, successor.offset) for name, start in cursor.start_offsets.items()}
+            cursor.limit_start_offsets(successor.offset)
             if cursor.own_position is not None:
                 cursor.own_position = successor
             if successor == BEGINNING:

@@ -5,10 +5,13 @@
     during the write:             output to those sessions, and replies to publishers, are held back
     after the write:              the output is released
 
-Anything that a client has received is therefore already on disk. After a crash, a message that the client has already
+Any change that a client has seen is therefore already on disk. After a crash, a message that the client has already
 received may be retransmitted, but it is never presented as a new message. Nothing is lost either, because a publisher
 whose message was not stored has received no reply, and retries. If a durable history already has the message, the
 sessions get it from ``redo_log``.
+
+A *transient* frame is sent at once and never again, like an MQTT message with QoS 0. It changes only the count of
+frames, which the client cannot see, so it normally causes no write. It still waits behind output that is held back.
 
 If the write fails, the output is released anyway and the session continues in memory, but publishers get an error (see
 ``local_writes``). In a cluster, another node could restore the session from the outdated stored copy. The client is
@@ -26,7 +29,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast, runtime_checkable
 
 import msgspec
 from twisted.logger import Logger
@@ -39,12 +42,12 @@ from relay.core.sessions.change_batch import ChangeBatch
 from relay.core.sessions.grant_records import GrantRecord, dump_reasons, dump_tokens
 from relay.core.sessions.identity_record import IdentityRecord
 from relay.core.sessions.local_writes import LocalSessionWrites
-from relay.core.sessions.positions import ChannelPositions
+from relay.core.sessions.positions import ChannelPositions, is_durable
 from relay.core.sessions.record_repair import extract_infos
 from relay.core.sessions.redo_log import RedoLog, RedoStore
 from relay.core.sessions.restored_messages import RestoredMessages
 from relay.core.sessions.send_buffer import LIMIT_EXEMPT
-from relay.core.sessions.session import trim_resume_buffer
+from relay.core.sessions.session import buffered_bytes, trim_resume_buffer
 from relay.core.sessions.spill import SpillFile
 from relay.core.sessions.undelivered import FILLER
 from relay.dialects.base import DialectProtocol, PersistentSessionState
@@ -212,7 +215,7 @@ class WriteBarrier:
 
     def buffer_if_blocked(self, *frame: Any) -> bool:
         """If ``frame`` has to wait for the store, buffer it and return True. Otherwise return False."""
-        if self._is_releasing or (self.awaited_batch <= self._persistence.last_stored_batch and not self.hold_count):
+        if self._is_releasing or (self.awaited_batch <= self._persistence.last_stored_batch and not self._frames):
             return False
         self._frames.append((self.awaited_batch, frame))
         self.bytes += len(frame[0]) + len(frame[1])
@@ -315,16 +318,52 @@ class PersistentSession:
         if not record.ends_ms:
             self.mark_core_changed()
 
-    def frame_buffered(self) -> None:
-        """Record a new frame in the resume buffer, trimming the buffer if it is over its limit."""
+    def buffer_frame(self, message: Message) -> None:
+        """Add a frame to the resume buffer, and schedule a write if one is needed. The caller then counts the frame."""
         session = self.session
-        if self.positions is not None and session.unacked:
-            self.positions.received(session.unacked[-1])
+        if self._needs_write(message):
+            if self.positions is not None:
+                self.positions.received(message)
+            self._append(message)
+            self.mark_changed()
+            return
+
+        if message.seq:
+            self._owner.hold_for_pending_writes(session)  # A reply confirms the deliveries to other sessions too.
+        if session.unacked:
+            session.release_acknowledged()
+        if session.unacked:
+            self._append(FILLER)  # The earlier frames must keep their numbers.
+
+    def _needs_write(self, message: Message) -> bool:
+        """Return whether a client could notice, after a crash or a takeover, that a frame was sent without a write."""
+        session = self.session
+        is_transient = getattr(session.protocol_state, "is_transient", None)  # The method is optional.
+        if session.peer is None or is_transient is None or not is_transient(message, session.sent + 1):
+            return True
+
+        replicated = self._owner.replicated
+        if message.kind != kinds.EVENT:
+            return replicated is not None  # The write stops a node that is cut off from acknowledging publications.
+
+        is_reliable = not message.flags & kinds.UNRELIABLE
+        if message.fields is not None and kinds.OFFSET in message.fields and is_durable(session, message.name):
+            # The redo log or a gap fill would repeat a reliable event. A stored position must also follow unreliable
+            # ones, or it would drop out of the history, which counts as a loss.
+            return is_reliable or replicated is not None
+        # An adopted copy of the session queues reliable events, and would deliver them a second time.
+        return is_reliable and replicated is not None and replicated.may_have_lost_sessions()
+
+    def _append(self, message: Message) -> None:
+        """Append a frame to the resume buffer, and trim the buffer if it is over its limit."""
+        session = self.session
+        assert session.unacked is not None
+        session.unacked.append(message)
+        session.unacked_bytes += buffered_bytes(message)
         if session.unacked_bytes > self._owner.session_bytes_max:
             session.release_acknowledged(1)
-            assert isinstance(session.protocol_state, PersistentSessionState)
-            trim_resume_buffer(session, session.protocol_state)
-        self.mark_changed()
+            trim_resume_buffer(session, cast(PersistentSessionState, session.protocol_state))
+            self.mark_changed()
 
     def mark_core_changed(self) -> None:
         """Record a change to the core's state, such as the subscriptions."""
@@ -409,8 +448,7 @@ class PersistentSession:
             return change
 
         session.release_acknowledged()
-        protocol_state = session.protocol_state
-        assert isinstance(protocol_state, PersistentSessionState)
+        protocol_state = cast(PersistentSessionState, session.protocol_state)  # ``isinstance`` is slow for a protocol.
         parts = {**protocol_state.dump(), **self.dump_positions()}
         if self._has_core_changes:
             parts[CORE_PART] = self._encode_core_state()
@@ -433,8 +471,8 @@ class PersistentSession:
             session.load_spilled()
         change.done = session.sent - len(session.unacked)
         unwritten_count = min(session.sent - self.written, len(session.unacked))
-        unwritten = islice(session.unacked, len(session.unacked) - unwritten_count, None)
-        for index, message in enumerate(unwritten, start=session.sent - unwritten_count + 1):
+        newest_first = list(islice(reversed(session.unacked), unwritten_count))  # The backlog before them can be long.
+        for index, message in enumerate(reversed(newest_first), start=session.sent - unwritten_count + 1):
             if message.kind == kinds.EVENT and not message.flags & kinds.UNRELIABLE:
                 frame = encode(message)
                 if frame:
@@ -489,7 +527,8 @@ class SessionPersistence:
         self._store: ISessionStore | None = None
         self._changed: dict[PersistentSession, None] = {}
         self._batch: ChangeBatch | None = None
-        self._barriers: dict[WriteBarrier, DialectProtocol] = {}
+        self._barriers: dict[int, dict[WriteBarrier, DialectProtocol]] = {}
+        """For each batch that is open or being written, in order, the barriers that wait for it."""
         self._after_write: list[Callable[[], object]] = []
         self.replicated: ReplicatedSessions | None = None
         """Set if the store is shared by a cluster."""
@@ -698,11 +737,12 @@ class SessionPersistence:
             self._open_batch()
         self._changed[stored] = None
         if stored.session.peer is not None:
-            self._hold_output(stored.session)
+            self._hold_output(stored.session, self._batch_number)
 
     def _open_batch(self) -> None:
         if self._batch is None:
             self._batch = ChangeBatch(self.encode_for_storage)
+            self._barriers[self._batch_number] = {}
             self._hub.flusher.at_turn_end(self._submit_in_slices)
             if self._store is not None:
                 self._local_writes.on_batch_opened(self._batch_number)
@@ -718,17 +758,22 @@ class SessionPersistence:
     def _hold_reply(self, session: Session, message: Message) -> None:
         """Hold back a reply until the changes made in this reactor iteration are stored."""
         if message.seq and session.persistent is None and not self._local_writes.is_replying:
-            self._hold_output(session)
+            self._hold_output(session, self._batch_number)
 
-    def _hold_output(self, session: Session) -> None:
+    def hold_for_pending_writes(self, session: Session) -> None:
+        """Hold back a session's further output until all changes so far are stored, without writing that session."""
+        if self._barriers:
+            self._hold_output(session, next(reversed(self._barriers)))
+
+    def _hold_output(self, session: Session, batch_number: int) -> None:
         peer = session.peer
         if peer is None or peer.machine is None:
             return
         output = peer.machine.line
         if output.gate is None:
             output.gate = WriteBarrier(self)
-        output.gate.awaited_batch = self._batch_number
-        self._barriers[output.gate] = peer.machine
+        output.gate.awaited_batch = batch_number
+        self._barriers[batch_number][output.gate] = peer.machine
 
     def _submit_in_slices(self) -> None:
         # A replicated batch is never delayed, because other nodes may claim its sessions meanwhile.
@@ -765,11 +810,9 @@ class SessionPersistence:
 
         self._hub.on_sent = tuple(observer for observer in self._hub.on_sent if observer != self._hold_reply)
         uncollected = self._changed
-        barriers = self._barriers
         callbacks = self._after_write
         self._batch = None
         self._changed = {}
-        self._barriers = {}
         self._after_write = []
         if self._hub.migrations is not None:
             self._hub.migrations.source.when_stored = None
@@ -792,11 +835,12 @@ class SessionPersistence:
             if self.replicated is None:
                 # This comes first, so that its replies cannot overtake the output that the barriers hold.
                 self._local_writes.on_batch_written(batch_number, batch.changes, error)
-            self.last_stored_batch = batch_number
+            # An overloaded store rejects a batch before it has finished the earlier ones.
+            self.last_stored_batch = max(self.last_stored_batch, batch_number)
             if self.replicated is not None:
                 self.replicated.on_batch_written(changed, error)
 
-            for barrier, adapter in barriers.items():
+            for barrier, adapter in self._barriers.pop(batch_number).items():
                 barrier.release(adapter.line)
             for callback in callbacks:
                 callback()

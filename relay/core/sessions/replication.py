@@ -220,6 +220,15 @@ class ReplicatedSessions:
             self._wills[session] = number, b""
         self._retry([session.persistent or session])
 
+    def may_have_lost_sessions(self) -> bool:
+        """Return whether there are signs of a pause or a partition, in which other nodes adopt this node's sessions."""
+        hub = self._hub
+        if hub.remote_nodes is not None and hub.remote_nodes.was_paused():
+            return True
+        if hub.reachability is not None and hub.reachability.count_unreachable():
+            return True
+        return self._store.troubled
+
     def check_ownership(self, session: Session) -> None:
         """Write a session of which there is another copy. If this one is outdated, the store answers with ``lost``."""
         stored = session.persistent

@@ -439,12 +439,12 @@ class Session:
         assert unacked is not None
         if unacked is NO_RESUME_BUFFER:
             unacked = self.unacked = deque()
+        if self.persistent is not None:
+            self.persistent.buffer_frame(message)
+            return
+
         unacked.append(message)
         self.unacked_bytes += buffered_bytes(message)
-
-        if self.persistent is not None:
-            self.persistent.frame_buffered()
-            return
         if self.unacked_bytes > self.hub.config.timing.resume_bytes_max:
             self.release_acknowledged(1)
             if _is_persistent_state(self.protocol_state):

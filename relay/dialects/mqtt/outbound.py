@@ -76,31 +76,25 @@ class OutboundPublishes:
         """Deliver a publication according to the subscriptions that match it."""
         session_state = self.session_state
         message = encoded.message
+        options = session_state.subscriptions.options_for_event(message)
         retain = 0
         if message.flags & kinds.RETAINED:
             retain = RETAIN
-            options = session_state.subscriptions.options_for_subscription(
-                message.get(kinds.ASKED_BY, message.name), message.name
-            )
-        elif message.fields is not None and kinds.GROUP in message.fields:
-            options = session_state.subscriptions.options_for_subscription(message.fields[kinds.GROUP], message.name)
-        else:
-            options = session_state.subscriptions.options_for_channel(message.name)
-            if options is not None:
-                if options.others and self._is_own(message):
-                    options = options.own
-                if options is not None and options.as_published and message.get(kinds.KEPT):
-                    retain = RETAIN
+        elif options is not None and (message.fields is None or kinds.GROUP not in message.fields):
+            if options.others and self._is_own(message):
+                options = options.own
+            if options is not None and options.as_published and message.get(kinds.KEPT):
+                retain = RETAIN
 
         qos = 0
         subscription_ids = b""
         if options is not None:
-            qos = min(options.qos, encoded.qos)
+            qos = min(options.qos, encoded.qos) if options.qos else 0
             subscription_ids = options.numbers
         if not qos and self.is_resumable and session_state.window.is_next_a_replay:
             qos = 1  # It was in flight when the client unsubscribed or switched to QoS 0.
         elif options is None:
-            session_state.window.record_unnumbered()
+            session_state.record_finished_event(message)
             encoded.discard()
             return
 
@@ -111,9 +105,11 @@ class OutboundPublishes:
                 self._send_with_packet_id(packet_id, dup, delivery, flags & PACED)
             elif session_state.window.has_overflowed:
                 self.output.disconnect(kinds.SLOW_CONSUMER, BACKLOG_FULL)
-        elif not self.is_resumable or session_state.window.record_unnumbered():
+        elif not self.is_resumable:
             if encoded.name and options is not None and not options.qos and self._can_share_packets(options):
                 session_state.subscriptions.ready[message.name] = self.level  # Later events bypass this method.
+            self._send_qos0(encoded, retain, subscription_ids, key, flags)
+        elif session_state.record_finished_event(message):
             self._send_qos0(encoded, retain, subscription_ids, key, flags)
 
     def deliver_result(self, encoded: EncodedPublish) -> None:
@@ -143,7 +139,7 @@ class OutboundPublishes:
 
         That is possible if messages with these delivery options need no per-client encoding or bookkeeping.
         """
-        return not (self.is_resumable or options.numbers or options.others) and self.bytes_max == PACKET_BYTES_MAX
+        return not (options.numbers or options.others) and self.bytes_max == PACKET_BYTES_MAX
 
     def _send_qos0(
         self, encoded: EncodedPublish, retain: int, subscription_ids: bytes, key: str | None, flags: int

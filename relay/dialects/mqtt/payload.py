@@ -160,7 +160,8 @@ class EncodedPublish(SharedEncoding):
     @property
     def expires_at_ms(self) -> int:
         """The expiry as a Unix time in milliseconds, or 0 for never."""
-        return int(self.message.get(kinds.ENDS_AT, 0))
+        fields = self.message.fields
+        return 0 if fields is None else int(fields.get(kinds.ENDS_AT, 0))
 
     def frame(self, number: int) -> bytes:
         topic = encoded_topic(self.message.name)

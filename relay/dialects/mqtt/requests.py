@@ -223,6 +223,7 @@ class SubscribeHandler:
 
     def handle_reply(self, reply: Message) -> None:
         """Handle the core's response to one of these requests."""
+        self.output.changed()
         if reply.seq == self._refresh_seq:
             self._handle_refresh_reply(reply)
             return

@@ -19,6 +19,7 @@ from relay.dialects.mqtt.payload import EncodedPublish
 from relay.dialects.mqtt.publish_keys import PublishKeys
 from relay.dialects.mqtt.subscriptions import MqttSubscription, Subscriptions
 from relay.dialects.mqtt.topics import filter_of
+from relay.wire import kinds
 from relay.wire.message import Message
 
 QueuedDelivery = tuple[EncodedPublish, int, bytes]
@@ -53,9 +54,12 @@ class MqttSessionState:
         last_request_seq: The sequence number of the most recent request to the core.
         shared: In-flight QoS 1 messages of shared subscriptions, by packet ID.
         response_prefix: The prefix of the response topics that only this client may subscribe to, or "".
+        decided_until: The position up to which the stored window must list the queued frames. If a restored session is
+            given the later frames again, it treats them exactly as this one has.
     """
 
     __slots__ = (
+        "decided_until",
         "inbound_qos2",
         "last_request_seq",
         "outbound_qos2",
@@ -73,6 +77,7 @@ class MqttSessionState:
         self.inbound_qos2: dict[int, int] = {}
         self.publish_keys = PublishKeys()
         self.last_request_seq = 0
+        self.decided_until = 0
         self.response_prefix = ""
         self.shared: dict[int, Message] = {}
 
@@ -92,6 +97,28 @@ class MqttSessionState:
     def can_receive(self, message: Message) -> bool:
         """Return False, because MQTT has neither direct messages nor calls to a client."""
         return False
+
+    def is_transient(self, message: Message, position: int) -> bool:
+        """Return whether the session frame at ``position`` will be sent at once, and never again.
+
+        That includes replies. If one changes the state, its handler calls ``DialectOutput.changed``.
+        """
+        if not self.window.is_next_new_frame(position):
+            return False
+        if message.kind != kinds.EVENT:
+            return message.kind == kinds.REPLY
+        if message.flags & kinds.UNRELIABLE:
+            return True
+
+        options = self.subscriptions.options_for_event(message)
+        return options is not None and not options.qos
+
+    def record_finished_event(self, event: Message) -> bool:
+        """Record an event that is sent with QoS 0, or not at all. See ``InflightWindow.record_unnumbered``."""
+        is_new = self.window.record_unnumbered()
+        if is_new and not event.flags & kinds.UNRELIABLE:
+            self.decided_until = self.window.seen  # The event may be stored, and must not be sent after a restart.
+        return is_new
 
     def join(self, other: MqttSessionState) -> None:
         """Merge ``other``, the state of a reconnecting client's new connection, into this resumed session.
@@ -129,25 +156,32 @@ class MqttSessionState:
         Publications that the core has not answered are omitted. They were not acknowledged, so the client resends them.
         """
         inbound_ids = [packet_id for packet_id, pending_seq in self.inbound_qos2.items() if not pending_seq]
+        if self.subscriptions.dumped is None:
+            self.subscriptions.dumped = self._dump_subscriptions()
+            self.decided_until = self.window.seen  # The queued frames were matched against the earlier subscriptions.
+        return {
+            **self.window.dump_without_queue(self.decided_until),
+            **self.subscriptions.dumped,
+            PACKETS: msgspec.msgpack.encode((self.outbound_qos2, inbound_ids)),
+            KEYS: msgspec.msgpack.encode(self.publish_keys.dump()),
+        }
+
+    def _dump_subscriptions(self) -> dict[str, bytes]:
         requests = [(subscription.request, subscription.number) for subscription in self.subscriptions]
         narrowed = {
             subscription.filter.text: subscription.filter.core_names
             for subscription in self.subscriptions
             if subscription.filter.narrowed
         }
-        parts = {
-            **self.window.dump(),
-            SUBSCRIPTIONS: msgspec.msgpack.encode(requests),
-            PACKETS: msgspec.msgpack.encode((self.outbound_qos2, inbound_ids)),
-            KEYS: msgspec.msgpack.encode(self.publish_keys.dump()),
-        }
+        parts = {SUBSCRIPTIONS: msgspec.msgpack.encode(requests)}
         if narrowed:
             parts[NARROWED] = msgspec.msgpack.encode(narrowed)
         return parts
 
     def hand_over(self) -> Mapping[str, bytes]:
         """Serialize the state for migration, including pending publications."""
-        return {**self.dump(), PENDING: msgspec.msgpack.encode((self.last_request_seq, self.inbound_qos2))}
+        pending = msgspec.msgpack.encode((self.last_request_seq, self.inbound_qos2))
+        return {**self.dump(), **self.window.hand_over(), PENDING: pending}
 
 
 def load_session_state(parts: Mapping[str, bytes]) -> MqttSessionState:
@@ -158,6 +192,8 @@ def load_session_state(parts: Mapping[str, bytes]) -> MqttSessionState:
     for request, subscription_id in _decode_subscriptions(parts[SUBSCRIPTIONS]):
         topic_filter = filter_of(request.filter).narrowed_to(narrowed.get(request.filter, ()))
         session_state.subscriptions.add(MqttSubscription(topic_filter, request, subscription_id))
+    session_state.subscriptions.dumped = {name: parts[name] for name in (SUBSCRIPTIONS, NARROWED) if name in parts}
+    session_state.decided_until = session_state.window.seen
 
     if KEYS in parts:
         session_state.publish_keys = PublishKeys(*_decode_keys(parts[KEYS]))

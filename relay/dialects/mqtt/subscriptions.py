@@ -19,7 +19,8 @@ import msgspec
 from relay.dialects.mqtt.codec import SUBSCRIPTION, encode_property_entries
 from relay.dialects.mqtt.packets import SubscriptionRequest
 from relay.dialects.mqtt.topics import HIDDEN, SYSTEM, TopicFilter
-from relay.wire import names
+from relay.wire import kinds, names
+from relay.wire.message import Message
 from relay.wire.names import PatternTable
 
 GRANTS_KNOWN_MAX: Final = 100
@@ -87,7 +88,7 @@ class Subscriptions:
     ``DialectProtocol.ready``). It is cleared together with the cache of delivery options.
     """
 
-    __slots__ = ("_by_core_name", "_entries", "_exact", "_options_cache", "_patterns", "_use_counts", "ready")
+    __slots__ = ("_by_core_name", "_entries", "_exact", "_options_cache", "_patterns", "_use_counts", "dumped", "ready")
 
     def __init__(self) -> None:
         self._entries: dict[str, MqttSubscription] = {}
@@ -99,6 +100,8 @@ class Subscriptions:
         """The most recent subscription for each of the core's names and patterns."""
         self._options_cache: dict[str, DeliveryOptions | None] = {}
         self.ready: dict[str, int] = {}
+        self.dumped: dict[str, bytes] | None = None
+        """The subscriptions' parts of the stored session, or None if they have changed since they were encoded."""
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -115,6 +118,9 @@ class Subscriptions:
 
     def add(self, entry: MqttSubscription) -> None:
         """Add a subscription, replacing any that has the same filter."""
+        is_unchanged = self._entries.get(entry.filter.text) == entry  # Many clients subscribe on every connection.
+        if not is_unchanged:
+            self.dumped = None
         self._drop(entry.filter.text)
         self._entries[entry.filter.text] = entry
         for name in entry.filter.core_names:
@@ -138,6 +144,7 @@ class Subscriptions:
         Returns:
             The core's names and patterns that are no longer needed, or None if there was no such subscription.
         """
+        self.dumped = None
         removed = self._drop(text)
         return None if removed is None else [name for name in removed.filter.core_names if name not in self._use_counts]
 
@@ -145,6 +152,14 @@ class Subscriptions:
         """Add all subscriptions from ``others``."""
         for subscription in others:
             self.add(subscription)
+
+    def options_for_event(self, event: Message) -> DeliveryOptions | None:
+        """Return the delivery options for any kind of event, or None if no subscription matches it."""
+        if event.flags & kinds.RETAINED:
+            return self.options_for_subscription(event.get(kinds.ASKED_BY, event.name), event.name)
+        if event.fields is not None and kinds.GROUP in event.fields:
+            return self.options_for_subscription(event.fields[kinds.GROUP], event.name)
+        return self.options_for_channel(event.name)
 
     def options_for_channel(self, name: str) -> DeliveryOptions | None:
         """Return the delivery options for the channel ``name``, or None if no subscription matches it."""

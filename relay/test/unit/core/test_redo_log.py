@@ -97,6 +97,16 @@ class SingleProcessTests(SynchronousTestCase):
         with closing(sqlite3.connect(self.path)) as connection:
             return connection.execute("SELECT count(*) FROM sessions WHERE dialect = ?", (_REDO_RECORD,)).fetchone()[0]
 
+    def test_qos_0_subscriber_waits_until_the_record_is_deleted(self):
+        eve = self.connect("eve")
+        eve.send_raw(subscribe(1, "disk/+", options=0))
+        self.settle()
+        eve.receive()
+        self.store_in_history_only()
+        self.assertEqual(eve.receive(), [])
+        self.settle()
+        self.assertEqual([packet.payload for packet in eve.receive()], [b"1", b"2"])
+
     def test_resent_messages_arrive_once_and_in_the_order_of_the_history(self):
         self.store_in_history_only()
         self.crash()

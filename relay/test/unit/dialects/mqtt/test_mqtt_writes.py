@@ -1,0 +1,170 @@
+"""Tests which traffic of a persistent MQTT session is written to the store, and that the rest is safe to leave out."""
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.dialects.mqtt.session_state import SUBSCRIPTIONS
+from relay.errors import Full
+from relay.test.support.clusters.stored_session_case import StoredSessionCase
+from relay.test.support.fixtures.mqtt import MqttNode, ack, publish, subscribe, unsubscribe
+from relay.test.support.fixtures.session_store import FakeSessionStore
+from relay.test.support.samples.mqtt_codes import PUBACK
+
+PINGREQ = b"\xc0\0"
+
+
+def payloads_of(packets):
+    return [packet.payload for packet in packets]
+
+
+class SingleNodeTests(SynchronousTestCase):
+    """``ann`` subscribes to ``zero`` and ``one`` with that QoS, and can have two messages in flight."""
+
+    def setUp(self):
+        self.disk = FakeSessionStore()
+        self.node = MqttNode(self.disk, in_flight_max=2)
+        self.ann = self.node.connected("ann", clean=False)
+        self.ann.subscribe("zero", options=0)
+        self.ann.subscribe("one", options=1)
+        self.bob = self.node.connected("bob")
+
+    def send(self, topic, *payloads, qos=1):
+        for payload in payloads:
+            self.bob.publish(topic, payload, qos)
+
+    def receive_after_crash(self):
+        _, *packets = MqttNode(self.disk).client("ann", clean=False).receive()
+        return packets
+
+    def test_qos_0_publication_is_not_written(self):
+        self.disk.at_once = False
+        self.send("one", b"a", qos=0)
+        self.assertEqual(payloads_of(self.ann.receive()), [b"a"])
+        self.assertEqual(self.disk.waiting, [])
+
+    def test_qos_1_publication_to_a_qos_0_subscription_is_not_written(self):
+        self.ann.subscribe("$share/group/zero", options=0)
+        self.disk.at_once = False
+        self.assertEqual(self.bob.publish("zero", b"a", 1), [(PUBACK, self.bob.id, 0)])
+        self.assertEqual(payloads_of(self.ann.receive()), [b"a", b"a"])
+        self.assertEqual(self.disk.waiting, [])
+
+    def test_qos_0_subscription_queues_qos_1_publications_while_offline(self):
+        self.ann.lose()
+        self.send("zero", b"a")
+        self.assertEqual(payloads_of(self.receive_after_crash()), [b"a"])
+
+    def test_idle_device_is_not_written(self):
+        self.disk.at_once = False
+        for _ in range(10):
+            self.node.core.pass_time(10)
+            self.ann.exchange(PINGREQ)
+        self.assertEqual(self.disk.waiting, [])
+
+    def test_qos_1_publisher_is_not_written(self):
+        self.disk.at_once = False
+        self.assertEqual(self.ann.publish("other", b"a", 1), [(PUBACK, self.ann.id, 0)])
+        self.assertEqual(self.disk.waiting, [])
+
+    def test_qos_1_publisher_waits_for_the_write_of_a_subscriber(self):
+        eve = self.node.connected("eve", clean=False)
+        self.disk.at_once = False
+        self.assertEqual(eve.publish("one", b"a", 1), [])
+        self.disk.complete_writes()
+        self.assertEqual(eve.receive(), [(PUBACK, eve.id, 0)])
+
+    def test_qos_0_does_not_overtake_a_message_that_is_being_written(self):
+        self.disk.at_once = False
+        self.send("one", b"a")
+        self.send("one", b"b", qos=0)
+        self.assertEqual(self.ann.receive(), [])
+        self.disk.complete_writes()
+        self.assertEqual(payloads_of(self.ann.receive()), [b"a", b"b"])
+
+    def test_qos_0_flows_after_a_batch_was_rejected_ahead_of_an_earlier_one(self):
+        self.disk.at_once = False
+        self.send("one", b"a", b"b")
+        _, finish_second_batch = self.disk.waiting.pop()
+        finish_second_batch(Full("the store is overloaded"))
+        self.disk.complete_writes()
+        self.node.connected("eve").publish("one", b"c")
+        self.assertEqual(payloads_of(self.ann.receive()), [b"a", b"b", b"c"])
+
+    def test_only_qos_1_is_resent(self):
+        for payload in (b"a", b"b"):
+            self.send("one", b"before", qos=0)
+            self.send("one", payload)
+            self.send("zero", b"after")
+        self.assertEqual(payloads_of(self.receive_after_crash()), [b"a", b"b"])
+
+        _, *packets = self.node.client("ann", clean=False).receive()
+        self.assertEqual(payloads_of(packets), [b"a", b"b"])
+
+    def test_qos_0_is_not_kept_in_memory(self):
+        self.send("zero", b"a", b"b")
+        session = self.node.core.hub.realms["default"].devices["", "ann"]
+        self.assertEqual(session.unacked_bytes, 0)
+
+    def test_unchanged_subscriptions_are_encoded_once(self):
+        state = self.node.core.hub.realms["default"].devices["", "ann"].protocol_state
+        encoded = state.dump()[SUBSCRIPTIONS]
+        self.send("one", b"a")
+        self.assertIs(state.dump()[SUBSCRIPTIONS], encoded)
+
+    def test_write_does_not_grow_with_the_queue(self):
+        self.send("one", *[b"a"] * 100)
+        self.disk.at_once = False
+        self.ann.exchange(ack(PUBACK, self.ann.receive()[0].id))
+        [([change], _)] = self.disk.waiting
+        self.assertLess(sum(map(len, change.parts.values())), 20)
+
+    def test_queue_survives_a_crash(self):
+        self.send("one", b"a", b"b", b"c")
+        self.send("one", b"unreliable", qos=0)
+        self.send("one", b"d")
+        received = [(packet.payload, packet.again) for packet in self.receive_after_crash()]
+        self.assertEqual(received, [(b"a", True), (b"b", True), (b"c", False), (b"d", False)])
+
+    def test_queue_survives_an_unsubscription_and_a_crash(self):
+        self.send("one", b"a", b"b", b"c")
+        self.ann.exchange(unsubscribe(9, "one"))
+        self.assertEqual(payloads_of(self.receive_after_crash()), [b"a", b"b", b"c"])
+
+    def test_stored_message_that_overtook_the_queue_with_qos_0_is_not_repeated(self):
+        self.ann.lose()
+        self.send("one", b"a", b"b", b"c")
+        self.send("zero", b"once")
+        _, *packets = self.node.client("ann", clean=False).receive()
+        self.assertEqual(payloads_of(packets), [b"a", b"b", b"once"])
+        self.assertEqual(payloads_of(self.receive_after_crash()), [b"a", b"b", b"c"])
+
+
+class ClusterTests(StoredSessionCase):
+    """``ann`` subscribes with QoS 0 on node 1."""
+
+    def setUp(self):
+        self.begin()
+        for node in self.all.cores:
+            self.all.share_histories(node)
+        self.ann = self.connected(1, "ann", clean=False)
+        self.exchange(self.ann, subscribe(1, "t", "disk/t"))
+
+    def test_qos_0_deliveries_are_not_written(self):
+        persistence = self.all.cores[1].sessions.persistence
+        last_batch = persistence.last_stored_batch
+        self.exchange(self.bob, publish("t", b"a"), publish("t", b"b", 1, 1))
+        self.assertEqual(payloads_of(self.ann.receive()), [b"a", b"b"])
+        self.assertEqual(persistence.last_stored_batch, last_batch)
+
+    def test_takeover_does_not_repeat_a_durable_message(self):
+        self.exchange(self.bob, publish("disk/t", b"a", 1, 1))
+        self.assertEqual(payloads_of(self.all.until(self.ann.receive)), [b"a"])
+        self.all.kill(1)
+        self.assertEqual(self.connected(3, "ann", clean=False).inbox, [])
+
+    def test_node_that_is_cut_off_holds_back_what_an_adopted_copy_could_queue(self):
+        self.connected(2, "cat", clean=False)  # In this fixture, only orphaned sessions reveal a partition.
+        eve = self.connected(1, "eve")
+        self.all.partition(1)
+        self.all.run(1)
+        self.exchange(eve, publish("t", b"a"), publish("t", b"b", 1, 1))
+        self.assertEqual(payloads_of(self.ann.receive()), [b"a"])
