@@ -204,7 +204,7 @@ def _print_full_help(ctx: click.Context, _option: click.Parameter, is_given: boo
     group.format_usage(ctx, formatter)
     group.format_all_commands(formatter)
     echo(formatter.getvalue(), multiline=True)
-    echo(click.wrap_text(EXIT_STATUSES), multiline=True)
+    echo(click.wrap_text(EXIT_STATUSES, preserve_paragraphs=True), multiline=True)
     ctx.exit()
 
 
