@@ -11,7 +11,7 @@ Running:
     logs, stdlib_logging             log output, and the bridge from Python's ``logging``
     standard_streams                 ``sys.stdout`` and ``sys.stderr``, which lead to the log
     fd_limit                         the limit on open files
-    garbage_collection               frees memory
+    garbage_collection, data_size    free memory, and estimate how much relay's own data takes
     forks                            undoes the node's changes in a forked child
 
 Ending:
