@@ -19,6 +19,8 @@ from urllib.parse import urlencode
 import jwt
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.config.imports.versions import with_defaults_version
+from relay.config.loader.versioned_defaults import NEWEST_VERSION
 from relay.test.support.fixtures.crossbar import ACTIONS, WebSocketClient, endpoint, import_router, role, rule
 from relay.test.support.samples.wamp_codes import (
     ABORT,
@@ -111,6 +113,7 @@ def import_shop(node, dynamic_port, guest_port):
     settings, notes = import_router(
         node.folder, realms=REALMS, transports=transports, components=[backend], options={"pythonpath": ["."]}
     )
+    settings, _ = with_defaults_version(settings, NEWEST_VERSION)
     settings["listeners"][0]["http"]["api"] = True
     settings["listeners"][0]["wamp"]["http_bridges"][-1]["origins"] = []
     settings["listeners"][2]["protocols"].append("http")
