@@ -250,16 +250,23 @@ class Rule:
 class _RuleWithExceptions(Rule):
     """A rule that ``deny`` or ``user_channels`` modifies. A pattern that reaches into either is not allowed."""
 
-    __slots__ = ("_denied", "_escaped_user", "_user_channels")
+    __slots__ = ("_denied", "_escaped_user", "_granted_user_channels", "_user_channels")
 
     def __init__(
-        self, patterns: tuple[str, ...], user: str, denied: tuple[str, ...], user_channels: tuple[str, ...]
+        self,
+        patterns: tuple[str, ...],
+        user: str,
+        denied: tuple[str, ...],
+        user_channels: tuple[str, ...],
+        rooms: tuple[str, ...],
     ) -> None:
         super().__init__(patterns, user)
         self.all = False
         self.none = self.none and not user_channels
         self._denied = tuple(own_pattern(pattern, user) for pattern in denied)
-        self._user_channels = user_channels
+        # An expanded placeholder only restricts, so that no token from before version 1.0 gains a channel.
+        self._granted_user_channels = user_channels
+        self._user_channels = _with_expansions(user_channels, user, rooms)
         self._escaped_user = user_segment(user) if user else None
 
     def allows(self, name: str) -> bool:
@@ -277,7 +284,10 @@ class _RuleWithExceptions(Rule):
 
     def _allows_ignoring_deny(self, name: str) -> bool:
         if self._user_channels and self._is_limited_to_users(name):
-            return self._lists_user(name)
+            if not self._lists_user(name):
+                return False
+            if any(covers(pattern, name) for pattern in self._granted_user_channels):
+                return True
         return super().allows(name)
 
     def _is_limited_to_users(self, name: str) -> bool:
@@ -328,7 +338,7 @@ class Permissions:
         if denied or user_channels:
             # The placeholder stays, so that a request which cannot skip denied names is refused before a join too.
             denied += _expand_rooms(_denied_in_rooms(self.permit, action), self.rooms)
-            return _RuleWithExceptions(self.patterns(action), self.user, denied, user_channels)
+            return _RuleWithExceptions(self.patterns(action), self.user, denied, user_channels, self.rooms)
         return Rule(self.patterns(action), self.user)
 
     def allows(self, action: Action, name: str) -> bool:
@@ -376,7 +386,9 @@ class Permissions:
 
 
 def denies_by_room(permit: Permit) -> bool:
-    """Return whether entering a room can take a right away, because ``deny`` contains ``{room}``."""
+    """Return whether entering a room can take a right away, because ``deny`` or ``user_channels`` has ``{room}``."""
+    if any(OWN_ROOM in pattern for pattern in permit.user_channels or ()):
+        return True
     return bool(_denied_in_rooms(permit, "publish") or _denied_in_rooms(permit, "subscribe"))
 
 
@@ -411,6 +423,12 @@ def _expand_rooms(patterns: tuple[str, ...], rooms: tuple[str, ...]) -> tuple[st
         else:
             expanded.append(pattern)
     return tuple(expanded)
+
+
+def _with_expansions(patterns: tuple[str, ...], user: str, rooms: tuple[str, ...]) -> tuple[str, ...]:
+    """Return ``patterns``, followed by the expansions of those that have a placeholder."""
+    expansions = (own_pattern(pattern, user) for pattern in _expand_rooms(patterns, rooms))
+    return patterns + tuple(pattern for pattern in expansions if pattern not in patterns)
 
 
 @functools.lru_cache(maxsize=SHARED_MAX)

@@ -387,7 +387,7 @@ class RoomGateway:
         return location
 
     def _apply_rooms(self, session: Session) -> None:
-        """Expand ``{room}`` in a session's permissions, and end what ``deny`` then rules out."""
+        """Expand ``{room}`` in a session's permissions, and end what they then rule out."""
         before = session.identity
         self._update_permissions(session)
         permissions = session.identity.permissions

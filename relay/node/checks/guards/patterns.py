@@ -29,6 +29,7 @@ _TRAILING_GLOB: Final = re.compile(r"[^.*/]\*+$")
 _EXPRESSION: Final = re.compile(r"^[!^]|.\$$|\?|\[.+\]|\(.+\|.+\)|\\[.dw]|\{[^{}]+,[^{}]+\}|, |^\s|\s$")
 """Matches the marks of regular expressions, shell patterns, negations, and lists that were written as one string."""
 _PLACEHOLDER: Final = re.compile(r"\$?\{+[^{}]*\}+|%[uc](?![0-9A-Za-z])|<\w+>|(?<=\.)[$:]user\w*")
+_ONLY_OWN_CHANNELS: Final = "grants nothing, and protects no channels of other users or rooms; use a wildcard"
 
 
 def pattern_warnings(config: Config) -> Iterator[str]:
@@ -44,6 +45,8 @@ def pattern_warnings(config: Config) -> Iterator[str]:
             for setting, pattern in _patterns_in(value, (*path, name)):
                 own_separators = separators if _holds_channels(section, name) else ""
                 mistake = _describe_mistake(pattern, _placeholders_for(section, name), own_separators, has_wamp)
+                if name == "user_channels" and (OWN_NAME in pattern or OWN_ROOM in pattern):
+                    mistake = mistake or _ONLY_OWN_CHANNELS
                 if mistake:
                     yield f"{dotted(setting)}: `{pattern}` {mistake}"
 
@@ -74,8 +77,8 @@ def _holds_channels(section: Struct, name: str) -> bool:
 
 def _placeholders_for(section: Struct, name: str) -> tuple[str, ...]:
     """Return the placeholders that relay expands in the setting ``name`` of ``section``."""
-    if isinstance(section, Permit) and name != "user_channels":
-        return (OWN_NAME, OWN_ROOM) if name in IN_ROOMS else (OWN_NAME,)
+    if isinstance(section, Permit):
+        return (OWN_NAME, OWN_ROOM) if name in (*IN_ROOMS, "user_channels") else (OWN_NAME,)
     if isinstance(section, DeniedChannels):
         return (OWN_NAME, OWN_ROOM)
     if isinstance(section, SubscriberPermit | Jwt | CallOut):

@@ -4,7 +4,8 @@
   or a higher one, and closes a room with ``operate``.
 - A join without a key regains a seat only if the class allows it and the player is away. Both sessions must have
   proved to be the same user of one realm, and the new one must have the permission to join.
-- ``{room}`` in ``deny`` closes a channel of each room that the session is in.
+- ``{room}`` in ``deny`` closes a channel of each room that the session is in. In ``user_channels``, it closes those
+  that list only other users.
 """
 
 import secrets
@@ -39,6 +40,7 @@ class Person(NamedTuple):
     realm: str = HOME
     may_join: bool = True
     denied_channel: str = ""
+    user_channels: str = ""
 
 
 HOLDERS = (Person(), Person(proof="hello"), Person(proof="bind"), Person(user="", proof="hello"))
@@ -65,6 +67,8 @@ class RoomClient(RelayClient):
             permissions = {"call": ["**"] if person.may_join else []}
             if person.denied_channel:
                 permissions |= {"publish": ["**"], "deny": {"publish": [person.denied_channel]}}
+            if person.user_channels:
+                permissions |= {"subscribe": ["**"], "user_channels": [person.user_channels]}
             claims = {"sub": person.user, "realm": person.realm, "exp": time.time() + 3600, "permissions": permissions}
             self.log_in(node, Login(token=jwt.encode(claims, SECRET), realm=person.realm))
         elif person.proof == "hello":
@@ -157,3 +161,12 @@ class RoomMachine(RuleBasedStateMachine):
         for room in (self.room, "keyed.other"):
             channel = denied.format(room=room, user="ann")
             self.compare("publishing in a room", room != self.room, client.publish(channel, "hello"), (denied, channel))
+
+    @rule(pattern=choice("chat.{room}.*", "chat.{room}.{user}.*"), node=numbers)
+    def subscribe_to_user_channels(self, pattern, node):
+        self.create_room("keyed")
+        assert self.join(Person(user_channels=pattern), node, self.room) is not None
+        client = self.clients[-1]
+        for user in ("ann", "bob"):
+            channel = pattern.format(room=self.room, user="ann").replace("*", f"team#{user}")
+            self.compare("subscribing in a room", user == "ann", client.subscribe(channel), (pattern, channel))

@@ -35,6 +35,15 @@ class ReadTests(ChannelAccessCase):
         self.assertEqual(self.reads(eve, "dm.chat#ann,eve"), ALLOWED)
         self.assertEqual(self.reads(eve, "dm.chat#ann,steve"), DENIED)
 
+    def test_user_channels_expand_the_user(self):
+        eve = self.connect("eve", READER | {"user_channels": ["about.{user}.*"]})
+        self.assertEqual(self.reads(eve, "about.eve.chat#ann,eve"), ALLOWED)
+        self.assertEqual(self.reads(eve, "about.eve.chat#ann,bob"), DENIED)
+
+    def test_placeholder_in_user_channels_grants_nothing(self):
+        eve = self.connect("eve", {"user_channels": ["about.{user}.*"]})
+        self.assertEqual(self.result(eve, kinds.SUBSCRIBE, "about.eve.chat#eve"), "denied")
+
     def test_user_channel_is_closed_to_guests(self):
         self.assertEqual(self.reads(self.connect("", READER | USER_CHANNELS), "dm.chat#ann,"), DENIED)
 

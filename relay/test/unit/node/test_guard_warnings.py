@@ -347,6 +347,9 @@ class ListenerTests(GuardCase):
     def test_realms_without_wamp(self):
         self.assert_warns("only WAMP clients", listeners=listener(protocols=["relay"], wamp={"realms": ["a"]}))
 
+    def test_user_channels_with_a_placeholder(self):
+        self.assert_warns("no channels of other users", auth=permitting(user_channels=["dm.{user}.*"]))
+
     def test_user_channels_without_centrifuge(self):
         self.assert_warns("only Centrifuge clients", listeners=listener(centrifuge={"user_channels": True}))
 

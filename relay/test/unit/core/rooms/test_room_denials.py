@@ -1,4 +1,4 @@
-"""Tests ``{room}`` in the ``deny`` lists of permissions."""
+"""Tests ``{room}`` in the ``deny`` and ``user_channels`` lists of permissions."""
 
 import msgspec
 
@@ -76,6 +76,19 @@ class RoomDenialTests(RoomCase):
         for name in (OWN, OTHER):
             bob.client.send(kinds.PUBLISH, name, b"x")
         self.assertEqual([event.name for event in self.ann.client.receive(kinds.EVENT)], [OTHER])
+
+    def test_user_channel_of_the_room_is_closed_to_other_players(self):
+        self.connect({"subscribe": ["chat.{room}.*"], "user_channels": ["chat.{room}.*"]})
+        self.join()
+        names = (f"{OWN}.team#ann,bob", f"{OWN}.team#bob,eve", f"{OWN}.*")
+        self.assertEqual([self.error_of(kinds.SUBSCRIBE, name) for name in names], [None, "denied", "denied"])
+
+    def test_earlier_subscriptions_to_user_channels_of_others_end(self):
+        self.connect({"user_channels": ["chat.{room}.*"]})
+        for name in (f"{OWN}.team#ann", f"{OWN}.team#bob", f"{OWN}.*"):
+            self.assertIsNone(self.error_of(kinds.SUBSCRIBE, name))
+        self.join()
+        self.assertEqual(self.ended_subscriptions(), [f"{OWN}.team#bob", f"{OWN}.*"])
 
     def test_token_that_arrives_after_the_join(self):
         self.connect({})
