@@ -60,6 +60,7 @@ class Identity:
         rules_digest: Identifies the role's ``rules`` that have allowed what the session holds. It is "" for no rules,
             and None if the session comes from a version that does not record them. relay sets it.
         subscription_expiries: The Unix times at which some of ``subscriptions`` end, by channel.
+        client_claim: The ``client`` claim of a subscription token, which can name the only session that may use it.
     """
 
     user: str
@@ -101,6 +102,7 @@ class Identity:
     signing_key: str = ""
     rules_digest: str | None = ""
     subscription_expiries: dict[str, float] | None = None
+    client_claim: str = ""
 
     @property
     def source_kind(self) -> str:

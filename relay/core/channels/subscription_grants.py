@@ -10,6 +10,7 @@ token before then renews the subscription without missing events.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -32,7 +33,7 @@ def grant_for(session: Session, token: Identity, name: str) -> SubscriptionGrant
     The ``channel`` claim is the name itself (``chat.1``) or its Centrifuge spelling (``chat:1``), never a pattern.
 
     Raises:
-        Denied: If the token is for another realm, user or channel.
+        Denied: If the token is for another realm, user, session or channel.
     """
     if token.realm != session.realm.name:
         raise errors.Denied(f"the subscription token is for another realm, {token.realm}")
@@ -40,6 +41,8 @@ def grant_for(session: Session, token: Identity, name: str) -> SubscriptionGrant
         raise errors.Denied(f"the subscription token is for another user, {token.user}")
     if session.user and not token.user and token.source.startswith("jwt:"):
         raise errors.Denied("the subscription token is for a guest, but this session has a user")
+    if _names_another_session(token.client_claim, session):
+        raise errors.Denied("the subscription token is for another session (its `client` claim); fetch a new token")
     if token.channel:
         if names.is_pattern(name) or name not in (token.channel, names.to_name(token.channel, ":")):
             raise errors.Denied(f"the subscription token is for the channel {token.channel}, not for {name}")
@@ -51,6 +54,17 @@ def grant_for(session: Session, token: Identity, name: str) -> SubscriptionGrant
         except errors.Denied as error:
             raise errors.Denied(f"the subscription token has no `channel` claim, and {error}") from None
     return SubscriptionGrant.of(token, name)
+
+
+def _names_another_session(claim: str, session: Session) -> bool:
+    """Return whether a token's ``client`` claim has the form of a session ID, and is not the ID of ``session``.
+
+    Only Centrifuge defines this claim. Other applications may have one of that name, such as ``"client": "web"``.
+    """
+    prefix, _, number = claim.rpartition("-")
+    own_prefix, _, _ = session.id.rpartition("-")
+    is_session_id = len(prefix) == len(own_prefix) and re.fullmatch("[0-9a-f]+", number) is not None
+    return is_session_id and claim != session.id
 
 
 class SubscriptionGrants:

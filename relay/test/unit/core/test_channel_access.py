@@ -16,6 +16,26 @@ DENIED = dict.fromkeys(ALLOWED, "denied")
 ASKED = dict.fromkeys(ALLOWED, "asked")
 
 
+class ClientClaimTests(ChannelAccessCase):
+    def setUp(self):
+        super().setUp()
+        self.ann = self.connect("ann", {})
+
+    def subscribe(self, claim):
+        options = {"token": token("ann", channel="private.1", client=claim)}
+        return self.result(self.ann, kinds.SUBSCRIBE, "private.1", options)
+
+    def test_token_for_this_session_is_accepted(self):
+        self.assertEqual(self.subscribe(self.ann.connection.session.id), "ok")
+
+    def test_token_for_another_session_is_refused(self):
+        self.assertEqual(self.subscribe(self.connect("ann").connection.session.id), "denied")
+
+    def test_claim_with_another_meaning_is_ignored(self):
+        for claim in ("web", "shop-1", "0b0e3c1e-52a4-4d0c-9f3b-6d1f1c7a9e21", 7, {"name": "web"}):
+            self.assertEqual(self.subscribe(claim), "ok", claim)
+
+
 class ReadTests(ChannelAccessCase):
     def reads(self, client, channel):
         return {name: self.result(client, getattr(kinds, name.upper()), channel) for name in ALLOWED}
