@@ -306,15 +306,21 @@ class Backend:
             reply["handle"] = str(JobHandle(key, reply["offset"], queue))
         return msgspec.convert(reply, _Tracked if track else Enqueued)
 
-    def cancel(self, queue: str, offset: int, *, cancel_key: str | None = None, running: bool = False) -> Cancellation:
+    def cancel(
+        self, queue: str, offset: int, *, cancel_key: str | None = None, running: bool = False, node: str = ""
+    ) -> Cancellation:
         """Cancel a job unless a consumer has it. The result is true if the job will not be delivered.
 
         Args:
             offset: The ``offset`` that ``enqueue`` returned.
             cancel_key: The key that was given to ``enqueue``. Without it, the API key needs the role ``operate``.
             running: Cancel the job even if a consumer has it. The outcome is then ``stopping``.
+            node: The name of the node that has the job, if each node has its own queues. The default is the node
+                that receives the request.
         """
-        fields = {"running": True} if running else {}  # Earlier versions of the server reject the field.
+        fields: dict[str, Any] = {"running": True} if running else {}  # Earlier servers reject the field.
+        if node:
+            fields["node"] = node
         if cancel_key is None:
             reply = self.request("queue.cancel", queue=queue, offset=offset, **fields)
         else:
