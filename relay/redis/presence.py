@@ -6,7 +6,7 @@ the later time wins.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -37,13 +37,26 @@ class RedisPresence:
         """Record last-seen times locally, and in Redis on a best-effort basis."""
         if self._local_store is not None:
             self._local_store.seen(batch)
+        for key, words in self._commands_for(batch):
+            self._client.execute(key, *words).addErrback(_log_failed_write)
+
+    async def import_times(self, batch: Sequence[tuple[str, str, int]]) -> None:
+        """Write last-seen times to Redis, unless it has later ones, and wait for that. Raises ``Unavailable``."""
+        try:
+            for key, words in self._commands_for(batch):
+                await self._client.execute(key, *words)
+        except RedisError as error:
+            raise Unavailable(f"redis: {error}") from None
+
+    def _commands_for(self, batch: Sequence[tuple[str, str, int]]) -> Iterator[tuple[str, tuple[str | int, ...]]]:
+        """Yield the key and the words of each command that is needed to store ``batch``."""
         realms: dict[str, list[str | int]] = {}
         for realm, user, at_ms in batch:
             realms.setdefault(realm, []).extend((at_ms, user))
         for realm, pairs in realms.items():
             key = self._key_prefix + realm
-            self._client.execute(key, "ZADD", key, "GT", *pairs).addErrback(_log_failed_write)
-            self._client.execute(key, "ZREMRANGEBYRANK", key, 0, -self._users_max - 1).addErrback(_log_failed_write)
+            yield key, ("ZADD", key, "GT", *pairs)
+            yield key, ("ZREMRANGEBYRANK", key, 0, -self._users_max - 1)
 
     def last_seen(self, realm: str, user: str, done: Callable[[int | RelayError], None]) -> None:
         """Call ``done`` with the later of the times in Redis and in the local store."""

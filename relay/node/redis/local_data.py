@@ -10,6 +10,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing
+from itertools import chain
 from pathlib import Path
 
 from twisted.internet.defer import maybeDeferred
@@ -42,6 +43,7 @@ class LocalData:
         histories: For each channel, every node's copy of its history, by offset.
         queues: The parts of all queues and outboxes, each with the ID of its node.
         sessions: The persistent sessions, each with the ID of its node.
+        last_seen: A realm, a user and a time in milliseconds, for each node that has seen that user.
     """
 
     def __init__(self) -> None:
@@ -50,6 +52,7 @@ class LocalData:
         self.queue_keys: list[records.IdempotencyRecord] = []
         self.last_values: dict[Name, LastValue] = {}
         self.sessions: list[tuple[str, SessionChange]] = []
+        self.last_seen: list[tuple[str, str, int]] = []
         self.revocations: list[Revocation] = []
         self.keys: list[records.KeyRecord] = []
         self.key_groups: defaultdict[str, list[records.KeyRecord]] = defaultdict(list)
@@ -68,9 +71,7 @@ class LocalData:
         # Opening the store as a node does locks it and updates its schema.
         file = self._open_files.enter_context(closing(StoreFile(str(path), CACHE_BYTES)))
         self._open_files.enter_context(closing(file.open()))
-        node = node_id(directory)
-        for record in _read_records(path):
-            self._add(node, record)
+        self._read_store(node_id(directory), path)
         self.revocations += Revocations(directory, time.time, maybeDeferred, writes=False)
         keys_by_group = read_keys(str(path))
         self.keys += keys_by_group.pop(DEFAULT_GROUP, [])
@@ -114,6 +115,15 @@ class LocalData:
         # A store that was restored from a backup has the same publications in a new epoch.
         append = self.histories[name][node].get(event.get(kinds.OFFSET))
         return append is not None and decode_frame(append.frame).body == event.body
+
+    def _read_store(self, node: str, path: Path) -> None:
+        try:
+            with closing(StoreRecords(str(path), with_webhooks=True)) as store:
+                for record in chain(store.histories_and_queues(), store.last_values_and_sessions()):
+                    self._add(node, record)
+                self.last_seen += store.last_seen_times()
+        except sqlite3.Error as error:
+            raise ConfigError(f"{path}: {error}; run `relay store check`") from None
 
     def _add(self, node: str, record: records.SlotRecord) -> None:
         if isinstance(record, records.HistoryRecord):
@@ -166,12 +176,3 @@ def identify(frames: Iterable[bytes]) -> Iterator[Identity]:
         content = event.get(kinds.FROM_SESSION, ""), event.body
         yield *content, counts[content]
         counts[content] += 1
-
-
-def _read_records(path: Path) -> Iterator[records.SlotRecord]:
-    try:
-        with closing(StoreRecords(str(path), with_webhooks=True)) as store:
-            yield from store.histories_and_queues()
-            yield from store.last_values_and_sessions()
-    except sqlite3.Error as error:
-        raise ConfigError(f"{path}: {error}; run `relay store check`") from None

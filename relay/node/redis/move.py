@@ -51,6 +51,7 @@ from relay.node.redis.local_data import Identity, LocalData, Name, identify
 from relay.node.redis.storage import client_for, key_prefix
 from relay.redis.clock import RedisClock
 from relay.redis.history import RedisHistory
+from relay.redis.presence import RedisPresence
 from relay.redis.state.command_log import RedisCommandLog
 from relay.redis.state.key_group_log import KeyGroupLog
 from relay.redis.state.last_values import RedisLastValues
@@ -118,6 +119,7 @@ class DataMove:
             for group, records in self._data.key_groups.items():
                 await self._move_key_group(group, records)
             await self._move_last_values()
+            await self._move_last_seen_times()
             for name in self._data.histories:
                 await self._move_history(name)
             await self._move_queues()
@@ -198,6 +200,11 @@ class DataMove:
         for start in range(0, len(newer), BATCH):
             await self._values.write(newer[start : start + BATCH])
         self._counts["last values"] += len(newer)
+
+    async def _move_last_seen_times(self) -> None:
+        presence = RedisPresence(self._client, self._names, self._config.store.users_max, own=None)
+        for start in range(0, len(self._data.last_seen), BATCH):
+            await presence.import_times(self._data.last_seen[start : start + BATCH])
 
     async def _move_history(self, name: Name) -> None:
         merged = self._data.merge_history(name)

@@ -53,6 +53,7 @@ _SESSIONS: Final = "SELECT id, ends_ms, dialect, realm, user, device FROM sessio
 _OF_SESSION: Final = (
     "JOIN (SELECT place, frame AS wanted FROM session_messages WHERE session = ?) ON id = wanted ORDER BY place"
 )
+_LAST_SEEN: Final = "SELECT r.name, u.user, u.seen_ms FROM users u JOIN realms r ON r.id = u.realm"
 _CHECKED: Final = {table.name: table for table in TABLES}
 _SIZE: Final = (
     f"SELECT (SELECT total(bytes + kept * {ROW_BYTES // 4} + retained_bytes + {ROW_BYTES}) FROM channels)"
@@ -89,6 +90,10 @@ class StoreRecords:
         """Return one of the store's counters, or 0 if it is not set."""
         row = self._connection.execute("SELECT value FROM counters WHERE name = ?", (name,)).fetchone()
         return 0 if row is None else int(row[0])
+
+    def last_seen_times(self) -> list[tuple[str, str, int]]:
+        """Return each user's realm, name, and last-seen time in milliseconds."""
+        return self._connection.execute(_LAST_SEEN).fetchall()
 
     def size(self) -> int:
         """Estimate the encoded size of all records, in bytes."""

@@ -235,7 +235,7 @@ class Inboxes(Kind):
 
 class LastSeenTimes(Kind):
     places = ("table users",)
-    lost_by = (TO_REDIS, CLUSTER_BACKUP)
+    lost_by = (CLUSTER_BACKUP,)
 
     async def write(self):
         await (await self.site.connect(token=token("bob"))).close()
