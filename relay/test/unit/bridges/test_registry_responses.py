@@ -191,6 +191,14 @@ class RegistrySourceTests(SynchronousTestCase):
         self.assertTrue(self.successResultOf(Deferred.fromCoroutine(catalog.replace("a", b"1", 7))))
         self.assertEqual(servers.urls[-1], "first/v1/kv/a?cas=7&flags=42")
 
+    def test_consul_flags_follow_a_change_of_format(self):
+        servers = ScriptedServers((200, [{"Key": "a.json", "ModifyIndex": 7, "Flags": 42}]), *[(200, True)] * 3)
+        catalog = Consul(Registry(kind="consul"), servers, None)
+        self.successResultOf(catalog.replace("a.json", None, 7))
+        for key in ("b.yaml", "a.yaml"):
+            self.successResultOf(catalog.replace(key, b"1", 0))
+        self.assertEqual(servers.urls[-2:], ["first/v1/kv/b.yaml?cas=0", "first/v1/kv/a.yaml?cas=0&flags=42"])
+
     def test_long_answer_is_not_an_outage(self):
         async def send(*request):
             return FetchResponse(200, b"", f"{TOO_LARGE} 10 bytes", Headers())
