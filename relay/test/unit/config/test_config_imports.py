@@ -378,6 +378,7 @@ class NewestDefaultsTests(CommandCase):
         "listeners.wamp.testament",
         "log.",
         "majula.use_base_overtime",
+        "stored_sessions.",
     )
     ONLY_IN_RELAY = (
         "auth.allow_empty_bind",
