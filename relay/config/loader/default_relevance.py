@@ -51,6 +51,7 @@ def is_relevant(config: Config, path: Path, has_plugins: bool) -> bool:
         "majula.*": "majula" in protocols,
         "queue_limits.*": has_calls or bool(config.queues),
         "rooms.*": has_rooms,
+        "stored_sessions.discard_after_gap": config.cluster is not None or config.store.kind == "redis",
         "yaml_1_2_documents": has_documents,
     }
     name = row_name(path)

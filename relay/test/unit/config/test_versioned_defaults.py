@@ -212,11 +212,7 @@ class CheckCommandTests(FileCase):
 
     def test_broker_sees_only_its_own_rows(self):
         names = re.findall(r"^  (\S+): .* -> ", self.check(BROKER).stderr, re.MULTILINE)
-        mqtt = {
-            "listeners[0].mqtt.payload_bytes_max",
-            "listeners[0].mqtt.packet_items_max",
-            "stored_sessions.discard_after_gap",
-        }
+        mqtt = {"listeners[0].mqtt.payload_bytes_max", "listeners[0].mqtt.packet_items_max"}
         self.assertEqual(set(names), {"auth.local_sys_topics", "log.journal_priorities", *mqtt})
 
     def test_json_also_has_the_rows_of_unused_features(self):
