@@ -49,9 +49,9 @@ listeners:                          # local only; for remote clients use tcp:{st
 _VERBATIM_URIS: Final = "    wamp: {uris: verbatim}"
 _URIS_COMMENT: Final = "          # WAMP's URIs are the names in permissions, such as user.ann@example%2Ecom.orders"
 
-_ACCESS: Final = """\
+_AUTH: Final = """\
 auth:                               # every client needs a token: relay token create ann
-  order: [key, static, jwt, http, procedure]    # every way to log in except anonymous
+{order}\
   jwt:
     - name: own
       algorithms: [HS256]
@@ -59,17 +59,28 @@ auth:                               # every client needs a token: relay token cr
       permissions:                  # for tokens that specify none
         publish: [lobby, "room.**", "user.{{user}}.**"]
         subscribe: [{read_only}lobby, "room.**", "user.{{user}}.**"]
-        presence: [lobby, "room.**"]
+        presence: [{read_only}lobby, "room.**"]
         push: ["**"]
         enqueue: []                 # queues that users may add jobs to; the HTTP API's keys may use all
         call: ["**"]
         register: ["hello.{{user}}"]
+"""
 
+_AUTH_ORDER: Final = "  order: [key, static, jwt, http, procedure]    # every way to log in except anonymous\n"
+
+_API: Final = """\
 api:
   keys:                             # hashes of HTTP API keys; create another with: relay key api NAME
-{keys}
+"""
+
+_CHANNELS: Final = """\
 channels:
-  - {{pattern: lobby, history: {{}}}}   # keep recent messages for later subscribers
+  - {pattern: lobby, history: {}}   # keep recent messages for later subscribers
+"""
+
+_PLUGIN: Final = """\
+handlers:
+  plugins: ["chat:ChatPlugin"]      # the class ChatPlugin in chat.py
 """
 
 _KEYS: Final = """\
@@ -225,14 +236,28 @@ def budget_sections(version: int) -> str:
     return _BUDGET_AND_LIMITS if version >= 2 else _BUDGET_OF_VERSION_1
 
 
-def access_sections(secret: str, keys: ApiKeys, version: int = 0, read_only_channel: str = "") -> str:
+def access_sections(secret: str, keys: ApiKeys, version: int = 0) -> str:
     """Return the sections that require a login. ``secret`` is the YAML value of the secret that signs tokens."""
-    key_entries = _KEYS if version >= 2 else _KEYS_BEFORE_VERSION_2
-    return _ACCESS.format(
-        secret=secret,
-        read_only=f"{read_only_channel}, " if read_only_channel else "",
-        keys=key_entries.format(backend_hash=hash_of(keys.backend), operator_hash=hash_of(keys.operator)),
-    )
+    auth = _AUTH.format(secret=secret, order=_AUTH_ORDER, read_only="")
+    return "\n".join([auth, _api_section(keys, version), _CHANNELS])
+
+
+def project_sections(secret: str, keys: ApiKeys, version: int) -> str:
+    """Return all sections for ``relay new``, beginning with those that a new user changes first."""
+    sections = [
+        _PLUGIN,
+        _CHANNELS,
+        _AUTH.format(secret=secret, order="", read_only="chat, ") + _AUTH_ORDER,
+        node_sections(Node(), version, files="./public"),
+        _api_section(keys, version),
+        budget_sections(version),
+    ]
+    return "\n".join(sections)
+
+
+def _api_section(keys: ApiKeys, version: int) -> str:
+    entries = _KEYS if version >= 2 else _KEYS_BEFORE_VERSION_2
+    return _API + entries.format(backend_hash=hash_of(keys.backend), operator_hash=hash_of(keys.operator))
 
 
 def cluster_section(node: Node, peers: Sequence[Node], secret: str | None, name: str = "relay") -> str:

@@ -1,4 +1,4 @@
-"""``relay new``: writes a small project with a configuration, a plugin, a page and tests."""
+"""``relay new``: writes a small project with a configuration, a plugin, pages and tests."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import os
 import shlex
 import shutil
 import sys
+import time
 from pathlib import Path
 from typing import Final
 
@@ -13,9 +14,12 @@ import click
 
 from relay.cli import _config_generator as generator
 from relay.cli import init
-from relay.cli._config_generator import ApiKeys, Node
+from relay.cli._config_generator import ApiKeys
 from relay.cli.terminal import echo
+from relay.cli.tokens import DAY_S, login_link
+from relay.config.loader.load import load
 from relay.config.loader.versioned_defaults import NEWEST_VERSION
+from relay.core.auth.token_issuer import make_token
 from relay.errors import ConfigError
 
 CONFIG_FILE: Final = "relay.yaml"
@@ -23,22 +27,28 @@ TEMPLATE_DIRECTORY: Final = Path(__file__).with_name("project_template")
 TEMPLATES: Final = {
     "chat.py": "chat.py.txt",
     "public/index.html": "index.html.txt",
+    "public/autobahn.html": "autobahn.html.txt",
+    "public/autobahn-chat.js": "autobahn-chat.js.txt",
+    "public/login.js": "login.js.txt",
+    "public/view.js": "view.js.txt",
+    "public/style.css": "style.css.txt",
     "test_chat.py": "test_chat.py.txt",
     ".gitignore": "gitignore.txt",
 }
 """The project's other files, and the templates that they are copied from."""
-PLUGIN_SECTION: Final = """\
-handlers:
-  plugins: ["chat:ChatPlugin"]      # the class ChatPlugin in chat.py
-"""
 NEXT_STEPS: Final = """\
 Next, run:
   cd {directory}
-  npm install --prefix public autobahn-browser@22.11.1
-  {python} -m unittest
-  {relay} token create ann
   {relay} run --reload
-Then open http://127.0.0.1:8080/, and log in with the token."""
+Then open this link, which logs you in as ann for a day:
+  {link}
+
+To chat with a second user, open the link from this command in another tab:
+  {relay} token create bob --link
+To run the tests:
+  {python} -m unittest
+Only the second page, which has the same chat with Autobahn, needs npm:
+  npm install --prefix public autobahn-browser@22.11.1"""
 
 
 @click.command()
@@ -57,9 +67,9 @@ def new(directory: Path, version: int) -> None:
     The project follows the newest defaults of the installed relay, so a script that must always get the same ones
     should pass --defaults. The version is written into the project, and upgrading relay does not change it.
 
-    The project has a configuration with logins and a budget for each user, a typed plugin, an Autobahn page, tests and
-    a .gitignore. If DIRECTORY already has a .gitignore, that is kept. If it has one of the other files, nothing is
-    written.
+    The project has a configuration with logins and a budget for each user, a typed plugin, a chat page for relay's own
+    client and one for Autobahn, tests and a .gitignore. If DIRECTORY already has a .gitignore, that is kept. If it has
+    one of the other files, nothing is written.
     """
     templates = dict(TEMPLATES)
     if os.path.lexists(directory / ".gitignore"):
@@ -75,7 +85,8 @@ def new(directory: Path, version: int) -> None:
         with (directory / name).open("xb") as file:
             file.write((TEMPLATE_DIRECTORY / template).read_bytes())
 
-    echo(f"wrote {', '.join([CONFIG_FILE, *templates])} and {init.SECRETS_DIRECTORY} in {directory}")
+    top_level_names = dict.fromkeys(Path(name).parts[0] for name in (CONFIG_FILE, *templates))
+    echo(f"wrote {', '.join(top_level_names)} and {init.SECRETS_DIRECTORY} in {directory}")
     if ".gitignore" not in templates:
         echo("note: your .gitignore was kept; add relay-data/ and node_modules/ to it", err=True)
     init.print_api_keys(keys)
@@ -88,10 +99,7 @@ def _write_configuration(path: Path, version: int, keys: ApiKeys) -> None:
     secret_file = init.write_ignored_secret(path, generator.new_secret())
     sections = [
         generator.header(path.name, version),
-        generator.node_sections(Node(), version, files="./public"),
-        generator.access_sections(init.reference_to(secret_file), keys, version, read_only_channel="chat"),
-        generator.budget_sections(version),
-        PLUGIN_SECTION,
+        generator.project_sections(init.reference_to(secret_file), keys, version),
     ]
     with path.open("x", encoding="utf-8") as file:
         file.write("\n".join(sections))
@@ -106,4 +114,8 @@ def _next_steps(directory: Path) -> str:
     else:
         python = shlex.quote(sys.executable)
         relay = f"{python} -m relay"
-    return NEXT_STEPS.format(directory=shlex.quote(str(directory)), python=python, relay=relay)
+
+    config = load(str(directory / CONFIG_FILE), {})
+    token, _ = make_token(config.auth.jwt[0], "ann", {}, DAY_S, time.time(), "")
+    link = login_link(config, token)
+    return NEXT_STEPS.format(directory=shlex.quote(str(directory)), python=python, relay=relay, link=link)

@@ -15,12 +15,14 @@ from relay.cli.admin import group
 from relay.cli.aliases import alias
 from relay.cli.param_types import FiniteRange
 from relay.cli.terminal import echo
+from relay.config import Config
 from relay.config._permission_lists import LIST_NAMES
 from relay.config.loader import load as config_load
 from relay.config.types import SECONDS_MAX
 from relay.core.auth.token_issuer import find_issuer as issuer_of
 from relay.core.auth.token_issuer import make_token
 from relay.errors import BadName, ConfigError
+from relay.node.endpoints import parse_endpoint
 from relay.wire.names import check_pattern
 
 CONFIG: Final = "relay.yaml"
@@ -93,8 +95,16 @@ for _verb, _command in group("token", "").commands.items():
 @_issuer
 @_realm
 @_json
+@click.option("--link", "as_link", is_flag=True, help='Print a link that logs USER in to a page of "relay new".')
 def create(
-    user: str, file: str, lifetime_s: float, issuer: str, realm: str, as_json: bool, **actions: tuple[str, ...]
+    user: str,
+    file: str,
+    lifetime_s: float,
+    issuer: str,
+    realm: str,
+    as_json: bool,
+    as_link: bool,
+    **actions: tuple[str, ...],
 ) -> None:
     """Print a token for USER, signed with a secret from the node's configuration.
 
@@ -103,9 +113,12 @@ def create(
 
     \b
     relay token create ann
+    relay token create ann --link
     relay token create ann --publish 'room.*' --subscribe 'room.*'
     relay token create ops --call '$admin.**' --for 600
     """
+    if as_link and as_json:
+        raise click.UsageError("--link and --json are different formats; use only one")
     given = {action: actions[_parameter_name(action)] for action in ACTIONS}
     granted = {action: list(patterns) for action, patterns in given.items() if patterns}
     if granted.keys() == {"unmetered"}:
@@ -113,7 +126,7 @@ def create(
     for action, patterns in granted.items():
         for pattern in patterns:
             _check(f"{_flag(action)} {pattern}", pattern)
-    _print_token(user, file, issuer, granted, lifetime_s, realm, as_json)
+    _print_token(user, file, issuer, granted, lifetime_s, realm, as_json, as_link)
 
 
 create.params += _permission_options()
@@ -147,9 +160,32 @@ def _check(option: str, pattern: str) -> None:
         raise ConfigError(f"{option}: {error}") from None
 
 
+def login_link(config: Config, signed_token: str) -> str:
+    """Return the local URL of the site's own page. The token is in the fragment, which a browser does not send."""
+    # Imported lazily: it loads the HTTP server, which the other token commands do not need.
+    from relay.node.process.banner import local_address
+
+    for listener in config.listeners:
+        if listener.http.files and "port" in parse_endpoint(listener.address).options:
+            scheme = "http" if listener.tls is None else "https"
+            return f"{scheme}://{local_address(listener)}/#token={signed_token}"
+    raise ConfigError("--link: no listener serves your pages on a port; set a listener's http.files, or omit --link")
+
+
 def _print_token(
-    user: str, file: str, issuer: str, granted: dict[str, list[str]], lifetime_s: float, realm: str, as_json: bool
+    user: str,
+    file: str,
+    issuer: str,
+    granted: dict[str, list[str]],
+    lifetime_s: float,
+    realm: str,
+    as_json: bool,
+    as_link: bool = False,
 ) -> None:
-    entry = issuer_of(config_load.load(file, os.environ).auth.jwt, issuer)
+    config = config_load.load(file, os.environ)
+    entry = issuer_of(config.auth.jwt, issuer)
     signed, claims = make_token(entry, user, granted, lifetime_s, time.time(), realm)
+    if as_link:
+        echo(login_link(config, signed))
+        return
     echo(json.dumps({"token": signed, "claims": claims}, ensure_ascii=False) if as_json else signed, as_json=as_json)

@@ -26,12 +26,13 @@ from relay.admin.site import STATIC, shrink_script
 from relay.backend import Backend
 from relay.errors import RelayError
 from relay.test.support import type_checkers
+from relay.test.support.accessibility import violations
 from relay.test.support.doc_samples import with_ports
 from relay.test.support.installing import UNOPTIMIZED_BUILD, link_dependencies, project, scratch_directory
 from relay.test.support.paths import ROOT
 from relay.test.support.polling import wait_until
 from relay.test.support.requirements import find, require
-from relay.test.support.servers.browsers import Tab
+from relay.test.support.servers.browsers import DESKTOP, PHONE, Tab
 from relay.test.support.servers.demo import TIMEOUT_S, Demo
 from relay.test.support.servers.node_process import NodeProcess, inherited
 from relay.test.support.source_tree import imports, modules
@@ -293,36 +294,75 @@ class NewProjectTests(SynchronousTestCase):
         return result
 
     def submit(self, form, text):
-        field = self.tab.one(f"#{form} input")
-        self.tab.wait(field.is_displayed, 60)
-        field.clear()
-        field.send_keys(f"{text}\n")
+        self.tab.wait(lambda: self.tab.texts(f"#{form}:not([hidden])"), 60)
+        self.tab.one(f"#{form} input").send_keys(f"{text}\n")
 
-    def assert_page_chats(self, text):
-        self.submit("say", text)
-        self.tab.wait(lambda: self.tab.texts("li")[-1:] == [f"ann: {text}"])
+    def assert_shows(self, css, *expected):
+        wait_until(lambda: self.tab.texts(css) == list(expected), lambda: repr(self.tab.texts("body")), timeout_s=60)
 
-    def test_printed_commands_lead_to_passing_tests_and_a_working_page(self):
+    def assert_accessible(self):
+        for size, theme in ((DESKTOP, "light"), (PHONE, "dark")):
+            self.tab.resize(*size)
+            self.tab.prefer_theme(theme)
+            self.assertEqual(violations(self.tab), [])
+            self.assertFalse(self.tab.scrolls_sideways())
+
+    def test_printed_commands_lead_to_passing_tests_and_two_users_chatting(self):
+        """The steps share one test, because installing the wheel for each would be slow."""
+        driver = self.tab.driver
         printed = self.shell("relay new 'my shop'").stdout.partition("Next, run:")[2]
-        enter, install, test, create_token, start = re.findall(r"^  (.*)", printed, re.MULTILINE)
+        enter, start, link, create_link, test, install = re.findall(r"^  (.*)", printed, re.MULTILINE)
         file = self.node.folder / "my shop" / "relay.yaml"
         file.write_text(with_ports(file.read_text(), self.node))
-        self.shell(enter, install)
         self.assertIn("Ran 3 tests", self.shell(enter, test).stderr)
-        token = self.shell(enter, create_token).stdout.strip()
-
         self.node.launch(["sh", "-c", f"{enter}; exec {start}"], self.node.ready, self.environment)
-        self.tab.driver.get(self.node.page)
-        self.submit("login", token[:-4] + "AAAA")
-        self.tab.wait(lambda: "signature" in self.tab.one("[role=status]").text)
-        self.submit("login", token)
-        self.assert_page_chats("<b>hello</b>")
+
+        # A wrong token is explained. The link then works in the same tab, and leaves no token in the address.
+        driver.get(self.node.page)
+        self.submit("login", link.partition("#token=")[2][:-4] + "AAAA")
+        self.tab.wait(lambda: "signature" in "".join(self.tab.texts("[role=alert]")), 60)
+        self.assert_accessible()
+        driver.get(link.replace("http://127.0.0.1:8080/", self.node.page))
+        self.submit("say", "<b>hello</b>")
+        self.assert_shows("#messages p", "<b>hello</b>")
+        self.assertEqual(driver.current_url, self.node.page)
+        anns_tab = driver.current_window_handle
+
+        # A second user sees the history, and who is online.
+        driver.switch_to.new_window("window")
+        bobs_tab = driver.current_window_handle
+        driver.get(self.shell(enter, create_link).stdout.strip())
+        self.submit("say", "hi")
+        self.assert_shows("#messages b", "ann", "bob")
+        self.assert_shows("#online li", "ann", "bob")
+        self.assert_accessible()
+
+        # Only Autobahn's page needs npm, and it says so.
+        driver.get(self.tab.one("nav a:not([aria-current])").get_property("href"))
+        self.assert_shows("[role=status]", f"This page needs Autobahn. Run: {install}")
+        self.shell(enter, install)
+        driver.refresh()
+        self.submit("say", "over WAMP")
+        for tab in (anns_tab, bobs_tab):
+            driver.switch_to.window(tab)
+            self.assert_shows("#messages p", "<b>hello</b>", "hi", "over WAMP")
+            self.assert_shows("#online li", "ann", "bob")
+        self.assert_accessible()
+
+        # Both pages survive a restart without a reload.
         self.assertEqual(self.node.stop(), 0)
         self.assertIn(f"your page    {self.node.page}", self.node.log)
-
+        for tab in (anns_tab, bobs_tab):
+            driver.switch_to.window(tab)
+            self.assert_shows("[role=status]", "Reconnecting…")
         start = "twistd --nodaemon relay --config=relay.yaml"
         self.node.launch(["sh", "-c", f"{enter}; exec {start}"], self.node.ready, self.environment)
-        self.assert_page_chats("again, without a reload")
+        for user, tab in (("ann", anns_tab), ("bob", bobs_tab)):
+            driver.switch_to.window(tab)
+            self.assert_shows("[role=status]", f"Logged in as {user}")
+            self.submit("say", f"{user} is back")
+            self.assert_shows("#messages li:last-child p", f"{user} is back")
+            self.assert_shows("#online li", "ann", "bob")
 
 
 class DemoTests(SynchronousTestCase):

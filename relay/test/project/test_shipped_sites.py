@@ -10,6 +10,7 @@ import re
 import signal
 import subprocess
 import sys
+import urllib.request
 
 from click.testing import CliRunner
 from msgspec.structs import replace
@@ -17,6 +18,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.backend import Backend
 from relay.cli.main import cli
+from relay.cli.new import TEMPLATES
 from relay.client import connect
 from relay.client.protocol.connection import CannotConnect
 from relay.config.loader.load import load
@@ -169,6 +171,22 @@ class GeneratedSiteTests(SiteCase):
     def test_new(self):
         recipes.new_project(self.site)
         self.live(is_new=True)
+
+        # The node has pages of its own, which must not hide any of the project's.
+        [node] = self.site.nodes
+        for name in TEMPLATES:
+            if name.startswith("public/"):
+                url = f"http://127.0.0.1:{node.port_of('http')}/{name.removeprefix('public/')}"
+                with urllib.request.urlopen(url, timeout=60) as response:
+                    self.assertEqual(response.read(), (node.folder / name).read_bytes(), name)
+
+    def test_tests_of_a_new_project_run_under_trial_and_pytest(self):
+        """``test_packaging`` runs all of them with unittest."""
+        recipes.new_project(self.site)
+        name = "test_message_is_published_with_its_author"
+        for command in (["twisted.trial", f"test_chat.ChatTests.{name}"], ["pytest", "-k", name]):
+            output = run([sys.executable, "-m", *command], self.site.directory / "shop", {})
+            self.assertRegex(output, "successes=1|1 passed")
 
     @covers("relay/cli/init.py", "relay/cli/_config_generator.py")
     def test_init(self):

@@ -97,6 +97,11 @@ class Tab:
         metrics = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
         self.driver.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)
 
+    def prefer_theme(self, theme: str) -> None:
+        """Set the system's colour scheme to "light" or "dark"."""
+        features = [{"name": "prefers-color-scheme", "value": theme}]
+        self.driver.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": features})
+
     def scrolls_sideways(self) -> bool:
         """Return whether the page is wider than the viewport."""
         script = "const { scrollWidth, clientWidth } = document.documentElement; return scrollWidth > clientWidth"
@@ -112,7 +117,7 @@ class Tab:
 
 
 class FirefoxTab(Tab):
-    """Like ``Tab``, except that ``resize`` and ``complaints`` are not available."""
+    """Like ``Tab``, except that ``resize``, ``prefer_theme`` and ``complaints`` are not available."""
 
     def __init__(self) -> None:
         options = webdriver.FirefoxOptions()

@@ -5,6 +5,7 @@ import shlex
 import subprocess
 from pathlib import Path
 
+import jwt
 import yaml
 from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
@@ -108,6 +109,24 @@ class NewProjectTests(InitCase):
         command = ["token", "create", "mailer", f"--config={self.file}", "--unmetered=**"]
         self.assertIn("allows nothing", str(CliRunner().invoke(cli, command).exception))
         self.assertEqual(CliRunner().invoke(cli, [*command, "--push=**"]).exit_code, 0)
+
+    def create_link(self, *options):
+        return CliRunner().invoke(cli, ["token", "create", "bob", f"--config={self.file}", "--link", *options])
+
+    def test_link_has_the_address_of_the_pages_and_the_restricted_token(self):
+        self.new()
+        self.file.write_text(self.file.read_text().replace("tcp:8080", "tcp:9090"))
+        page, _, token = self.create_link("--for=60").stdout.strip().partition("#token=")
+        claims = jwt.decode(token, options={"verify_signature": False})
+        self.assertEqual(page, "http://127.0.0.1:9090/")
+        self.assertEqual((claims["sub"], claims["exp"] - claims["iat"]), ("bob", 60))
+
+    def test_link_needs_a_listener_with_pages(self):
+        self.init()
+        self.assertIn("http.files", str(self.create_link().exception))
+
+    def test_link_cannot_be_json(self):
+        self.assertIn("use only one", self.create_link("--json").stderr)
 
     def test_existing_gitignore_is_kept(self):
         (self.directory / ".gitignore").write_text("mine")

@@ -66,7 +66,7 @@ CLASSIFIED_OPTIONS = {
     files.receive: ("--from --size-max", "--yes --count --window --through-node"),
     client.push: ("--to-device", "--to --session --procedure --all --no-count --codec --meta"),
     client.call: ("--to-device", "--to --session --provider --stream --codec --meta"),
-    tokens.create: (" ".join(["--for", *map(tokens._flag, tokens.ACTIONS)]), "--config --issuer --realm"),
+    tokens.create: (" ".join(["--for", *map(tokens._flag, tokens.ACTIONS)]), "--config --issuer --realm --link"),
 }
 """For each command, the restrictions that this module tests, and the other options."""
 
