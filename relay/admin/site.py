@@ -21,6 +21,7 @@ from relay.http.site import Route, Site, health_route
 from relay.http.static_memory import file
 from relay.interfaces.problems import PROBLEM_KINDS
 from relay.util.addresses import NetworkFilter
+from relay.util.version import installed_version
 
 _PACKAGE: Final = files("relay")
 
@@ -107,6 +108,13 @@ def read_static_file(name: str, websocket: str, has_site_login: bool = False) ->
     return content.replace(WEBSOCKET, b"const WEBSOCKET = %b;" % msgspec.json.encode(f".{websocket}"))
 
 
+def fill_landing_page(page: bytes, has_passwords: bool) -> bytes:
+    """Insert relay's version into the landing page, and whether its form asks for a password."""
+    if has_passwords:
+        page = page.replace(b'data-passwords="false"', b'data-passwords="true"')
+    return page.replace(b"{version}", installed_version().encode())
+
+
 def json_handler(get_result: Callable[[], tuple[int, object]]) -> Handler:
     """Return a handler for an uncached JSON response. ``get_result`` returns its status and value."""
 
@@ -186,6 +194,7 @@ def build_site(
     api: Iterable[Route] = (),
     websocket: str = "/ws",
     has_site_login: bool = False,
+    has_passwords: bool = False,
 ) -> Site:
     """Build the site for one listener. ``pages`` is from ``pages_of``; ``websocket`` is its WebSocket path."""
     routes = [health_route("/healthz", json_handler(healthy)), health_route("/readyz", readiness_handler(ready))]
@@ -196,6 +205,8 @@ def build_site(
         group, _, _ = name.rpartition("/")
         if group in pages or (pages and path == "icon.svg"):
             content = read_static_file(name, websocket, has_site_login)
+            if path == "":
+                content = fill_landing_page(content, has_passwords)
             handler = file(content, content_type, SECURITY)
             routes.append(Route("GET", f"/{path}", _without_final_slash(handler) if path == "console" else handler))
     return Site([*routes, *api])

@@ -331,6 +331,7 @@ class ListenersService(NodeService, MultiService):
             routes,
             listener.websocket.path,
             has_site_login,
+            has_passwords=bool(self._node.config.auth.static),
         )
 
     def admin_route(self, request: Request) -> Route:

@@ -7,6 +7,8 @@ import { Reader } from "./reader.js";
 
 const QUEUES_MAX = 5;
 const OVERDUE_MS_MIN = 10_000;
+/** For how long an error of the application needs attention. */
+const ERROR_CURRENT_MS = 15 * 60_000;
 
 /** @param {string} queue @param {string} text @param {string} [query] */
 const queueItem = (queue, text, query = "") => h("li", {}, h("a", { href: `#/queues/${encodeURIComponent(queue)}${query}` }, named(queue)), ` ${text}`);
@@ -24,13 +26,13 @@ function bridgeItem(row) {
   return h("li", {}, "Bridge ", link, ` is ${row.state}, with a backlog of ${count(row.waiting)}${reason}`);
 }
 
-/** Mention the application's latest error. It needs no attention by itself, since a healthy application has errors too. */
+/** Fetch the application's latest error, if it has had one. */
 async function latestError() {
   const { errors: [error] } = await ask("application.errors", { limit: 1 }).catch((problem) => {
     if (problem.status === 403) return { errors: [] }; // The key is limited to a realm.
     throw problem;
   });
-  return error && h("p", { class: "about" }, named(error.name), " last raised an error: ", since(error.at_ms), " · ", h("a", { href: "#/application" }, "Recent application errors"));
+  return error;
 }
 
 export class Attention extends Reader {
@@ -41,7 +43,7 @@ export class Attention extends Reader {
   }
 
   async load() {
-    const [{ troubles, views }, overdue, dead, { bridges }, errorLine] = await Promise.all([
+    const [{ troubles, views }, overdue, dead, { bridges }, error] = await Promise.all([
       clusterStatus(),
       ask("queue.list", { order: "overdue", limit: QUEUES_MAX }),
       ask("queue.list", { order: "dead", limit: QUEUES_MAX }),
@@ -57,7 +59,9 @@ export class Attention extends Reader {
       ...dead.queues.filter((row) => row.dead).map((row) => queueItem(row.queue, `has ${several(row.dead, "dead letter")}`, "?state=dead")),
     ];
     if (dead.warning) items.push(h("li", {}, dead.warning));
-    update(this.element, h("h2", {}, items.length ? "Needs attention" : "Nothing needs attention"), h("ul", {}, ...items), errorLine);
+    const errorLine = error && h("p", { class: "about" }, named(error.name), " last raised an error: ", since(error.at_ms), " · ", h("a", { href: "#/application" }, "Recent application errors"));
+    const hasCurrentError = error && Date.now() - error.at_ms < ERROR_CURRENT_MS;
+    update(this.element, h("h2", {}, items.length || hasCurrentError ? "Needs attention" : "Nothing needs attention"), h("ul", {}, ...items), errorLine);
   }
 
   /** @param {string} text */

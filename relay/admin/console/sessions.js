@@ -20,6 +20,12 @@ const TRANSPORTS = ["tcp", "tls", "ws", "wss", "unix", "udp", "kcp", "quic", "se
 /** @param {SessionShown} session */
 const over = (session) => (session.transport ? `${session.transport} · ${session.dialect}` : "");
 
+/** Return where a session comes from, unless its transport has the same name. @param {SessionShown} session */
+function origin(session) {
+  const place = session.address || session.listener;
+  return place === session.transport ? "" : place;
+}
+
 /** Render the dot that shows whether a session is connected. @param {{connected: boolean}} session */
 export const state = (session) =>
   h("span", { class: session.connected ? "dot" : "dot away", title: session.connected ? "connected" : "disconnected, can be resumed" },
@@ -63,7 +69,7 @@ const KIND = {
   columns: [
     {
       name: "user", title: "User", order: (each) => each.user,
-      cell: (each) => h("span", { class: "who" }, state(each), user(each), h("small", { class: "narrow" }, h("bdi", {}, each.address || each.listener), ` ${over(each)}`)),
+      cell: (each) => h("span", { class: "who" }, state(each), user(each), h("small", { class: "narrow" }, h("bdi", {}, origin(each)), ` ${over(each)}`)),
     },
     { name: "device", title: "Device", kind: "wide", order: (each) => each.device, cell: (each) => named(each.device) },
     { name: "address", title: "Address", kind: "wide", order: (each) => each.address, cell: (each) => named(each.address) },

@@ -348,8 +348,9 @@ async function signIn(event) {
   } catch (error) {
     $("sign-in-error").textContent = error.message;
     const tokensOnly = /signed tokens/.test(error.message) && !/passwords/.test(error.message);
-    if (tokensOnly) $("more").open = true;
-    $(token || tokensOnly ? "token" : "password").focus();
+    const field = $(token || tokensOnly ? "token" : "password");
+    if ($("more").contains(field)) $("more").open = true;
+    field.focus();
     return;
   }
   relay.onframe = frame;
@@ -466,5 +467,7 @@ $("sign-out").addEventListener("click", () => {
   location.reload();
 });
 $("name").value = sessionStorage.getItem("relay-name") ?? "";
+// Without passwords in the configuration, the field stays folded away, since a plugin or a webhook may still want one.
+if ($("sign-in").dataset.passwords === "true") $("more").before(...$("password").labels, $("password"));
 nameNeeded();
 linkConsole();

@@ -20,9 +20,11 @@ from http.client import HTTPException
 from pathlib import Path
 
 from packaging.requirements import Requirement
+from selenium.common.exceptions import WebDriverException
+from selenium.webdriver.support.wait import WebDriverWait
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.admin.site import STATIC, shrink_script
+from relay.admin.site import STATIC, fill_landing_page, shrink_script
 from relay.backend import Backend
 from relay.errors import RelayError
 from relay.test.support import type_checkers
@@ -197,6 +199,8 @@ class WheelTests(SynchronousTestCase):
                 content = (ROOT / "relay" / file).read_bytes()
                 if path.startswith(("console/", "relay")) and path.endswith(".js"):
                     content = shrink_script(content)
+                elif path == "":
+                    content = fill_landing_page(content, has_passwords=False)
                 self.assertEqual(answer.read(), content, path)
 
 
@@ -293,8 +297,13 @@ class NewProjectTests(SynchronousTestCase):
         self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
         return result
 
+    def wait_for(self, css):
+        # The page reloads itself after a login, which can interrupt a query.
+        wait = WebDriverWait(self.tab.driver, 60, poll_frequency=0.05, ignored_exceptions=[WebDriverException])
+        return wait.until(lambda _: self.tab.one(css), css)
+
     def submit(self, form, text):
-        self.tab.wait(lambda: self.tab.texts(f"#{form}:not([hidden])"), 60)
+        self.wait_for(f"#{form}:not([hidden])")
         self.tab.one(f"#{form} input").send_keys(f"{text}\n")
 
     def assert_shows(self, css, *expected):
@@ -320,7 +329,7 @@ class NewProjectTests(SynchronousTestCase):
         # A wrong token is explained. The link then works in the same tab, and leaves no token in the address.
         driver.get(self.node.page)
         self.submit("login", link.partition("#token=")[2][:-4] + "AAAA")
-        self.tab.wait(lambda: "signature" in "".join(self.tab.texts("[role=alert]")), 60)
+        self.assertIn("signature", self.wait_for("[role=alert]:not(:empty)").text)
         self.assert_accessible()
         driver.get(link.replace("http://127.0.0.1:8080/", self.node.page))
         self.submit("say", "<b>hello</b>")
@@ -418,7 +427,8 @@ class DemoTests(SynchronousTestCase):
         demo = self.demo
         self.tab.driver.get(demo.console_link())
         self.tab.wait(lambda: self.tab.texts("h1") == ["Overview"], TIMEOUT_S)
-        self.assert_page_shows("overview", ".attention h2", "Nothing needs attention")
+        # The heading depends on whether the demo's faulty job has run yet.
+        self.tab.wait(lambda: self.tab.texts(".attention ul") == [""], TIMEOUT_S)
         self.assert_everything_works()
         self.assertEqual(demo.bound_addresses(), {LOOPBACK_IN_PROC})
         self.assertNotIn(0, {process.stat().st_uid for process in demo.processes()})

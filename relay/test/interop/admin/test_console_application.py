@@ -140,18 +140,31 @@ class ApplicationPageTests(ConsoleCase):
         self.assertIn("await Deferred()", self.tab.one(".running pre").text)
         self.assert_accessible()
 
-    def test_overview_links_to_an_error_without_calling_it_a_problem(self):
+    def test_overview_asks_for_attention_to_a_current_error(self):
         self.start("application", VIEWER)
         self.cause_error()
         self.tab.driver.execute_script("location.hash = '#/overview'")
         self.wait_for(".attention p", "shop last raised an error")
-        self.assertEqual(self.tab.texts(".attention h2"), ["Nothing needs attention"])
+        self.assertEqual(self.tab.texts(".attention h2"), ["Needs attention"])
         self.assertEqual(self.tab.texts(".attention a[href='#/application']"), ["Recent application errors"])
         self.assert_accessible()
 
         sign_in(self.tab, self.node, "overview", TENANT)
         self.wait_for(".attention h2", "Nothing needs attention")
         self.assertEqual(self.tab.texts(".attention p"), [])
+
+    def test_overview_only_mentions_an_old_error(self):
+        self.start("application", VIEWER)
+        self.cause_error()
+        self.tab.driver.execute_script("const { now } = Date; Date.now = () => now() + 3_600_000")
+        self.tab.driver.execute_script("location.hash = '#/overview'")
+        self.wait_for(".attention p", "shop last raised an error")
+        self.assertEqual(self.tab.texts(".attention h2"), ["Nothing needs attention"])
+
+    def test_in_process_session_is_labelled_once_on_a_phone(self):
+        self.start("sessions", handlers={"plugins": [f"{__name__}:Mailer"]})
+        self.wait_for(".who .narrow", "in-process")
+        self.assertEqual(max(text.count("in-process") for text in self.tab.texts(".who .narrow")), 1)
 
     def test_retrying_job_is_counted_in_the_list_and_on_its_tab(self):
         self.start("queues", queues=[{"pattern": "mail", "backoff_s_min": 600, "backoff_s_max": 600}])

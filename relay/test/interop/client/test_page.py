@@ -14,10 +14,12 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cli.main import cli
 from relay.config.loader.load import load
+from relay.test.support.accessibility import violations
 from relay.test.support.paths import EXAMPLES
 from relay.test.support.requirements import require
 from relay.test.support.servers import browsers
 from relay.test.support.servers.node_process import NodeProcess
+from relay.util.version import installed_version
 
 EXAMPLE = EXAMPLES / "relay.yaml"
 PASSWORD = "correct horse"
@@ -96,6 +98,7 @@ class PageTests(SynchronousTestCase):
         tab = self.tab
         self.set_screen(WIDE)
         tab.driver.get(node.page)
+        self.assertTrue(tab.one("#password").is_displayed())
         self.press("ann", Keys.ENTER)
         tab.wait(lambda: tab.one("#sign-in-error").text != "")
         self.screenshot("refused")
@@ -188,6 +191,16 @@ class PageTests(SynchronousTestCase):
             return  # the page was not cached
         other.wait(lambda: other.messages() == ["meanwhile"])
         tab.wait(lambda: tab.texts("#people li span:first-child") == ["ann (you)", "bob"])
+
+    def test_landing_page_says_where_to_go_and_asks_for_no_password(self) -> None:
+        require("npm")
+        tab = self.tab
+        tab.driver.get(self.start_node({}).page)
+        tab.wait(tab.one(".next a[href=console]").is_displayed)
+        self.assertEqual(tab.one("#version").text, installed_version())
+        self.assertIn("relay new", tab.one(".next").text)
+        self.assertFalse(tab.one("#password").is_displayed())
+        self.assertEqual(violations(tab), [])
 
     def test_token_only_server_prompts_for_token(self) -> None:
         issuer = {"name": "own", "algorithms": ["HS256"], "secret": "s" * 32, "permissions": {"subscribe": ["room.**"]}}
