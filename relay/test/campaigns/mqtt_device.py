@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import closing, suppress
 from typing import Any, Final
 
@@ -25,6 +25,9 @@ Dial = Callable[[], Awaitable[tuple[asyncio.StreamReader, asyncio.StreamWriter]]
 class Device:
     """Publishes numbers, or subscribes to ``filter_`` with QoS 2. It is connected while ``run`` is running.
 
+    Args:
+        more_filters: The QoS for each further filter of a subscriber.
+
     Attributes:
         got: The number and QoS of each delivery. As in any client, a QoS 2 packet ID counts once until it is released.
         acknowledged: The numbers for which PUBACK or PUBREC has arrived.
@@ -32,7 +35,16 @@ class Device:
         sessions_lost: How often the server no longer had the session.
     """
 
-    def __init__(self, name: str, dial: Dial, filter_: str = "", *, clean: bool = False, **login: Any) -> None:
+    def __init__(
+        self,
+        name: str,
+        dial: Dial,
+        filter_: str = "",
+        *,
+        clean: bool = False,
+        more_filters: Mapping[str, int] | None = None,
+        **login: Any,
+    ) -> None:
         self.name = name
         self.got: list[tuple[int, int]] = []
         self.acknowledged: list[int] = []
@@ -40,8 +52,9 @@ class Device:
         self.sessions_lost = 0
         self._dial = dial
         self._connect = connect(name, V3, clean=clean, **login)
-        self._filter = filter_
-        self._subscribed = not filter_
+        filters = {filter_: 2, **(more_filters or {})} if filter_ else {}
+        self._subscriptions = {SUBSCRIBE_ID - index: entry for index, entry in enumerate(filters.items())}
+        self._unconfirmed = dict(self._subscriptions)
         self._has_session = False
         self._numbers: dict[int, int] = {}
         self._unreleased: set[int] = set()
@@ -51,8 +64,8 @@ class Device:
 
     @property
     def ready(self) -> bool:
-        """Whether it is connected, and its subscription has been confirmed."""
-        return self._writer is not None and self._subscribed
+        """Whether it is connected, and its subscriptions have been confirmed."""
+        return self._writer is not None and not self._unconfirmed
 
     async def run(self) -> None:
         """Stay connected until cancelled."""
@@ -65,6 +78,9 @@ class Device:
 
     async def publish(self, topic: str, number: int, qos: int) -> None:
         """Send ``number``, after waiting until fewer than ``IN_FLIGHT_MAX`` messages are in flight."""
+        if not qos:
+            self._write(publish(topic, b"%d" % number))
+            return
         while len(self.out) >= IN_FLIGHT_MAX:
             self._room.clear()
             await self._room.wait()
@@ -87,11 +103,11 @@ class Device:
         assert code == 0, f"{self.name} was rejected with code {code}"
         if self._has_session and not present:
             self.sessions_lost += 1
-            self._subscribed = not self._filter
+            self._unconfirmed = dict(self._subscriptions)
             self._unreleased.clear()
         self._has_session = True
-        if not self._subscribed:
-            writer.write(subscribe(SUBSCRIBE_ID, self._filter, options=2))
+        for id_, (topic_filter, qos) in self._unconfirmed.items():
+            writer.write(subscribe(id_, topic_filter, options=qos))
         writer.write(b"".join(self.out.values()))
         self._writer = writer
         frames = PacketFramer()
@@ -126,5 +142,5 @@ class Device:
             self._unreleased.discard(id_)
             self._write(ack(PUBCOMP, id_))
         elif first == SUBACK:
-            assert packet[2] == 2, f"the subscription of {self.name} was answered with {packet[2]}"
-            self._subscribed = True
+            _, qos = self._unconfirmed.pop(id_)
+            assert packet[2] == qos, f"the subscription of {self.name} was answered with {packet[2]}"

@@ -258,6 +258,15 @@ class MqttLedgerTests(SynchronousTestCase):
             self.assertEqual(set(+ledger.counts) - {"acknowledged"}, expected, received)
             self.assertEqual(len(problems), len(expected), received)
 
+    def test_violations_of_qos_0_are_detected(self):
+        """The signal -1 is published with QoS 1, and -2 with QoS 0."""
+        for deliveries, expected in (
+            ([(-1, 0), (-2, 0), (-1, 0)], []),
+            ([(-2, 0), (-2, 0)], ["1 MQTT messages were delivered twice to ann with QoS 0: [-2]"]),
+            ([(-1, 1)], ["1 MQTT messages were delivered to ann with a QoS above 0: [-1]"]),
+        ):
+            self.assertEqual(MqttLedger().check_signals("ann", deliveries), expected)
+
     def test_violations_of_a_shared_subscription_are_detected(self):
         for received, may_miss, expected in (
             ([3, 2, 1, 2], False, set()),

@@ -4,6 +4,9 @@ Each node has a publisher and at least one subscriber, which fail over to the ot
 offline during each fault. Half of all subscribers use wildcards, and two further clients share a subscription. All have
 persistent sessions that last for the whole campaign. Publishers send numbers to a durable channel, the odd ones with
 QoS 2 and the even ones with QoS 1.
+
+Between those numbers they send *signals*, which are negative numbers that reach the same sessions with QoS 0. Most
+signals cause no write, so they make a stored session lag behind the live one.
 """
 
 from __future__ import annotations
@@ -28,6 +31,9 @@ OFFLINE_FILTERS: Final = (TOPIC, "devices/+")
 SHARED_FILTER: Final = "$share/workers/devices/+"
 GROUP: Final = "the shared subscription"
 CHANNEL: Final = "devices.numbers"
+SIGNALS: Final = (("signals/plain", 0), ("signals/downgraded", 1), ("devices/signals", 0))
+"""The topic and QoS with which each kind of signal is published. The last topic has a durable history."""
+SIGNAL_FILTERS: Final = {"signals/plain": 1, "signals/downgraded": 0}
 SHARE: Final = 0.03
 """Of the campaign's rate. Each message causes many replicated changes to the sessions."""
 RATE_MIN: Final = 3
@@ -37,6 +43,11 @@ SHOWN_MAX: Final = 5
 def qos_of(number: int) -> int:
     """Return the QoS with which ``number`` is published."""
     return 1 + number % 2
+
+
+def route_of(signal: int) -> tuple[str, int]:
+    """Return the topic and QoS with which ``signal`` is published."""
+    return SIGNALS[-signal % len(SIGNALS)]
 
 
 class MqttLedger:
@@ -85,6 +96,19 @@ class MqttLedger:
             return problems
         return problems + self._report("lost", f"not delivered to {GROUP}", missing)
 
+    def check_signals(self, name: str, deliveries: Sequence[tuple[int, int]]) -> list[str]:
+        """Return the problems in the signals that a device has received, each with its QoS. Any may be missing."""
+        delivered = self._delivered.setdefault(name, Counter())
+        # A publisher may resend the other signals, so only these must not repeat.
+        sent_once = [signal for signal, _ in deliveries if route_of(signal)[1] == 0]
+        delivered.update(sent_once)
+        self.counts["qos_0"] += len(sent_once)
+        self.counts["downgraded"] += len(deliveries) - len(sent_once)
+        repeated = {signal for signal in sent_once if delivered[signal] > 1}
+        problems = self._report("doubled", f"delivered twice to {name} with QoS 0", repeated)
+        upgraded = [signal for signal, qos in deliveries if qos]
+        return problems + self._report("upgraded", f"delivered to {name} with a QoS above 0", upgraded)
+
     def missing_in_group(self, history: Sequence[int]) -> set[int]:
         """Return the numbers in ``history`` that the shared subscription has not received in an earlier round."""
         return set(history) - self._delivered.get(GROUP, {}).keys()
@@ -97,6 +121,10 @@ class MqttLedger:
 
 def _repeated(numbers: Iterable[int], counts: Counter[int]) -> set[int]:
     return {number for number in numbers if qos_of(number) == 2 and counts[number] > 1}
+
+
+def _numbers_of(device: Device) -> list[int]:
+    return [number for number, _ in device.got if number > 0]
 
 
 class MqttDevices(Workload):
@@ -115,6 +143,7 @@ class MqttDevices(Workload):
         self._connections: dict[Device, asyncio.Task[None]] = {}
         self._sending: list[asyncio.Task[None]] = []
         self._numbers = itertools.count(1)
+        self._signals = itertools.count(-1, -1)
         self._compared = 0
         self._began_alone = False
 
@@ -156,11 +185,13 @@ class MqttDevices(Workload):
                 subscriber.sessions_lost or expected <= dict(subscriber.got).keys() for subscriber in subscribers
             ),
         )
-        acknowledged = [number for publisher in self._publishers for number in publisher.acknowledged]
-        received = {subscriber.name: [number for number, _ in subscriber.got] for subscriber in subscribers}
+        acknowledged = [number for publisher in self._publishers for number in publisher.acknowledged if number > 0]
+        received = {subscriber.name: _numbers_of(subscriber) for subscriber in subscribers}
         problems += self.ledger.check(acknowledged, history, received)
         problems += await self._check_group(history)
         for device in self._connections:
+            signals = [(number, qos) for number, qos in device.got if number < 0]
+            problems += self.ledger.check_signals(device.name, signals)
             problems += [f"{device.name} has lost its MQTT session"] * device.sessions_lost
             device.got = []
             device.acknowledged = []
@@ -173,7 +204,7 @@ class MqttDevices(Workload):
 
     async def _check_group(self, history: Sequence[int]) -> list[str]:
         def received() -> list[int]:
-            return [number for member in self._members for number, _ in member.got]
+            return [number for member in self._members for number in _numbers_of(member)]
 
         # With several nodes, a shared subscription may miss messages (see the manual's known limits).
         may_miss = not (self._began_alone and self._is_alone())
@@ -185,7 +216,7 @@ class MqttDevices(Workload):
         return len(self.deployment.nodes) == 1
 
     def _device(self, name: str, filter_: str = "") -> Device:
-        return Device(name, partial(self._dial, name), filter_)
+        return Device(name, partial(self._dial, name), filter_, more_filters=SIGNAL_FILTERS)
 
     async def _dial(self, name: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         at = self._next_node[name]
@@ -193,6 +224,10 @@ class MqttDevices(Workload):
         return await self.dial_mqtt(at)
 
     async def _send(self, device: Device) -> None:
+        interval_s = len(self._publishers) / self._rate / len(SIGNALS)
         for number in self._numbers:
             await device.publish(TOPIC, number, qos_of(number))
-            await asyncio.sleep(len(self._publishers) / self._rate)
+            for signal in itertools.islice(self._signals, len(SIGNALS)):
+                topic, qos = route_of(signal)
+                await device.publish(topic, signal, qos)
+                await asyncio.sleep(interval_s)
