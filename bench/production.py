@@ -264,6 +264,17 @@ class GameComparison(Comparison):
         }
 
 
+@attrs.frozen
+class PersistentComparison(Comparison):
+    """A comparison whose clients have persistent sessions."""
+
+    def measure(self, pool: Pool, settings: Settings) -> list[Figure]:
+        """Run all rounds, and then stop the servers, so that the sessions cannot slow down a later row."""
+        figures = super().measure(pool, settings)
+        pool.stop()
+        return figures
+
+
 def describe_load(options: Options) -> str:
     """Say how many messages are in flight and over how many channels, which decides how much a server can batch."""
     window, connections, members = (int(str(options.get(name, 1))) for name in ("window", "connections", "members"))
@@ -395,6 +406,15 @@ def _tunnels(kind: str) -> Iterator[Row]:
     title = f"{kind.upper()} tunnel"
     yield Comparison(f"tunnel-{kind}", f"{title}, a small request", SMALL_REQUESTS, None, *sides, kind)
     yield Comparison(f"tunnel-{kind}-bulk", f"{title}, 1 MiB of a download", DOWNLOAD, Target(0.8, 1.1), *sides, kind)
+
+
+def _persistent_mqtt(qos: int, target: Target | None) -> Row:
+    title = f"MQTT QoS {qos}, persistent sessions, TCP"
+    workload = MQTT_PAIRS | {"persistent": True, "ack": qos == 1}
+    baseline = Side("mosquitto", label="unsynced Mosquitto")
+    return PersistentComparison(
+        f"mqtt-persistent-qos{qos}", title, workload, target, baseline=baseline, transport="tcp"
+    )
 
 
 def _redis_history(name: str, title: str, workload: Options) -> Row:
@@ -534,6 +554,8 @@ GROUPS: dict[str, Sequence[Row]] = {
     "mqtt": (
         Comparison("mqtt-qos0", "MQTT QoS 0, TCP", MQTT_PAIRS, Target(1.0, 1.3), **_MQTT),
         Comparison("mqtt-qos1", "MQTT QoS 1, TCP", MQTT_PAIRS | ACK, Target(1.0, 1.3), **_MQTT),
+        _persistent_mqtt(0, Target(0.35, 1)),
+        _persistent_mqtt(1, None),
     ),
     "connections": (Comparison("handshake", "New sessions", HANDSHAKES, Target(0.95, 1.2)),),
     "stores": (

@@ -52,6 +52,8 @@ type options struct {
 	metadata bool // messages have one metadata entry
 	conflate bool // publications have a conflation key and a TTL
 	presence bool // subscriptions ask for recovery and for join and leave events
+
+	persistent bool // MQTT sessions outlast their connections
 }
 
 func binaryRelay(messages relayMessages) dialect {
@@ -113,6 +115,7 @@ func main() {
 	flag.BoolVar(&r.options.metadata, "metadata", false, "add one metadata entry to each of relay's messages")
 	flag.BoolVar(&r.options.conflate, "conflate", false, "relay-json: add a conflation key and a TTL to each publication")
 	flag.BoolVar(&r.options.presence, "presence", false, "centrifuge: subscribe with recovery and with join and leave events")
+	flag.BoolVar(&r.options.persistent, "persistent", false, "mqtt: use persistent sessions, which stay on the server afterwards")
 	flag.StringVar(&r.receivers, "receivers", "", "push: address for the receivers, if another")
 	flag.StringVar(&r.source, "source", "", "addresses of the clients, in turn, as 127.0.0.2,127.0.0.3")
 	flag.StringVar(&r.user, "user", "u", "what names of users begin with")

@@ -144,8 +144,12 @@ func mqttText(dst []byte, text string) []byte {
 }
 
 func (m *mqtt) open(dst []byte, user string) []byte {
-	// A clean session, without keep-alive or a client ID.
-	packet := []byte{0, 4, 'M', 'Q', 'T', 'T', 4, 2, 0, 0, 0, 0}
+	const cleanSession = 2
+	flags, clientID := byte(cleanSession), ""
+	if m.persistent {
+		flags, clientID = 0, user
+	}
+	packet := mqttText([]byte{0, 4, 'M', 'Q', 'T', 'T', 4, flags, 0, 0}, clientID) // without keep-alive
 	if m.token != "" {
 		packet[7] |= 0xC0
 		packet = mqttText(mqttText(packet, user), m.token)
