@@ -162,6 +162,13 @@ class MqttDevices(Workload):
         await cancel([self._connections[device] for device in self._offline])
         self._sending = [asyncio.create_task(self._send(publisher)) for publisher in self._publishers]
 
+    async def move_subscribers(self) -> None:
+        """Make the connected subscribers continue their sessions on the next node."""
+        for device in self._subscribers:
+            if device.ready:
+                await cancel([self._connections[device]])
+                self._connections[device] = asyncio.create_task(device.run())
+
     async def end(self) -> list[str]:
         """Stop publishing, wait for the deliveries, and return the round's problems."""
         await cancel(self._sending)

@@ -78,7 +78,8 @@ async def migrations(scene: Scene, *, kill: bool) -> None:
     """Move a session that publishes, subscribes and consumes from node to node while the leaders change.
 
     With ``kill``, the leader dies during the first move, and the session alternates between the other nodes. Otherwise
-    all groups are transferred during each move. Its node never fails, so the session must survive.
+    all groups are transferred during each move. Its node never fails, so the session must survive. The MQTT
+    subscribers move at the same times.
     """
     nodes = scene.deployment.others(scene.leader.node) if kill else list(scene.deployment.nodes.values())
     switch = Switch(scene.deployment.folder / "switch", nodes[0])
@@ -87,6 +88,7 @@ async def migrations(scene: Scene, *, kill: bool) -> None:
     migrant = await scene.messages.add_migrant(switch.url)
     scene.strike(scene.leader.kill if kill else lambda: None)
     for _ in range(MIGRATIONS):
+        await scene.workloads["mqtt"].move_subscribers()
         leader = scene.dice.choice(nodes)
         transfers = [] if kill else [scene.deployment.transfer(group, leader.node) for group in GROUPS]
         target = scene.dice.choice([node for node in nodes if node is not switch.node])
