@@ -22,7 +22,7 @@ from itertools import product
 from typing import Any, Final
 
 import attrs
-from msgspec import UNSET, structs
+from msgspec import structs
 from twisted.internet.defer import CancelledError
 from twisted.logger import Logger
 from twisted.python.threadpool import ThreadPool
@@ -323,6 +323,9 @@ class AuthenticatorChain:
         """
         self._check_not_revoked(identity)
         identity = self._sources.revalidate(identity)
+        # A plugin's login has no source. Nor have the node's own identities, but those have never logged in.
+        if not identity.source and identity.authenticated_at is not None:
+            identity = self._restrict_enqueue(identity)
         check_restricted(self._config, identity)
         return identity
 
@@ -443,13 +446,8 @@ class AuthenticatorChain:
         lets_client_choose = isinstance(
             authenticator, AnonymousAuthenticator | GuestAuthenticator | ProcedureAuthenticator
         )
-        permissions = identity.permissions
-        if not self._config.push_implies_enqueue and permissions.permit.enqueue is UNSET:
-            permit = without_implied_enqueue(permissions.permit)
-            permissions = permissions_for(permit, permissions.user).in_rooms(permissions.rooms)
         completed = attrs.evolve(
-            identity,
-            permissions=permissions,
+            self._restrict_enqueue(identity),
             realm=granted_realm,
             source=self._sources.source_of(authenticator, identity, peer),
             authenticated_at=attempt.began_at,
@@ -461,6 +459,16 @@ class AuthenticatorChain:
         self._check_not_revoked(completed)
         check_restricted(self._config, completed)
         return completed
+
+    def _restrict_enqueue(self, identity: Identity) -> Identity:
+        """Apply ``auth.push_implies_enqueue``. If that changes nothing, return the same object."""
+        if self._config.push_implies_enqueue:
+            return identity
+        previous = identity.permissions
+        permit = without_implied_enqueue(previous.permit)
+        if permit is previous.permit:
+            return identity
+        return attrs.evolve(identity, permissions=permissions_for(permit, previous.user).in_rooms(previous.rooms))
 
     def _record_failure(self, index: int) -> AuthUnavailable:
         """Count an authenticator's unexpected exception. Must be called while that exception is being handled."""

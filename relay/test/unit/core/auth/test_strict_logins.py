@@ -23,6 +23,11 @@ def token(**claims):
     return jwt.encode({"sub": "ann", **claims}, SECRET, "HS256")
 
 
+def plugin_granting(**patterns):
+    identity = Identity("ann", "default", permissions_for(Permit(**patterns), "ann"), "shop")
+    return SimpleNamespace(name="shop", authenticate=lambda hello, peer: identity)
+
+
 class ExpiryTests(SynchronousTestCase):
     def start(self, **issuer):
         return LoginNode(self.mktemp(), jwt=[JWT | {"require_expiry": True, "permissions": {}} | issuer])
@@ -96,9 +101,24 @@ class ImpliedEnqueueTests(SynchronousTestCase):
         self.assertFalse(self.may_enqueue(client))
 
     def test_push_from_a_plugin_allows_no_queue(self):
-        identity = Identity("ann", "default", permissions_for(Permit(push=("**",)), "ann"), "shop")
-        plugin = SimpleNamespace(name="shop", authenticate=lambda hello, peer: identity)
-        self.assertFalse(self.may_enqueue(self.log_in("t", plugins=[plugin])))
+        self.assertFalse(self.may_enqueue(self.log_in("t", plugins=[plugin_granting(push=("**",))])))
+
+    def test_reload_narrows_a_session_that_a_plugin_admitted(self):
+        client = self.log_in("t", push_implies_enqueue=True, plugins=[plugin_granting(push=("**",))])
+        self.assertTrue(self.may_enqueue(client))
+        self.node.reconfigure(push_implies_enqueue=False)
+        self.assertFalse(self.may_enqueue(client))
+
+    def test_reload_keeps_the_queues_that_a_plugin_has_listed(self):
+        client = self.log_in("t", push_implies_enqueue=True, plugins=[plugin_granting(enqueue=("mails",))])
+        identity = identity_of(client)
+        self.node.reconfigure(push_implies_enqueue=False)
+        self.assertIs(identity_of(client), identity)
+
+    def test_identity_without_a_login_keeps_its_queues(self):
+        node = LoginNode(self.mktemp(), push_implies_enqueue=False)
+        identity = Identity("", "default", permissions_for(Permit(push=("**",)), ""), "bridge")
+        self.assertIs(node.chain.revalidate(identity), identity)
 
     def test_guest_with_the_default_permissions_keeps_every_queue(self):
         self.assertTrue(self.may_enqueue(self.log_in(allow_anonymous=True)))
