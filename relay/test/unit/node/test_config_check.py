@@ -69,6 +69,11 @@ class SafeTests(SynchronousTestCase):
                 ],
             )
 
+    def test_refusal_names_the_remedy_for_a_plugins_logins(self):
+        auth = Auth(anonymous=Anonymous(beside_plugins=False))
+        (problem,) = problems(with_listeners(Listener(address="tcp:8000"), auth=auth))
+        self.assertIn("If a plugin checks your logins, choose auth.anonymous.enabled: false", problem)
+
     def test_loopback_and_unix_sockets_are_local(self):
         for address in (LOCAL, "tcp:1:interface=127.3.2.1", "tcp:1:localhost", "tcp6:1:interface=\\:\\:1", "unix:a"):
             self.assertEqual(problems(with_listeners(Listener(address=address), auth=Auth())), [], address)
