@@ -38,6 +38,7 @@ class Consumer:
 
     __slots__ = (
         "claimed",
+        "claimed_counts",
         "credits",
         "doubtful",
         "excused",
@@ -65,6 +66,8 @@ class Consumer:
 
         The consumer may acknowledge these messages even if another consumer now holds them. See ``cluster.claims``.
         """
+        self.claimed_counts: dict[int, int] | None = None
+        """The ``deliveries`` field with which it got each claimed message, if its node has reported that."""
         self.doubtful: Container[int] = ()
         """The claimed messages that it got before its node was paused. Another consumer may have a newer attempt."""
         self.in_rotation = False

@@ -237,6 +237,7 @@ class QueueSessions:
         held: Sequence[int],
         refuse: Callable[[errors.RelayError], object],
         doubtful: Sequence[int] = (),
+        delivery_counts: Sequence[tuple[int, int]] = (),
     ) -> None:
         """Register a consumer in a cluster. ``held`` lists all the messages that its client currently holds.
 
@@ -246,7 +247,8 @@ class QueueSessions:
         Messages that are leased to the consumer but missing from ``held`` are requeued. They cannot still be in transit
         to the client, because the client's node forwards no deliveries while it waits for this reply.
 
-        The claims of the ``doubtful`` messages yield to those of other consumers.
+        The claims of the ``doubtful`` messages yield to those of other consumers. ``delivery_counts`` pairs the numbers
+        of held messages with the ``deliveries`` field that the client got.
         """
         consumer = self._add_or_update_consumer(session, message)
         queue = consumer.queue
@@ -254,6 +256,7 @@ class QueueSessions:
         consumer.credits = 0
         consumer.claimed = None
         consumer.doubtful = frozenset(doubtful) or ()
+        consumer.claimed_counts = dict(delivery_counts) or None
         consumer.is_dismissed = consumer.is_dismissed and session.peer is None  # It may have resumed on another node.
         consumer.request = message
         queue.join(consumer)

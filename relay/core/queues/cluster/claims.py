@@ -78,8 +78,19 @@ def restore_lease(entry: WindowEntry, consumer: Consumer) -> None:
         if entry.crash_mark is not None:  # Its attempt has outlived the former leader.
             entry.crash_mark = CrashMark(entry.crash_mark.crashes)
         if not entry.is_cancelled:  # The cancellation has stored the count with this delivery.
-            entry.deliveries += 1
+            _count_claimed_delivery(entry, consumer)
         entry.queue.registry.settlement_handler.extend(consumer, entry.number)
+
+
+def _count_claimed_delivery(entry: WindowEntry, consumer: Consumer) -> None:
+    """Count a claimed delivery, unless a leader has already done so when it took the message back."""
+    claimed_count = (consumer.claimed_counts or {}).get(entry.number, 0)
+    is_counted = 0 < claimed_count <= entry.all_deliveries
+    if not is_counted:
+        entry.deliveries += 1
+    elif entry.refunds:  # The refunded attempt goes on after all.
+        entry.refunds -= 1
+        entry.deliveries += 1
 
 
 def read_claimed(queue: Queue, then: Callable[[], object]) -> None:

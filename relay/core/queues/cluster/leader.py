@@ -217,7 +217,9 @@ class QueueLeader:
             session.node = node
         if request.anew or request.held:  # older versions do not send ``anew``
             refuse = partial(self._refuse, node, session.id, message.seq)
-            self._queues.hosted.register_consumer(session, message, request.held, refuse, request.doubtful)
+            self._queues.hosted.register_consumer(
+                session, message, request.held, refuse, request.doubtful, request.delivery_counts
+            )
         else:
             self._queues.hosted.consume(session, message)
 

@@ -71,6 +71,7 @@ class RemoteConsumer:
         "consume_request",
         "deliveries",
         "deliveries_before_pause",
+        "delivery_counts",
         "ended",
         "has_outdated_claims",
         "held",
@@ -93,6 +94,8 @@ class RemoteConsumer:
         self.queue = queue
         self.consume_request = consume
         self.held: dict[int, int] = {}
+        self.delivery_counts: dict[int, int] = {}
+        """The ``deliveries`` field of each held message, by its number."""
         self.deliveries = 0
         self.deliveries_before_pause = 0
         """The value of ``deliveries`` when this process was last paused, as of the latest registration."""

@@ -170,9 +170,9 @@ class LostNodeTests(SynchronousTestCase):
         self.numbers = [job.get(kinds.DELIVERIES) for job in jobs]
         return [counted_attempts(self.cluster, job) for job in jobs]
 
-    def cut_off_and_return(self):
+    def cut_off_and_return(self, after_s=7):
         self.cluster.partition(2)
-        self.cluster.settle(7)
+        self.cluster.settle(after_s)
         self.cluster.join(2)
         self.cluster.settle(2)
 
@@ -206,6 +206,24 @@ class LostNodeTests(SynchronousTestCase):
         self.bob.disconnect()
         self.next_attempts()
         self.assertEqual(self.numbers, [2])
+
+    def return_after_being_abandoned(self):
+        (before,) = self.cluster.cores[1].queues.hosted.sessions
+        self.cut_off_and_return(after_s=40)
+        (after,) = self.cluster.cores[1].queues.hosted.sessions
+        self.assertIsNot(after, before)
+
+    def test_refunded_attempt_of_an_abandoned_session_is_numbered_once(self):
+        self.start_job()
+        self.return_after_being_abandoned()
+        self.bob.disconnect()
+        self.assertEqual((self.next_attempts(), self.numbers), ([2], [2]))
+
+    def test_failed_attempt_of_an_abandoned_session_is_numbered_once(self):
+        self.start_job(is_in_process=True)
+        self.return_after_being_abandoned()
+        self.bob.disconnect()
+        self.assertEqual((self.next_attempts(), self.numbers), ([2], [2]))
 
     def test_queue_can_count_the_crash_of_an_outside_consumers_node(self):
         self.start_job()
