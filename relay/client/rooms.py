@@ -352,6 +352,7 @@ class JoinedRoom:
             self._release_requests()
             if not self._snapshots.apply(payload, now):
                 return
+            self.rate = payload.rate or self.rate
             if now - self._sent_at >= CONFIRM_S:
                 self._send_input()
             call(self._options.get("on_state"), self.state)

@@ -134,7 +134,8 @@ class StateUpdate(msgspec.Struct, omit_defaults=True):
     """The room's state at ``tick``.
 
     If ``base`` is set, the update is a delta from the state at that tick. Otherwise it is the complete state. ``time``
-    is the room's clock in seconds. ``input`` is the ``seq`` of the member's last processed input.
+    is the room's clock in seconds. ``input`` is the ``seq`` of the member's last processed input. ``rate`` is the
+    member's current ``Seat.rate``, or 0 if its client already knows that.
     """
 
     room: str
@@ -145,6 +146,7 @@ class StateUpdate(msgspec.Struct, omit_defaults=True):
     base: int = 0
     gone: Sequence[Sequence[str]] = ()
     input: int = 0
+    rate: float = 0
 
 
 class RoomEvent(msgspec.Struct):

@@ -198,7 +198,7 @@ class Joined {
     }
   }
 
-  _picture({ tick, time, state, base = 0, gone = [], input = 0 }) {
+  _picture({ tick, time, state, base = 0, gone = [], input = 0, rate = this.rate }) {
     this._routedSession = this._owner.client.session;
     this._releaseRequests();
     const old = base ? this._stills.findLast((each) => each.tick === base) : null;
@@ -206,6 +206,7 @@ class Joined {
     this._stills.push({ tick, time, state: old ? without(laidOver(old.state, state), gone) : state });
     if (this._stills.length > KEPT) this._stills.shift();
     this.taken = input;
+    this.rate = rate;
     const behind = seconds() - time;
     this._behind = behind < this._behind ? behind : this._behind + (behind - this._behind) * DRIFT;
     if (seconds() - this._saidAt >= CONFIRM_S) this._say();

@@ -34,6 +34,8 @@ class MemberState:
         since: When the member disconnected.
         base: The tick of the latest snapshot that the member's client has acknowledged.
         final_view: What the member sees of the final state, once the room is closing.
+        last_rate: The rate that was last sent to the member's client, or 0 if that is unknown.
+        rate_tick: The tick at which it changed. Snapshots repeat the rate until the client acknowledges one of them.
     """
 
     __slots__ = (
@@ -44,9 +46,11 @@ class MemberState:
         "is_user_verified",
         "join_id",
         "key",
+        "last_rate",
         "last_seq",
         "last_view",
         "member",
+        "rate_tick",
         "sent",
         "seq",
         "session",
@@ -73,6 +77,13 @@ class MemberState:
         ``changed_tick`` is the tick at which this pair last changed.
         """
         self.changed_tick = 0
+        self.last_rate = 0.0
+        self.rate_tick = 0
+
+    def announce_rate(self, rate: float, tick: int) -> None:
+        """Send a new rate with the snapshot for ``tick``, even if the state has not changed."""
+        self.last_rate = rate
+        self.rate_tick = self.changed_tick = tick
 
     def confirmed(self, tick: int) -> None:
         """Record that the client has received the snapshot for ``tick``."""
@@ -146,6 +157,7 @@ class SnapshotEncoder:
             base,
             removed_paths or (),
             occupant.applied_seq,
+            occupant.last_rate if occupant.base < occupant.rate_tick else 0,
         )
         return Message(kinds.PUSH, STATE, _encode(snapshot), kinds.JSON, FLAGS, 0, fields)
 

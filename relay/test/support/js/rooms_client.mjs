@@ -49,6 +49,15 @@ test("the state of tick 0 completes a join", async () => {
   assert.deepEqual(room.state, { turn: 1 });
 });
 
+test("the rate is that of the newest state that has one", async () => {
+  const { handlers, room } = await joinRoom();
+  for (const update of [{ tick: 2, rate: 2 }, { tick: 1, rate: 1 }, { tick: 3 }]) {
+    handlers.get("$room.state")({ value: { room: room.name, member: room.member, time: 0, state: {}, ...update } });
+  }
+  await room.leave();
+  assert.equal(room.rate, 2);
+});
+
 test("a missing room is lost", async () => assert.equal(await reasonAfterFailedRejoin(NOT_FOUND), "lost"));
 
 test("the ending that precedes a failed rejoin counts", async () => {

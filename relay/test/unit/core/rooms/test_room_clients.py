@@ -72,6 +72,15 @@ class ReconnectTests(InProcessCase):
 
         return self.patch(RoomRunner, "reclaim_seat", refuse)
 
+    def test_rate_follows_a_change(self):
+        self.race.rate = 10
+        self.wait_until(lambda: self.room.rate == 10)
+
+    def test_rate_follows_a_change_between_two_sessions(self):
+        self.disconnect()
+        self.race.rate = 10
+        self.wait_until(lambda: self.room.rate == 10)
+
     def test_player_who_was_away_gets_the_final_state_and_the_reason(self):
         self.disconnect()
         self.race.state["speed"] = 9

@@ -61,6 +61,35 @@ class SettingsTests(RoomCase):
         self.ann.ask("rate", 1)
         self.assertEqual(self.count_steps(duration_s=2), 2)
 
+    def announced_rates(self, player):
+        """Wait for a second, confirm the player's new updates, and return their rates."""
+        player.updates.clear()
+        self.wait(1)
+        player.read()
+        return [update.rate for update in player.updates]
+
+    def test_unchanged_rate_is_not_announced(self):
+        self.ann.join()
+        self.assertEqual(set(self.announced_rates(self.ann)), {0})
+
+    def test_new_rate_is_repeated_until_it_is_confirmed(self):
+        self.ann.join()
+        self.ann.ask("rate", 5)
+        self.assertEqual(self.announced_rates(self.ann)[-3:], [5, 5, 5])
+        self.assertEqual(self.announced_rates(self.ann)[-3:], [0, 0, 0])
+
+    def test_spectator_is_told_its_own_rate(self):
+        cat = self.player("cat")
+        cat.join(self.ann.join(), spectator=True)
+        self.ann.ask("spectator_rate", 5)
+        self.assertEqual(self.announced_rates(cat)[-1], 5)
+
+    def test_unconfirmed_rate_is_announced_after_a_migration(self):
+        self.ann.join()
+        self.ann.ask("rate", 5)
+        self.migrate_room()
+        self.assertEqual(self.announced_rates(self.ann)[-1], 5)
+
     def test_settings_migrate(self):
         self.ann.join("game.a", properties={"seats": 1})
         self.migrate_room()
