@@ -4,7 +4,7 @@ from itertools import product
 
 from relay.test.support.access.clients import RelayClient
 from relay.test.support.access.comparison import run
-from relay.test.support.access.machine import AccessMachine, OperatorMachine, RestartMachine
+from relay.test.support.access.machine import MAIN_PROTOCOLS, AccessMachine, OperatorMachine, RestartMachine
 from relay.test.support.access.model import Configuration, Credential, Model, Policy
 from relay.test.support.access.model_case import ModelCase
 from relay.test.support.access.nodes import ChannelNodes
@@ -62,6 +62,17 @@ class AccessModelTests(ModelCase):
         machine.bind(number=0, token=Credential("token", "bob"))
         machine.clients_get_exactly_what_they_may_read()
         self.assertEqual(self.search.counts["message", "delivered"], 1)
+
+    def test_token_for_one_session(self):
+        configuration = Configuration(("jwt",), {holder: {} for holder in PERMISSION_HOLDERS})
+        machine = OperatorMachine(self.search, NO_HOOKS)
+        self.addCleanup(machine.teardown)
+        machine.use_model(Model(configuration, NO_HOOKS, PLAIN_POLICY))
+        for protocol in MAIN_PROTOCOLS:
+            machine.subscribe_with_token_for_one_session(protocol, user="ann", channel="news", node=0)
+            machine.clients_get_exactly_what_they_may_read()
+        for answer in ("allowed", "refused"):
+            self.assertEqual(self.search.counts["subscribe with token", answer], len(MAIN_PROTOCOLS))
 
     def test_restarts(self):
         run(RestartMachine, self.search, NO_HOOKS, seed=1, examples=3, steps=10)

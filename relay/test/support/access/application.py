@@ -49,6 +49,8 @@ def _claims_of(token):
         del claims["exp"]
     if token.channel:
         claims["channel"] = token.channel
+    if token.client:
+        claims["client"] = token.client
     if token.permissions is not None:
         claims["permissions"] = token.permissions
     return claims

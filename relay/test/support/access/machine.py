@@ -449,7 +449,23 @@ class AccessMachine(Comparison):
 
 
 class OperatorMachine(AccessMachine):
-    """Also lets an operator subscribe single sessions, which earlier versions cannot do."""
+    """Also lets operators and tokens name single sessions, which earlier versions cannot do."""
+
+    @rule(protocol=draw.choice(*MAIN_PROTOCOLS), user=draw.users, channel=draw.channels, node=draw.numbers)
+    def subscribe_with_token_for_one_session(self, protocol, user, channel, node):
+        """Present a token that names a session, first in that session and then in another one of the same user."""
+        session_id = ""
+        for client_class in (RelayClient, protocol):
+            with self.add(client_class) as actor:
+                identity = self.connect(actor, self.issue(Credential("token", user)), node)
+                if identity is None:
+                    return
+                actor.session = Session(identity, identity.user)
+                if not session_id and client_class is RelayClient:
+                    session_id = actor.session.id = actor.client.session_id
+            if actor in self.actors:
+                number = self.connected("subscribe_with_token").index(actor)
+                self.subscribe_with_token(number, channel, {"client": session_id}, may_publish=False)
 
     @rule(number=draw.numbers, channel=draw.channels, node=draw.numbers)
     def subscribe_one_session(self, number, channel, node):

@@ -96,6 +96,7 @@ class Credential:
         secret: The number of its key or password.
         serial: Counts credentials in the order in which they are issued.
         is_endless: Whether it is a token without the claim ``exp``.
+        client: The session ID in a subscription token's claim ``client``, or "".
     """
 
     kind: str
@@ -107,6 +108,7 @@ class Credential:
     secret: int = 0
     serial: int = 0
     is_endless: bool = False
+    client: str = ""
 
     @property
     def method(self):
@@ -143,12 +145,13 @@ class Subscription:
 
 @dataclass(eq=False)
 class Session:
-    """A session. ``user`` differs from the identity's after a ``bind`` without a token."""
+    """A session. ``user`` differs from the identity's after a ``bind`` without a token. ``id`` may be unknown."""
 
     identity: Identity
     user: str
     subscriptions: dict = field(default_factory=dict)
     is_open: bool = True
+    id: str = ""
 
     @property
     def realm(self):
@@ -408,7 +411,8 @@ class Model:
 
     def subscribe(self, session, name, token=None, watches=False):
         if token is not None:
-            is_allowed = self._token_opens(session, token, name)
+            is_for_this_session = token.client in ("", session.id)  # See the claims in centrifuge.md.
+            is_allowed = is_for_this_session and self._token_opens(session, token, name)
             subscription = Subscription(token)
         else:
             is_allowed = self._permissions(session).may_subscribe(name) and self._hook_approves(session, name)
