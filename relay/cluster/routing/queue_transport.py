@@ -19,6 +19,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
+from msgspec import structs
 from twisted.internet.defer import Deferred, succeed
 
 from relay.cluster.routing.codec import QUEUE_REPLY, QUEUE_REQUEST, encode, message_record
@@ -35,6 +36,8 @@ if TYPE_CHECKING:
     from relay.core.queues.cluster.proxy import QueueProxy
     from relay.util.timer_wheel import TimerWheel
 
+REQUEST_BYTES_MAX: Final = 0xFFFF
+"""The room for a ``QueueRequest`` in a record."""
 BACKLOG_QUEUES: Final = 16
 """The size limit of a backlog, as a multiple of ``messages.queue_bytes_max``.
 
@@ -118,7 +121,7 @@ class QueueTransport:
         if node == self._node:
             self._queue_leader.handle_request(node, realm, ask, message)
             return True
-        return self._send(node, message_record(realm.encode(), message, encode(ask), 0, QUEUE_REQUEST))
+        return self._send(node, message_record(realm.encode(), message, _encode_request(ask), 0, QUEUE_REQUEST))
 
     def tell(self, node: NodeId, session: str, message: Message) -> None:
         """Send an answer or a queue message to a session on ``node``."""
@@ -218,3 +221,13 @@ class QueueTransport:
         self._drain(node)
         self._proxy.holders.node_ready(node)
         self._proxy.schedule_check()
+
+
+def _encode_request(request: QueueRequest) -> bytes:
+    """Encode a request. If it claims thousands of messages, omit the details that the leader can do without."""
+    encoded = encode(request)
+    if len(encoded) > REQUEST_BYTES_MAX:
+        encoded = encode(structs.replace(request, delivery_counts=()))
+    if len(encoded) > REQUEST_BYTES_MAX:
+        encoded = encode(structs.replace(request, delivery_counts=(), doubtful=()))
+    return encoded

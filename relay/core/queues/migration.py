@@ -25,6 +25,7 @@ class ConsumerRecord(msgspec.Struct, frozen=True):
     held: tuple[int, ...]
     stopped: bool
     is_dismissed: bool = False
+    delivery_counts: tuple[tuple[int, int], ...] = ()
 
 
 def export_consumers(clients: QueueProxy, session: Session) -> tuple[ConsumerRecord, ...]:
@@ -42,6 +43,7 @@ def export_consumers(clients: QueueProxy, session: Session) -> tuple[ConsumerRec
             tuple(consumer.held),
             consumer.stopped,
             consumer.is_dismissed,
+            tuple(consumer.delivery_counts.items()),
         )
         for consumer in consumers
     )
@@ -53,6 +55,7 @@ def import_consumers(clients: QueueProxy, session: Session, consumed: Iterable[C
         request = decode_frame(record.request)
         consumer = RemoteConsumer(session, record.queue, request)
         consumer.held = dict.fromkeys(record.held, 0)
+        consumer.delivery_counts = dict(record.delivery_counts)
         consumer.stopped = record.stopped
         consumer.is_dismissed = record.is_dismissed and session.peer is None
         consumer.was_registered = True

@@ -15,6 +15,8 @@ from relay.test.support.clusters.message_cluster import MemoryTransport, Message
 from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.fixtures.queue import QueueCore
 from relay.wire import kinds
+from relay.wire.internode import QueueRequest
+from relay.wire.message import Message
 
 QUEUE_BYTES = 10_000
 BODY = bytes(4000)
@@ -218,6 +220,25 @@ class LostNodeTests(SynchronousTestCase):
         self.return_after_being_abandoned()
         self.bob.disconnect()
         self.assertEqual((self.next_attempts(), self.numbers), ([2], [2]))
+
+    def test_attempt_of_a_migrated_and_abandoned_session_is_numbered_once(self):
+        self.start_job()
+        consumers = self.cluster.cores[2].queues.sessions
+        (session,) = consumers.sessions
+        import_consumers(consumers, session, export_consumers(consumers, session))
+        self.cluster.settle(1)
+        self.return_after_being_abandoned()
+        self.bob.disconnect()
+        self.assertEqual((self.next_attempts(), self.numbers), ([2], [2]))
+
+    def test_claims_of_the_largest_prefetch_reach_the_leader(self):
+        requests = []
+        self.cluster.leaders[1].handle_request = lambda node, realm, request, message: requests.append(request)
+        held = tuple(range(100_000, 110_000))
+        claims = QueueRequest(held=held, doubtful=held, delivery_counts=tuple((number, 1) for number in held))
+        self.cluster.cores[2].queues.sessions.nodes.ask(1, "default", claims, Message(kinds.CONSUME, "jobs"))
+        self.cluster.settle()
+        self.assertEqual([request.held for request in requests], [held])
 
     def test_failed_attempt_of_an_abandoned_session_is_numbered_once(self):
         self.start_job(is_in_process=True)
