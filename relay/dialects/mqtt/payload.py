@@ -10,9 +10,9 @@
     other properties  the metadata ``mqtt.payload_format`` (0 or 1), ``mqtt.content_type``,
                       ``mqtt.response_topic`` and ``mqtt.correlation`` (base64)
 
-Metadata cannot represent a user property whose name is reserved or occurs twice. In that case, the metadata key
-``mqtt.user_properties`` holds the complete list of user properties as JSON. The user properties ``traceparent`` and
-``tracestate`` also set the message fields of the same names.
+Metadata cannot represent a user property whose name is empty, too long, reserved or occurs twice. In that case, the
+metadata key ``mqtt.user_properties`` holds the complete list of user properties as JSON. The user properties
+``traceparent`` and ``tracestate`` also set the message fields of the same names.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from relay.dialects.mqtt.topics import TOPICS_KNOWN_MAX, topic_of
 from relay.dialects.payloads import is_json, text_or_raw
 from relay.wire import kinds, trace_context
 from relay.wire.message import Fields, Message
+from relay.wire.text import KEY_BYTES_MAX
 
 OWN: Final = "mqtt."
 RESERVED: Final = (OWN, "relay.")
@@ -84,7 +85,7 @@ def fields_of(properties: Properties) -> Fields | None:
     metadata: dict[str, str] = {}
     pairs = properties.get(USER_PROPERTY)
     if pairs:
-        metadata.update((key, value) for key, value in pairs if not key.startswith(RESERVED))
+        metadata.update((key, value) for key, value in pairs if _is_metadata_key(key))
         if len(metadata) < len(pairs):
             metadata[PAIRS] = msgspec.json.encode(pairs).decode()
 
@@ -102,6 +103,10 @@ def fields_of(properties: Properties) -> Fields | None:
     if codec.EXPIRY in properties:
         fields[kinds.TTL_MS] = properties[codec.EXPIRY] * 1000
     return fields or None
+
+
+def _is_metadata_key(name: str) -> bool:
+    return 0 < len(name.encode()) <= KEY_BYTES_MAX and not name.startswith(RESERVED)
 
 
 def properties_of(metadata: dict[str, str]) -> Properties:

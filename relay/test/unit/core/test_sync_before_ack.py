@@ -10,6 +10,7 @@ from relay.config import Handlers
 from relay.core.sessions import stored_subscriptions
 from relay.core.sessions.internal_session import SEQ, InternalSession
 from relay.core.sessions.local_writes import RETRY_S
+from relay.dialects.mqtt.codec import USER_PROPERTY
 from relay.dialects.mqtt.packets import PUBACK, PUBREC, V5
 from relay.errors import BadBody, Full
 from relay.node.workers.session_writes import RemoteSessionWrites, SessionWriteServer
@@ -168,6 +169,24 @@ class SingleProcessTests(PublisherTests, SynchronousTestCase):
         published = self.core.node.publish("cmd", "x", metadata=HUGE_METADATA)
         self.sync()
         self.failureResultOf(published, BadBody)
+
+    def test_largest_limit_refuses_unstorable_metadata_before_delivery(self):
+        hub = self.core.hub
+        hub.config = structs.replace(hub.config, limits=structs.replace(hub.config.limits, metadata_bytes_max=49_152))
+        seq = self.ann.send(kinds.PUBLISH, "cmd", b"x", metadata=HUGE_METADATA)
+        error = self.ann.reply_to(seq)
+        self.assertEqual((error.get(kinds.ERROR_NAME), error.get(kinds.OUTCOME)), ("limit", "not_done"))
+
+    def test_user_properties_whose_names_fit_no_metadata_are_stored(self):
+        self.disk.at_once = True
+        publisher = self.node.connected("publisher", V5)
+        sent = [{USER_PROPERTY: [(name, "value")]} for name in ("", "é" * 128)]
+        for properties in sent:
+            publisher.publish("cmd", b"x", qos=1, properties=properties)
+        self.turn()
+        self.start()
+        _, *packets = self.node.client("device", V5, clean=False).receive()
+        self.assertEqual([packet.properties for packet in packets], sent)
 
     def test_restored_session(self):
         self.start()
