@@ -19,7 +19,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
-from msgspec import structs
 from twisted.internet.defer import Deferred, succeed
 
 from relay.cluster.routing.codec import QUEUE_REPLY, QUEUE_REQUEST, encode, message_record
@@ -227,7 +226,7 @@ def _encode_request(request: QueueRequest) -> bytes:
     """Encode a request. If it claims thousands of messages, omit the details that the leader can do without."""
     encoded = encode(request)
     if len(encoded) > REQUEST_BYTES_MAX:
-        encoded = encode(structs.replace(request, delivery_counts=()))
+        encoded = encode(msgspec.structs.replace(request, delivery_counts=()))
     if len(encoded) > REQUEST_BYTES_MAX:
-        encoded = encode(structs.replace(request, delivery_counts=(), doubtful=()))
+        encoded = encode(msgspec.structs.replace(request, delivery_counts=(), doubtful=()))
     return encoded

@@ -256,6 +256,7 @@ class QueueSessions:
         consumer.credits = 0
         consumer.claimed = None
         consumer.doubtful = frozenset(doubtful) or ()
+        received = consumer.claimed_counts or ()  # The next handler must learn of these, even if they are withdrawn.
         consumer.claimed_counts = dict(delivery_counts) or None
         consumer.is_dismissed = consumer.is_dismissed and session.peer is None  # It may have resumed on another node.
         consumer.request = message
@@ -277,7 +278,7 @@ class QueueSessions:
                 if consumer.held[number] is None:
                     consumer.drop(number)
                 else:
-                    self._registry.settlement_handler.release(consumer, number)
+                    self._registry.settlement_handler.release(consumer, number, is_refund=number in received)
             _start_consuming(self._hub, consumer, message.seq)
 
         read_claimed(queue, leased)

@@ -166,6 +166,8 @@ class SettlementHandler:
         held = consumer.drop(number)
         if consumer.claimed:
             consumer.claimed.discard(number)
+        if consumer.claimed_counts:
+            consumer.claimed_counts.pop(number, None)
         if not consumer.in_rotation and not consumer.stopped:
             consumer.queue.join(consumer)
         return held

@@ -240,6 +240,16 @@ class LostNodeTests(SynchronousTestCase):
         self.cluster.settle()
         self.assertEqual([request.held for request in requests], [held])
 
+    def test_attempt_whose_claim_is_withdrawn_stays_numbered(self):
+        self.start_job()
+        self.return_after_being_abandoned()
+        proxy = self.cluster.cores[2].queues.sessions
+        (consumers,) = proxy.sessions.values()
+        consumers["jobs"].held.clear()  # as after an ack that has failed
+        proxy.join(consumers["jobs"])
+        self.cluster.settle(1)
+        self.assertEqual([job.get(kinds.DELIVERIES) for job in self.bob.receive(kinds.PUSH)], [2])
+
     def test_failed_attempt_of_an_abandoned_session_is_numbered_once(self):
         self.start_job(is_in_process=True)
         self.return_after_being_abandoned()
