@@ -78,6 +78,8 @@ channels:
   - {pattern: lobby, history: {}}   # keep recent messages for later subscribers
 """
 
+_CHAT_CHANNEL: Final = "  - {pattern: chat, history: {}}    # with {kind: durable}, they survive a restart\n"
+
 _PLUGIN: Final = """\
 handlers:
   plugins: ["chat:ChatPlugin"]      # the class ChatPlugin in chat.py
@@ -245,8 +247,7 @@ def access_sections(secret: str, keys: ApiKeys, version: int = 0) -> str:
 def project_sections(secret: str, keys: ApiKeys, version: int) -> str:
     """Return all sections for ``relay new``, beginning with those that a new user changes first."""
     sections = [
-        _PLUGIN,
-        _CHANNELS,
+        _PLUGIN + _CHANNELS + _CHAT_CHANNEL,
         _AUTH.format(secret=secret, order="", read_only="chat, ") + _AUTH_ORDER,
         node_sections(Node(), version, files="./public"),
         _api_section(keys, version),
