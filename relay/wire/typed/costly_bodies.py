@@ -6,8 +6,7 @@ validate what a client has written, including ``event.decode``. Programs without
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Any, Final, NamedTuple
 
@@ -46,14 +45,19 @@ def set_limit(node: object, bytes_max: int | None) -> None:
         _limits[node] = bytes_max
 
 
-@contextmanager
-def trusted_values() -> Iterator[None]:
+class _TrustedValues:
+    """Each stored publication of a handler enters this, and ``contextmanager`` would cost more than its decoding."""
+
+    def __enter__(self) -> None:
+        self._token = _is_trusted.set(True)
+
+    def __exit__(self, *exception: object) -> None:
+        _is_trusted.reset(self._token)
+
+
+def trusted_values() -> AbstractContextManager[None, None]:
     """Lift the limit for what the application itself has written, such as a room's state."""
-    token = _is_trusted.set(True)
-    try:
-        yield
-    finally:
-        _is_trusted.reset(token)
+    return _TrustedValues()
 
 
 def check_body(cost: RefusalCost, data: Any, size: int, name: str, is_json: bool) -> None:
