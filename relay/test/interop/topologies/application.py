@@ -1,5 +1,9 @@
-"""The room class and the plugin that every node of a fleet loads."""
+"""The room classes and the plugins that the nodes of a fleet load."""
 
+import os
+import time
+
+from pydantic import BaseModel, Field
 from zope.interface import implementer
 
 from relay.app import Context
@@ -46,6 +50,31 @@ class Ticker(Room):
         self.send("tick", tick)
 
 
+class Cards(BaseModel):
+    deck: str = Field(default="", exclude=True)
+
+
+class Poker(Room):
+    pattern = "poker.*"
+    rate = 1
+    state: Cards
+
+    def created(self):
+        self.state = Cards()
+
+    @backend_method
+    def fill_deck(self, size: int):
+        self.state.deck = "x" * size
+
+    @backend_method
+    def count_deck(self):
+        return len(self.state.deck)
+
+    @backend_method
+    def show_pid(self):
+        return os.getpid()
+
+
 class Shop:
     """Provides the procedures ``shop.…``, which use the node API."""
 
@@ -80,3 +109,30 @@ class ShopPlugin:
     def before_publish(self, session, message):
         if message.name == "plain.moderated" and message.body == b"spam":
             raise Denied("no spam")
+
+
+class Brake:
+    """Provides ``brake.hold``, after which this process cannot finish stopping while ``directory`` exists."""
+
+    directory = ""
+
+    def hold(self, ctx: Context, directory: str) -> None:
+        self.directory = directory
+
+
+@implementer(IRelayPlugin)
+class BrakePlugin:
+    name = "brake"
+
+    def __init__(self):
+        self._brake = Brake()
+
+    def routes(self):
+        return [self._brake]
+
+    def stop(self):
+        directory = self._brake.directory
+        if os.path.exists(directory):
+            os.mkdir(os.path.join(directory, "stopping"))
+        while os.path.exists(directory):
+            time.sleep(0.05)

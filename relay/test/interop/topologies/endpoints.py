@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import glob
 import json
 import os
 import secrets
@@ -222,3 +223,8 @@ def _has_socket(pid, inode):
             if os.readlink(descriptor) == f"socket:[{inode}]":
                 return True
     return False
+
+
+def has_descriptors(pid):
+    # The main thread can end first, and the ports stay in use until the last one has.
+    return bool(glob.glob(f"/proc/{pid}/task/*/fd/*"))

@@ -49,6 +49,7 @@ PERMISSIONS = msgspec.json.decode(msgspec.json.encode(EVERYTHING)) | {"call": ["
 def settings_of(topology):
     """Return the settings of a topology, without addresses."""
     this_minute = time.strftime("%M %H * * *", time.gmtime())
+    plugins = ["ShopPlugin", "BrakePlugin"] if "workers" in TOPOLOGIES[topology] else ["ShopPlugin"]
     return {
         "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": PERMISSIONS}]},
         "api": {"keys": [{"name": "test", "role": "admin", "hash": hash_of(SECRET)}]},
@@ -64,8 +65,8 @@ def settings_of(topology):
             {"pattern": "brief.*", "lease_s": 5},
         ],
         "schedules": [{"name": "due", "cron": this_minute, "queue": "jobs.due", "value": "due", "missed_s": 1800}],
-        "rooms": {"classes": [f"{APPLICATION}:Table", f"{APPLICATION}:Tournament", f"{APPLICATION}:Ticker"]},
-        "handlers": {"plugins": [f"{APPLICATION}:ShopPlugin"]},
+        "rooms": {"classes": [f"{APPLICATION}:{name}" for name in ("Table", "Tournament", "Ticker", "Poker")]},
+        "handlers": {"plugins": [f"{APPLICATION}:{name}" for name in plugins]},
         "proxy": {"pools": [{"name": "spare", "backends": [{"address": "tunnel:spare"}]}]},
         "tunnels": {
             "quotas": [{"users": ["one-tunnel"], "tunnels_max": 1}, {"users": ["one-byte"], "bytes_per_day_max": 1}],
@@ -158,17 +159,17 @@ class Fleet:
             self.a = self.b = self.c = await self.add_node()
         else:
             self.a, self.b, self.c = await asyncio.gather(*(self.add_node() for _ in range(FOUNDERS)))
-            await self._wait_until_well()
+            await self.wait_until_well()
         if "workers" in self._settings:
             self.a, self.b, self.c = [await self.worker(endpoint.node, pid) for endpoint, pid in self._choose_pids()]
 
-    async def start_again(self):
-        """Start the nodes after all of them have ended, and point the endpoints at the new processes."""
-        await asyncio.gather(*(asyncio.to_thread(node.start) for node in self.nodes))
+    async def start_again(self, *nodes):
+        """Start nodes that have ended, by default all, and point the endpoints at the new processes."""
+        await asyncio.gather(*(asyncio.to_thread(node.start) for node in nodes or self.nodes))
         for endpoint, pid in self._choose_pids():
             endpoint.pid = pid
         if self.topology not in SINGLE_NODE:
-            await self._wait_until_well()
+            await self.wait_until_well()
 
     def _choose_pids(self):
         """Pair each endpoint with a process of its node."""
@@ -177,7 +178,7 @@ class Fleet:
             return [(a, a.node.child_pids()[0]), (b, b.node.child_pids()[-1]), (c, c.node.pid)]
         return [(endpoint, endpoint.node.pid) for endpoint in self.endpoints]
 
-    async def _wait_until_well(self):
+    async def wait_until_well(self):
         await self.wait_for_links()
         await until_response(lambda: self.a.api("cluster.status"), lambda status: status["well"])
         await when_available(lambda: self.b.history("durable.probe"))
@@ -191,14 +192,16 @@ class Fleet:
             return ""
         return next(node["node"] for node in (await endpoint.api("cluster.show"))["nodes"] if node["here"])
 
-    async def add_node(self, learner=0, node_id=""):
-        """Start a node with an empty data directory, and return as soon as it reports that it is ready.
+    async def add_node(self, learner=0, node_id="", data=""):
+        """Start a node with the directory ``data`` or an empty one, and return as soon as it reports that it is ready.
 
         ``learner`` is the number of a cluster node that waits for an operator to add it.
         """
         index = len(self.nodes)
         own_settings = {"node_name": f"node-{index}", "tunnels": {"interface": f"127.0.0.{index + 1}"}}
         node = NodeProcess(merged(self._settings, own_settings | self._link_settings(index, learner)))
+        if data:
+            node.config["data"] = data
         if index < FOUNDERS or node_id:
             mark_as_upgraded(node.config["data"], node_id)
         self.nodes.append(node)

@@ -10,6 +10,7 @@ from relay.node.checks.per_node import per_node_warnings
 from relay.node.data_layout import has_separate_stores
 from relay.test.interop.topologies import admin, changes, features, following, ice, promises, routing, steady, tunnels
 from relay.test.interop.topologies.behaviour import SETTLE_S, Behaviour
+from relay.test.interop.topologies.endpoints import has_descriptors
 from relay.test.interop.topologies.fleet import SINGLE_NODE, Fleet, config_of
 from relay.test.support.polling import until
 
@@ -103,7 +104,7 @@ class Runner:
                 for pid in pids:
                     os.kill(pid, number)
             await asyncio.gather(*(asyncio.to_thread(node.kill) for node in nodes))
-            await until(lambda: not any(map(_has_descriptors, pids)), "the workers to end")
+            await until(lambda: not any(map(has_descriptors, pids)), "the workers to end")
             await self._fleet.start_again()
 
     async def _replace_worker(self):
@@ -185,10 +186,3 @@ class Runner:
 def _signal_all(node, number):
     for pid in (node.pid, *node.child_pids()):
         os.kill(pid, number)
-
-
-def _has_descriptors(pid):
-    try:
-        return bool(os.listdir(f"/proc/{pid}/fd"))
-    except (FileNotFoundError, ProcessLookupError):
-        return False

@@ -95,6 +95,9 @@ class Kind:
     async def jobs(self, queue, **options):
         return (await self.admin("queue.peek", queue=queue, **options)).get("messages", [])
 
+    async def has_session(self, name):
+        return repr(name) in str(await self.admin("session.list"))
+
     async def work_once(self, queue, settle):
         async with self.client.consume(queue, ack="explicit", credits=1) as jobs:
             await settle(await anext(jobs))
@@ -280,13 +283,35 @@ class PersistentSessions(Kind):
 
     async def check(self):
         name = f"device{self.site.checks}"
-        await until(lambda: self.is_listed(name), name)
+        await until(lambda: self.has_session(name), name)
         with MqttSocket(self.site.node.stream, name, clean=False) as device:
             self.case.assertTrue(device.session_present)
             self.expect(device.receive().payload, b"fire")
 
-    async def is_listed(self, name):
-        return repr(name) in str(await self.admin("session.list"))
+
+class AcknowledgedMessages(Kind):
+    """A step can give a history new offsets, which must not make a session receive it again."""
+
+    places = ()
+
+    def connect(self, number):
+        return MqttSocket(self.site.node.stream, f"reader{number}", clean=False)
+
+    async def write(self):
+        for number in range(CHECKS):
+            with self.connect(number) as device:
+                device.request(mqtt.subscribe(1, f"kept/read{number}", options=1))
+                await self.client.publish(f"kept.read{number}", b"acknowledged")
+                device.send(mqtt.ack(mqtt.PUBACK, device.receive().id))
+                device.disconnect()
+            await self.client.publish(f"kept.read{number}", b"waiting")
+
+    async def check(self):
+        number = self.site.checks
+        await until(lambda: self.has_session(f"reader{number}"), "the session")
+        with self.connect(number) as device:
+            await self.client.publish(f"kept.read{number}", b"new")
+            self.expect([device.receive().payload for _ in range(2)], [b"waiting", b"new"])
 
 
 class Revocations(Kind):

@@ -1,10 +1,11 @@
-"""The promises about what the players of a room learn."""
+"""The promises about what the players of a room learn, and what a room takes along."""
 
 import asyncio
 
 from relay.client import ClientOptions
 from relay.test.interop.topologies.behaviour import TIMEOUT_S, assert_equal, behaviour
 from relay.test.interop.topologies.endpoints import Balancer
+from relay.test.interop.topologies.fleet import config_of
 from relay.test.support.polling import until
 
 
@@ -57,3 +58,27 @@ async def player_with_a_new_session_learns_how_the_match_ended(fleet):
 @behaviour("presence and rooms")
 async def player_who_resumes_learns_how_the_match_ended(fleet):
     await miss_the_end(fleet, ClientOptions())
+
+
+async def call_room(fleet, room, method, **arguments):
+    return (await fleet.a.api("room.call", room=room, method=method, arguments=arguments, retry=True)).get("result")
+
+
+async def create_room_on(fleet, node):
+    """Return the name of a new room on ``node``. Each room goes to the node with the fewest."""
+    while True:
+        room = (await fleet.a.api("room.create", room="poker.*", wait_s=600, retry=True))["room"]
+        pid = await call_room(fleet, room, "show_pid")
+        if pid in (node.pid, *node.child_pids()):
+            return room
+
+
+@behaviour("presence and rooms", "leave")
+async def room_migrates_with_its_hidden_fields_or_not_at_all(fleet):
+    small = await create_room_on(fleet, fleet.changed.node)
+    large = await create_room_on(fleet, fleet.changed.node)
+    await call_room(fleet, small, "fill_deck", size=52)
+    await call_room(fleet, large, "fill_deck", size=config_of(fleet.topology).rooms.move_bytes_max)
+    yield
+    assert_equal(await call_room(fleet, small, "count_deck"), 52)
+    await fleet.a.api("room.call", room=large, method="count_deck", retry=True, expected_status=404)

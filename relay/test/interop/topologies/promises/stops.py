@@ -3,13 +3,17 @@
 import asyncio
 import contextlib
 import json
+import os
 import re
+import signal
+import tempfile
+from pathlib import Path
 
 from relay.client.tunnels.options import Exposure
 from relay.client.tunnels.tunnels import Tunnels
 from relay.test.interop.topologies.behaviour import TIMEOUT_S, assert_equal, behaviour
-from relay.test.interop.topologies.endpoints import HOST, http_request, new_user, token_for
-from relay.test.interop.topologies.fleet import SINGLE_NODE
+from relay.test.interop.topologies.endpoints import HOST, has_descriptors, http_request, new_user, token_for
+from relay.test.interop.topologies.fleet import SINGLE_NODE, TOPOLOGIES
 from relay.test.interop.topologies.tunnels import start_service
 from relay.test.support.polling import until, until_response
 
@@ -87,6 +91,22 @@ async def stopping_node_never_denies_that_a_tunnel_exists(fleet):
         yield
         refusal = await polling
     assert refusal is None or re.search(rb"(?is) 503 .*connection: close", refusal), refusal
+
+
+@behaviour(EVERYWHERE, "exclusive")
+async def node_starts_while_a_worker_of_its_killed_predecessor_is_stopping(fleet):
+    node = fleet.a.node
+    if "workers" not in TOPOLOGIES[fleet.topology]:
+        return
+    others = set(node.child_pids()) - {fleet.a.pid}
+    with tempfile.TemporaryDirectory() as directory:
+        async with await fleet.a.client() as client:
+            await client.call("brake.hold", directory)
+        os.kill(node.pid, signal.SIGKILL)
+        await asyncio.to_thread(node.process.wait)
+        await eventually(Path(directory, "stopping").exists, "the worker to begin stopping")
+        await eventually(lambda: not any(map(has_descriptors, others)), "the other workers to end")
+        await fleet.start_again(node)
 
 
 @behaviour(EVERYWHERE, "last")
