@@ -46,7 +46,7 @@ from relay.core.auth.dynamic import (
 )
 from relay.core.auth.grant import Declined, Decoy, without_implied_enqueue
 from relay.core.auth.jwt import JwtAuthenticator, jwt_authenticator
-from relay.core.auth.jwt_keys import KeysUnavailable
+from relay.core.auth.jwt_keys import KeyNotFetched, KeysUnavailable
 from relay.core.auth.password_pool import PasswordCheckPool
 from relay.core.auth.plugin_hook import PluginAuthenticator
 from relay.core.auth.public_key import KeyAuthenticator
@@ -152,13 +152,15 @@ class _Attempt:
     declined: Declined | KeysUnavailable | None = None
 
     def record_decline(self, error: Declined | KeysUnavailable) -> None:
-        """Keep the first error, unless this one is an outage, which is worth a retry."""
-        if self.declined is None or isinstance(error, KeysUnavailable):
+        """Keep the first error, unless this one is worth a retry. An outage is never forgotten."""
+        if isinstance(self.declined, KeysUnavailable):
+            return
+        if self.declined is None or isinstance(error, KeysUnavailable | KeyNotFetched):
             self.declined = error
 
     def rejection(self, default_message: str) -> RelayError:
         """Return the error for a client that no authenticator has accepted."""
-        if isinstance(self.declined, KeysUnavailable):
+        if isinstance(self.declined, KeysUnavailable | KeyNotFetched):
             return AuthUnavailable(str(self.declined))
         return Unauthenticated(default_message if self.declined is None else str(self.declined))
 

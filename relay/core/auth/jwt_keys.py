@@ -9,7 +9,8 @@ A key's algorithm is determined by the key and the configuration, and never by t
 
 A key set is fetched on first use, and then every ``cache_s`` seconds in the background. A login waits for a request
 only if its key is not cached. An unknown key ID triggers a refetch, but at most once every ``REFETCH_S_MIN`` seconds,
-so that made-up IDs cannot cause a flood of requests.
+so that made-up IDs cannot cause a flood of requests. In between, an ID that no fetch has looked for may be that of the
+issuer's next key, so its login fails only temporarily. Waiting instead would let made-up IDs fill ``auth.pending_max``.
 
 If a request fails, the previous set remains valid for ``STALE_S_MAX`` seconds. If there is no previous set, logins fail
 with ``AuthUnavailable``. A fetched set with no usable keys invalidates the previous set, because it means that the
@@ -21,6 +22,7 @@ proves nothing, because the session may have logged in on another node, which al
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from hashlib import sha256
 from itertools import islice
@@ -38,6 +40,7 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 from twisted.web.iweb import IAgent
 
+from relay.core.auth.grant import Declined
 from relay.errors import AuthUnavailable, ConfigError
 from relay.util.http_fetch import FetchFailed, fetch
 from relay.util.redaction import redact_url
@@ -46,6 +49,7 @@ SECRET_BYTES_MIN: Final = 32  # RFC 7518 section 3.2: a key of at least the size
 RSA_BITS_MIN: Final = 2048  # RFC 7518 section 3.3
 RSA_BITS_MAX: Final = 8192  # larger keys take milliseconds to verify
 KEYS_MAX: Final = 64
+REMEMBERED_IDS_MAX: Final = 256
 SET_BYTES_MAX: Final = 262_144
 REFETCH_S_MIN: Final = 5.0
 RETRY_AFTER_S_MAX: Final = 300.0
@@ -64,6 +68,10 @@ log = Logger(namespace="relay.core.auth.keys")
 
 class KeysUnavailable(AuthUnavailable):
     """An issuer's keys cannot be fetched. Another issuer may still accept the token."""
+
+
+class KeyNotFetched(Declined):
+    """A token's key may be newer than the cached set. If no other authenticator decides, the client should retry."""
 
 
 @attrs.frozen
@@ -234,6 +242,9 @@ class RemoteKeys:
         self._refetch_delay_s = REFETCH_S_MIN
         self._keys: list[VerifyKey] | None = None
         self._fetched_at = 0.0
+        # The key IDs that tokens have named in vain since the last fetch, and those on which a fetch has decided.
+        self._sought_ids: deque[str] = deque(maxlen=REMEMBERED_IDS_MAX)
+        self._decided_ids: deque[str] = deque(maxlen=REMEMBERED_IDS_MAX)
         self._review_sessions = review_sessions
         self._fingerprints: frozenset[str] = frozenset()
         self._fingerprints_unix_time = 0.0
@@ -247,13 +258,24 @@ class RemoteKeys:
         self.failures = 0
 
     def find(self, kid: str, algorithm: str) -> Sequence[VerifyKey] | Awaitable[Sequence[VerifyKey]]:
-        """Return matching keys, fetching if needed. Raises ``AuthUnavailable`` if no valid set can be obtained."""
+        """Return matching keys, fetching if needed.
+
+        Raises:
+            KeysUnavailable: No valid set can be obtained.
+            KeyNotFetched: The key ID is new, and it is too early for another fetch.
+        """
+        keys = self.cached(kid, algorithm)
+        is_new_id = not keys and kid != "" and kid not in self._decided_ids
+        if is_new_id and kid not in self._sought_ids:
+            self._sought_ids.append(kid)
+
         now = self._clock.seconds()
         can_fetch = self._request is not None or not self._is_too_early_to_refetch(now)
         if not can_fetch:
+            if is_new_id and self._valid_keys():
+                raise KeyNotFetched("the token was signed with a key that has not been fetched yet; try again")
             return self._find_cached(kid, algorithm)
 
-        keys = self.cached(kid, algorithm)
         if not keys:
             return self._fetch_and_find(kid, algorithm)
         if now - self._fetched_at >= self._cache_s:
@@ -282,6 +304,7 @@ class RemoteKeys:
         if is_same_set and self._keys is None and previous._keys is not None:
             self._keys = previous._keys
             self._fetched_at = previous._fetched_at
+            self._decided_ids.extend(previous._decided_ids)
             self._fingerprints = previous._fingerprints
             self._fingerprints_unix_time = previous._fingerprints_unix_time
             self._start_fetch()
@@ -405,3 +428,8 @@ class RemoteKeys:
 
         self._keys = keys
         self._fetched_at = self._clock.seconds()
+        # The set's own IDs are included, so that a key which is withdrawn later is not mistaken for a new one.
+        for kid in (*self._sought_ids, *(key.kid for key in keys)):
+            if kid not in self._decided_ids:
+                self._decided_ids.append(kid)
+        self._sought_ids.clear()

@@ -20,6 +20,7 @@ from relay.core.auth.jwt_keys import (
     REFETCH_S_MIN,
     SET_BYTES_MAX,
     STALE_S_MAX,
+    KeyNotFetched,
     RemoteKeys,
     VerifyKey,
     algorithm_of,
@@ -185,7 +186,7 @@ class RemoteKeysTests(TokenTestCase):
     def test_unknown_key_id_triggers_limited_refetch(self):
         """An unknown key id asks again, but not within ``REFETCH_S_MIN`` of the last request."""
         self.load_keys("a")
-        self.assertEqual(self.find("b"), [])
+        self.assertRaises(KeyNotFetched, self.find, "b")
 
         self.clock.advance(REFETCH_S_MIN)
         first = self.find("b")
@@ -196,7 +197,7 @@ class RemoteKeysTests(TokenTestCase):
             self.assertEqual(self.kids(self.successResultOf(lookup)), ["b"])
 
         for number in range(100):
-            self.assertEqual(self.find(f"made up {number}"), [])
+            self.assertRaises(KeyNotFetched, self.find, f"made up {number}")
         self.assertEqual(self.keys.fetches, 2)
 
     def test_unknown_key_id_and_no_answer(self):

@@ -7,9 +7,10 @@ import yaml
 from cryptography.hazmat.primitives.asymmetric import ec
 from twisted.internet.defer import maybeDeferred
 
-from relay.config.auth import Auth, Jwt
+from relay.config.auth import Auth, CallOut, Jwt
 from relay.core.auth.chain import AuthenticatorChain
-from relay.errors import Unauthenticated
+from relay.core.auth.jwt_keys import REFETCH_S_MIN
+from relay.errors import AuthUnavailable, Unauthenticated
 from relay.test.support.fixtures.token import NOW, URL, TokenTestCase, jwk, key_set, pem, private_key, sign
 from relay.test.support.paths import DOCS
 from relay.test.support.requirements import require
@@ -104,6 +105,44 @@ class OutageTests(ProviderTestCase):
         self.chain.inherit_keys(previous_chain)
 
         self.successResultOf(self.log_in({}))
+
+
+class RotationTests(ProviderTestCase):
+    """The issuer starts to sign with the key "current" just after the node has fetched its set."""
+
+    def fetch_previous_set(self):
+        token = sign({"sub": "bob"}, "RS256", kid="stranger")
+        login = maybeDeferred(self.chain.identify_token, token)
+        self.agent.answer(200, key_set(jwk("RS256", "previous")))
+        self.failureResultOf(login, Unauthenticated)
+
+    def fail_temporarily(self, auth=ONE_ISSUER):
+        self.configure(auth)
+        self.fetch_previous_set()
+        self.failureResultOf(self.log_in({}), AuthUnavailable)
+        self.clock.advance(REFETCH_S_MIN)
+
+    def test_retry_succeeds(self):
+        self.fail_temporarily()
+        login = self.log_in({})
+        self.agent.answer(200, key_set(jwk("RS256", "current")))
+        self.assertEqual(self.successResultOf(login).user, "ann")
+
+    def test_refusal_is_final_once_any_fetch_has_missed_the_key(self):
+        self.fail_temporarily()
+        self.fetch_previous_set()
+        self.failureResultOf(self.log_in({}), Unauthenticated)
+
+    def test_decline_of_an_earlier_issuer_does_not_make_it_final(self):
+        earlier = Jwt(name="own", algorithms=("HS256",), secret="s" * 32)
+        self.fail_temporarily(Auth(jwt=(earlier, *ONE_ISSUER.jwt)))
+
+    def test_later_authenticator_is_asked(self):
+        self.configure(Auth(jwt=ONE_ISSUER.jwt, http=(CallOut(url=f"{URL}/login"),)))
+        self.fetch_previous_set()
+        login = self.log_in({})
+        self.agent.answer(200, b'{"user": "ann"}')
+        self.assertEqual(self.successResultOf(login).method, "http")
 
 
 class TokenShapeTests(TokenTestCase):
