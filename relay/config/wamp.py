@@ -88,6 +88,13 @@ class Wamp(Section, frozen=True, kw_only=True):
             "so clients cannot use a name with `%2E`. `verbatim`: the URI is the name, as in permissions"
         ),
     ] = "escaped"
+    strict_map_keys: Annotated[
+        bool,
+        Meta(
+            description="do not send autobahn-python a MessagePack map whose keys are neither strings nor bytes, which "
+            "disconnects it unless it uses u-msgpack"
+        ),
+    ] = False
     cookie: Annotated[LoginCookie | None, Meta(description="remember logins by cookie; null: no")] = None
     http_bridges: Annotated[tuple[HttpBridge, ...], Meta(description="paths for publishing and calling over HTTP")] = ()
 

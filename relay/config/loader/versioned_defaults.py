@@ -100,6 +100,8 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
         "standby_listeners.*.wamp.testaments_max": 10,
         "listeners.*.wamp.testament_bytes_max": 16_384,
         "standby_listeners.*.wamp.testament_bytes_max": 16_384,
+        "listeners.*.wamp.strict_map_keys": True,
+        "standby_listeners.*.wamp.strict_map_keys": True,
     },
 }
 """A row never turns on an optional section, such as ``cluster``. It applies only if that section is present."""

@@ -2,7 +2,8 @@
 
 It closes its connection when it meets one. One user could thus disconnect a back end, and fail everybody else's calls.
 
-MessagePack maps whose keys are not strings are let through: whether it can decode them depends on its library.
+Whether it can decode MessagePack maps whose keys are not strings depends on its library, which it does not announce.
+They have a check of their own, which the listener's ``wamp.strict_map_keys`` turns on.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from itertools import accumulate
 from typing import Final
 
 import cbor2
+import msgpack
 import msgspec
 
 from relay.dialects.wamp import payload, serializers
@@ -48,6 +50,15 @@ def find_decoding_error(serializer: serializers.Serializer, message: bytes) -> s
             _check_msgpack(message)
     except serializers.FAULTS as error:
         return str(error)
+    return ""
+
+
+def find_map_key_error(message: bytes) -> str:
+    """Return why the client's usual MessagePack library would fail to decode a serialized message, or ""."""
+    try:
+        msgpack.unpackb(message)
+    except serializers.FAULTS as error:
+        return f"{str(error) or type(error).__name__} (wamp.strict_map_keys)"
     return ""
 
 

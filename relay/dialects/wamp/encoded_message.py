@@ -9,7 +9,7 @@ from typing import Any, ClassVar, Final
 from relay.dialects.base import SharedEncoding
 from relay.dialects.wamp import codes, originals, serializers
 from relay.dialects.wamp import messages as m
-from relay.dialects.wamp.autobahn_python import find_decoding_error, find_passthru_error
+from relay.dialects.wamp.autobahn_python import find_decoding_error, find_map_key_error, find_passthru_error
 from relay.dialects.wamp.broker import history_id_of
 from relay.dialects.wamp.passthru import BARE, NO_PASSTHRU, passthru_options_of
 from relay.dialects.wamp.uris import entry_id_of, wamp_id_of
@@ -25,6 +25,8 @@ FRAME: Final = 2
 """Makes ``EncodedMessage.frame`` return the serialized EVENT with a RawSocket frame header."""
 FOR_AUTOBAHN_PYTHON: Final = 4
 """Added to either form for autobahn-python, which must not get an EVENT that it cannot decode."""
+STRICT_MAP_KEYS: Final = 8
+"""Added as well if that client uses MessagePack, on a listener with ``wamp.strict_map_keys``."""
 
 
 class PublicationIds:
@@ -96,9 +98,16 @@ class EncodedMessage(SharedEncoding):
         sample = self.serializer.write((codes.EVENT, 1, 1, self.details("publisher")), self.tail)
         return find_decoding_error(self.serializer, sample) or find_passthru_error(self.passthru_options, self.message)
 
+    @cached_property
+    def map_key_error(self) -> str:
+        """Why ``wamp.strict_map_keys`` keeps this MessagePack payload from autobahn-python, or ""."""
+        return find_map_key_error(self.serializer.write((codes.EVENT, 1, 1, {}), self.tail))
+
     def frame(self, number: int) -> bytes:
         """Encode the EVENT for exact-match subscribers, who all have the same subscription ID."""
         if number & FOR_AUTOBAHN_PYTHON and self.autobahn_python_error:
+            return b""
+        if number & STRICT_MAP_KEYS and self.map_key_error:
             return b""
         event = (codes.EVENT, _subscription_id_of(self.message.name), self.publication, self.details("publisher"))
         data = self.serializer.write(event, self.tail)

@@ -22,10 +22,10 @@ from relay.dialects.base import (
 from relay.dialects.challenge_auth import AuthChallenge
 from relay.dialects.wamp import codes, errors, originals, serializers
 from relay.dialects.wamp import messages as m
-from relay.dialects.wamp.autobahn_python import find_decoding_error
+from relay.dialects.wamp.autobahn_python import find_decoding_error, find_map_key_error
 from relay.dialects.wamp.broker import NOTHING, Broker, Requested
 from relay.dialects.wamp.dealer import Dealer
-from relay.dialects.wamp.encoded_message import FOR_AUTOBAHN_PYTHON, MESSAGE, EncodedMessage
+from relay.dialects.wamp.encoded_message import FOR_AUTOBAHN_PYTHON, MESSAGE, STRICT_MAP_KEYS, EncodedMessage
 from relay.dialects.wamp.handshake import ENCRYPTED, PASSED_THROUGH, Handshake, HandshakeAborted
 from relay.dialects.wamp.oversized import answered_invocation
 from relay.dialects.wamp.passthru import BARE, passthru_options_of
@@ -110,6 +110,7 @@ class WampProtocol(DialectProtocol, OversizeHandler):
         self.requests = PendingRequests()
         self._resumable = False
         self._is_autobahn_python = False
+        self._has_strict_map_keys = False
         self._scheduler: DialectScheduler | None = None
 
     def opened(self, turns: DialectScheduler) -> Iterable[Message]:
@@ -217,6 +218,10 @@ class WampProtocol(DialectProtocol, OversizeHandler):
         self._is_autobahn_python = client.autobahn_python
         if client.autobahn_python and self.shared_event_form:
             self.shared_event_form |= FOR_AUTOBAHN_PYTHON
+        if client.autobahn_python and self.serializer is serializers.MSGPACK:
+            self._has_strict_map_keys = self.setting.listener.wamp.strict_map_keys
+        if self._has_strict_map_keys and self.shared_event_form:
+            self.shared_event_form |= STRICT_MAP_KEYS
         self.passthru_schemes = client.passthru_schemes
         cancel_error = self.setting.listener.wamp.cancel_error
         self.dealer.discards_cancelled = cancel_error == "never" or (cancel_error == "auto" and client.autobahn_js)
@@ -382,6 +387,8 @@ class WampProtocol(DialectProtocol, OversizeHandler):
         elements = (codes.ERROR, CODES[request_type], request, dict(encoded.passthru_options), uri)
         data = self.serializer.write(elements, tail)
         reason = find_decoding_error(self.serializer, data) if self._is_autobahn_python else ""
+        if self._has_strict_map_keys and not reason:
+            reason = find_map_key_error(data)
         if reason:
             self.refuse(request_type, request, uri, f"the caller would be unable to decode the error: {reason}")
         elif not self.write(data):
@@ -454,6 +461,8 @@ class WampProtocol(DialectProtocol, OversizeHandler):
 
     def decoding_error(self, encoded: EncodedMessage) -> str:
         """Return why the payload of ``encoded`` would make this client disconnect, or ""."""
+        if self._has_strict_map_keys and encoded.map_key_error:
+            return encoded.map_key_error
         return encoded.autobahn_python_error if self._is_autobahn_python else ""
 
     def ping(self) -> None:

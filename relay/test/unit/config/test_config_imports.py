@@ -375,6 +375,7 @@ class NewestDefaultsTests(CommandCase):
         "defaults_version",
         "listeners.mqtt.packet_items_max",
         "listeners.mqtt.payload_bytes_max",
+        "listeners.wamp.strict_map_keys",
         "listeners.wamp.testament",
         "log.",
         "majula.use_base_overtime",

@@ -1,15 +1,22 @@
 """Tests that a message which autobahn-python cannot decode fails by itself, and does not reach that client."""
 
+import msgspec
 import txaio
 from autobahn.wamp.exception import ProtocolError
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.config.wamp import Wamp
 from relay.dialects.wamp import serializers
 from relay.dialects.wamp.autobahn_python import find_decoding_error
-from relay.dialects.wamp.codes import CALL, ERROR, EVENT, INVOCATION, PUBLISH, YIELD
+from relay.dialects.wamp.codes import CALL, ERROR, EVENT, HELLO, INVOCATION, PUBLISH, YIELD
 from relay.dialects.wamp.handshake import ENCRYPTED
-from relay.test.support.fixtures.wamp import WampNode
+from relay.protocols.websocket import frames_of
+from relay.test.support.fixtures.listener import MASK
+from relay.test.support.fixtures.wamp import WampClient, WampNode
+from relay.wire.websocket import BINARY, client_frame
 
+NUMBERED = {1: "a"}
+NAMED = {"text": 1, b"bytes": 2}
 DEEP = b"[" * 600 + b"]" * 600
 ARGUMENTS = (
     rb'"\u0000x"',
@@ -131,3 +138,66 @@ class AnswerTests(BackEndCase):
     def test_undecodable_error_loses_its_arguments(self):
         self.user.send(ERROR, INVOCATION, self.invocation, {}, "com.error", ["\0x"])
         self.assert_call_fails()
+
+
+class MsgPackClient(WampClient):
+    subprotocol = "wamp.2.msgpack"
+
+    def __init__(self, node, features):
+        super().__init__(node)
+        self.send(HELLO, "realm1", {"roles": {"callee": {"features": features}}})
+        self.receive()
+
+    def send(self, *message):
+        self.transport.feed(client_frame(BINARY, msgspec.msgpack.encode(message), MASK))
+
+    def receive(self):
+        self.node.core.clock.advance(0)
+        self.node.door.turn()
+        return [msgspec.msgpack.decode(data) for opcode, data in frames_of(self.transport.take()) if opcode == BINARY]
+
+
+class MapKeyTests(SynchronousTestCase):
+    def start(self, **settings):
+        self.node = WampNode(wamp=Wamp(**settings))
+        self.back_end = MsgPackClient(self.node, {ENCRYPTED: True})
+        self.user = MsgPackClient(self.node, {})
+
+    def send_both(self, code):
+        self.user.send(code, 1, {}, "com.name", [NUMBERED])
+        self.user.send(code, 2, {}, "com.name", [NAMED])
+
+    def received_by(self, client):
+        return [message[-1][0] for message in client.receive()]
+
+    def test_only_the_call_with_such_a_key_fails(self):
+        self.start(strict_map_keys=True)
+        self.back_end.register("com.name")
+        self.send_both(CALL)
+        self.assertEqual(self.received_by(self.back_end), [NAMED])
+        (reason,) = self.received_by(self.user)
+        self.assertIn("strict_map_keys", reason)
+
+    def test_event_reaches_only_other_libraries(self):
+        self.start(strict_map_keys=True)
+        other = MsgPackClient(self.node, {})
+        for subscriber in (other, self.back_end):
+            subscriber.subscribe("com.name")
+        self.send_both(PUBLISH)
+        self.assertEqual(self.received_by(self.back_end), [NAMED])
+        self.assertEqual(self.received_by(other), [NUMBERED, NAMED])
+
+    def test_error_loses_its_arguments(self):
+        self.start(strict_map_keys=True)
+        self.user.register("com.name")
+        self.back_end.send(CALL, 1, {}, "com.name")
+        ((_, invocation, *_),) = self.user.receive()
+        self.user.send(ERROR, INVOCATION, invocation, {}, "com.error", [NUMBERED])
+        (reason,) = self.received_by(self.back_end)
+        self.assertIn("strict_map_keys", reason)
+
+    def test_such_keys_are_delivered_without_the_setting(self):
+        self.start()
+        self.back_end.register("com.name")
+        self.send_both(CALL)
+        self.assertEqual(self.received_by(self.back_end), [NUMBERED, NAMED])
