@@ -32,7 +32,14 @@ from relay.store.sqlite.errors import is_full
 from relay.store.sqlite.file import LOCK_SUFFIX, prepare_schema
 from relay.store.sqlite.rollback_markers import advance_counter, generation_of
 from relay.store.sqlite.tools.check import CACHE_BYTES, CheckReport, check_database, check_file, open_store
-from relay.store.sqlite.tools.keys import add_keys, extract_keys, key_groups_in_backup
+from relay.store.sqlite.tools.keys import (
+    add_keys,
+    create_empty_keys,
+    extract_keys,
+    has_all_keys,
+    key_groups_in_backup,
+    mark_keys_complete,
+)
 from relay.store.sqlite.tools.replace import StoreLock, put_in_place, remove_database
 from relay.store.sqlite.tools.revocations import add_revocations, check_revocations, extract_revocations
 from relay.store.sqlite.tools.side_files import check_side_tables
@@ -79,6 +86,12 @@ def backup(path: str, target: str, log_bytes_max: int, revocations: Path) -> tup
         except (ConfigError, sqlite3.Error) as error:
             remove_database(temporary_path)
             raise ConfigError(f"{keys_path} cannot be copied to {target}: {error}") from None
+
+    try:
+        mark_keys_complete(temporary_path)
+    except sqlite3.Error as error:
+        remove_database(temporary_path)
+        raise ConfigError(f"{target} cannot be written: {error}") from None
 
     try:
         add_revocations(revocations, temporary_path)
@@ -128,6 +141,7 @@ def restore(
         source = open_store(source_path, readonly=True)
         try:
             copy_database(source, new_path, lambda: None)
+            groups_to_clear = {DEFAULT_GROUP, *stored_key_groups(path)} if has_all_keys(source) else set()
         finally:
             source.close()
         _reset_epochs_in(new_path)
@@ -137,7 +151,13 @@ def restore(
             keys_path = keys_path_for(path, group)
             if extract_keys(new_path, keys_path + RESTORED_SUFFIX, group):
                 put_in_place(keys_path, keys_path + RESTORED_SUFFIX, REPLACED_SUFFIX)
-        return put_in_place(path, new_path, REPLACED_SUFFIX), report
+                groups_to_clear.discard(group)
+        replaced_path = put_in_place(path, new_path, REPLACED_SUFFIX)
+
+        # This comes last, because the restored store has the time from which revisions and fencing tokens continue.
+        for group in groups_to_clear:
+            _clear_keys(keys_path_for(path, group))
+        return replaced_path, report
     finally:
         lock.release()
         keys_paths = [keys_path_for(path, group) for group in (DEFAULT_GROUP, *stored_key_groups(path))]
@@ -171,6 +191,13 @@ def copy_database(source: sqlite3.Connection, target: str, on_step: Callable[[],
     finally:
         source.execute("COMMIT")
         connection.close()
+
+
+def _clear_keys(keys_path: str) -> None:
+    """Replace a file of keys, if it exists, with an empty one. The old file is kept."""
+    if os.path.exists(keys_path):
+        create_empty_keys(keys_path + RESTORED_SUFFIX)
+        put_in_place(keys_path, keys_path + RESTORED_SUFFIX, REPLACED_SUFFIX)
 
 
 def _reset_epochs_in(path: str) -> None:

@@ -17,6 +17,11 @@ PREFIX: Final = "key_"
 """The prefix of the tables' names in a backup."""
 GROUP_PREFIX: Final = "key_group."
 """The same for a key group, whose name follows."""
+ALL_KEYS_COUNTER: Final = "all keys at"
+"""Marks a backup that has all of its node's keys, unlike a plain copy of the store.
+
+Its value is that of the file's change counter, so the mark lapses once the file is restored or used as a store.
+"""
 WRITE_VERSION_OFFSET: Final = 18
 """If this byte of its header is above 2, SQLite reads a file without complaint, but refuses to write it."""
 
@@ -73,6 +78,23 @@ def add_keys(keys_path: str, backup_path: str, group: str = DEFAULT_GROUP) -> No
     log = _read_file(keys_path)
     with closing(sqlite3.connect(backup_path)) as backup, backup:
         key_log.write_tables(backup, log, _table_prefix(group))
+
+
+def mark_keys_complete(backup_path: str) -> None:
+    """Record that the node had no key groups other than those in its backup. Raises ``sqlite3.Error``."""
+    with closing(sqlite3.connect(backup_path)) as backup, backup:
+        backup.execute("REPLACE INTO counters SELECT ?, value FROM counters WHERE name = 'moment'", (ALL_KEYS_COUNTER,))
+
+
+def has_all_keys(backup: sqlite3.Connection) -> bool:
+    """Return whether a key group that is missing from a backup is known to have had no keys."""
+    counters = dict(backup.execute("SELECT name, value FROM counters WHERE name IN (?, 'moment')", (ALL_KEYS_COUNTER,)))
+    return ALL_KEYS_COUNTER in counters and counters[ALL_KEYS_COUNTER] == counters.get("moment")
+
+
+def create_empty_keys(keys_path: str) -> None:
+    """Create a file without keys."""
+    _write_intact_part(StoredLog([], []), keys_path)
 
 
 def key_groups_in_backup(backup_path: str) -> list[str]:

@@ -172,6 +172,7 @@ class RestoredRevisionTests(InProcessCase):
         self.run_store_command("backup", self.data, backup)
         self.start_node()
         self.lost = self.wait(self.orders.put("key", "lost"))
+        self.lost_default = self.wait(self.client.keys.put("key", "lost"))
         self.stop()
         self.run_store_command("restore", backup, self.data)
         self.start_node()
@@ -197,6 +198,10 @@ class RestoredRevisionTests(InProcessCase):
         for value in ("skipped", "seen"):
             self.wait(self.orders.put("key", value))
         self.assertRaises(Gone, self.first_change, self.lost + 1)
+
+    def test_group_that_the_backup_lacks_starts_empty_at_a_higher_revision(self):
+        self.assertEqual(self.wait(self.client.keys.range("")), [])
+        self.assertGreater(self.wait(self.client.keys.put("key", "new")), self.lost_default)
 
     def test_restored_key_keeps_its_revision(self):
         self.assertEqual(self.wait(self.orders.get("key")).revision, self.kept)

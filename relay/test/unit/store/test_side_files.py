@@ -261,3 +261,32 @@ class MigrationTests(SideFileCase):
         run_command("restore", self.backup, self.data)
         self.assertEqual(self.load_revocations(), revoked("revoked", "newer"))
         self.assertEqual(self.load_keys(), COMMANDS[:1])
+
+
+class LaterKeysTests(SideFileCase):
+    """Keys are first used after the backup."""
+
+    def setUp(self):
+        super().setUp()
+        run_command("backup", self.data, self.backup)
+
+    def write(self, path):
+        with closing(KeyLogFile(str(path))) as file:
+            file.append(COMMANDS)
+
+    def commands_in(self, path):
+        return query(path, "SELECT position, data FROM commands")
+
+    def test_restore_sets_them_aside(self):
+        for path in (self.keys, self.data / "key-group.orders.db"):
+            self.write(path)
+            run_command("restore", self.backup, self.data)
+            self.assertEqual(self.commands_in(path), [])
+            self.assertEqual(self.commands_in(f"{path}.replaced"), COMMANDS)
+
+    def test_plain_copy_of_a_restored_store_leaves_them(self):
+        run_command("restore", self.backup, self.data)
+        self.write(self.keys)
+        self.backup.write_bytes(self.store.read_bytes())
+        run_command("restore", self.backup, self.data)
+        self.assertEqual(self.commands_in(self.keys), COMMANDS)
