@@ -341,8 +341,9 @@ class ChartTests(ChartCase):
     def test_image_that_may_be_older_gets_no_stop_deadline(self):
         self.assertEqual(self.stop_deadline_s(image={"repository": "relay", "tag": "0.6.0"}), (None, None))
 
-    def test_image_of_the_release_that_introduced_the_stop_deadline_keeps_it(self):
-        self.assertEqual(self.stop_deadline_s(image={"repository": "relay", "tag": "0.7.0"}), ("55", None))
+    def test_images_of_the_releases_with_a_stop_deadline_keep_it(self):
+        for tag in ("0.7.0", "0.8.0"):
+            self.assertEqual(self.stop_deadline_s(image={"repository": "relay", "tag": tag}), ("55", None))
 
     def test_configured_stop_deadline_is_kept(self):
         self.assertEqual(self.stop_deadline_s(config={"timing": {"stop_max_s": 20}}), (None, 20))
