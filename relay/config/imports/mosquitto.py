@@ -140,7 +140,8 @@ class _Importer:
         if not listeners:
             raise ConfigError("\n".join(self.notes))
 
-        self.notes.append("listener: without an address, relay listens only on IPv4; add a listener for IPv6")
+        if any(":interface=" not in listener["address"] for listener in listeners):
+            self.notes.append("listener: without an address, relay listens only on IPv4; add a listener for IPv6")
         self.notes.append("persistence: relay always stores sessions and retained messages; see `stored_sessions`")
 
         auth = {"anonymous": {"enabled": False}, "local_sys_topics": False, "static": list(self._users())}
@@ -282,6 +283,8 @@ class _Importer:
         """
         unsupported = []
         for name, directive in pending.items():
+            if name == "persistence":
+                continue  # It has a note of its own.
             if _UNRELATED_TO_ACCESS.fullmatch(name.split()[0]):
                 self.notes.append(f"{directive.location}: {name} is not converted")
             elif not _NO_RESTRICTION.fullmatch(f"{name.split()[0]} {directive.value.partition(' ')[0]}"):

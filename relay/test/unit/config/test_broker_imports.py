@@ -92,6 +92,13 @@ class MosquittoTests(ImportCase):
         self.assertIn("log_dest is not converted", notes)
         self.assertNotIn("hunter2", notes)
 
+    def test_only_a_listener_without_an_address_gets_a_note_on_ipv6(self):
+        self.assertIn("IPv6", self.mosquitto("listener 1883\npassword_file passwords")[1])
+        self.assertNotIn("IPv6", self.mosquitto("listener 1883 127.0.0.1\npassword_file passwords")[1])
+
+    def test_persistence_is_not_reported_as_lost(self):
+        self.assertNotIn("is not converted", self.mosquitto("persistence true")[1])
+
     def test_empty_file_is_local_and_anonymous(self):
         (listener,) = self.mosquitto("")[0].listeners
         self.assertEqual((listener.address, listener.anonymous.access), ("tcp:1883:interface=127.0.0.1", "public"))
