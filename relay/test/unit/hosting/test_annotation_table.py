@@ -314,3 +314,14 @@ class UserTests(TableCase):
         self.bind(token=token_for("bob"))
         self.wait(room.ask("order", VALID))
         self.assertEqual(self.application.seen, [("ann", VALID)])
+
+
+class MisfitTests(TableCase):
+    """The result has a wrong value beside the masked one. The struct keeps a plugin's calls from refusing it."""
+
+    result_type = Wallet
+    result = Wallet(ROW | {"logo": 5})
+
+    def test_result_is_filtered_and_masked(self):
+        found = self.observe(RESULT, lambda name: self.invoke(name, VALID))
+        self.assert_all_equal(found, {"card": {"number": "****3333", "logo": 5}})

@@ -12,4 +12,5 @@ Modules:
     shapes       the tree, and the quick check that a value needs no change
     fields       reads the fields of structs, dataclasses, models and other records
     traversal    rebuilds a value that does need a change
+    misfits      applies serializers to the parts of a value that pydantic has refused
 """

@@ -123,6 +123,9 @@ class ResultConverter:
                 return result
         except RecursionError:
             pass  # The traversal needs no recursion.
+        return self._rebuild(result, keeps_bytes)
+
+    def _rebuild(self, result: Any, keeps_bytes: bool) -> Any:
         traversal = Traversal(self._policy.mode, keeps_bytes)
         converted = traversal.run(self._shape, result)
         self._warn_of_form(traversal.differences)
@@ -140,6 +143,9 @@ class ResultConverter:
         except ValueError:
             # An instance is not validated again, so a row may have been assigned to one of its fields.
             output = validator.serialize(narrowed, keeps_bytes)
+            if self._policy.mode is Mode.SERIALIZE and self._shape.may_mask:
+                # The call has not failed, but pydantic has written that row without its model's serializers.
+                return self._rebuild(narrowed, keeps_bytes)
         else:
             if not self._shape.has_duck_typing:
                 return output

@@ -8,11 +8,12 @@ A type can contain itself, so records and aliases read their contents on first u
 
 from __future__ import annotations
 
+import dataclasses
 import typing
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from functools import cached_property, lru_cache
 from types import NoneType, UnionType
-from typing import Annotated, Any, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeVar
 
 import msgspec
 
@@ -36,6 +37,9 @@ from relay.wire.typed.results.fields import (
 )
 from relay.wire.typed.type_hints import is_custom_class, is_typed_dict, parts_of
 
+if TYPE_CHECKING:
+    from pydantic import TypeAdapter
+
 ARRAY_TYPES: Final = (list, tuple, set, frozenset)
 SCALAR_TYPES: Final = frozenset((NoneType, bool, int, float, str, bytes))
 
@@ -49,15 +53,19 @@ class Shape:
         cls: The usual class of its values, by which a union chooses among its members.
         children: Its parts, unless it is a record or an alias.
         has_records: Whether its values can contain a record, and so a field that is not declared.
+        has_secrets: Whether it has a type such as ``SecretStr``, outside any record.
         needs_check: Whether ``is_exact`` can be false.
+        has_serializer: Whether a serializer of its own writes it, which may be a mask.
     """
 
     cls: Any = None
+    has_serializer = False
 
     def __init__(self, annotation: Any, children: Sequence[Shape] = ()) -> None:
         self.annotation = annotation
         self.children = children
         self.has_records: bool = any(child.has_records for child in children)
+        self.has_secrets: bool = any(child.has_secrets for child in children)
         self.needs_check: bool = any(child.needs_check for child in children)
 
     @cached_property
@@ -72,6 +80,31 @@ class Shape:
         if validator is not None and validator.has_models and any(part is bytes for part in parts_of(self.annotation)):
             return None
         return validator
+
+    @cached_property
+    def adapter(self) -> TypeAdapter[Any]:
+        """pydantic's adapter, also for a plain type. Use it only within an annotation that has a ``validator``."""
+        from pydantic import TypeAdapter
+
+        return TypeAdapter(self.annotation) if self.validator is None else self.validator.adapter
+
+    @cached_property
+    def may_mask(self) -> bool:
+        """Whether it has a serializer, a secret or an ``exclude_if`` at any depth."""
+        pending: list[Shape] = [self]
+        for named in named_shapes_in(self):
+            if isinstance(named, AliasShape):
+                pending.append(named.inner)
+            elif named.has_masks:
+                return True
+            else:
+                pending += named.field_shapes.values()
+        while pending:
+            shape = pending.pop()
+            if shape.has_serializer:
+                return True
+            pending += shape.children
+        return False
 
     @cached_property
     def has_duck_typing(self) -> bool:
@@ -104,6 +137,7 @@ class LeafShape(Shape):
         self.cls = type(self.choices[0]) if self.choices else typing.get_origin(annotation) or annotation
         self.needs_check = self.cls not in SCALAR_TYPES and is_custom_class(self.cls)
         self._encodes_itself = belongs_to_pydantic(self.cls)
+        self.has_serializer = self.has_secrets = self._encodes_itself and hasattr(self.cls, "get_secret_value")
 
     def is_exact(self, value: Any) -> bool:
         return not self.needs_check or (self._encodes_itself and type(value) is self.cls)
@@ -203,6 +237,8 @@ class AliasShape(Shape):
         super().__init__(annotation)
         self._generate_alias = generate_alias
         self.cls = annotation if is_model_class(annotation) else None
+        decorators = getattr(self.cls, "__pydantic_decorators__", None)
+        self.has_serializer = bool(decorators and (decorators.model_serializers or decorators.field_serializers))
         parts = parts_of(self.cls or _value_of_alias(annotation))
         self.has_records = any(map(is_record_class, parts))
         self.needs_check = self.has_records or any(map(belongs_to_pydantic, parts))
@@ -268,6 +304,34 @@ class RecordShape(Shape):
         """The fields by each key that a dictionary may use for them. The keys that are written take precedence."""
         found = {key: field for field in self.fields.values() for key in (field.input_alias, field.name) if key}
         return found | {field.alias or field.key: field for field in self.fields.values() if not field.is_excluded}
+
+    @cached_property
+    def serialized_fields(self) -> set[str]:
+        """The names of the fields that a ``field_serializer`` or one of the ``json_encoders`` writes."""
+        config = pydantic_config_of(self.record_class) or {}
+        encoded_types = list(config.get("json_encoders") or ())
+        names = set()
+        for field in self.fields.values():
+            bases = (base for part in parts_of(field.annotation) for base in getattr(part, "__mro__", ()))
+            if field.has_serializer or any(base in encoded_types for base in bases):
+                names.add(field.name)
+        return names
+
+    @cached_property
+    def has_dormant_decorators(self) -> bool:
+        """Whether it is a plain dataclass with pydantic's decorators, which apply only within a type of pydantic's."""
+        if not dataclasses.is_dataclass(self.record_class) or hasattr(self.record_class, "__pydantic_validator__"):
+            return False
+        attributes = (each for base in self.cls.__mro__ for each in vars(base).values())
+        has_decorators = any(belongs_to_pydantic(each) and hasattr(each, "__get__") for each in attributes)
+        # Older versions of pydantic replace the decorators with a list of them.
+        return has_decorators or self.has_serializer or bool(self.serialized_fields)
+
+    @cached_property
+    def has_masks(self) -> bool:
+        """Whether the class itself, apart from the types of its fields, may mask or hide a field."""
+        has_conditions = any(field.excludes for field in self.fields.values())
+        return has_conditions or bool(self.serialized_fields) or self.has_dormant_decorators
 
     @cached_property
     def _exact_class(self) -> Any:

@@ -2,6 +2,7 @@
 
 Filtering only removes. It starts from what the value would write by itself, so a subclass that hides or masks a field
 of its base still does so. A part that does not fit its shape is filtered as far as possible, and never refused.
+With ``Mode.SERIALIZE``, it still gets its serializers, because they may mask a secret.
 
 msgspec can encode values that are too deep for recursive Python functions. So each step is a generator, which yields a
 shape and a value where it would call itself, and ``Traversal.run`` keeps the stack.
@@ -18,6 +19,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from relay.wire.typed.pydantic_bodies import Validator, find_validator, is_model_class
+from relay.wire.typed.results import misfits
 from relay.wire.typed.results.fields import Field, is_record_class
 from relay.wire.typed.results.shapes import (
     ARRAY_TYPES,
@@ -116,6 +118,7 @@ class Traversal:
         self._is_serialized = is_serialized
         self._steps_left = steps_max
         self._open_trials = 0
+        self._open_refusals = 0
         self._trials: dict[tuple[Shape, int], tuple[Any, Differences, Any]] = {}
 
     def run(self, shape: Shape, value: Any) -> Any:
@@ -152,18 +155,30 @@ class Traversal:
         validator = None
         if self._serializes and not self._open_trials:
             validator = shape.validator if is_outermost else shape.nested_validator
-        if validator is not None:
-            try:
-                return self._serialize(shape, validator, value)
-            except Exception as error:  # noqa: BLE001 - the work is done, so the value is filtered, with a warning
-                self._note_form(_describe_failure(error))
+        return self._visit_parts(shape, value) if validator is None else self._visit_whole(shape, validator, value)
 
+    def _visit_whole(self, shape: Shape, validator: Validator, value: Any) -> Step:
+        """Have pydantic write a value, and visit its parts only if pydantic refuses it."""
+        try:
+            return self._serialize(shape, validator, value)
+        except Exception as error:  # noqa: BLE001 - the work is done, so the value is filtered, with a warning
+            self._note_form(_describe_failure(error))
+        if shape.has_serializer and not isinstance(shape, RecordShape):
+            return misfits.serialize_value(shape, value)
+        self._open_refusals += 1
+        result = yield from self._visit_parts(shape, value)
+        self._open_refusals -= 1
+        return result
+
+    def _visit_parts(self, shape: Shape, value: Any) -> Step:
         match shape:
             case RecordShape():
                 return (yield from self._visit_record(shape, value))
             case UnionShape():
                 return (yield from self._visit_union(shape, value))
             case AnnotatedShape():
+                if self._must_mask(shape) and not _consists_of_instances(shape, value):
+                    return (yield shape.inner, value)  # Unlike an instance of a subclass, a row does not mask itself.
                 if shape.allows_subclasses or (shape.has_serializer and self._is_serialized):
                     return value
                 if shape.has_serializer and shape.validator is not None:
@@ -181,6 +196,8 @@ class Traversal:
         """Have pydantic write a part that it describes."""
         # Validating an instance would run its model validators again, which may change a room's state.
         is_converted = not _consists_of_instances(shape, value)
+        if shape.has_secrets and not shape.has_records:
+            is_converted = not shape.is_exact(value)  # A secret is masked only once it has been converted.
         if is_converted:
             value = validator.adapter.validate_python(value, from_attributes=True, by_name=True)
         # Outside models, relay reads bytes as msgspec writes them.
@@ -206,7 +223,7 @@ class Traversal:
 
     def _visit_container(self, shape: ArrayShape | MappingShape | TupleShape, value: Any) -> Step:
         if is_model_class(type(value)):
-            return self._filter_foreign_model(shape, value)
+            return (yield from self._visit_foreign_model(shape, value))
         if isinstance(shape, TupleShape):
             if isinstance(value, ARRAY_TYPES) and len(value) == len(shape.items):
                 return (yield from _visit_each(zip(shape.items, value, strict=True)))
@@ -220,12 +237,15 @@ class Traversal:
         self.differences.misfits += not (is_mapping and isinstance(value, dict))
         entries = _entries_of(value)
         if entries is None:
-            return value
+            return (yield shape.item, value) if value is not None and self._must_mask(shape.item) else value
         if not is_mapping:
             # A single record has been returned for a list of them.
             records = _records_in(shape)
             self.differences.misplaced += 1
             return (yield UnionShape(Any, records), value) if records else value
+        if isinstance(shape, MappingShape) and self._must_mask(shape.key):
+            keys = yield from _visit_each((shape.key, entry.key) for entry in entries)
+            entries = [entry._replace(key=key) for entry, key in zip(entries, keys, strict=True) if key is not None]
         items = yield from _visit_each((shape.item, entry.value) for entry in entries)
         return items if _is_array(value) else {entry.key: item for entry, item in zip(entries, items, strict=True)}
 
@@ -268,6 +288,8 @@ class Traversal:
     def _visit_record(self, shape: RecordShape, value: Any) -> Step:
         if shape.has_serializer and self._is_serialized:
             return value
+        if self._must_mask(shape) and shape.has_dormant_decorators:
+            return misfits.serialize_value(shape, value)
         if is_model_class(type(value)):
             return (yield from self._visit_model(shape, value))
 
@@ -290,13 +312,28 @@ class Traversal:
             written[key] = item if field is None or is_final else (yield shape.field_shapes[field.name], item)
         if self._serializes and shape.nested_validator is None:
             return (yield from self._complete(shape, value, written))
+        if self._must_mask(shape):
+            values = _values_by_name(shape, entries)
+            if shape.has_serializer:
+                return misfits.serialize_record(shape, values)
+            _mask_fields(shape, values, written)
         return list(written.values()) if _is_array(value) else written
+
+    def _must_mask(self, shape: Shape) -> bool:
+        """Return whether ``shape`` has serializers that pydantic would have applied, had the value fitted."""
+        return self._open_refusals > 0 and not self._open_trials and shape.may_mask
 
     def _visit_model(self, shape: RecordShape, model: Any) -> Step:
         """Filter an instance of a model, which may be a subclass of the declared class, or unrelated to it."""
         own_shape = shape_of(type(model))
         if not isinstance(own_shape, RecordShape):
-            return self._filter_foreign_model(shape, model)
+            return (yield from self._visit_foreign_model(shape, model))
+
+        must_mask = self._must_mask(shape)
+        is_unrelated = not isinstance(model, shape.cls)
+        values = vars(model) | (model.model_extra or {})
+        if must_mask and is_unrelated and shape.has_serializer:
+            return misfits.serialize_record(shape, values)
 
         if self._mode is Mode.WARN:
             sent = [field for field in own_shape.fields.values() if not field.is_excluded]
@@ -319,17 +356,39 @@ class Traversal:
                 continue  # pydantic has limited it to that annotation.
             if self._mode is Mode.WARN:
                 yield shape.field_shapes[field.name], item
+            elif self._lacks_masks(shape.field_shapes[field.name], source, values.get(field.name)):
+                # Start from the attribute, so that no serializer runs twice, unless that would undo the model's mask.
+                has_own_mask = own_shape.has_serializer or source is None or source.has_serializer
+                original = item if has_own_mask else getattr(model, field.name)
+                written[key] = yield shape.field_shapes[field.name], original
             else:
                 written[key] = self.filter_serialized(shape.field_shapes[field.name], item)
         if self._serializes and shape.nested_validator is None:
             return (yield from self._complete(shape, None, written))
+        if must_mask and is_unrelated:
+            _mask_fields(shape, values, written)
         return written
 
-    def _filter_foreign_model(self, shape: Shape, model: Any) -> Any:
+    def _lacks_masks(self, shape: Shape, source: Field | None, value: Any) -> bool:
+        """Return whether a model may have written its field ``source`` without the serializers of ``shape``."""
+        if not self._must_mask(shape):
+            return False
+        if source is None or source.annotation != shape.annotation:
+            return True
+        return shape.has_records and not shape.is_exact(value)
+
+    def _visit_foreign_model(self, shape: Shape, model: Any) -> Step:
         """Filter a root model, or a model in the place of a container."""
         if self._mode is Mode.WARN:
             return self.run(shape, vars(model).get("root", vars(model)))
         output, _ = self._serialize_as_own_class(model)
+        if self._must_mask(shape):
+            # Serializers get the original values, unless that would undo a mask of the model's own.
+            own_shape = shape_of(type(model))
+            if isinstance(own_shape, AliasShape) and not own_shape.has_serializer:
+                return (yield shape, model.root)
+            if own_shape not in _records_in(shape):
+                return (yield shape, output)
         return self.filter_serialized(shape, output)
 
     def _serialize_as_own_class(self, model: Any) -> tuple[Any, bool]:
@@ -353,7 +412,7 @@ class Traversal:
         matches: list[tuple[Any, Any, Field | None]] = []
         present = set()
         for key, item, source in entries:
-            field = (source and shape.fields.get(source.name)) or shape.fields_by_key.get(key)
+            field = _find_field(shape, key, source)
             if field is not None:
                 present.add(field.name)
 
@@ -408,6 +467,27 @@ def _visit_each(parts: Iterable[tuple[Shape, Any]]) -> Step:
     for part in parts:
         results.append((yield part))  # noqa: PERF401 - a comprehension cannot yield
     return results
+
+
+def _values_by_name(shape: RecordShape, entries: list[_Entry]) -> dict[str, Any]:
+    """Return the values of the declared fields, including the excluded ones, which a serializer may read."""
+    fields = ((_find_field(shape, entry.key, entry.source), entry.value) for entry in entries)
+    return {field.name: value for field, value in fields if field is not None}
+
+
+def _find_field(shape: RecordShape, key: Any, source: Field | None) -> Field | None:
+    return (source and shape.fields.get(source.name)) or shape.fields_by_key.get(key)
+
+
+def _mask_fields(shape: RecordShape, values: dict[str, Any], written: dict[Any, Any]) -> None:
+    """Apply each ``field_serializer`` and ``exclude_if`` to ``written``, given the fields' original ``values``."""
+    for field in shape.fields.values():
+        if field.key not in written:
+            continue
+        if misfits.is_excluded(field, values.get(field.name, written[field.key])):
+            del written[field.key]
+        elif field.name in shape.serialized_fields:
+            written[field.key] = misfits.serialize_field(shape, values, field.name)
 
 
 def _entries_of(value: Any) -> list[_Entry] | None:
