@@ -65,6 +65,7 @@ def _find_parameter_gaps(name: str, annotation: Any, default: Any) -> Iterator[s
                 f"pydantic ignores the msgspec.Meta of {record.record_class.__name__}.{field.name} in its parameter "
                 f"{name}; use pydantic's Field there"
             )
+    yield from _find_ignored_decorators(annotation)
 
 
 def _find_result_gaps(annotation: Any) -> Iterator[str]:
@@ -75,6 +76,22 @@ def _find_result_gaps(annotation: Any) -> Iterator[str]:
                 f"the field {record.record_class.__name__}.{field.name} is sent whole, because its type cannot be "
                 "resolved; import that at the top of the module, and not under TYPE_CHECKING"
             )
+    yield from _find_ignored_decorators(annotation)
+
+
+def _find_ignored_decorators(annotation: Any) -> Iterator[str]:
+    """Find the classes with pydantic's validators or serializers in an annotation that only msgspec handles."""
+    records = [record for record, _ in _fields_in(annotation)]
+    decorated = [record for record in records if record.has_unread_decorators]
+    if not decorated or find_validator(annotation) is not None:
+        return
+    if any(belongs_to_pydantic(record.record_class) for record in records):
+        return  # A model within a struct may enclose them.
+    for record in decorated:
+        yield (
+            f"msgspec ignores the pydantic validators and serializers of {record.record_class.__name__}; "
+            "make that class a pydantic model or a pydantic dataclass"
+        )
 
 
 def _needs_pydantic(part: Any) -> bool:

@@ -6,7 +6,7 @@ import json
 from typing import TYPE_CHECKING, Annotated, Generic, TypeVar
 
 import msgspec
-from pydantic import BaseModel, Field, RootModel
+from pydantic import BaseModel, Field, RootModel, field_serializer, field_validator
 from twisted.logger import capturedLogs, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -218,3 +218,39 @@ class CheckTests(CommandCase):
 
     def test_unchecked_request_has_a_note(self):
         assert_each_once(self, ["Asking.asked: players can pass anything"], self.check(**ASKING)["notes"])
+
+
+class DecoratorTests(SynchronousTestCase):
+    def setUp(self):
+        @dataclasses.dataclass
+        class Card:
+            number: str
+
+            @field_validator("number")
+            @classmethod
+            def strip(cls, number):
+                return number.strip()
+
+            @field_serializer("number")
+            def mask(self, number):
+                return number[-4:]
+
+        self.card_class = Card
+
+    def test_result_that_would_not_be_masked_is_reported(self):
+        [gap] = result_gaps(list[self.card_class])
+        self.assertIn("ignores the pydantic validators and serializers of Card", gap)
+
+    def test_argument_that_would_not_be_validated_is_reported(self):
+        [gap] = parameter_gaps(inspect.Parameter("card", inspect.Parameter.KEYWORD_ONLY, annotation=self.card_class))
+        self.assertIn("ignores the pydantic validators and serializers of Card", gap)
+
+    def test_dataclass_within_a_model_is_not_reported(self):
+        class Wallet(BaseModel):
+            card: self.card_class
+
+        class Customer(msgspec.Struct):
+            wallet: Wallet
+
+        self.assertEqual(result_gaps(Wallet), [])
+        self.assertEqual(result_gaps(Customer), [])

@@ -322,10 +322,14 @@ class RecordShape(Shape):
         """Whether it is a plain dataclass with pydantic's decorators, which apply only within a type of pydantic's."""
         if not dataclasses.is_dataclass(self.record_class) or hasattr(self.record_class, "__pydantic_validator__"):
             return False
-        attributes = (each for base in self.cls.__mro__ for each in vars(base).values())
-        has_decorators = any(belongs_to_pydantic(each) and hasattr(each, "__get__") for each in attributes)
         # Older versions of pydantic replace the decorators with a list of them.
-        return has_decorators or self.has_serializer or bool(self.serialized_fields)
+        return self.has_unread_decorators or self.has_serializer or bool(self.serialized_fields)
+
+    @cached_property
+    def has_unread_decorators(self) -> bool:
+        """Whether its methods are still wrapped in pydantic's decorators. This does not resolve the fields' types."""
+        attributes = (each for base in self.cls.__mro__ for each in vars(base).values())
+        return any(belongs_to_pydantic(each) and hasattr(each, "__get__") for each in attributes)
 
     @cached_property
     def has_masks(self) -> bool:
