@@ -68,8 +68,11 @@ FIRST_SURVIVORS_MAX: Final = 150_000
 Python can only unfreeze everything, so that first step leads to full collections, which also scan the 170,000 objects
 of the start-up. Until a node has about as many of its own, scanning those in each old collection is the shorter pause.
 """
-SMALL_TABLES_BYTES_MAX: Final = 16 << 20
-"""With larger tables, which one user of a new site cannot fill, a node does not wait for ``FIRST_SURVIVORS_MAX``."""
+SMALL_NODE_BYTES_MAX: Final = 16 << 20
+"""A node whose sessions and tables take more does not wait for ``FIRST_SURVIVORS_MAX``.
+
+One user of a new site cannot fill that much.
+"""
 FREQUENT_GARBAGE_S: Final = 2.0
 """If two collections within this time find garbage, their total cost matters more than the longest pause."""
 SESSION_BYTES: Final = 48 << 10
@@ -205,8 +208,11 @@ class CollectionScheduler:
 
     # --- collecting ---------------------------------------------------------------------------------------------------
 
+    def _is_node_small(self) -> bool:
+        return len(self._sessions) * SESSION_BYTES + self._data_size.table_bytes() <= SMALL_NODE_BYTES_MAX
+
     def _collect_old(self) -> None:
-        if not self._has_frozen_survivors and self._data_size.table_bytes() > SMALL_TABLES_BYTES_MAX:
+        if not self._has_frozen_survivors and not self._is_node_small():
             self._survivors_max = SURVIVORS_MAX
         self._middle_collections += gc.get_count()[_OLDEST_GENERATION]
         self._is_old_requested = True

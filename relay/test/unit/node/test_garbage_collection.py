@@ -204,6 +204,11 @@ class FirstFreezeTests(SchedulerCase):
         self.grow(20 * MIB)
         self.assertLess(len(gc.get_objects()), SURVIVORS_MAX)
 
+    def test_many_sessions_are_not_scanned_again_and_again(self):
+        self.sessions.extend(range(1000))
+        self.grow(20 * MIB)
+        self.assertLess(len(gc.get_objects()), SURVIVORS_MAX)
+
     def test_objects_that_are_freed_at_once_cause_no_old_collection(self):
         before = count_pauses(CollectionKind.OLD)
         self.run_middle_collections()
