@@ -28,19 +28,14 @@ PAGES = {
 """The page for each group that has its own part of the manual. All other groups are a part of "production"."""
 MARK = "\N{DAGGER}"
 README_ROWS = {
+    "say-crossbar": "WAMP call to a handler that publishes, on the site of `relay new` | Crossbar.io",
     "call-fastapi": "Call to a handler with msgspec, 16 in flight | FastAPI",
     "call-pydantic-fastapi": "The same with pydantic, `@use_asyncio` and `validate_results` | FastAPI",
-    "broadcast-fastapi": "Broadcast from a handler with msgspec to 500 clients | FastAPI",
     "jobs-celery": "Jobs, one at a time, counting the producer and the worker | Celery, synced",
-    "jobs-dramatiq": "Jobs, one at a time, counting the producer and the worker | Dramatiq, synced",
-    "game-50": "Game rooms with msgspec, 8 players and 50 moving entities | Colyseus",
-    "game-500": "The same with 500 moving entities | Colyseus",
-    "tunnel-tcp-bulk": "Downloads of 16 MiB through a TCP tunnel, counting the agent | frp",
     "pairs": "One-to-one messages, 50 in flight | nats-server",
     "web-single": "HTTP publishing to users, with history in memory, 16 in flight | Centrifugo",
-    "calls-16k-tcp": "Calls of 16 KiB over TCP, 16 in flight | nats-server",
+    "mqtt-persistent-qos1": "MQTT with QoS 1 to persistent sessions, which relay syncs | Mosquitto, unsynced",
     "durable-3-16": "Durable cluster of three, 16 in flight on 200 channels with subscribers | JetStream, synced",
-    "redis-4-logins": "New sessions, four nodes on Redis, 16 at a time | Centrifugo",
 }
 """The first two cells of each row in the README's table."""
 
