@@ -308,7 +308,8 @@ class CoverageTests(SynchronousTestCase):
         suffixes = (".yaml", ".yml", ".toml", ".json", ".xml", ".service")
         candidates = [*ROOT.glob("relay.*"), *DEPLOY.rglob("*"), *EXAMPLES.rglob("*")]
         paths = [path for path in candidates if path.suffix in suffixes]
-        paths += [path for path in PACKAGE.glob("cli/**/*.py") if "node_sections(" in path.read_text("utf-8")]
+        generator_call = re.compile(r"(node|project)_sections\(")
+        paths += [path for path in PACKAGE.glob("cli/**/*.py") if generator_call.search(path.read_text("utf-8"))]
         names = {path.relative_to(ROOT).as_posix() for path in paths}
         shipped = {name for name in names if not NOT_CONFIGURATIONS.search(name)}
         self.assertEqual(shipped - OTHER_PROGRAMS_FILES, covered_files)
