@@ -7,7 +7,7 @@ from typing import Annotated
 
 import pydantic
 from pydantic import BaseModel, Field, PlainSerializer, RootModel, Secret, SecretStr, field_serializer, model_serializer
-from twisted.trial.unittest import SkipTest, SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay.wire.bodies import encode_json
 from relay.wire.typed.results.converter import ResultConverter, ResultPolicy
@@ -160,8 +160,7 @@ class MisfitTests(SynchronousTestCase):
         self.assertEqual(self.send(dict[Masked, int], {NUMBER: "high"}), {"*9876": "high"})
 
     def test_field_with_exclude_if(self):
-        if not hasattr(Field(), "exclude_if"):
-            raise SkipTest("exclude_if is new in pydantic 2.12")
+        """This needs pydantic 2.12 or later, as ``constraints.txt`` pins it."""
         self.assertEqual(self.send(card_with(str, Field(exclude_if=str.isdigit)), MISFIT), {"limit": None})
 
     def test_serializer_gets_the_converted_value(self):
