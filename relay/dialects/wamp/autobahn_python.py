@@ -16,7 +16,6 @@ from itertools import accumulate
 from typing import Final
 
 import cbor2
-import msgpack
 import msgspec
 
 from relay.dialects.wamp import payload, serializers
@@ -55,6 +54,9 @@ def find_decoding_error(serializer: serializers.Serializer, message: bytes) -> s
 
 def find_map_key_error(message: bytes) -> str:
     """Return why the client's usual MessagePack library would fail to decode a serialized message, or ""."""
+    # Imported lazily: many nodes never have such a client.
+    import msgpack
+
     try:
         msgpack.unpackb(message)
     except serializers.FAULTS as error:
