@@ -1,6 +1,6 @@
-"""Follows the README as a new user does: every command and sample, verbatim and in order, with the pages in Chromium.
+"""Follows the README and the quick start as a new user does: verbatim and in order, with the pages in Chromium.
 
-The README uses fixed ports, so everything runs in a network namespace. It differs from a user's machine in these ways:
+They use fixed ports, so everything runs in a network namespace. It differs from a user's machine in these ways:
 
 - ``bin/test`` is not run, because it would run the test suite from within a test.
 - pip gets no index. relay's dependencies are already in both virtual environments, and the C code is not optimized.
@@ -22,7 +22,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.faults.network import Network
 from relay.test.support.installing import UNOPTIMIZED_BUILD, link_dependencies, project, scratch_directory
-from relay.test.support.paths import ROOT
+from relay.test.support.paths import DOCS, ROOT
 from relay.test.support.polling import wait_until
 from relay.test.support.requirements import require
 from relay.test.support.servers import npm
@@ -30,6 +30,7 @@ from relay.test.support.servers.browsers import Tab
 from relay.test.support.servers.node_process import Terminal
 
 TIMEOUT_S = 300
+QUICK_START = DOCS / "getting-started" / "quickstart.md"
 STEP = re.compile(r"^```\w+\n(?P<sample>(?s:.*?))^```|^ {4}(?P<command>\S.*)", re.MULTILINE)
 """A fenced sample, or one line of an indented block of commands."""
 SUBSCRIBE_WITH_TOKEN = """
@@ -90,6 +91,23 @@ class TerminalCase(SynchronousTestCase):
         self.tab = Tab()
         self.addCleanup(self.tab.close)
 
+    def follow(self, text):
+        """Take the steps and the quoted instructions from ``text``."""
+        self.text = text
+        self.steps = [step["sample"] or step["command"] for step in STEP.finditer(text)]
+
+    def next_step(self):
+        return self.steps.pop(0)
+
+    def quoted(self, pattern):
+        """Return the first group of ``pattern`` in the text, for an instruction that is part of a sentence."""
+        found = re.search(pattern, self.text)
+        self.assertIsNotNone(found, f"the text no longer has {pattern}")
+        return found[1]
+
+    def use_installed_relay(self):
+        self.environment["PATH"] = os.pathsep.join([os.path.dirname(sys.executable), os.environ["PATH"]])
+
     def shell(self, command, output=subprocess.PIPE):
         """Run a command that must succeed, and return its standard output."""
         options = {"cwd": self.directory, "env": self.environment, "timeout": TIMEOUT_S, "text": True}
@@ -146,7 +164,7 @@ class TerminalCase(SynchronousTestCase):
 class ReadmeTests(TerminalCase):
     def setUp(self):
         super().setUp()
-        self.steps = [step["sample"] or step["command"] for step in STEP.finditer(self.readme)]
+        self.follow(self.readme)
         self.directory = self.home / "relay"
         copy_repository(self.directory)
         provide_dependencies(self.directory / ".venv")
@@ -167,22 +185,11 @@ class ReadmeTests(TerminalCase):
             "PIP_NO_COMPILE": "0",
         }
 
-    def next_step(self):
-        return self.steps.pop(0)
-
-    def quoted(self, pattern):
-        """Return the first group of ``pattern`` in the README, for an instruction that is part of a sentence."""
-        found = re.search(pattern, self.readme)
-        self.assertIsNotNone(found, f"the README no longer has {pattern}")
-        return found[1]
-
     def test_steps_work_in_order(self):
         self.start_and_publish()
         self.start_demo()
+        self.assertIn(self.next_step(), QUICK_START.read_text("utf-8"), "the quick start must run the same plugin")
         self.install_and_start_daemon()
-        with self.serve_own_page():
-            self.connect_own_page()
-            self.call_plugin()
         self.assertEqual(self.steps, [])
 
     def start_and_publish(self):
@@ -207,9 +214,25 @@ class ReadmeTests(TerminalCase):
             self.assert_shows("#messages", "hello")
             self.assert_console_lists_session(console_link, "bob")
 
+
+class QuickStartTests(TerminalCase):
+    """The page and the plugin. ``test_doc_samples`` runs the quick start's other samples."""
+
+    def test_steps_work_in_order(self):
+        self.use_installed_relay()
+        text = QUICK_START.read_text("utf-8")
+        self.follow(text)
+        (self.directory / "relay.yaml").write_text(self.next_step())
+
+        self.follow(text[text.index("## Your own page") : text.index("## Write a client")])
+        with self.serve_own_page():
+            self.connect_own_page()
+            self.call_plugin()
+        self.assertEqual(self.steps, [])
+
     def serve_own_page(self):
         site = scratch_directory()
-        (site / self.quoted(r"Save this as `(\S+)` in a new directory")).write_text(self.next_step())
+        (site / self.quoted(r"Save this as `(\S+)` in another new directory")).write_text(self.next_step())
 
         # npm needs the machine's network, settings and cache.
         settings = os.environ | {"npm_config_prefer_offline": "true", "npm_config_audit": "false"}
@@ -219,13 +242,13 @@ class ReadmeTests(TerminalCase):
 
     def connect_own_page(self):
         with self.foreground(self.next_step(), "relay runs"):
-            self.tab.driver.get(self.quoted(r"Open <(\S+)>, and repeat the curl commands"))
+            self.tab.driver.get(self.quoted(r"Open <(\S+)>, and publish"))
             self.assert_shows("ul", "subscribed")
-            self.shell(self.curl_commands)
+            self.shell(self.next_step())
             self.assert_shows("ul", self.quoted(r"The page shows `(.*?)`"))
 
     def call_plugin(self):
-        (self.directory / self.quoted(r"Save this as `(\S+)` in the clone")).write_text(self.next_step())
+        (self.directory / self.quoted(r"Save this as `(\S+)` beside")).write_text(self.next_step())
         self.shell(self.next_step())
         with self.foreground(self.next_step(), "relay runs"):
             self.tab.driver.refresh()
@@ -236,7 +259,7 @@ class ReadmeTests(TerminalCase):
 
 class StarterFileTests(TerminalCase):
     def test_readme_commands_work_with_credentials(self):
-        self.environment["PATH"] = os.pathsep.join([os.path.dirname(sys.executable), os.environ["PATH"]])
+        self.use_installed_relay()
         backend_key = re.search(r"back end +(\S+)", self.shell("relay init"))[1]
         token = self.shell("relay token create ann").strip()
         publish, read_back = re.findall(r"^curl .*", self.readme, re.MULTILINE)
