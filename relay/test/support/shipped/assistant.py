@@ -78,6 +78,8 @@ class AssistantCase(SynchronousTestCase):
         [proxies] = re.findall(r"`(proxies: .*?)`", (DOCS / GUIDE).read_text("utf-8"))
         kept = kept.replace("    http:", f"    {proxies}\n    http:")
         added = "".join(block.code for block in blocks if block.language == "yaml")
+        [existing_rules] = re.findall(r"^channels:\n(?: .*\n)+", file.read_text(), flags=re.MULTILINE)
+        added = added.replace("channels:\n", existing_rules)
         redis = self.site.start_redis()
         file.write_text(kept + added.replace(":6379", f":{redis.port}"))
 
