@@ -151,7 +151,8 @@ def _without_side_effects(errors: list[str], bad_paths: list[Path]) -> list[str]
 def _annotation_warnings(config: Config, plugins: list[Any]) -> list[str]:
     """Return the warnings about annotations that the node would log. Raises ``ConfigError`` if it would not start."""
     is_strict = config.handlers.strict_annotations
-    may_call_routes = is_strict or "pydantic" in sys.modules  # It may have side effects, so it needs a reason.
+    # A released plugin's ``routes`` may open or reset what its running node uses, so the configuration must opt in.
+    may_call_routes = is_strict or config.handlers.costly_body_bytes_max is not None
     warnings = []
     gaps: set[str] = set()
     types: list[tuple[str, Any]] = []

@@ -207,13 +207,16 @@ class CheckTests(CommandCase):
         return json.loads(self.run_command("check", "--json", self.file(json.dumps(settings))).stdout)
 
     def test_version_1_has_notes(self):
-        assert_each_once(self, PLUGIN_GAPS + ROOM_GAPS, self.check(defaults_version=1, **PLUGIN, **ROOM)["notes"])
+        handlers = PLUGIN["handlers"] | {"costly_body_bytes_max": 1024}  # This lets the check call ``routes``.
+        notes = self.check(defaults_version=1, handlers=handlers, **ROOM)["notes"]
+        assert_each_once(self, PLUGIN_GAPS + ROOM_GAPS, notes)
 
     def test_version_2_has_errors(self):
         assert_each_once(self, PLUGIN_GAPS + ROOM_GAPS, self.check(defaults_version=2, **PLUGIN, **ROOM)["problems"])
 
     def test_handler_that_stops_the_start_is_an_error(self):
-        (problem,) = self.check(handlers={"discover": False, "plugins": [f"{__name__}:Bank"]})["problems"]
+        handlers = {"discover": False, "plugins": [f"{__name__}:Bank"]}
+        (problem,) = self.check(defaults_version=2, handlers=handlers)["problems"]
         self.assertIn("its type annotations cannot be resolved", problem)
 
     def test_unchecked_request_has_a_note(self):

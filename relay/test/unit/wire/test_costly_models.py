@@ -251,13 +251,19 @@ class CheckTests(CommandCase):
         return json.loads(self.run_command("check", "--json", file).stdout)["notes"]
 
     def test_check_warns_of_each_method(self):
-        notes = self.notes()
+        notes = self.notes(handlers=SITE["handlers"] | {"strict_annotations": True})
         self.assertEqual(warned_methods(notes), COSTLY_METHODS)
         self.assertIn("can end the node", str(notes))
+
+    def test_version_1_does_not_call_routes(self):
+        calls = []
+        self.patch(Shop, "routes", lambda shop: calls.append(shop) or [])
+        self.notes(defaults_version=1)
+        self.assertEqual(calls, [])
 
     def test_warning_states_the_limit(self):
         self.assertIn("above 16384 bytes or 32 levels", str(self.notes(defaults_version=2)))
 
     def test_failure_of_routes_is_only_a_note(self):
-        notes = self.notes(handlers={"plugins": [f"{__name__}:UnreadyShop"]})
+        notes = self.notes(defaults_version=2, handlers={"plugins": [f"{__name__}:UnreadyShop"]})
         self.assertIn("the models of the plugin shop were not checked", str(notes))
