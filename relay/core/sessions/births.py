@@ -3,6 +3,9 @@
 A *birth* is a client's first publication on the channel of its own will, such as "online" for the will "offline". Each
 process remembers the births of its own clients. When a will that was restored after a crash is due, its process asks
 the others, because the program may have connected anywhere, and even before the will was restored.
+
+A birth outdates only the wills whose body equals that of its client's own. Devices that share a user and a will topic
+name themselves in the body, and the return of one must not hide the loss of another.
 """
 
 from __future__ import annotations
@@ -35,11 +38,10 @@ ANSWER_S: Final = 1.0
 
 
 class Birth(NamedTuple):
-    """A birth at the reactor time ``at_s``, by a client whose will's body has the checksum ``will_checksum``."""
+    """A birth at the reactor time ``at_s``."""
 
     at_s: float
     session_id: str
-    will_checksum: int
 
 
 class RestoredWill(NamedTuple):
@@ -63,11 +65,11 @@ Question = tuple[RestoredWill, Callable[[bool], object]]
 
 
 class Births:
-    """Remembers the latest birth of each user on each channel."""
+    """Remembers the latest birth for each realm, user, channel and checksum of a will's body."""
 
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
-        self._latest: BoundedTable[tuple[str, str, str], Birth] = BoundedTable(BIRTHS_MAX)
+        self._latest: BoundedTable[tuple[str, str, str, int], Birth] = BoundedTable(BIRTHS_MAX)
         self._unasked: list[Question] = []
 
     def serve(self, requests: PeerRequests) -> None:
@@ -76,10 +78,10 @@ class Births:
 
     def recorder_for(self, session: Session, will: Message) -> Callable[[], None]:
         """Return the function to call when the client of ``session`` publishes on the channel of its ``will``."""
-        return partial(self._record, (session.realm.name, session.user, will.name), session.id, crc32(will.body))
+        return partial(self._record, (session.realm.name, session.user, will.name, crc32(will.body)), session.id)
 
-    def _record(self, key: tuple[str, str, str], session_id: str, will_checksum: int) -> None:
-        self._latest.put_newest(key, Birth(self._hub.clock.seconds(), session_id, will_checksum))
+    def _record(self, key: tuple[str, str, str, int], session_id: str) -> None:
+        self._latest.put_newest(key, Birth(self._hub.clock.seconds(), session_id))
 
     def check(
         self, session: Session, will: Message, restored_at_s: float, done: Callable[[bool], object], device: str = ""
@@ -126,14 +128,14 @@ class Births:
         if successor is not None and successor.peer is not None:
             return True
 
-        birth = self._latest.get((will.realm, will.user, will.channel))
+        birth = self._latest.get((will.realm, will.user, will.channel, will.checksum))
         if birth is None or birth.session_id == will.session_id:
             return False
         if self._hub.clock.seconds() - birth.at_s <= will.age_s:
             return True
         # The time of the crash is unknown, so an earlier birth may be that of a predecessor, or of another device.
         session = self._hub.sessions.get(birth.session_id)
-        return session is not None and session.peer is not None and birth.will_checksum == will.checksum
+        return session is not None and session.peer is not None
 
 
 def _assume_no_births(failure: Failure) -> list[int]:

@@ -140,7 +140,7 @@ class SingleNodeTests(WillTestCase):
 
     def test_birth_under_a_new_client_id_discards_the_will(self):
         self.crash_with_a_waiting_will()
-        self.start_successor(will=b"gone again").exchange(DISCONNECT)
+        self.start_successor().exchange(DISCONNECT)
         self.assertEqual((self.wills_within(2 * WINDOW_S), self.store.sessions), ([b"online"], {}))
 
     def test_birth_discards_the_will_of_a_persistent_session(self):
@@ -169,6 +169,11 @@ class SingleNodeTests(WillTestCase):
         self.crash_with_a_waiting_will()
         self.start_successor(will_topic="status/lamp")
         self.assertEqual(self.wills_within(2 * WINDOW_S), [b"online", b"offline"])
+
+    def test_birth_of_another_device_on_a_shared_topic_keeps_the_will(self):
+        self.crash_with_a_waiting_will()
+        self.start_successor(will=b"lamp offline", birth=b"lamp online")
+        self.assertEqual(self.wills_within(2 * WINDOW_S), [b"lamp online", b"offline"])
 
     def test_birth_of_another_user_keeps_the_will(self):
         self.crash_with_a_waiting_will()
