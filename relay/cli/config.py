@@ -153,7 +153,7 @@ def import_(server: str, file: str, run_components: bool, raft: bool, version: i
     """Convert FILE, the configuration of another SERVER, and print the result. Comments list what was not converted.
 
     If an access rule cannot be converted, the command prints the result, names the rule, and fails. If a node would
-    refuse the resulting settings, it prints only the reasons, and fails.
+    refuse the resulting settings, it warns. With --defaults 1 or higher, it then prints only the reasons, and fails.
     """
     from relay.cli.config_check import find_import_conflicts
     from relay.config.imports.source_file import AccessNote
@@ -188,10 +188,12 @@ def import_(server: str, file: str, run_components: bool, raft: bool, version: i
     comments = "".join(f"# {' '.join(note.split())}\n" for note in notes)
     text = f"{dump_yaml(msgspec.to_builtins(converted))}\n{comments}"
     conflicts = find_import_conflicts(text)
-    if conflicts:
+    if conflicts and version:
         summary = f"{file}: a node would refuse the result; change what leads to these settings, and import it again:"
         raise ConfigError("\n".join([summary, *conflicts]))
     echo(text, end="", multiline=True)
+    for conflict in conflicts:  # A script for an earlier release may go on to correct the result.
+        echo(f"relay: warning: a node would refuse the result until you correct it: {conflict}", err=True)
 
     access_notes = [note for note in notes if isinstance(note, AccessNote)]
     if access_notes:

@@ -463,16 +463,23 @@ class RefusedResultTests(CommandCase):
             ("majula", MAJULA.replace("ws://localhost:8080/ws", "localhost")),
             ("teleport", "server: {listen_port: 90000}"),
         ):
-            result = self.run_command("import", server, self.file(original))
+            result = self.run_command("import", "--defaults", "2", server, self.file(original))
             self.assertIn("a node would refuse the result", str(result.exception))
             self.assertEqual(result.output, "")
 
+    def test_result_without_a_version_is_printed_with_a_warning(self):
+        original = "listener 1883\nlistener 1883\nallow_anonymous true"
+        result = self.run_command("import", "mosquitto", self.file(original))
+        self.assertIsNone(result.exception)
+        self.assertIn("listeners:", result.stdout)
+        self.assertIn("a node would refuse the result", result.stderr)
+
     def test_certificate_may_be_on_another_machine(self):
         original = "listener 8883\nallow_anonymous true\ncertfile /missing/cert.pem\nkeyfile /missing/key.pem"
-        result = self.run_command("import", "mosquitto", self.file(original))
+        result = self.run_command("import", "--defaults", "2", "mosquitto", self.file(original))
         self.assertIsNone(result.exception)
 
     def test_result_that_is_too_large_to_read_is_not_printed(self):
         self.patch(config_check, "FILE_BYTES_MAX", 100)
-        result = self.run_command("import", "mosquitto", self.file(""))
+        result = self.run_command("import", "--defaults", "2", "mosquitto", self.file(""))
         self.assertIn("a node reads at most 100", str(result.exception))
