@@ -140,6 +140,10 @@ class Handlers(Section, frozen=True, kw_only=True):
     cancel_jobs: Annotated[
         bool, Meta(description="a stopping node interrupts the plugins' unfinished jobs before it calls `stop`")
     ] = False
+    terminate_forks: Annotated[
+        bool,
+        Meta(description="SIGTERM and `terminate()` end a process that a plugin has forked; false: it ignores them"),
+    ] = False
     validate_results: Annotated[
         bool,
         Meta(

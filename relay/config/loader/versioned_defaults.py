@@ -88,6 +88,7 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
         "rooms.validate_requests": True,
         "handlers.strict_key_arguments": True,
         "handlers.decompress_for_hooks": True,
+        "handlers.terminate_forks": True,
         "log.journal_priorities": True,
         "config_sources.*.allow_empty": False,
         "majula.use_base_overtime": True,

@@ -15,7 +15,7 @@ from relay.test.support.servers.server_process import is_listening
 from relay.util.ports import free_port
 
 PLUGIN = """
-import gc, json, logging, multiprocessing, os, signal, sys, time
+import gc, json, logging, multiprocessing, os, signal, sys
 from pathlib import Path
 from twisted.internet import reactor
 from zope.interface import implementer
@@ -34,9 +34,11 @@ def in_child(function):
     return reader.recv() if reader.poll() else child.exitcode
 
 def terminate_at_once():
-    child = forking.Process(target=time.sleep, args=(20,))
+    reader, writer = forking.Pipe()
+    child = forking.Process(target=reader.recv)
     child.start()
     child.terminate()
+    writer.send("finish")
     child.join()
     return child.exitcode
 
@@ -85,13 +87,22 @@ def ordinary_settings():
 
 
 class ForkedChildTests(SynchronousTestCase):
-    def test_children_of_each_worker_are_ordinary_processes(self):
-        node = NodeProcess({"workers": 2, "handlers": {"plugins": ["forker:Plugin"]}})
+    def start_and_await_reports(self, **handlers):
+        node = NodeProcess({"workers": 2, "handlers": {"plugins": ["forker:Plugin"], **handlers}})
         self.addCleanup(node.close)
         (node.folder / "forker.py").write_text(PLUGIN)
         node.start()
         node.wait_until(lambda: len(list(node.folder.glob("*.report"))) == 2)
+        return node
 
+    def test_child_finishes_its_work_after_sigterm_by_default(self):
+        node = self.start_and_await_reports()
+        statuses = [json.loads(file.read_text())["terminated"] for file in node.folder.glob("*.report")]
+        self.assertEqual(statuses, [0, 0])
+        self.assertTrue(node.ready())
+
+    def test_children_of_each_worker_are_ordinary_processes(self):
+        node = self.start_and_await_reports(terminate_forks=True)
         ordinary = ordinary_settings()
         expected = {
             "at import": ordinary,
