@@ -61,6 +61,13 @@ class Rooms(Section, frozen=True, kw_only=True):
         Meta(description="a player's request must fit the annotations of the room's `asked`, and is converted to them"),
         NEEDS_RESTART,
     ] = False
+    require_hidden_fields: Annotated[
+        bool,
+        Meta(
+            description="a room that fits `move_bytes_max` only without its hidden fields does not migrate; false: it "
+            "migrates without them"
+        ),
+    ] = False
     warnings: Annotated[
         bool, Meta(description="warn about rooms that would lose data in a migration, or have invalid settings")
     ] = True

@@ -85,6 +85,7 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
         "auth.jwt.*.jwks_recheck_sessions": True,
         "handlers.costly_body_bytes_max": 16_384,
         "handlers.strict_annotations": True,
+        "rooms.require_hidden_fields": True,
         "rooms.validate_requests": True,
         "handlers.strict_key_arguments": True,
         "handlers.decompress_for_hooks": True,

@@ -73,6 +73,10 @@ class RoomChecker:
         if self._hub.config.rooms.warnings:
             self._warn(room_type, _check_round_trip(room_type, state, shown, supplement))
 
+    def report_large_supplement(self, room_type: RoomType) -> None:
+        """Warn that a room migrates without its hidden fields, because they would exceed the size limit."""
+        self._warn(room_type, [LARGE_SUPPLEMENT])
+
     def report_ignored_refusal(self, room_type: RoomType, method: str, verdict: object) -> None:
         """Warn that a callback has returned a false value, which has not kept the client out."""
         text = f"{method}() returned {verdict!r}, which lets the client in; raise Denied, or set rooms.false_refuses"

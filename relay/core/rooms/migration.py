@@ -68,17 +68,21 @@ def serialize_room(runner: RoomRunner, is_checkpoint: bool = False) -> PrepareMi
         creating_join_id=runner.creating_join_id,
     )
 
-    bytes_max = runner.environment.hub.config.rooms.move_bytes_max
+    config = runner.environment.hub.config.rooms
+    bytes_max = config.move_bytes_max
     if len(runner.call("save", function=lambda: msgspec.msgpack.encode(transfer))) > bytes_max:
         raise errors.LimitExceeded(f"its state exceeds {bytes_max} bytes (rooms.move_bytes_max)")
 
     if supplement:
-        transfer = msgspec.structs.replace(transfer, supplement=supplement)
+        complete_transfer = msgspec.structs.replace(transfer, supplement=supplement)
         # The store has its own limit for a checkpoint.
-        if not is_checkpoint and len(msgspec.msgpack.encode(transfer)) > bytes_max:
+        if is_checkpoint or len(msgspec.msgpack.encode(complete_transfer)) <= bytes_max:
+            return complete_transfer
+        if config.require_hidden_fields:
             raise errors.LimitExceeded(
                 f"with its hidden fields, its state exceeds {bytes_max} bytes (rooms.move_bytes_max)"
             )
+        checker.report_large_supplement(runner.room_type)
     return transfer
 
 

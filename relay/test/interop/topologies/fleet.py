@@ -65,7 +65,10 @@ def settings_of(topology):
             {"pattern": "brief.*", "lease_s": 5},
         ],
         "schedules": [{"name": "due", "cron": this_minute, "queue": "jobs.due", "value": "due", "missed_s": 1800}],
-        "rooms": {"classes": [f"{APPLICATION}:{name}" for name in ("Table", "Tournament", "Ticker", "Poker")]},
+        "rooms": {
+            "classes": [f"{APPLICATION}:{name}" for name in ("Table", "Tournament", "Ticker", "Poker")],
+            "require_hidden_fields": True,
+        },
         "handlers": {"plugins": [f"{APPLICATION}:{name}" for name in plugins]},
         "proxy": {"pools": [{"name": "spare", "backends": [{"address": "tunnel:spare"}]}]},
         "tunnels": {

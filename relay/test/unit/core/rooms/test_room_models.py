@@ -165,9 +165,14 @@ class MigrationTests(ModelCase):
         self.assertEqual(self.migrate(Saving).deck, [7])
         self.assertEqual(self.warnings, [])
 
-    def test_room_that_fits_only_without_its_hidden_fields_keeps_running_where_it_is(self):
+    def test_room_that_fits_only_without_its_hidden_fields_still_migrates(self):
+        state = self.migrate(room_with(Table(pot=5, deck=[7] * 5000)), move_bytes_max=5000)
+        self.assertEqual(state, Table(pot=5))
+        self.assertIn("raise rooms.move_bytes_max", self.warnings[0])
+
+    def test_room_whose_required_hidden_fields_do_not_fit_keeps_running_where_it_is(self):
         with capturedLogs() as events:
-            self.open(room_with(Table(pot=5, deck=[7] * 5000)), move_bytes_max=5000)
+            self.open(room_with(Table(pot=5, deck=[7] * 5000)), move_bytes_max=5000, require_hidden_fields=True)
             [home] = self.homes()
             self.nodes[home - 1].draining = True
             self.wait(2)
