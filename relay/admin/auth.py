@@ -649,11 +649,13 @@ def session_identity(caller: Caller, user: str, permit: Permit) -> Identity:
 def source_of(caller: Caller) -> str:
     """Return an identifier for the caller's key or certificate.
 
-    The identifier changes whenever the caller's realm, permissions or ``authrole`` change.
+    The identifier changes whenever the caller's realm, permissions, confinement or ``authrole`` change.
     """
     parts = [caller.source, caller.realm, sorted(caller.permissions), caller.name_permissions.permit]
     if caller.authrole:  # Without one, the identifier must be the same as in earlier versions.
         parts.append(caller.authrole)
+    if caller.is_confined:
+        parts.append({"confined": True})
     return source_name(SOURCE, *parts)
 
 
@@ -680,6 +682,7 @@ def caller_for(name: str, config: ApiKey | ApiCertificate, source: bytes) -> Cal
         may_log_out=isinstance(config, ApiKey) and config.may_log_out,
         source=source,
         authrole=config.authrole,
+        is_confined=config.confined and config.role == "admin" and bool(config.realm),
     )
 
 

@@ -35,7 +35,9 @@ ACTIONS: Final[dict[Permission, tuple[Action, ...]]] = {
 """Maps each API permission to the session actions that it allows, for the names in the key's ``names`` setting."""
 ADMIN_PROCEDURES: Final = ("$admin.**",)
 """The admin procedures. The dispatcher checks the key's role for each call to one of them."""
-CLUSTER_PROCEDURES: Final = ("$raft.**", "$keys.**", "$backup.**", "$config.**")
+DOCUMENT_PROCEDURES: Final = ("$config.**",)
+"""These procedures stay within the session's realm, so a confined key keeps them."""
+CLUSTER_PROCEDURES: Final = ("$raft.**", "$keys.**", "$backup.**", *DOCUMENT_PROCEDURES)
 """These procedures do not check roles, so only node-wide ``admin`` keys may call them."""
 _KEY_PATTERN: Final = re.compile(rf"{PREFIX}[\w-]{{43}}")
 
@@ -126,6 +128,6 @@ def _session_permit(caller: Caller, names: tuple[str, ...]) -> Permit:
     if "read" in caller.permissions:
         calls += ADMIN_PROCEDURES
     if "admin" in caller.permissions and caller.is_node_wide:
-        calls += CLUSTER_PROCEDURES
+        calls += DOCUMENT_PROCEDURES if caller.is_confined else CLUSTER_PROCEDURES
     allowed["call"] = calls
     return permit_from_lists(allowed)

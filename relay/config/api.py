@@ -9,6 +9,13 @@ from relay.config._markers import ADVANCED, NEEDS_RESTART
 from relay.config.types import Name, Positive, PositiveSeconds, Section, Text
 
 Role = Literal["read", "publish", "operate", "admin"]
+_Confined = Annotated[
+    bool,
+    Meta(
+        description="unless its `realm` is empty, keep even an `admin` from backups and from the key-value store, "
+        "which cover all realms"
+    ),
+]
 
 
 class ApiKey(Section, frozen=True, kw_only=True):
@@ -50,6 +57,7 @@ class ApiKey(Section, frozen=True, kw_only=True):
         bool, Meta(description="whatever its role, the key may run `token.revoke` for the users in `names`")
     ] = False
     authrole: AuthRole = ""
+    confined: _Confined = False
 
 
 class ApiCertificate(Section, frozen=True, kw_only=True):
@@ -62,6 +70,7 @@ class ApiCertificate(Section, frozen=True, kw_only=True):
         tuple[Name, ...], Meta(description="names that the certificate may send messages to; see `api.keys`")
     ] = ("**",)
     authrole: AuthRole = ""
+    confined: _Confined = False
 
 
 class Api(Section, frozen=True, kw_only=True):

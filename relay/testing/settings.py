@@ -57,7 +57,8 @@ def for_test(file: Settings, extra: Mapping[str, Any], data: Path, ports: tuple[
     settings["listeners"] = _listeners(file.get("listeners") or [], extra.get("listeners", []), ports)
 
     api = settings.get("api") or {}
-    key = {"name": "relay.testing", "role": "admin", "hash": f"sha256${hashlib.sha256(api_key.encode()).hexdigest()}"}
+    key_hash = f"sha256${hashlib.sha256(api_key.encode()).hexdigest()}"
+    key = {"name": "relay.testing", "role": "admin", "hash": key_hash, "confined": False}
     settings["api"] = {"this_machine": "nobody", **api, "keys": [*api.get("keys", []), key]}
 
     auth = settings.get("auth") or {}

@@ -38,6 +38,7 @@ api:
       session_listeners: [local]        # where the relay command may use it as --token
     - name: operator                    # may do everything in the realm "default", also in the console
       role: admin
+      confined: false                   # may also use the key-value store, which all realms share
       hash: OPERATOR_KEY_HASH
       session_listeners: [local]
 

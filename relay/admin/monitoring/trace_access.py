@@ -53,7 +53,7 @@ def _may_read(caller: Caller, name: str) -> bool:
     """Return whether an API caller may see the arguments and errors of the messages named ``name``."""
     if not name.startswith(PRIVILEGED_PREFIXES):
         return True
-    if not caller.is_node_wide or "admin" not in caller.permissions:
+    if not caller.is_node_wide or caller.is_confined or "admin" not in caller.permissions:
         return False
     if name.startswith(DOCUMENT_PREFIXES):
         return is_allowed(caller.name_permissions, "subscribe", "channel", ALL_DOCUMENTS)

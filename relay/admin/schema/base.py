@@ -109,6 +109,10 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, for
         """Return the permission that this request needs in addition to the operation's permission, or None."""
         return None
 
+    def reaches_all_realms(self) -> bool:
+        """Return whether this request reads the data of all realms, or creates a way to do so."""
+        return False
+
     def for_older_nodes(self) -> Request | None:
         """Return a request without the newer fields, for a node that has rejected them, or None if there is none."""
         return None

@@ -35,6 +35,9 @@ class ListKeyGroups(Request, frozen=True, kw_only=True):
     def session_needs(self) -> tuple[SessionNeed, ...]:
         return (("call", "$raft.status"),)
 
+    def reaches_all_realms(self) -> bool:
+        return True
+
 
 class KeyGroupShown(Reply, frozen=True, kw_only=True):
     """A key group, as this node sees it."""
@@ -59,6 +62,9 @@ class _InGroup(Request, frozen=True, kw_only=True):
 
     def session_needs(self) -> tuple[SessionNeed, ...]:
         return (("call", f"{procedure_prefix(self.group)}.range"),)
+
+    def reaches_all_realms(self) -> bool:
+        return True
 
 
 class ListKeys(_InGroup, frozen=True, kw_only=True):

@@ -35,6 +35,10 @@ class StartListener(Request, frozen=True, kw_only=True):
     ] = None
     node: Annotated[str, NODE_FIELD] = ""
 
+    def reaches_all_realms(self) -> bool:
+        """Return whether the listener is new, because its settings can give guests any realm and any permission."""
+        return self.settings is not None
+
     def redacted(self) -> StartListener:
         """Mask the settings that may hold a key or password. Settings given as text are masked entirely."""
         settings = self.settings

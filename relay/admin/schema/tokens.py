@@ -30,6 +30,11 @@ class IssueToken(Request, frozen=True, kw_only=True):
     ] = {}
     issuer: Annotated[str, field(4, "the auth.jwt entry to sign with; required if several have a secret")] = ""
 
+    def reaches_all_realms(self) -> bool:
+        """Return whether the token opens backups or keys, or ``$admin``, with which it could issue one that does."""
+        calls = self.permissions.get("call", ())
+        return any(pattern.startswith(("$admin.", "$backup.", "$keys.", "$raft.")) for pattern in calls)
+
 
 class TokenIssued(Reply, frozen=True, kw_only=True):
     """A new token."""

@@ -31,6 +31,9 @@ def is_relevant(config: Config, path: Path, has_plugins: bool) -> bool:
             return protocol in getattr(config, section)[index].protocols
         case ("auth", "jwt", int(index), "jwks_recheck_sessions"):
             return bool(config.auth.jwt[index].jwks_url)
+        case ("api", "keys" | "certificates" as section, int(index), "confined"):
+            credential = getattr(config.api, section)[index]
+            return bool(credential.role == "admin" and credential.realm)
         case ("log", "levels", logger):
             return logger not in config.log.levels
 

@@ -79,6 +79,8 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
         "yaml_1_2_documents": True,
     },
     Version.TWO: {
+        "api.keys.*.confined": True,
+        "api.certificates.*.confined": True,
         "auth.allow_empty_bind": False,
         "auth.allow_publisher_info": False,
         "auth.anonymous.any_realm": False,

@@ -52,6 +52,8 @@ class SystemProcedureGuard:
         """Raise ``Denied`` if ``session`` may not call ``name``, or ``Unavailable`` if ``closed`` is set."""
         is_explicit = is_explicitly_allowed(session.identity.permissions, "call", name, self._prefix)
         if not (is_explicit or self._is_local(session.identity, session.peer)):
+            if session.identity.source_kind == "api-session":
+                raise Denied(f'call of {name}: use an API key with role: admin and realm: "" (api.keys)')
             # For a key group, suggest a permission that opens none of the others.
             namespace = name.rpartition(".")[0] + "." if self._prefix == KEY_GROUPS_PREFIX else self._prefix
             raise Denied(f"call of {name}: the permission `call` must name it, for example as {namespace}**")

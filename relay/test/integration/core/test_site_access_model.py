@@ -15,6 +15,8 @@ from relay.test.support.access.sites.machine import ImportedSiteMachine, SiteMac
 from relay.test.support.access.sites.nodes import SiteNodes
 from relay.test.support.access.sites.operations import OperationMachine
 from relay.test.support.access.sites.operator_clients import OperatedNodes
+from relay.test.support.access.sites.operators import UNCHECKED_ROLE, Key
+from relay.test.support.access.sites.world import LISTENERS
 from relay.test.support.access.tunnels import TunnelMachine, TunnelNodes
 
 
@@ -100,3 +102,15 @@ class OperationModelTests(ModelCase):
     def test_operators_of_hand_written_sites(self):
         run(OperationMachine, self.search, seed=1, examples=2, steps=3)
         self.assert_exercised("kv.save by key", "secret in a trace")
+
+    def test_admin_keys_of_the_default_realm_are_confined(self):
+        keys = [Key("admin", realm, authrole=UNCHECKED_ROLE, has_session=True) for realm in ("default", "")]
+        keys.append(Key("admin", "default"))
+        machine = OperationMachine(self.search)
+        self.addCleanup(machine.teardown)
+        site = {"defaults_version": 2, "auth": {}, "api": {"keys": []}, "listeners": {name: {} for name in LISTENERS}}
+        machine.use_site(site, keys)
+        machine.handle_secrets(writer_node=0, watcher_node=0)
+        for key in keys:
+            machine.walk(key, "open.thing", node=0)
+        self.assert_exercised("$raft.get by session", "kv.list by session")

@@ -77,6 +77,29 @@ class KeySessionTests(SynchronousTestCase):
             opened = [api_key.name for api_key in KEYS if guard.admits(self.identity(api_key.name), None)]
             self.assertEqual(opened, ["admin", "everywhere"])
 
+    def confine_keys(self):
+        self.keys.configure(Api(keys=tuple(msgspec.structs.replace(each, confined=True) for each in KEYS)))
+
+    def test_confined_key_needs_all_realms_for_backups_and_keys(self):
+        self.confine_keys()
+        for segment in ("$raft", "$keys", "$backup"):
+            guard = SystemProcedureGuard(segment, False)
+            opened = [api_key.name for api_key in KEYS if guard.admits(self.identity(api_key.name), None)]
+            self.assertEqual(opened, ["everywhere"])
+
+    def test_confined_key_cannot_open_another_way_to_all_realms(self):
+        self.confine_keys()
+        patterns = ("$admin.token.issue", "$backup.**", "$keys.*.get", "$raft.**")
+        requests = [("token.issue", {"user": "ann", "permissions": {"call": [pattern]}}) for pattern in patterns]
+        requests.append(("listener.start", {"settings": {}}))
+        for operation, request in requests:
+            self.assertIn(b'realm: ""', self.answer("admin", kinds.PULL, f"$admin.{operation}", request).body)
+
+    def test_confining_a_key_ends_its_sessions(self):
+        identity = self.identity("admin")
+        self.confine_keys()
+        self.assertRaises(errors.Unauthenticated, self.keys.review, identity)
+
     def test_key_is_limited_to_its_realm(self):
         self.core.connect(token="relay_read")
         for name, hello in (("shop", {}), ("everywhere", {"realm": "shop"})):

@@ -382,6 +382,7 @@ class NewestDefaultsTests(CommandCase):
         "stored_sessions.",
     )
     ONLY_IN_RELAY = (
+        "api.keys.confined",
         "auth.allow_empty_bind",
         "auth.allow_publisher_info",
         "auth.anonymous.any_realm",  # Crossbar's guests follow their listener's wamp.realms instead.

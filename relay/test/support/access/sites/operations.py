@@ -75,15 +75,17 @@ class OperationMachine(SiteComparison):
         nodes=st.tuples(numbers, numbers),
     )
     def start(self, data, keys, users, nodes):
-        self.operators = [*keys, *users]
-        self.nodes.operators = list(dict.fromkeys((*self.operators, *WRITERS, *WATCHERS)))
-        configuration = data.draw(self.configurations)
-        self.note(None, json.dumps(configuration))
-        self.model = SiteModel(self.apply(configuration), self.nodes.application.ahead_s, public_key)
-        self.outputs = Outputs(self.nodes)
+        self.use_site(data.draw(self.configurations), [*keys, *users])
         self.handle_secrets(*nodes)
         for operator in (ADMIN, READER):
             self.walk(operator, "staff.thing", nodes[0])
+
+    def use_site(self, configuration, site_operators):
+        self.operators = site_operators
+        self.nodes.operators = list(dict.fromkeys((*self.operators, *WRITERS, *WATCHERS)))
+        self.note(None, json.dumps(configuration))
+        self.model = SiteModel(self.apply(configuration), self.nodes.application.ahead_s, public_key)
+        self.outputs = Outputs(self.nodes)
 
     @contextlib.contextmanager
     def client_of(self, operator, node):

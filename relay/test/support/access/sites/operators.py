@@ -19,6 +19,7 @@ ROLES = {
     "admin": ("publish", "read", "operate", "admin"),
 }
 STORES = ("$raft.**", "$keys.**", "$config.**", "$backup.**")
+SHARED_BY_REALMS = ("$raft.", "$keys.", "$backup.")
 DOCUMENT_OPERATIONS = ("$admin.kv.document", "$admin.kv.documents", "$admin.kv.save")
 UNCHECKED_ROLE = "service"
 """No drawn site has rules or an authorizer for it."""
@@ -112,6 +113,8 @@ class Rights:
         self._site = site
         self._operator = operator
         self.realm = operator.realm or "default"
+        is_key_for_one_realm = isinstance(operator, Key) and bool(operator.realm)
+        self._is_confined = is_key_for_one_realm and site.settings.get("defaults_version") == 2
 
     def may_log_in(self):
         return not self._site.logins.lacks_role(self._operator.session_role, self.realm)
@@ -121,6 +124,8 @@ class Rights:
         operator = self._operator
         rule = catalog.OPERATIONS[operation]
         if rule.role not in ROLES[operator.role] or (rule.is_node_wide and self.realm != "default"):
+            return False
+        if self._is_confined and any(need.startswith(SHARED_BY_REALMS) for _, need in rule.session_needs):
             return False
         if not all(_covers(operator.names, name if each == NAME else each) for each in rule.names):
             return False
@@ -138,7 +143,7 @@ class Rights:
     def may_see_in_trace(self, procedure):
         """Return whether it could read directly what the calls of a privileged procedure hold (console.md)."""
         operator = self._operator
-        if operator.role != "admin" or self.realm != "default" or "**" not in operator.names:
+        if operator.role != "admin" or self.realm != "default" or "**" not in operator.names or self._is_confined:
             return False
         if not operator.has_session:
             return True
@@ -160,6 +165,8 @@ class Rights:
         patterns = self._operator.patterns(action)
         if not name.startswith("$"):
             return _covers(patterns, name)
+        if self._is_confined and name.startswith(SHARED_BY_REALMS):
+            return False
         if name == "$turn.credentials":
             return bool(self._operator.patterns("direct"))
         if name in catalog.OPEN_PROCEDURES:
