@@ -487,6 +487,14 @@ class Auth(Section, frozen=True, kw_only=True):
             description="let `push` decide about queues if a login's permissions have no `enqueue`; false: allow none"
         ),
     ] = True
+    full_permissions_imply_enqueue: Annotated[
+        bool,
+        Meta(
+            description="let a written copy of the default permissions allow every queue, as the default itself does; "
+            "false: `push_implies_enqueue` decides"
+        ),
+        ADVANCED,
+    ] = True
     allow_empty_bind: Annotated[
         bool,
         Meta(

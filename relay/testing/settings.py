@@ -62,7 +62,7 @@ def for_test(file: Settings, extra: Mapping[str, Any], data: Path, ports: tuple[
     settings["api"] = {"this_machine": "nobody", **api, "keys": [*api.get("keys", []), key]}
 
     auth = settings.get("auth") or {}
-    first, *others = auth.get("jwt") or [{"permissions": as_written(EVERYTHING)}]
+    first, *others = auth.get("jwt") or [{"permissions": as_written(EVERYTHING) | {"enqueue": ["**"]}}]
     settings["auth"] = {**auth, "jwt": [_with_known_secret(first), *others]}
     if not auth:
         settings["auth"]["order"] = ["jwt"]

@@ -43,6 +43,7 @@ def is_relevant(config: Config, path: Path, has_plugins: bool) -> bool:
         "auth.allow_publisher_info": "centrifuge" in protocols,
         "auth.anonymous.any_realm": has_calls,
         "auth.anonymous.beside_plugins": has_plugins,
+        "auth.full_permissions_imply_enqueue": has_calls,
         "auth.local_sys_topics": "mqtt" in protocols,
         "auth.procedures.allow_unrestricted": procedures is not None and procedures.has_authenticator,
         "auth.push_implies_enqueue": has_calls,

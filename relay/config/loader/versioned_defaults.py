@@ -81,6 +81,7 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
     Version.TWO: {
         "api.keys.*.confined": True,
         "api.certificates.*.confined": True,
+        "auth.full_permissions_imply_enqueue": False,
         "auth.allow_empty_bind": False,
         "auth.allow_publisher_info": False,
         "auth.anonymous.any_realm": False,

@@ -8,7 +8,7 @@ from typing import Final
 from zope.interface import implementer
 
 from relay.config import Listener
-from relay.config.auth import Anonymous
+from relay.config.auth import Anonymous, Permit
 from relay.core.auth.grant import Declined, Grant, check_permit, identity_of
 from relay.core.identity import Identity
 from relay.errors import BadName, Unauthenticated
@@ -60,6 +60,11 @@ class AnonymousAuthenticator:
         check_permit(config.permissions, "auth.anonymous.permissions")
         for label, (settings, _) in self._by_listener.items():
             check_permit(settings.permissions, f"listener {label}, anonymous.permissions")
+
+    def permit_on(self, listener: str) -> Permit:
+        """Return the configured permissions of a listener's guests."""
+        settings, _ = self._by_listener.get(listener, self._default)
+        return settings.permissions
 
     def authenticate(self, hello: Hello, peer: IPeer) -> Identity | None:
         """Return an anonymous identity in the realm named by ``hello``, or by default in the listener's realm."""

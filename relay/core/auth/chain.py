@@ -44,7 +44,7 @@ from relay.core.auth.dynamic import (
     decides_about_guests,
     has_authenticator_for,
 )
-from relay.core.auth.grant import Declined, Decoy, without_implied_enqueue
+from relay.core.auth.grant import Declined, Decoy
 from relay.core.auth.jwt import JwtAuthenticator, jwt_authenticator
 from relay.core.auth.jwt_keys import KeyNotFetched, KeysUnavailable
 from relay.core.auth.password_pool import PasswordCheckPool
@@ -449,7 +449,7 @@ class AuthenticatorChain:
             authenticator, AnonymousAuthenticator | GuestAuthenticator | ProcedureAuthenticator
         )
         completed = attrs.evolve(
-            self._restrict_enqueue(identity),
+            identity,
             realm=granted_realm,
             source=self._sources.source_of(authenticator, identity, peer),
             authenticated_at=attempt.began_at,
@@ -458,16 +458,15 @@ class AuthenticatorChain:
             has_listener_realm=not identity.realm and not lets_client_choose,
             is_helper=False,  # A plugin may have built the identity from what its client sent.
         )
+        completed = self._restrict_enqueue(completed)
         self._check_not_revoked(completed)
         check_restricted(self._config, completed)
         return completed
 
     def _restrict_enqueue(self, identity: Identity) -> Identity:
         """Apply ``auth.push_implies_enqueue``. If that changes nothing, return the same object."""
-        if self._config.push_implies_enqueue:
-            return identity
         previous = identity.permissions
-        permit = without_implied_enqueue(previous.permit)
+        permit = self._sources.restrict_enqueue(identity, previous.permit)
         if permit is previous.permit:
             return identity
         return attrs.evolve(identity, permissions=permissions_for(permit, previous.user).in_rooms(previous.rooms))

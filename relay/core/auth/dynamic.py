@@ -394,6 +394,9 @@ def is_refused_as_unrestricted(auth: Auth, permit: Permit, role: str, realm: str
     settings = auth.procedures
     if settings is None or settings.allow_unrestricted or not settings.has_authenticator:
         return False
+    if not auth.full_permissions_imply_enqueue and permit.enqueue == ():
+        # A copy of the default must not count as restricted only because its login has taken its queues away.
+        permit = msgspec.structs.replace(permit, enqueue=msgspec.UNSET)
     return permit == EVERYTHING and authorizer_for(auth, role, realm) is None
 
 

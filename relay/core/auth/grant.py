@@ -14,7 +14,7 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta
 
-from relay.config.auth import EVERYTHING, CallOut, Jwt, Permit
+from relay.config.auth import CallOut, Jwt, Permit
 from relay.config.types import Secret
 from relay.core.identity import Identity
 from relay.core.permissions import SHARED_MAX, own_pattern, permissions_for
@@ -167,11 +167,11 @@ def _shared_permit(permit: Permit) -> Permit:
 
 @functools.lru_cache(maxsize=SHARED_MAX)
 def without_implied_enqueue(permit: Permit) -> Permit:
-    """Return ``permit`` with an empty ``enqueue`` list if it has none. The default, ``EVERYTHING``, keeps its queues.
+    """Return ``permit`` with an empty ``enqueue`` list if it has none.
 
     The list is written into the permit, so that plugins and other nodes reach the same decision without the setting.
     """
-    if permit.enqueue is not msgspec.UNSET or permit == EVERYTHING:
+    if permit.enqueue is not msgspec.UNSET:
         return permit
     return msgspec.structs.replace(permit, enqueue=())
 

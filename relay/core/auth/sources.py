@@ -104,10 +104,11 @@ class CredentialSources:
         self._by_user: dict[tuple[str, str, str], str] = {}
         self._by_key: dict[str, str] = {}
         self._listeners: dict[str, tuple[str, ...]] = {}  # for the sources that are valid only on some listeners
-        self._anonymous: IAuthenticator | None = None
+        self._anonymous: AnonymousAuthenticator | None = None
         self._guests: GuestAuthenticator | None = None
         self._procedures = config.procedures
         self._push_implies_enqueue = config.push_implies_enqueue
+        self._full_permissions_imply_enqueue = config.full_permissions_imply_enqueue
         self._has_procedure = any(isinstance(authenticator, ProcedureAuthenticator) for authenticator in chain)
         self._issuers: dict[str, JwtAuthenticator] = {}
         for authenticator in chain:
@@ -153,8 +154,7 @@ class CredentialSources:
             permit = entry.guest_permit or permit
         if identity.own_permissions:
             permit = previous.permit
-        if not self._push_implies_enqueue:
-            permit = without_implied_enqueue(permit)
+        permit = self.restrict_enqueue(identity, permit)
         subscriptions, configured = _current_subscriptions(identity, entry)
         if (permit is previous.permit or permit == previous.permit) and subscriptions == identity.subscriptions:
             return identity
@@ -165,6 +165,32 @@ class CredentialSources:
         return attrs.evolve(
             identity, permissions=permissions, subscriptions=subscriptions, configured_subscriptions=configured
         )
+
+    def restrict_enqueue(self, identity: Identity, permit: Permit) -> Permit:
+        """Apply ``auth.push_implies_enqueue`` to the ``permit`` of a login. The default keeps its queues."""
+        if self._push_implies_enqueue:
+            return permit
+        if permit == EVERYTHING and (self._full_permissions_imply_enqueue or self._has_default_permit(identity)):
+            return permit
+        return without_implied_enqueue(permit)
+
+    def _has_default_permit(self, identity: Identity) -> bool:
+        """Return whether neither the credential nor its configuration entry has ``permissions``.
+
+        Only the entry can tell the default from a copy, because sessions share their equal permits.
+        """
+        if identity.own_permissions:
+            return False
+        if identity.source_kind == ANONYMOUS and self._anonymous is not None:
+            _, _, listener = identity.source.split(":", 2)
+            return self._anonymous.permit_on(listener) is EVERYTHING
+        if identity.source_kind in (ANY_ROLE, APPROVED_GUEST):
+            return self._entry_of_role(identity.authrole, identity.realm).permit is EVERYTHING
+
+        entry = self._entries.get(identity.source)
+        if entry is None or (not identity.owner and entry.guest_permit is not None):
+            return False
+        return entry.permit is EVERYTHING
 
     def as_admitted_on(self, identity: Identity, peer: IPeer) -> Identity:
         """Return ``identity`` as if it had logged in on the connection ``peer``, or raise ``Unauthenticated``.

@@ -5,7 +5,7 @@ from itertools import product
 from relay.test.support.access.clients import RelayClient
 from relay.test.support.access.comparison import run
 from relay.test.support.access.machine import MAIN_PROTOCOLS, AccessMachine, OperatorMachine, RestartMachine
-from relay.test.support.access.model import Configuration, Credential, Model, Policy
+from relay.test.support.access.model import COPY_OF_DEFAULT, Configuration, Credential, Model, Policy
 from relay.test.support.access.model_case import ModelCase
 from relay.test.support.access.nodes import ChannelNodes
 from relay.test.support.access.strategies import NO_HOOKS, PERMISSION_HOLDERS, USER_DENIAL, WIDE_HOOKS
@@ -50,6 +50,24 @@ class AccessModelTests(ModelCase):
             machine.clients_get_exactly_what_they_may_read()
             machine.teardown()
         self.assert_exercised("empty bind", "subscribe")
+
+    def test_implied_queues(self):
+        """Configured and own permissions, with and without a copy of the default, across reloads in both directions."""
+        for version, permissions in ((1, {"push": ["**"]}), (1, COPY_OF_DEFAULT), (2, COPY_OF_DEFAULT)):
+            configured = dict.fromkeys(PERMISSION_HOLDERS, permissions)
+            configuration = Configuration(("jwt",), configured, defaults_version=version, push_implies_enqueue=True)
+            machine = AccessMachine(self.search, NO_HOOKS)
+            machine.use_model(Model(configuration, NO_HOOKS, PLAIN_POLICY))
+            for setting in (False, True):
+                for own in (None, permissions):
+                    token = machine.issue(Credential("token", "ann", permissions=own))
+                    machine.start_session(RelayClient, token, 0, ())
+                    machine.enqueue(-1)
+                machine.reload({"push_implies_enqueue": setting})
+                for number in range(len(machine.actors)):
+                    machine.enqueue(number)
+            machine.teardown()
+        self.assert_exercised("enqueue")
 
     def test_subscription_of_one_session(self):
         """It reaches no other session of the user, and ends when the session gets another user."""

@@ -385,7 +385,8 @@ class AccessMachine(Comparison):
     @rule(changes=draw.configuration_changes)
     def reload(self, changes):
         self.note(None, f"reload with {changes}")
-        self.model.configuration = self.for_release(replace(self.model.configuration, **changes))
+        configuration = self.for_release(replace(self.model.configuration, **changes))
+        self.model.reconfigure(configuration, [actor.session for actor in self.actors if actor.session])
         self.nodes.configure(self.model)
 
     @rule()

@@ -13,6 +13,8 @@ REALMS = ("default", "acme")
 CHANNELS = ("room.a", "room.staff", "dm.chat#ann,bob", "dm.all", "user.ann", "news")
 QUEUE = "jobs"
 PATTERNS = ("room.*", "dm.*", "**")
+_DEFAULT_ACTIONS = "publish subscribe push call register presence broadcast consume manage direct expose"
+COPY_OF_DEFAULT = {action: ["**"] for action in _DEFAULT_ACTIONS.split()}
 PROOFS = {"ticket": ("", "ticket", "secret"), "wampcra": ("secret",), "cryptosign": ("authorized_keys", "pubkey")}
 """For each WAMP method, the results of the authenticator procedure against which it can be checked (wamp.md)."""
 
@@ -145,13 +147,18 @@ class Subscription:
 
 @dataclass(eq=False)
 class Session:
-    """A session. ``user`` differs from the identity's after a ``bind`` without a token. ``id`` may be unknown."""
+    """A session. ``user`` differs from the identity's after a ``bind`` without a token. ``id`` may be unknown.
+
+    Attributes:
+        login_without_queues: A login whose own ``push`` has ceased to imply queues, which no reload gives back.
+    """
 
     identity: Identity
     user: str
     subscriptions: dict = field(default_factory=dict)
     is_open: bool = True
     id: str = ""
+    login_without_queues: Identity | None = None
 
     @property
     def realm(self):
@@ -194,6 +201,9 @@ class Permissions:
 
     def has(self, key):
         return key in self._section
+
+    def equals_the_default(self):
+        return self._section == COPY_OF_DEFAULT
 
     def patterns(self, *path):
         value = self._section
@@ -474,8 +484,21 @@ class Model:
 
     def may_enqueue(self, session):
         permissions = self._permissions(session)
-        follows_push = self.configuration.lets_push_enqueue and not permissions.has("enqueue")
+        follows_push = self._push_implies_queues(session) and session.login_without_queues is not session.identity
         return permissions.lists(QUEUE, "push" if follows_push else "enqueue") and self._budget_allows(session, QUEUE)
+
+    def _push_implies_queues(self, session):
+        permissions = self._permissions(session)
+        if permissions.equals_the_default() and self.configuration.defaults_version < 2:
+            return True
+        return self.configuration.lets_push_enqueue and not permissions.has("enqueue")
+
+    def reconfigure(self, configuration, sessions):
+        """Apply a reload (permissions.md, "Missing permissions")."""
+        for session in sessions:
+            if session.identity.credential.permissions is not None and not self._push_implies_queues(session):
+                session.login_without_queues = session.identity
+        self.configuration = configuration
 
     def _budget_allows(self, session, name):
         """Return whether ``user_budget`` lets the session store a message under ``name`` (overload.md)."""

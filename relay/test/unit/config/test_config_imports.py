@@ -387,6 +387,7 @@ class NewestDefaultsTests(CommandCase):
         "auth.allow_publisher_info",
         "auth.anonymous.any_realm",  # Crossbar's guests follow their listener's wamp.realms instead.
         "auth.anonymous.beside_plugins",
+        "auth.full_permissions_imply_enqueue",
         "auth.push_implies_enqueue",
         "handlers.",
         "limits.realm_documents_percent",

@@ -6,7 +6,8 @@ import jwt
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.backend import Backend
-from relay.config.auth import Permit
+from relay.config.auth import EVERYTHING, Permit
+from relay.config.loader.schema import as_written
 from relay.core.auth.token_issuer import make_token
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
@@ -16,6 +17,8 @@ from relay.test.support.fixtures.token import SECRET
 from relay.wire import kinds
 
 PUSH = {"push": ["**"]}
+COPY_OF_DEFAULT = as_written(EVERYTHING)
+STRICT = {"full_permissions_imply_enqueue": False}
 YEAR_2100 = 4_102_444_800
 
 
@@ -122,6 +125,25 @@ class ImpliedEnqueueTests(SynchronousTestCase):
 
     def test_guest_with_the_default_permissions_keeps_every_queue(self):
         self.assertTrue(self.may_enqueue(self.log_in(allow_anonymous=True)))
+
+    def test_copy_of_the_default_in_a_token_allows_no_queue(self):
+        self.assertFalse(self.may_enqueue(self.log_in(token(permissions=COPY_OF_DEFAULT), jwt=[JWT], **STRICT)))
+
+    def test_copy_of_the_default_for_guests_allows_no_queue(self):
+        client = self.log_in(allow_anonymous=True, anonymous={"permissions": COPY_OF_DEFAULT}, **STRICT)
+        self.assertFalse(self.may_enqueue(client))
+
+    def test_default_itself_is_not_taken_for_a_copy(self):
+        client = self.log_in(allow_anonymous=True, **STRICT)
+        self.assertTrue(self.may_enqueue(client))
+        self.node.reconfigure(pending_max=7)
+        self.assertTrue(self.may_enqueue(client))
+
+    def test_copy_of_the_default_does_not_count_as_restricted(self):
+        procedures = {"authenticator": "app.check", "allow_unrestricted": False}
+        guests = {"permissions": COPY_OF_DEFAULT}
+        client = self.log_in(allow_anonymous=True, anonymous=guests, procedures=procedures, **STRICT)
+        self.assertIn("allow_unrestricted", refusal_of(client))
 
     def test_reload_narrows_an_open_session(self):
         client = self.log_in(token(permissions=PUSH), push_implies_enqueue=True, jwt=[JWT])
