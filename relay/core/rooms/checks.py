@@ -23,7 +23,7 @@ from relay.core.rooms.room_types import RoomType
 from relay.core.rooms.settings import CONSTRAINTS, instance_settings
 from relay.rooms import Room
 from relay.wire.bodies import encode_json
-from relay.wire.typed.value_differences import MASKED, SECRET_REMEDY, RecordField, compare_values
+from relay.wire.typed.value_differences import MASKED, RecordField, compare_values
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -38,6 +38,7 @@ WARNINGS_MAX: Final = 20
 DYNAMIC_ACCESS: Final = frozenset(("setattr", "vars", "__dict__"))
 """Code that uses one of these names can restore an attribute without mentioning it."""
 INVALID_STATE: Final = "self.state cannot migrate; it must be JSON-compatible and fit its annotation"
+SECRET_REMEDY: Final = "declare the exact type of every secret in the annotation of `state`, and give it a JSON value"
 LARGE_SUPPLEMENT: Final = (
     "large supplement",
     "self.state is too large to migrate with its hidden fields; raise rooms.move_bytes_max",

@@ -4,13 +4,14 @@ A state migrates in its *shown* form, which players get too, and which nodes of 
 is the input from which the models recreate it: with the excluded fields, without the computed ones, and with each field
 under a key that validation reads. The delta between the two travels as a *supplement*, which earlier versions ignore.
 
-A supplement never makes a migration fail, and never holds a secret. Nor may a hidden field end up in a dictionary,
-where players would see it. The sender therefore restores its own supplement before it sends it.
+A supplement also has the values behind secrets and serializers. It never makes a migration fail. Nor may a hidden
+value end up in a dictionary or a plain text, where players would see it. The sender therefore restores its own
+supplement before it sends it.
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
@@ -25,10 +26,12 @@ from relay.wire.rooms import apply_delta, compute_delta, values_differ
 from relay.wire.typed.pydantic_bodies import CACHED_TYPES_MAX, is_model_class
 from relay.wire.typed.type_hints import parts_of
 from relay.wire.typed.value_differences import (
+    Difference,
     RecordField,
     compare_values,
     fields_of_class,
     is_secret,
+    is_secret_class,
     pydantic_config,
     pydantic_fields,
 )
@@ -56,6 +59,44 @@ def create_supplement(room_type: RoomType, state: Any, shown: Any) -> Supplement
     if not room_type.state_models:
         return Supplement(b"", {})
     completer = _Completer(room_type)
+    supplement = _build_supplement(completer, room_type, state, shown)
+    if completer.secrets and not supplement.data:
+        # A secret that cannot migrate must not hold back the other hidden fields.
+        completer = _Completer(room_type, carries_secrets=False)
+        supplement = _build_supplement(completer, room_type, state, shown)
+    if not completer.serialized:
+        return supplement
+
+    # A validator may reverse a serializer, so that is bypassed only if its output does not restore the field.
+    losses = _find_losses(room_type, state, shown, supplement)
+    lost_fields = completer.serialized
+    if losses is not None:
+        lost_fields = lost_fields.intersection(field for loss in losses for field in loss.fields)
+    if not lost_fields:
+        return supplement
+    completer = _Completer(room_type, completer.carries_secrets, frozenset(lost_fields))
+    with_originals = _build_supplement(completer, room_type, state, shown)
+    skips_shown_field = any(not field.is_excluded for field in with_originals.skipped)
+    is_exact = not skips_shown_field and _find_losses(room_type, state, shown, with_originals) == []
+    return with_originals if with_originals.data and is_exact else supplement
+
+
+def _find_losses(room_type: RoomType, state: Any, shown: Any, supplement: Supplement) -> list[Difference] | None:
+    """Return how the fields that can migrate would change, or None if the state cannot be restored at all."""
+    try:
+        # A validator may modify its input, so it gets a deep copy.
+        restored = restore_state(room_type, msgspec.to_builtins(shown), supplement.data, requires_supplement=True)
+        return [
+            difference
+            for difference in compare_values("", state, restored)
+            if not any(field.is_private or field in supplement.skipped for field in difference.fields)
+        ]
+    except Exception:  # noqa: BLE001 - from the application's validators; the room's check reports it
+        return None
+
+
+def _build_supplement(completer: _Completer, room_type: RoomType, state: Any, shown: Any) -> Supplement:
+    """Return the supplement that ``completer`` finds, or an empty one if it is invalid or would reveal something."""
     try:
         complete = completer.complete(state, shown, room_type.state_models)
         if not values_differ(shown, complete):
@@ -66,6 +107,7 @@ def create_supplement(room_type: RoomType, state: Any, shown: Any) -> Supplement
 
         restored = _convert_complete(room_type, shown, data)
         is_revealing = _has_further_keys(msgspec.json.decode(encode_json(restored)), shown)
+        is_revealing = is_revealing or not _keeps_secrets(restored, completer.secrets)
         reason = "players might then see it, because a union changes its type" if is_revealing else ""
     except Exception as error:  # noqa: BLE001 - from the application's validators; the room migrates without it
         reason = f"the state is not valid with it ({_describe_failure(error)})"
@@ -128,28 +170,57 @@ def _has_further_keys(new: Any, old: Any) -> bool:
     return False
 
 
+def _keeps_secrets(restored: Any, secrets: list[Any]) -> bool:
+    """Return whether each of ``secrets`` is a secret in the ``restored`` state too."""
+    if not secrets:
+        return True
+    kept = filter(is_secret, _walk_parts(restored))
+    return Counter(map(_encode_secret, secrets)) <= Counter(map(_encode_secret, kept))
+
+
+def _encode_secret(secret: Any) -> bytes:
+    from pydantic_core import to_json
+
+    return to_json(secret.get_secret_value())
+
+
 class _Completer:
     """Builds the complete form of one state, by walking through it and its shown form side by side.
+
+    Args:
+        bypassed: The fields whose original values it uses, although a validator may expect a serializer's output.
 
     Attributes:
         carried: The hidden fields that it has added.
         skipped: The hidden fields that it could not add, with the reasons.
+        secrets: The secrets whose values it has added.
+        serialized: The fields for which it has kept a serializer's output, but which could be bypassed.
     """
 
-    def __init__(self, room_type: RoomType) -> None:
+    def __init__(
+        self, room_type: RoomType, carries_secrets: bool = True, bypassed: frozenset[RecordField] = frozenset()
+    ) -> None:
+        self.carries_secrets = carries_secrets
+        self._bypassed = bypassed
+        self.secrets: list[Any] = []
+        self.serialized: set[RecordField] = set()
         self.carried: dict[RecordField, None] = {}
         self.skipped: dict[RecordField, str] = {}
-        names = names_used_by(room_type.room_class, "save") & names_used_by(room_type.room_class, "restore")
+        self._has_converter = bool(room_type.state_converter)
+        self._used_by_restore = names_used_by(room_type.room_class, "restore")
+        names = names_used_by(room_type.room_class, "save") & self._used_by_restore
         # A room that carries a field itself may rely on finding it empty, as ``self.state.deck += saved`` does.
         self._carried_by_room = names if "state" in names else set()
 
     def complete(self, value: Any, shown: Any, classes: frozenset[type]) -> Any:
-        """Return the complete form of ``value``. Only instances of ``classes`` will be restored as models."""
+        """Return the complete form of ``value``. Only instances of ``classes`` will be restored as such."""
         if not classes:
             return shown
         for cls in type(value).__mro__:
             if cls in classes:
-                return self._complete_model(cls, value, shown)
+                return (
+                    self._complete_secret(value, shown) if is_secret(value) else self._complete_model(cls, value, shown)
+                )
 
         if isinstance(value, _SEQUENCES) and isinstance(shown, list) and len(value) == len(shown):
             return [self.complete(*pair, classes) for pair in zip(value, shown, strict=True)]
@@ -158,12 +229,31 @@ class _Completer:
             return {key: self.complete(items.get(key), item, classes) for key, item in shown.items()}
         return shown
 
+    def _complete_secret(self, secret: Any, shown: Any) -> Any:
+        if not self.carries_secrets:
+            return shown
+        self.secrets.append(secret)
+        return msgspec.json.decode(_encode_secret(secret))
+
+    def _keeps_serialized(self, plans: list[_FieldPlan]) -> bool:
+        """Return whether to keep the output of the serializer that writes these fields, and note them if in doubt."""
+        fields = {plan.field for plan in plans}
+        if self._has_converter or any(field.name in self._used_by_restore for field in fields):
+            return True  # The room's own code may expect that output.
+        self.serialized |= fields
+        return self._bypassed.isdisjoint(fields)
+
     def _complete_model(self, cls: Any, model: Any, shown: Any) -> Any:
         decorators = cls.__pydantic_decorators__
         plans = _plan_fields(cls)
+        is_root = getattr(cls, "__pydantic_root_model__", False)
         if decorators.model_serializers:
-            return shown  # Its keys need not have anything to do with its fields.
-        if getattr(cls, "__pydantic_root_model__", False):
+            if self._keeps_serialized(plans):
+                return shown
+            if is_root:
+                return self._encode_field(plans[0], model)
+            shown = {}  # Its keys need not have anything to do with its fields, so all of those count as hidden.
+        if is_root:
             return self._complete_field(plans[0], model, shown)
         if not isinstance(shown, dict):
             return shown
@@ -186,7 +276,7 @@ class _Completer:
     def _complete_field(self, plan: _FieldPlan, model: Any, shown: Any) -> Any:
         if not plan.has_serializer:
             return self.complete(getattr(model, plan.field.name), shown, plan.classes)
-        if plan.has_validator or plan.field.name in self._carried_by_room:
+        if plan.field.name in self._carried_by_room or (plan.has_validator and self._keeps_serialized([plan])):
             return shown  # That code may expect what the serializer writes.
         try:
             return self._encode_field(plan, model)
@@ -196,9 +286,10 @@ class _Completer:
     def _encode_field(self, plan: _FieldPlan, model: Any) -> Any:
         """Return the complete form of a field by its type alone. Raises ``_CannotCarry`` unless it comes back equal."""
         value = getattr(model, plan.field.name, None)
-        _require_encodable(value, model)
+        _require_encodable(value, model, self.carries_secrets)
+        may_be_reversed = plan.has_validator and plan.field not in self._bypassed
         try:
-            adapter = _list_adapter(plan.field, keeps_metadata=plan.has_validator or not plan.has_serializer)
+            adapter = _list_adapter(plan.field, keeps_metadata=may_be_reversed or not plan.has_serializer)
             [shown] = adapter.dump_python([value], mode="json", by_alias=True, warnings=False)
             complete = self.complete(value, shown, plan.classes)
             [restored] = adapter.validate_json(msgspec.json.encode([complete]))
@@ -224,8 +315,19 @@ def _items_by_shown_key(value: Any, shown: dict[str, Any]) -> dict[str, Any]:
     return {field.name: getattr(value, field.name, None) for field in fields_of_class(value.__class__)}
 
 
-def _require_encodable(value: Any, owner: Any) -> None:
+def _require_encodable(value: Any, owner: Any, allows_secrets: bool) -> None:
     """Raise ``_CannotCarry`` if even an attempt to encode ``value``, a field of ``owner``, could do harm."""
+    for part in _walk_parts(value):
+        if part is owner:
+            raise _CannotCarry("it refers back to its own model")
+        if isinstance(part, Iterator):
+            raise _CannotCarry("encoding it would use up an iterator")
+        if is_secret(part) and not allows_secrets:
+            raise _CannotCarry("it holds a secret, and not all of the state's secrets would come back as such")
+
+
+def _walk_parts(value: Any) -> Iterator[Any]:
+    """Yield ``value`` and each object in it once, except for private attributes."""
     pending = deque([value])
     seen = set()
     while pending:
@@ -233,12 +335,7 @@ def _require_encodable(value: Any, owner: Any) -> None:
         if id(part) in seen:
             continue
         seen.add(id(part))
-        if part is owner:
-            raise _CannotCarry("it refers back to its own model")
-        if isinstance(part, Iterator):
-            raise _CannotCarry("encoding it would use up an iterator")
-        if is_secret(part):
-            raise _CannotCarry("it holds a secret, which relay never reveals")
+        yield part
         if isinstance(part, dict):
             pending += part.values()
         elif isinstance(part, _SEQUENCES):
@@ -249,7 +346,7 @@ def _require_encodable(value: Any, owner: Any) -> None:
 
 
 class _FieldPlan(NamedTuple):
-    """What the declaration of a model's field says. ``classes`` are the models and pydantic dataclasses in its type."""
+    """What the declaration of a model's field says. ``classes`` are pydantic's records and secrets in its type."""
 
     field: RecordField
     written_key: str
@@ -283,7 +380,9 @@ def _plan_field(cls: Any, name: str) -> _FieldPlan:
         field=field,
         written_key=field.written_key,
         read_key=field.written_key if keeps_key else field.read_keys[0],
-        classes=frozenset(part for part in parts if isinstance(part, type) and pydantic_fields(part)),
+        classes=frozenset(
+            part for part in parts if is_secret_class(part) or (isinstance(part, type) and pydantic_fields(part))
+        ),
         has_serializer="pydantic.functional_serializers" in modules or applies(decorators.field_serializers),
         has_validator=has_validator,
     )

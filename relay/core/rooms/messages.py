@@ -212,6 +212,9 @@ class PrepareMigration(RoomRequest, frozen=True, tag="Arrive"):
     creating_join_id: str = ""
     supplement: bytes | msgspec.UnsetType = msgspec.UNSET
 
+    def __repr__(self) -> str:
+        return masked_repr(self, "supplement")
+
 
 class CommitMigration(RoomRequest, frozen=True, tag="Go"):
     """Tells the new node to start a transferred room, which no longer runs anywhere else."""

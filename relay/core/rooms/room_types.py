@@ -22,6 +22,7 @@ from relay.wire.typed.results.converter import ResultConverter, ResultPolicy
 from relay.wire.typed.results.traversal import Mode
 from relay.wire.typed.type_hints import parts_of
 from relay.wire.typed.unenforced import parameter_gaps, result_gaps
+from relay.wire.typed.value_differences import is_secret_class
 
 log = Logger(namespace="relay.rooms")
 
@@ -58,7 +59,7 @@ class RoomType:
         state_converter: The name of the method with ``@state_converter``, or "".
         input: The annotated type of player input.
         state: The annotated type of the state.
-        state_models: The outermost pydantic models in that type.
+        state_models: The outermost pydantic models and secrets in that type.
         requests: Applies the annotations of the parameters of ``asked``.
         replies: Applies the return annotation of ``asked``.
         views: Applies that of ``view``, or the annotation of the state if the members see all of it.
@@ -101,7 +102,9 @@ class RoomType:
             raise errors.ConfigError(
                 f"the room {room_class.__name__}: the types of `input` and `state`: {error}"
             ) from None
-        self.state_models: frozenset[type] = frozenset(filter(is_model_class, parts_of(self.state)))
+        self.state_models: frozenset[type] = frozenset(
+            part for part in parts_of(self.state) if is_model_class(part) or is_secret_class(part)
+        )
 
         self.annotation_gaps: list[str] = []
         results = ResultPolicy(

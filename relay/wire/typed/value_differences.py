@@ -108,7 +108,12 @@ def fields_of_class(cls: Any) -> tuple[RecordField, ...]:
 
 def is_secret(value: object) -> bool:
     """Return whether ``value`` is one of pydantic's secrets, such as a ``SecretStr``."""
-    return hasattr(type(value), "get_secret_value") and belongs_to_pydantic(type(value))
+    return is_secret_class(type(value))
+
+
+def is_secret_class(cls: object) -> bool:
+    """Return whether ``cls`` is the class of such a secret."""
+    return isinstance(cls, type) and hasattr(cls, "get_secret_value") and belongs_to_pydantic(cls)
 
 
 def compare_values(root_path: str, original: Any, restored: Any) -> Iterator[Difference]:

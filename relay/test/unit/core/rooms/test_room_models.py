@@ -14,11 +14,20 @@ from relay.core.rooms import migration
 from relay.rooms import Room
 from relay.test.support.fixtures.rooms import RoomCase
 from relay.test.support.generated_types import HIDDEN_TEXT, SECRET_TEXT, typed_values
+from relay.wire.bodies import encode_json
+
+MASK = "**********"
 
 
 class Table(BaseModel, arbitrary_types_allowed=True):
     pot: int = 0
     deck: list[int] = Field([], exclude=True)
+
+
+class Password(BaseModel):
+    code: str = SECRET_TEXT
+    write = pydantic.field_serializer("code")(lambda code: MASK)
+    read = pydantic.field_validator("code")(lambda code: code.strip())
 
 
 def room_with(state, annotation=None):
@@ -111,8 +120,60 @@ class MigrationTests(ModelCase):
     def test_field_that_would_change_its_type_is_skipped(self):
         self.assert_skipped(Any, {1}, "from set to list")
 
-    def test_excluded_secret_is_skipped(self):
-        self.assert_skipped(SecretStr, SECRET_TEXT, "secret")
+    def test_excluded_secret_is_kept(self):
+        vault = pydantic.create_model("Vault", code=(SecretStr, Field(exclude=True)))
+        self.assert_kept(vault(code=SECRET_TEXT))
+        self.assertEqual(self.ann.read(), {})
+
+    def test_secrets_are_kept_and_stay_masked(self):
+        class Vault(BaseModel):
+            code: SecretStr
+            keys: list[pydantic.SecretBytes]
+            pin: pydantic.Secret[int] | None
+
+        self.assert_kept(Vault(code=SECRET_TEXT, keys=[b"key"], pin=1234))
+        self.assertEqual(self.ann.read(), {"code": MASK, "keys": [MASK], "pin": MASK})
+
+    def test_secret_outside_a_model_is_kept(self):
+        self.assert_kept({"code": SecretStr(SECRET_TEXT)}, dict[str, SecretStr])
+
+    def test_secret_that_would_return_as_text_is_not_carried(self):
+        class Vault(Table):
+            code: str | SecretStr
+
+        state = self.migrate(room_with(Vault(deck=[7], code=SecretStr(SECRET_TEXT))))
+        self.assertEqual(state, Vault(deck=[7], code=MASK))
+
+    def test_masked_field_of_a_model_that_returns_as_a_dictionary_is_not_carried(self):
+        vault = pydantic.create_model("Vault", code=(SecretStr, SecretStr(SECRET_TEXT)))
+        for model in (vault, Password):
+            self.migrate(room_with(model(), Annotated[dict | model, Field(union_mode="left_to_right")]))
+            self.assertEqual(self.ann.read(), {"code": MASK})
+
+    def test_serializer_that_its_validator_does_not_reverse(self):
+        self.assert_kept(Password())
+        self.assertEqual(self.ann.read(), {"code": MASK})
+
+    def test_serializer_whose_output_is_invalid_beside_a_model_validator(self):
+        class Hand(BaseModel):
+            cards: Annotated[list[int], pydantic.PlainSerializer(len)]
+            check = pydantic.model_validator(mode="after")(lambda hand: hand)
+
+        self.assert_kept(Hand(cards=[7, 8]))
+
+    def test_model_serializer(self):
+        class Rounded(Table):
+            write = pydantic.model_serializer(lambda self: {"hundreds": self.pot // 100})
+
+        self.assert_kept(Rounded(pot=250, deck=[7]))
+        self.assertEqual(self.ann.read(), {"hundreds": 2})
+
+    def test_restore_that_uses_the_field_gets_the_serializers_output(self):
+        class Repairing(room_with(Password())):
+            def restore(self, saved):
+                self.state.code += "!"
+
+        self.assertEqual(self.migrate(Repairing).code, MASK + "!")
 
     def test_iterator_is_not_used_up(self):
         numbers = iter(range(3))
@@ -130,7 +191,7 @@ class MigrationTests(ModelCase):
 
     def test_secret_that_no_check_has_sampled_is_named_by_the_migration(self):
         class Vault(BaseModel):
-            code: SecretStr | None = None
+            code: Any = None
 
         state = Vault()
         self.open(room_with(state))
@@ -201,6 +262,7 @@ class GeneratedTypeTests(ModelCase):
             self.nodes[0].rooms.host.reload("default", name)
         self.flushLoggedErrors(msgspec.ValidationError)
         restored = self.runner().room.state
+        self.assertNotIn(SECRET_TEXT.encode(), encode_json(restored))
         return restored is not state and restored == state, [each["problem"] for each in events if "problem" in each]
 
     @settings(max_examples=100, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
@@ -212,7 +274,7 @@ class GeneratedTypeTests(ModelCase):
         self.assertNotRegex(str(warnings), f"{SECRET_TEXT}|{HIDDEN_TEXT}")
 
     @settings(max_examples=100, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
-    @given(typed_values(["model"], without=["secret", "private attribute", "subclass", "smart union", "ordered union"]))
+    @given(typed_values(["model"], without=["private attribute", "subclass", "smart union", "ordered union"]))
     def test_model_with_unambiguous_types_comes_back_equal(self, example):
         module = example.load()
         self.assertEqual(self.reload(module.value, module.Annotation), (True, []))
