@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -19,7 +20,7 @@ from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.typed.pydantic_bodies import is_model_class
 from relay.wire.typed.results.annotations import result_type_of
-from relay.wire.typed.unenforced import parameter_gaps, result_gaps
+from relay.wire.typed.unenforced import alias_gaps, parameter_gaps, result_gaps
 
 if TYPE_CHECKING:
     from relay.app.application import Application
@@ -85,6 +86,9 @@ class Method:
     def annotation_gaps(self) -> list[str]:
         """Return those of the warnings that concern a check or a filter which is silently skipped."""
         gaps = [gap for parameter in self.arguments.parameters for gap in parameter_gaps(parameter)]
+        # The decoder's parameters no longer have a ``Field()`` as their default.
+        for declared in inspect.signature(self.function).parameters.values():
+            gaps += alias_gaps(declared.name, [declared.default])
         return [f"{self.where}: {gap}" for gap in gaps + result_gaps(self.result_type)]
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import inspect
 import typing
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 import msgspec
@@ -37,6 +37,13 @@ def parameter_gaps(parameter: inspect.Parameter) -> list[str]:
     return _collect(_find_parameter_gaps(parameter.name, parameter.annotation, parameter.default))
 
 
+def alias_gaps(name: str, declarations: Iterable[Any]) -> list[str]:
+    """Return a sentence if one of a parameter's ``declarations`` is a ``Field()`` that gives it another name."""
+    if all(info.validation_alias in (None, name) for info in filter(is_field_info, declarations)):
+        return []
+    return [f"relay ignores the alias of its parameter {name}; remove it, or take a model that has this field"]
+
+
 def result_gaps(annotation: Any) -> list[str]:
     """Return a sentence for each field of a result that cannot be filtered."""
     return _collect(_find_result_gaps(annotation))
@@ -52,6 +59,7 @@ def _collect(gaps: Iterator[str]) -> list[str]:
 def _find_parameter_gaps(name: str, annotation: Any, default: Any) -> Iterator[str]:
     if is_field_info(default) and default.metadata:
         yield f"relay ignores the Field() that is the default of its parameter {name}; move it into Annotated[...]"
+    yield from alias_gaps(name, [default, *getattr(annotation, "__metadata__", ())])
 
     is_validated = find_validator(annotation) is not None
     if not is_validated and any(map(_needs_pydantic, parts_of(annotation))):

@@ -126,6 +126,10 @@ class FindingTests(SynchronousTestCase):
 
         self.assertEqual(self.gaps_of(Struct), [])
 
+    def test_alias_that_repeats_the_name_is_no_gap(self):
+        self.assertEqual(self.gaps_of(Annotated[int, Field(alias="body")]), [])
+        self.flushWarnings()
+
     def test_msgspec_constraint_in_a_model(self):
         class Model(BaseModel):
             count: Annotated[int, msgspec.Meta(ge=0)]
@@ -181,6 +185,15 @@ class StartTests(InProcessCase):
 
     def test_version_2_refuses_a_plugin(self):
         assert_each_once(self, PLUGIN_GAPS, self.refusal(**PLUGIN))
+
+    def test_version_2_refuses_an_alias_on_a_parameter(self):
+        def place(self, item: Annotated[str, Field(alias="itemName")], count: int = Field(1, validation_alias="n")):
+            pass
+
+        self.patch(Orders, "place", place)
+        expected = ["ignores the alias of its parameter item", "ignores the alias of its parameter count"]
+        assert_each_once(self, expected, self.refusal(**PLUGIN))
+        self.flushWarnings()
 
     def test_version_2_refuses_a_room(self):
         assert_each_once(self, ROOM_GAPS, self.refusal(**ROOM))
