@@ -40,7 +40,14 @@ def config() -> None:
 @click.option("--json", "as_json", is_flag=True, help='Print {"valid": …, "problems": […]}, and "notes" if any.')
 @click.option("--connect", is_flag=True, help="Also try the servers that FILE names. This changes none of their data.")
 @click.option("--for-reload", is_flag=True, help="Check for a running node: refuse an empty FILE, and test no ports.")
-def check(file: str, as_json: bool, connect: bool, for_reload: bool) -> int:
+@click.option(
+    "--embedded-plugin",
+    "embedded_plugins",
+    metavar="NAME",
+    multiple=True,
+    help="Skip the plugin_settings of a plugin that your program passes to add_plugin. Can be repeated.",
+)
+def check(file: str, as_json: bool, connect: bool, for_reload: bool, embedded_plugins: tuple[str, ...]) -> int:
     """Report every error in the configuration FILE, and exit with 2 if there are any.
 
     This also reads certificates, imports plugins and rooms, and tests directories and ports. Some problems, such as a
@@ -55,7 +62,9 @@ def check(file: str, as_json: bool, connect: bool, for_reload: bool) -> int:
     """
     from relay.cli.config_check import examine
 
-    problems, notes = examine(file, os.environ, connect, checks_models=True, for_reload=for_reload)
+    problems, notes = examine(
+        file, os.environ, connect, checks_models=True, for_reload=for_reload, embedded_plugins=embedded_plugins
+    )
     newer_defaults = {} if problems else config_load.changes_in_newest_defaults(file, os.environ)
     if as_json:
         report: dict[str, object] = {"valid": not problems, "problems": problems}

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import redirect_stdout, suppress
 from functools import partial
 from typing import Any
@@ -37,7 +37,7 @@ from relay.node.checks.rooms import check_checkpoints
 from relay.node.checks.singletons import singleton_problems
 from relay.node.checks.warnings import notes
 from relay.node.offline_handlers import handler_objects, methods_of
-from relay.node.plugins import add_config_directory_to_path, import_attribute, load_plugins
+from relay.node.plugins import add_config_directory_to_path, find_discovery_failures, import_attribute, load_plugins
 from relay.node.process.directories import visit_working_directory
 from relay.node.reloading import reject_file_without_settings
 from relay.wire.typed.unenforced import refuse_gaps
@@ -50,6 +50,7 @@ def examine(
     requires_rooms: bool = False,
     checks_models: bool = False,
     for_reload: bool = False,
+    embedded_plugins: Iterable[str] = (),
 ) -> tuple[list[str], list[str]]:
     """Return the configuration's errors and notes.
 
@@ -58,6 +59,7 @@ def examine(
     on the nodes alone. ``requires_rooms`` makes it an error, unless the running node may be the cause.
     ``checks_models`` allows calling the plugins' ``routes``.
     ``for_reload`` means that a node is running with this file, so it holds the ports and would refuse an empty file.
+    ``embedded_plugins`` names the plugins that only an embedding program has, whose settings are therefore skipped.
     """
     try:
         config, errors, bad_paths, source = review(file, environ)
@@ -75,7 +77,8 @@ def examine(
     check_errors += code_overlaps(config)
     check_errors = _without_side_effects(check_errors, bad_paths)
     if not plugin_errors and not any(path[:1] == ("handlers",) for path in bad_paths):
-        errors += located_settings_problems(config, plugins, bad_paths, source)
+        embedded_paths = [("plugin_settings", name) for name in embedded_plugins]
+        errors += located_settings_problems(config, plugins, [*bad_paths, *embedded_paths], source)
     directory_warnings = []
     for message, is_fatal in unwritable_directories(config):
         if is_fatal:
@@ -92,6 +95,8 @@ def examine(
     warnings += omitted_permission_warnings(config, settings_left_to_version(file, environ))
     warnings += declaration_warnings(plugins, sys.modules.keys() - earlier_modules)
     warnings += [text for plugin in plugins for text in misspelt_hook_warnings(plugin)]
+    with visit_working_directory(config), redirect_stdout(sys.stderr):
+        warnings += find_discovery_failures(config.handlers)
     if checks_models:
         try:
             warnings += _annotation_warnings(config, plugins)

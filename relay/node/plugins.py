@@ -5,7 +5,7 @@
    module may be in the configuration file's directory.
 3. The objects that an embedding application has passed to ``RelayService.add_plugin``.
 
-If a discovered module cannot be imported, the error is logged and the module is skipped. If a module listed in the
+If a discovered module cannot be imported, it is skipped and the node reports a problem. If a module listed in the
 configuration cannot be imported, the node does not start. A misspelled hook would never be called, so it prevents
 start-up if its name has one of ``HOOK_PREFIXES``, and otherwise gets a warning.
 """
@@ -21,6 +21,7 @@ from typing import Any, Final
 
 from twisted.logger import Logger
 from twisted.plugin import getPlugins, pluginPackagePaths
+from twisted.python.modules import getModule
 
 from relay import plugins as drop_ins
 from relay.config import Handlers
@@ -59,6 +60,27 @@ def load_plugins(handlers: Handlers, host_plugins: Iterable[object] = ()) -> lis
             raise ConfigError(f"handlers: two plugins have the name {plugin.name!r}")
         names.add(plugin.name)
     return plugins
+
+
+def find_discovery_failures(handlers: Handlers) -> list[str]:
+    """Describe each discovered module that cannot be imported. Call this after ``load_plugins``.
+
+    Twisted only logs these failures, and its cache can hide them, so the import is tried again.
+    """
+    if not handlers.discover:
+        return []
+    failures = []
+    for module in getModule(drop_ins.__name__).iterModules():
+        try:
+            importlib.import_module(module.name)
+        except APPLICATION_EXCEPTIONS as error:
+            log.failure("importing {module} failed", module=module.name)
+            # Anybody can read a node's problems, and the error's text may contain a secret.
+            failures.append(
+                f"importing {module.name} failed with {type(error).__name__}, so its plugins are not loaded; "
+                "correct or remove that module, and restart the node"
+            )
+    return failures
 
 
 def add_config_directory_to_path(path: str | None) -> None:

@@ -8,9 +8,12 @@ from pathlib import Path
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import plugins as drop_ins
+from relay.cli.config_check import examine
 from relay.config import Handlers
 from relay.errors import ConfigError
+from relay.node.core import CoreService
 from relay.node.plugins import load_plugins
+from relay.test.support.fixtures.in_process import InProcessCase
 
 MODULE = """
 class Plugin:
@@ -119,3 +122,38 @@ class PluginLoadTests(SynchronousTestCase):
         self.assertEqual(drop_ins.__path__.count(str(folder)), 1)
         self.assertGreaterEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
         self.assertEqual(self.load("plugin_load_sample:Plugin"), ["made"])
+
+
+class FailedDiscoveryTests(InProcessCase):
+    def setUp(self):
+        self.folder = Path(self.mktemp()).absolute()
+        self.folder.mkdir()
+        self.patch(drop_ins, "__path__", [str(self.folder)])
+        self.addCleanup(sys.modules.pop, "relay.plugins.guard", None)
+        (self.folder / "guard.py").write_text("raise KeyError('a password')")
+
+    def problems(self, discover=True):
+        self.start(handlers={"discover": discover})
+        self.flushLoggedErrors(KeyError)
+        return list(self.service.parts[CoreService].problems())
+
+    def test_node_reports_a_problem_and_stays_ready(self):
+        [problem] = self.problems()
+        self.assertEqual((problem.kind, problem.unready), ("application", False))
+        self.assertIn("importing relay.plugins.guard failed with KeyError,", problem.message)
+
+    def test_working_module_is_no_problem(self):
+        (self.folder / "guard.py").write_text(DROP_IN)
+        self.assertEqual(self.problems(), [])
+
+    def test_no_problem_without_discovery(self):
+        self.assertEqual(self.problems(discover=False), [])
+
+    def test_config_check_has_a_note(self):
+        self.patch(sys, "path", list(sys.path))
+        file = self.folder / "relay.yaml"
+        file.write_text("handlers: {discover: true}")
+        errors, notes = examine(str(file), {}, for_reload=True)
+        self.flushLoggedErrors(KeyError)
+        self.assertEqual(errors, [])
+        self.assertIn("importing relay.plugins.guard failed", str(notes))

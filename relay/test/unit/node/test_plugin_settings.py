@@ -14,7 +14,7 @@ from twisted.internet.testing import MemoryReactorClock
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.app import PluginSettings, Secret, use_asyncio
-from relay.cli.config import show
+from relay.cli.config import check, show
 from relay.cli.config_check import examine
 from relay.config import Config
 from relay.config.loader.load import load
@@ -174,6 +174,12 @@ class CheckTests(FileTestCase):
             self.errors("region: north", "<flet: {}"),
             [":7: plugin_settings.flet: there is no plugin with this name; did you mean fleet?"],
         )
+
+    def test_only_the_entry_of_an_embedded_plugin_is_skipped(self):
+        self.write("region: north", "<shop: {open: true}", "<flet: {}")
+        result = CliRunner().invoke(check, [self.file, "--json", "--embedded-plugin", "shop"])
+        [problem] = msgspec.json.decode(result.stdout)["problems"]
+        self.assertIn("plugin_settings.flet", problem)
 
     def test_plugin_without_settings(self):
         [error] = self.errors("region: north", "<older: {}")
