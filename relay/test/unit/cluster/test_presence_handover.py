@@ -119,6 +119,16 @@ class ReloadTests(HandoverTestCase):
         self.open_page(2, user="bob")
         self.assertEqual((self.events(), self.listed()), (["joined"], [self.key]))
 
+    def test_two_pages_that_return_to_one_node_keep_their_ids(self):
+        self.start(device="")
+        self.open_page(1, device="").disconnect()
+        self.close_page()
+        self.events()
+        for page in [self.all.connect(2, "ann") for _ in range(2)]:
+            self.ask(page, kinds.SUBSCRIBE, "room")
+        self.all.settle(3 * GRACE_S)
+        self.assertEqual((self.events(), len(self.listed())), ([], 2))
+
     def test_only_one_of_two_pages_takes_the_id(self):
         self.start(device="")
         self.close_page()
