@@ -255,8 +255,17 @@ class InterestRegistry(Generic[Options]):
         if entry.expired:  # the remaining listeners must not wait for this one's token
             entry.expired = False
             self._sync(entry, now)
+        elif self._requests.closed is None and self._has_outdated_info(entry):
+            self._sync(entry, now)
         if waiter is not None:
             self._effects.append(Resolve(waiter, None))
+
+    def _has_outdated_info(self, entry: _Entry[Options]) -> bool:
+        """Return whether other members see an info that the listeners no longer want to show."""
+        if entry.confirmed is None:
+            return False
+        merged = self._merge([interest.options for interest in entry.wanted.values()])
+        return getattr(merged, "info", None) != getattr(entry.confirmed, "info", None)
 
     def over(self, name: str, error: RelayError) -> None:
         """End a subscription or registration because the server has ended it.
@@ -450,7 +459,7 @@ class InterestRegistry(Generic[Options]):
                 else:
                     self._effects.append(Renewed(interest.listener, result))
                 self._finish_changes(interest, None)
-        elif isinstance(result, Unavailable) and result.temporary and was_established:
+        elif was_established and self._is_worth_retrying(result):
             self._deadlines.add(now + AGAIN_S, lambda now: None if self._requests.closed else self._sync(entry, now))
             return
         elif isinstance(result, Denied) and entry.precedes_seats:
@@ -469,6 +478,10 @@ class InterestRegistry(Generic[Options]):
             self._sync(entry, now)
         elif self._entries.get(entry.name) is entry:
             self._release(entry, None, now)
+
+    def _is_worth_retrying(self, error: RelayError) -> bool:
+        # A subscription's request may be a change whose caller is waiting, but a registration's only restores it.
+        return error.temporary and (isinstance(error, Unavailable) or self._join_kind == kinds.REGISTER)
 
     def _confirm(self, interest: _Interest[Options], reply: Message | None) -> None:
         assert interest.pending is not None
