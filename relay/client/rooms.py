@@ -65,6 +65,12 @@ class JoinOptions(TypedDict, total=False):
     on_left: Callable[[str], Any] | None
 
 
+class RoomListings(list[RoomListing]):
+    """The rooms that ``Rooms.list`` has found. ``incomplete`` says whether a node's rooms may be missing."""
+
+    incomplete: bool = False
+
+
 class Rooms:
     """Finds, creates and joins game rooms. Use it through ``Client.rooms``.
 
@@ -123,10 +129,15 @@ class Rooms:
             JoinCriteria(room, join=False, create=True, properties=properties or {}, private=private), more
         )
 
-    async def list(self, pattern: str, properties: Properties | None = None) -> list[RoomListing]:
-        """List the public rooms that match ``pattern`` and ``properties``, fullest first."""
+    async def list(self, pattern: str, properties: Properties | None = None) -> RoomListings:
+        """List the public rooms that match ``pattern`` and ``properties``, fullest first.
+
+        The result is a list of ``RoomListing``. Its attribute ``incomplete`` is true if a node's rooms may be missing.
+        """
         reply = await self.pull(rooms.LIST, {"room": pattern, "properties": properties})
-        return msgspec.json.decode(reply.body, type=list[RoomListing])
+        listings = RoomListings(msgspec.json.decode(reply.body, type=list[RoomListing]))
+        listings.incomplete = rooms.INCOMPLETE in reply.metadata
+        return listings
 
     @renamed_parameters(wish="criteria")
     async def seat(self, criteria: JoinCriteria, seated: Callable[[Seat], JoinedRoom]) -> JoinedRoom:

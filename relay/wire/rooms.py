@@ -32,6 +32,8 @@ from relay.wire._masked_repr import masked_repr
 PREFIX: Final = "$room"
 JOIN: Final = "$room.join"
 LIST: Final = "$room.list"
+INCOMPLETE: Final = "incomplete"
+"""The key in the metadata of a reply to ``LIST`` that may lack a node's rooms."""
 ASK: Final = "$room.ask"
 LEAVE: Final = "$room.leave"
 INPUT: Final = "$room.input"

@@ -69,6 +69,6 @@ export class Rooms {
   /** Creates a room and joins it. Others can join a private room only with its name and code. */
   create<State = Value>(room: string, options?: JoinOptions<State> & { private?: boolean }):
     Promise<Joined<State>>;
-  /** Lists the public rooms that match, fullest first. */
-  list(pattern: string, options?: { properties?: Properties }): Promise<Listed[]>;
+  /** Lists the public rooms that match, fullest first. `incomplete` says that a node's rooms may be missing. */
+  list(pattern: string, options?: { properties?: Properties }): Promise<Listed[] & { readonly incomplete?: boolean }>;
 }

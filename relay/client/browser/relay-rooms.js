@@ -286,8 +286,9 @@ export class Rooms {
   }
 
   /** Lists the public rooms that match, fullest first. */
-  list(pattern, { properties } = {}) {
-    return this.client.call("$room.list", { room: pattern, properties });
+  async list(pattern, { properties } = {}) {
+    const reply = await this.client._callForReply("$room.list", { room: pattern, properties });
+    return Object.defineProperty(reply.body, "incomplete", { value: Boolean(reply.metadata?.incomplete) });
   }
 
   async _join(wish, { info, ...options }) {

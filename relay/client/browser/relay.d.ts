@@ -314,8 +314,8 @@ export interface ClientEvents {
   away: { code?: number; attempts: number };
   /** The session continues on a new connection. */
   resumed: Welcome;
-  /** A new session has replaced the old one. */
-  reset: Welcome;
+  /** A new session has replaced the old one. `lost` counts the messages with `ack: false` that may not have arrived. */
+  reset: Welcome & { lost?: number };
   /** Reports whether a channel's missed events are being delivered. */
   recovered: { channel: string; recovered: boolean };
   /** A push arrived that has no handler. */

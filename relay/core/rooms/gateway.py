@@ -17,6 +17,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay import app, errors
+from relay.app.arguments import encode
 from relay.core.authorization import authorize_async, is_allowed, session_may
 from relay.core.channel_access import grant_of, is_admitted, login_allows
 from relay.core.permissions import denies_by_room
@@ -494,16 +495,21 @@ class RoomProcedures:
 
     @app.route("list")
     @app.pull
-    async def listed(self, ctx: app.Context, room: Name, properties: Properties | None = None) -> list[RoomListing]:
+    async def listed(
+        self, ctx: app.Context, room: Name, properties: Properties | None = None
+    ) -> list[RoomListing] | app.Reply:
         """List the public rooms of a class, fullest first."""
         if await self._check(ctx, room) != room:
             raise errors.BadName(f"listing rooms requires a pattern, such as {self._room_types.of(room).pattern}")
         find = messages.FindRequest(JoinCriteria(room, properties=properties or {}))
-        responses = await self._nodes.search.ask_all(ctx.session.realm.name, find)
+        responses, is_complete = await self._nodes.search.survey(ctx.session.realm.name, find)
         by_name = {listing.room: listing for response in responses.values() for listing in response.rooms}
-        return sorted(by_name.values(), key=lambda listing: (-listing.players, listing.room))[
-            : self._hub.config.rooms.listed_max
-        ]
+        fullest_first = sorted(by_name.values(), key=lambda listing: (-listing.players, listing.room))
+        listings = fullest_first[: self._hub.config.rooms.listed_max]
+        if is_complete:
+            return listings
+        body, codec = encode(listings, ctx.message.codec)
+        return app.Reply(body, codec, {rooms.INCOMPLETE: "true"})
 
     @app.pull
     async def ask(self, ctx: app.Context, room: Name, name: Name, value: Any = None) -> app.Reply:

@@ -49,9 +49,15 @@ class RoomSearch:
 
     async def ask_all(self, realm: str, find: FindRequest) -> dict[NodeMask, FindResponse]:
         """Return the responses of the nodes that answer."""
+        responses, _ = await self.survey(realm, find)
+        return responses
+
+    async def survey(self, realm: str, find: FindRequest) -> tuple[dict[NodeMask, FindResponse], bool]:
+        """Return the same as ``ask_all``, and whether it covers every node that may have rooms."""
+        was_linked = self._nodes.are_all_reachable()
         answers, finished = self._ask(self._nodes.node_ids_by_mask(), realm, find)
         await finished
-        return _responses_of(answers)
+        return _responses_of(answers), was_linked and all(map(_is_conclusive, answers.values()))
 
     async def locate(self, realm: str, find: FindRequest) -> dict[NodeMask, FindResponse]:
         """Like ``ask_all`` for a named room, but wait only briefly for the other nodes once one has it.
@@ -122,6 +128,13 @@ class RoomSearch:
                 return
         finally:
             self._silent.remove(node)
+
+
+def _is_conclusive(answer: FindResponse | Failure | None) -> bool:
+    """Return whether a node has listed its rooms, or has said that it hosts none."""
+    if isinstance(answer, Failure):
+        return isinstance(answer.value, errors.Unsupported)
+    return answer is not None
 
 
 def _responses_of(answers: _Answers) -> dict[NodeMask, FindResponse]:

@@ -69,6 +69,11 @@ class RoomTransport:
         }
         return {LOCAL: remote_nodes.node_id, **others}
 
+    def are_all_reachable(self) -> bool:
+        """Return whether this node is linked to every node that may still be running."""
+        reachability = self._hub.reachability
+        return reachability is None or not reachability.count_unreachable()
+
     def all_nodes_support(self, feature: str) -> bool:
         """Return whether every reachable node has a feature flag."""
         remote_nodes = self._hub.remote_nodes

@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import test from "node:test";
 
 const { Rooms } = await import(process.argv[2]);
+const { connect } = await import(new URL("relay.js", process.argv[2]));
 const NOT_FOUND = 35;
 const GONE = 37;
 
@@ -236,4 +237,49 @@ test("__proto__ is an ordinary key", async () => {
   const delta = JSON.parse('{"old": {"__proto__": {"a": 2}}, "new": {"__proto__": {"a": 3}}}');
   const [, after] = await statesAround(whole, delta, [["old", "__proto__", "b"]]);
   assert.deepEqual(after, JSON.parse('{"old": {"__proto__": {"a": 2}}, "new": {"__proto__": {"a": 3}}}'));
+});
+
+/** Connects a real client to a scripted node, which never resumes a session and answers each call with `reply`. */
+function connectToScript(reply) {
+  class ScriptedSocket {
+    readyState = 1;
+
+    constructor() {
+      setTimeout(() => this.onopen());
+    }
+
+    send(text) {
+      const { kind, seq } = JSON.parse(text);
+      const answers = {
+        hello: { kind: "welcome", body: { session: "s", secret: "x", heartbeat_ms: 60_000, features: ["resume"] } },
+        pull: { kind: "reply", seq, ...reply },
+      };
+      if (answers[kind]) setTimeout(() => this.onmessage({ data: JSON.stringify(answers[kind]) }));
+    }
+
+    close() {
+      this.onclose?.({ code: 1006 });
+    }
+  }
+  return connect("ws://scripted.invalid/ws", { WebSocket: ScriptedSocket, backoffMinMs: 1 });
+}
+
+test("a list says whether it is incomplete", async () => {
+  for (const [metadata, expected] of [[undefined, false], [{ incomplete: "true" }, true]]) {
+    const client = await connectToScript({ body: [{ room: "game.a" }], metadata });
+    const listed = await new Rooms(client).list("game.*");
+    client.close();
+    assert.deepEqual([listed, listed.incomplete], [[{ room: "game.a" }], expected]);
+  }
+});
+
+test("a reset counts the unconfirmed messages that were sent, but not those that still wait", async () => {
+  const client = await connectToScript();
+  const reset = new Promise((resolve) => client.addEventListener("reset", resolve));
+  await client.publish("moves", 1, { ack: false });
+  client.socket.close();
+  await client.publish("moves", 2, { ack: false });
+  const { detail } = await reset;
+  client.close();
+  assert.equal(detail.lost, 1);
 });

@@ -2,6 +2,7 @@
 
 import json
 import struct
+from types import SimpleNamespace
 
 import msgspec
 from twisted.internet.defer import ensureDeferred, gatherResults
@@ -71,6 +72,13 @@ class ReconnectTests(InProcessCase):
             raise error_class("the room is paused")
 
         return self.patch(RoomRunner, "reclaim_seat", refuse)
+
+    def test_list_is_incomplete_only_while_a_node_is_unreachable(self):
+        self.assertFalse(self.wait(self.client.rooms.list("race.*")).incomplete)
+        patch = self.patch(self.hub, "reachability", SimpleNamespace(count_unreachable=lambda: 1))
+        rooms = self.wait(self.client.rooms.list("race.*"))
+        patch.restore()
+        self.assertEqual(([listing.room for listing in rooms], rooms.incomplete), (["race.a"], True))
 
     def test_rate_follows_a_change(self):
         self.race.rate = 10

@@ -7,6 +7,7 @@ from relay.config.rooms import Rooms
 from relay.core.rooms.messages import CloseRequest
 from relay.test.support.fixtures.rooms import RoomCase
 from relay.wire import kinds
+from relay.wire.events import Event
 
 ROOM = "game.a"
 TIMEOUT_S = Rooms().nodes_timeout_s
@@ -42,6 +43,21 @@ class FrozenNodeTests(RoomCase):
         for guest, seq in joins.items():
             guest.answer(seq)
         self.assertLess(self.clock.seconds() - self.frozen_at, 2 * TIMEOUT_S + 1)
+
+    def list_rooms(self):
+        client = self.guest("bob").client
+        seq = client.send(kinds.PULL, "$room.list", {"room": "game.*"})
+        self.wait(TIMEOUT_S + 1)
+        reply = Event(client.reply_to(seq))
+        return [listing["room"] for listing in reply.value], reply.metadata
+
+    def test_list_is_marked_as_incomplete(self):
+        self.assertEqual(self.list_rooms(), ([ROOM], {"incomplete": "true"}))
+
+    def test_list_is_complete_although_a_node_hosts_no_rooms(self):
+        self.frozen.links.silent = False
+        self.patch(self.frozen.core.hub, "rooms", None)
+        self.assertEqual(self.list_rooms(), ([ROOM], {}))
 
     def test_back_end_reaches_the_room(self):
         closing = Deferred.fromCoroutine(self.gate.rooms.send_backend_request("default", CloseRequest(ROOM)))
