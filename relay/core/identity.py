@@ -8,6 +8,7 @@ import attrs
 
 if TYPE_CHECKING:
     from relay.core.permissions import Permissions
+    from relay.wire._http_hooks import SubscriptionDetails
 
 
 @attrs.frozen(eq=False)
@@ -61,6 +62,7 @@ class Identity:
             and None if the session comes from a version that does not record them. relay sets it.
         subscription_expiries: The Unix times at which some of ``subscriptions`` end, by channel.
         client_claim: The ``client`` claim of a subscription token, which can name the only session that may use it.
+        subscription_details: Those of ``subscriptions`` whose options the client's protocol may choose, by channel.
     """
 
     user: str
@@ -103,6 +105,7 @@ class Identity:
     rules_digest: str | None = ""
     subscription_expiries: dict[str, float] | None = None
     client_claim: str = ""
+    subscription_details: dict[str, SubscriptionDetails] | None = None
 
     @property
     def source_kind(self) -> str:

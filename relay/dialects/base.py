@@ -215,6 +215,14 @@ class OversizeHandler:
         raise NotImplementedError
 
 
+class LoginSubscriber:
+    """A mixin for a ``DialectProtocol`` that chooses options for the channels in ``Identity.subscription_details``."""
+
+    def take_login_subscriptions(self) -> list[Message]:
+        """Return subscribe requests for those channels. The core calls this once, right after the welcome."""
+        raise NotImplementedError
+
+
 class BirthReporter:
     """A mixin for a ``DialectProtocol`` whose client has one will, which it supplies at login."""
 

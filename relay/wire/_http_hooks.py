@@ -9,6 +9,7 @@ import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
 from relay.errors import APPLICATION_CODE_MIN, ApplicationError, Denied
+from relay.wire.message import Fields
 
 REASON_CHARACTERS_MAX: Final = 200
 REJECTION_STATUSES: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
@@ -57,6 +58,27 @@ class HookResponse(msgspec.Struct, frozen=True, kw_only=True):
     subscription_expiries: dict[str, float] | None = None
 
 
+class SubscriptionDetails(msgspec.Struct, frozen=True):
+    """What a login says about one of its channels: ``info`` for the other members, and ``data`` for the client."""
+
+    info: Any = None
+    data: Any = None
+
+
+class ForeignHookResponse(HookResponse, frozen=True, kw_only=True):
+    """An approval with the parts that relay's own format does not have.
+
+    Attributes:
+        publication_fields: The fields to set in the approved publication.
+        subscription_details: The details of each of ``subscriptions``, or None if they are plain subscriptions.
+        ignored_fields: The fields of the response that the format defines, but that have no effect.
+    """
+
+    publication_fields: Fields = {}
+    subscription_details: dict[str, SubscriptionDetails] | None = None
+    ignored_fields: frozenset[str] = frozenset()
+
+
 class DeniedByHook(Denied):
     """The permissions allow a request, but it lacks the application's approval."""
 
@@ -79,8 +101,8 @@ class HookFormat:
         """Return the JSON to post."""
         return msgspec.json.encode(request)
 
-    def decode_response(self, event: str, status: int, body: bytes, unix_time: float) -> HookResponse:
-        """Return the approval in a response.
+    def decode_response(self, event: str, status: int, body: bytes, unix_time: float, all_fields: bool) -> HookResponse:
+        """Return the approval in a response. ``all_fields`` is the setting ``all_proxy_fields``.
 
         Raises:
             RelayError: If the application rejects the request.

@@ -31,6 +31,10 @@ def is_relevant(config: Config, path: Path, has_plugins: bool) -> bool:
             return protocol in getattr(config, section)[index].protocols
         case ("auth", "jwt", int(index), "jwks_recheck_sessions"):
             return bool(config.auth.jwt[index].jwks_url)
+        case ("auth", "http", int(index), "all_proxy_fields"):
+            return config.auth.http[index].format != "relay"
+        case ("http_hooks", int(index), "all_proxy_fields"):
+            return config.http_hooks[index].format != "relay"
         case ("api", "keys" | "certificates" as section, int(index), "confined"):
             credential = getattr(config.api, section)[index]
             return bool(credential.role == "admin" and credential.realm)

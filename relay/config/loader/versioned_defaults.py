@@ -82,6 +82,8 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
         "api.keys.*.confined": True,
         "api.certificates.*.confined": True,
         "auth.full_permissions_imply_enqueue": False,
+        "auth.http.*.all_proxy_fields": True,
+        "http_hooks.*.all_proxy_fields": True,
         "auth.allow_empty_bind": False,
         "auth.allow_publisher_info": False,
         "auth.anonymous.any_realm": False,

@@ -11,6 +11,7 @@ jwt                     JSON Web Tokens
 jwt_keys                the keys that verify them
 jwt_hmac                their HMAC algorithms, which examine each secret only once
 callout                 an HTTP webhook that authenticates clients
+reserved_ids            a session's ID, for the authenticators that are told it beforehand
 wamp                    challenge-response logins for WAMP and MQTT, and WAMP tickets
 wamp_logins             applies a listener's WAMP methods and realms to the resulting identity
 dynamic                 Crossbar.io-style dynamic authenticators and authorizers

@@ -33,12 +33,13 @@ from relay.core.auth.grant import (
     default_permit,
     identity_of,
 )
+from relay.core.auth.reserved_ids import reserved_id_of
 from relay.core.http_hooks.endpoint import HttpEndpoint
 from relay.core.identity import Identity
 from relay.errors import AuthUnavailable, Unauthenticated, Unavailable
 from relay.interfaces import IAuthenticator, IPeer
 from relay.util.redaction import mask_values
-from relay.wire._http_hooks import REJECTION_STATUSES, HookFormat, HookRequest, rejection_reason
+from relay.wire._http_hooks import REJECTION_STATUSES, ForeignHookResponse, HookFormat, HookRequest, rejection_reason
 from relay.wire._masked_repr import masked_repr
 from relay.wire.handshake import Hello
 
@@ -171,12 +172,13 @@ class ForeignCallOutAuthenticator(CallOutAuthenticator):
         return self._realms.get(peer.listener, "default")
 
     def _encode_request(self, hello: Hello, peer: IPeer) -> bytes:
+        session_id = reserved_id_of(hello) if self._config.all_proxy_fields else ""
         request = HookRequest(
             event="login",
             name=hello.client,
             user="",
             realm=hello.realm,
-            session=str(uuid4()),  # There is no session yet, but the application may expect a unique ID.
+            session=session_id or str(uuid4()),  # The application may expect a unique ID.
             address=peer.address,
             transport=peer.transport,
             dialect=peer.dialect,
@@ -185,7 +187,8 @@ class ForeignCallOutAuthenticator(CallOutAuthenticator):
         return self._format.encode_request(request)
 
     def _decode_response(self, status: int, body: bytes) -> Identity:
-        response = self._format.decode_response("login", status, body, self._unix_time())
+        response = self._format.decode_response("login", status, body, self._unix_time(), self._config.all_proxy_fields)
+        self._endpoint.warn_of_ignored_fields(response)
         if response.user is None:
             raise Declined("the application did not recognize the client")
 
@@ -198,4 +201,5 @@ class ForeignCallOutAuthenticator(CallOutAuthenticator):
             info=response.info,
             extra=data,
             subscription_expiries=response.subscription_expiries,
+            subscription_details=response.subscription_details if isinstance(response, ForeignHookResponse) else None,
         )

@@ -20,7 +20,7 @@ from relay.util.header_filter import UNFORWARDABLE, HeaderFilter, forwarded_head
 from relay.util.http_fetch import FetchFailed, fetch
 from relay.util.log_throttle import LogThrottle
 from relay.util.redaction import redact_url
-from relay.wire._http_hooks import REJECTION_STATUSES, DisconnectRequested
+from relay.wire._http_hooks import REJECTION_STATUSES, DisconnectRequested, ForeignHookResponse, HookResponse
 from relay.wire.server_urls import parse_http_url
 
 if TYPE_CHECKING:
@@ -48,6 +48,7 @@ class HttpEndpoint:
         self._header_filter = HeaderFilter(settings.headers, settings.cookies)
         self._own_headers = _own_headers(settings, setting)
         self._log_throttle = LogThrottle(clock)
+        self._reported_fields: set[str] = set()
         self.pending = 0
         self.failures = 0
 
@@ -105,6 +106,18 @@ class HttpEndpoint:
             raise
         except (msgspec.DecodeError, ValueError, RecursionError, BadBody, BadName) as error:
             raise self._record_failure(str(error)) from None
+
+    def warn_of_ignored_fields(self, response: HookResponse) -> None:
+        """Log the fields of a response that have no effect, each only once."""
+        if not isinstance(response, ForeignHookResponse):
+            return
+        for field in sorted(response.ignored_fields - self._reported_fields):
+            self._reported_fields.add(field)
+            log.warn(
+                "{setting}: relay ignores `{field}` in the application's result; see docs/reference/http-hooks.md",
+                setting=self._setting,
+                field=field,
+            )
 
     def _record_failure(self, reason: str) -> Unavailable:
         self.failures += 1

@@ -59,7 +59,11 @@ class HookClient:
         )
 
         def decode(status: int, response_body: bytes) -> HookResponse:
-            return self.format.decode_response(request.event, status, response_body, session.hub.token_time())
+            response = self.format.decode_response(
+                request.event, status, response_body, session.hub.token_time(), self.settings.all_proxy_fields
+            )
+            self.endpoint.warn_of_ignored_fields(response)
+            return response
 
         try:
             return await self.endpoint.post(self.format.encode_request(request), peer, decode, session)

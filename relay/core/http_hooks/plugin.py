@@ -19,7 +19,7 @@ from relay.core.channel_access import ReadAction, authorize_read, needs_approval
 from relay.core.channels.channels import without_storing
 from relay.core.http_hooks.hook import HookClient, find_hook, payload_of, request_approval
 from relay.wire import kinds, names
-from relay.wire._http_hooks import DeniedByHook
+from relay.wire._http_hooks import DeniedByHook, ForeignHookResponse
 from relay.wire._subscribe_fields import HOOK_DATA, HOOK_RESPONSE
 from relay.wire.handshake import SubscribeOptions, read
 from relay.wire.message import Fields, Message
@@ -72,6 +72,8 @@ class HttpHooksPlugin:
         if payload is not None:
             body, codec = payload
             message = structs.replace(message, body=body, codec=codec, fields=_without_original(message.fields))
+        if isinstance(response, ForeignHookResponse) and response.publication_fields:
+            message = structs.replace(message, fields={**(message.fields or {}), **response.publication_fields})
         return without_storing(rule, message) if response.skip_history else message
 
     async def _check_subscription(self, session: Session, message: Message) -> Message | None:

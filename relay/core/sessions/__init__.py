@@ -5,6 +5,7 @@ call_drain                  finishing the running calls before a stopping node d
 connection, welcome         the handshake and heartbeats of one connection
 login                       the steps from a hello to an open session
 login_claim                 who a client claimed to be, for the log of failed logins
+login_subscriptions         recovery and join events for the channels that a login lists
 stale_hellos                recognizing a hello that its client has abandoned
 remote_counts               counting a user's sessions in other processes
 rate_limit, send_buffer     inbound rate limits and the outbound send buffer

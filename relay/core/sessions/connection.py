@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import math
 import sys
+from collections.abc import Container
 from functools import partial
 from typing import TYPE_CHECKING, ClassVar, Final
 
@@ -169,6 +170,12 @@ class Connection(TimerEntry):
                 self.close(kinds.PROTOCOL, "too many frames before the welcome")
             else:
                 self._early_frames.append(message)
+
+    def drop_early_subscriptions(self, names: Container[str]) -> None:
+        """Discard the buffered subscribe requests for these channels."""
+        frames = self._early_frames
+        if frames is not None:
+            frames[:] = [frame for frame in frames if frame.kind != kinds.SUBSCRIBE or frame.name not in names]
 
     def process_early_frames(self) -> None:
         """Process the frames that were buffered during admission or authentication."""

@@ -17,12 +17,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, TypeVar
 
-import msgspec
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay import errors
+from relay.core.auth.reserved_ids import with_reserved_id
 from relay.core.auth.verification import Purpose, Verdict, verify
 from relay.core.auth.wamp_logins import check_wamp_login, record_wamp_login
 from relay.core.channel_access import pending_approvals
@@ -111,11 +111,7 @@ class PendingLogin:
     # --- 2. authenticate ------------------------------------------------------------------------------------------
 
     def _authenticate(self) -> None:
-        hello = self._hello
-        if isinstance(hello, Login) and hello.wamp is not None and hello.wamp.is_crossbar_exact:
-            # Crossbar tells an authenticator which session it decides about.
-            wamp = msgspec.structs.replace(hello.wamp, session_id=self._sessions.new_session_id())
-            self._hello = msgspec.structs.replace(hello, wamp=wamp)
+        self._hello = with_reserved_id(self._hello, self._hub.config.auth, self._sessions.new_session_id)
         try:
             result = verify(self._admission.identify, self._hello, self._peer, Purpose.LOGIN)
             if isinstance(result, Verdict):

@@ -25,6 +25,7 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.core.auth.grant import check_user
+from relay.core.auth.reserved_ids import reserved_id_of
 from relay.core.authorization import is_allowed
 from relay.core.channel_access import pending_approvals
 from relay.core.channels.memberships import Memberships
@@ -35,6 +36,7 @@ from relay.core.realm import Realm
 from relay.core.realm_limits import check_session_count, count_clients, describe_stored_sessions
 from relay.core.sessions.bind_notices import BindNotices
 from relay.core.sessions.local_wills import LocalWills
+from relay.core.sessions.login_subscriptions import join_keeping_options, subscribe_with_options, take_requests
 from relay.core.sessions.persistence import SessionPersistence
 from relay.core.sessions.resume_window import ResumeWindow
 from relay.core.sessions.rights import SessionRights
@@ -136,7 +138,7 @@ class SessionManager:
 
         # If the replaced session was the realm's only one, the realm was removed with it.
         realm = hub.realms.setdefault(identity.realm, realm)
-        session = self._create_session(identity, realm, device, _reserved_id(hello))
+        session = self._create_session(identity, realm, device, reserved_id_of(hello))
         session.is_in_process = connection.is_in_process
         session.is_offline = _is_observer(session)
         timing = hub.config.timing
@@ -164,7 +166,7 @@ class SessionManager:
         self.tokens.watch(session)
 
         try:
-            self._join_server_subscriptions(session, subscriptions)
+            self._join_server_subscriptions(session, subscriptions, take_requests(connection))
         except errors.RelayError as error:
             self.close(session, kinds.LIMIT, str(error))
             self.end(session, str(error))
@@ -245,13 +247,20 @@ class SessionManager:
         subscriptions.update(self.memberships.of(session))
         return subscriptions
 
-    def _join_server_subscriptions(self, session: Session, roles: dict[str, str]) -> None:
+    def _join_server_subscriptions(
+        self, session: Session, roles: dict[str, str], requests: dict[str, Message] | None = None
+    ) -> None:
         channels = self._router.channels
         expiries = session.identity.subscription_expiries or {}
         for name, role in roles.items():
             is_limited = name in expiries and name not in self._subscriptions_of_user(session)
             is_new = name not in session.subscriptions
-            channels.join(session, name, SubscribeOptions(role=role))
+            if requests and name in requests:
+                subscribe_with_options(channels, session, requests[name], role)
+            elif not is_new and name in (session.identity.subscription_details or ()):
+                join_keeping_options(channels, session, name, role)
+            else:
+                channels.join(session, name, SubscribeOptions(role=role))
             if is_limited and is_new:
                 channels.grants.set_until(session, name, expiries[name])
             # A node that restores the session may not know its memberships yet.
@@ -689,10 +698,6 @@ class SessionManager:
 def _is_observer(session: Session) -> bool:
     """Return whether the node has opened a session to follow channels for an operator. Presence never lists it."""
     return session.is_in_process and session.identity.is_helper
-
-
-def _reserved_id(hello: Hello) -> str:
-    return hello.wamp.session_id if isinstance(hello, Login) and hello.wamp is not None else ""
 
 
 def _emit_event(hub: Hub, event: str, session: Session, reason: str = "") -> None:

@@ -16,7 +16,7 @@ from typing import ClassVar, Final
 import msgspec
 
 from relay.compat.centrifuge.protocol import codes, commands, replies
-from relay.compat.centrifuge.protocol.channels import channel_of, is_private
+from relay.compat.centrifuge.protocol.channels import channel_of, is_private, name_of
 from relay.compat.centrifuge.protocol.client_info import client_info_of
 from relay.compat.centrifuge.protocol.codes import BAD_COMMAND, CentrifugeProtocolError
 from relay.compat.centrifuge.protocol.encodings import JSON, PROTOBUF, Encoding, Json
@@ -25,7 +25,7 @@ from relay.compat.centrifuge.protocol.pushes import EncodedPush, JsonPush, Proto
 from relay.compat.centrifuge.protocol.replies import PendingCommand, PendingSubscription
 from relay.compat.centrifuge.protocol.requests import CommandHandler
 from relay.compat.centrifuge.protocol.tokens import Claims, ServerSideSubscription, read_unverified_claims
-from relay.dialects.base import DialectProtocol, ListenerSettings, SharedEncoding
+from relay.dialects.base import DialectProtocol, ListenerSettings, LoginSubscriber, SharedEncoding
 from relay.errors import (
     ApplicationError,
     BadBody,
@@ -37,6 +37,7 @@ from relay.errors import (
 )
 from relay.util.cycles import weak_callback
 from relay.wire import kinds, names
+from relay.wire._http_hooks import SubscriptionDetails
 from relay.wire.handshake import Login, Welcome, read, write
 from relay.wire.message import Message
 from relay.wire.size_limits import describe_excess
@@ -64,7 +65,7 @@ PUSH_FIELDS: Final = ("recoverable", "positioned", "epoch", "offset", "data")
 """The fields of a subscribe result that are included in a subscribe push."""
 
 
-class CentrifugeProtocol(DialectProtocol):
+class CentrifugeProtocol(DialectProtocol, LoginSubscriber):
     """Translates between a Centrifuge client and the core. Subclasses choose the encoding by setting ``serializer``."""
 
     serializer: ClassVar[Encoding]
@@ -93,6 +94,9 @@ class CentrifugeProtocol(DialectProtocol):
         """The server-side subscriptions to list in the connect reply."""
         self._unanswered_subscriptions = 0
         """The number of server-side subscriptions that the core has not answered yet."""
+        self._requested_subscriptions: dict[str, commands.Subscribe] = {}
+        """The ``subs`` of the connect command, held until the welcome."""
+        self._login_subscriptions: list[Message] = []
         self._buffered: list[bytes] = []
         self._buffered_bytes = 0
         self._close_code = 0
@@ -141,6 +145,7 @@ class CentrifugeProtocol(DialectProtocol):
         client = f"{request.name}/{request.version}".strip("/") or "Centrifuge"
         client_data = request.data if bytes(request.data) else None
         self._requests.user = claims.sub
+        self._requested_subscriptions = request.subs
 
         subscriptions = dict.fromkeys([*claims.channels, *claims.subs], commands.Subscribe())
         for channel, command in request.subs.items():
@@ -152,6 +157,9 @@ class CentrifugeProtocol(DialectProtocol):
 
         yield write(kinds.HELLO, Login(token=request.token, client=client, info=client_data))
         for channel, command in subscriptions.items():
+            if name_of(channel) in self._proxy_channels():  # The welcome has arrived while this loop was paused.
+                self._finish_server_subscription(channel, None)
+                continue
             options = claims.subs.get(channel) or ServerSideSubscription()
             try:
                 message = self._requests.add_subscription(
@@ -220,8 +228,44 @@ class CentrifugeProtocol(DialectProtocol):
         self._requests.user = welcome.user
         if self.identity is not None and self.identity.info is not None:
             self._requests.claims = msgspec.structs.replace(self._requests.claims, info=self.identity.info)
+        if self._proxy_channels():
+            self._add_proxy_subscriptions(welcome)
+        self._requested_subscriptions = {}
         if not self._unanswered_subscriptions:
             self._finish_connecting()
+
+    def _proxy_channels(self) -> dict[str, SubscriptionDetails]:
+        """Return the channels that a connect proxy has listed, by their names in relay."""
+        return {} if self.identity is None else self.identity.subscription_details or {}
+
+    def _add_proxy_subscriptions(self, welcome: Welcome) -> None:
+        """Prepare the requests that give a connect proxy's channels the same options as a token's."""
+        channels = self._proxy_channels()
+        pending = self._requests.pending
+        subscribing = (commands.Subscribe, commands.SubRefresh)
+        waiting = {seq: command for seq, command in pending.items() if isinstance(command.request, subscribing)}
+        # The commands that followed connect in its frame need their own replies. The subs of connect have no ID.
+        with_own_reply = {command.name for command in waiting.values() if command.id}
+        replaceable = {command.name: seq for seq, command in waiting.items()}
+
+        for name in welcome.subscriptions:
+            if name not in channels or name in with_own_reply:
+                continue
+            if name in replaceable:
+                command = msgspec.structs.replace(pending.pop(replaceable[name]).detail.command, flag=0)
+            else:
+                channel = channel_of(name)
+                asked = self._requested_subscriptions.get(channel, commands.Subscribe())
+                command = commands.Subscribe(
+                    channel=channel, recover=asked.recover, offset=asked.offset, epoch=asked.epoch
+                )
+                self._unanswered_subscriptions += 1
+            self._login_subscriptions.append(self._requests.add_proxy_subscription(command, channels[name]))
+
+    def take_login_subscriptions(self) -> list[Message]:
+        requests = self._login_subscriptions
+        self._login_subscriptions = []
+        return requests
 
     def _handle_response(self, message: Message) -> None:
         pending = self._requests.pending[message.seq]
@@ -280,6 +324,11 @@ class CentrifugeProtocol(DialectProtocol):
         subscription = pending_subscription.subscription
         command = pending_subscription.command
         is_current = self._requests.subscriptions.get(pending.name) is subscription
+
+        if message.kind == kinds.ERROR and pending_subscription.is_from_proxy:
+            # The client cannot subscribe to it by itself, so it has to connect again.
+            self.line.disconnect(kinds.UNAVAILABLE, f"{command.channel}: {codes.text_of(message)}")
+            return
 
         error = None
         result: Json = {}

@@ -12,10 +12,27 @@ from relay import errors
 from relay.compat.centrifuge.protocol import codes
 from relay.compat.centrifuge.protocol.channels import channel_of, name_of
 from relay.compat.centrifuge.protocol.client_info import Json, combine_info
-from relay.wire._http_hooks import DisconnectRequested, HookFormat, HookRequest, HookResponse
+from relay.compat.centrifuge.protocol.tokens import ServerSideSubscription, decode_subscription
+from relay.wire import kinds
+from relay.wire._http_hooks import (
+    DisconnectRequested,
+    ForeignHookResponse,
+    HookFormat,
+    HookRequest,
+    HookResponse,
+    SubscriptionDetails,
+)
 from relay.wire._server_filters import FILTER_UNSUPPORTED, filters_a_subscription
+from relay.wire.message import Fields
 
 TRANSPORT_NAMES: Final = {"ws": "websocket", "wss": "websocket", "http": "http_stream", "https": "http_stream"}
+UNSUPPORTED_FIELDS: Final = frozenset(
+    ("allow", "caps", "delta", "labels", "override", "version", "subs.cache_recover", "subs.override")
+)
+OPTIONAL_FIELDS: Final = frozenset(
+    ("idempotency_key", "tags", "subs.b64data", "subs.b64info", "subs.data", "subs.info")
+)
+"""The fields that apply only with ``all_proxy_fields``."""
 
 _UnixTime = Annotated[int, Meta(le=10**14)]
 
@@ -46,6 +63,15 @@ class _Result(msgspec.Struct):
     subs: dict[str, Any] | None = None
     skip_history: bool | None = None
     server_tags_filter: Any = None
+    # A field that may be ignored must not make the response invalid, whatever its type.
+    tags: Any = None
+    idempotency_key: Any = None
+    allow: Any = None
+    caps: Any = None
+    delta: Any = None
+    labels: Any = None
+    override: Any = None
+    version: Any = None
 
 
 class _Response(msgspec.Struct):
@@ -85,7 +111,7 @@ class ProxyFormat(HookFormat):
             return {"b64data": request.body_base64} if request.body_base64 else {}
         return {"b64data": bytes(request.body)} if self.uses_base64 else {"data": request.body}
 
-    def decode_response(self, event: str, status: int, body: bytes, unix_time: float) -> HookResponse:
+    def decode_response(self, event: str, status: int, body: bytes, unix_time: float, all_fields: bool) -> HookResponse:
         if status != HTTPStatus.OK:
             raise ValueError(f"status {status}")
         response = _parse_response(body)
@@ -105,7 +131,9 @@ class ProxyFormat(HookFormat):
             raise ValueError(FILTER_UNSUPPORTED)
 
         channels = [*(result.channels or ()), *(result.subs or ())]
-        return HookResponse(
+        subs = _read_subs(result)
+        ignored = UNSUPPORTED_FIELDS if all_fields else UNSUPPORTED_FIELDS | OPTIONAL_FIELDS
+        return ForeignHookResponse(
             user=result.user or "",
             body=result.data,
             body_base64=result.b64data or b"",
@@ -114,20 +142,54 @@ class ProxyFormat(HookFormat):
             expires_in_s=result.expire_at - unix_time if result.expire_at else None,
             skip_history=bool(result.skip_history),
             subscriptions=tuple(map(name_of, channels)),
-            subscription_expiries=_read_expiries(result.subs or {}) or None,
+            subscription_expiries=_read_expiries(subs) or None,
+            subscription_details=_read_details(channels, subs) if all_fields else None,
+            publication_fields=_read_publication_fields(result) if all_fields and event == "publish" else {},
+            ignored_fields=ignored & _fields_in_use(result, subs),
         )
 
     def member_info(self, login_info: Any, hook_info: Any) -> Any:
         return combine_info(login_info, hook_info)
 
 
-def _read_expiries(subs: dict[str, Any]) -> dict[str, float]:
+def _read_subs(result: _Result) -> dict[str, Json]:
+    """Return the options of the channels in ``subs``, with keys in lower case and without nulls."""
+    subs = {}
+    for channel, options in (result.subs or {}).items():
+        if isinstance(options, dict):
+            subs[channel] = {key.lower(): value for key, value in options.items() if value is not None}
+    return subs
+
+
+def _fields_in_use(result: _Result, subs: dict[str, Json]) -> set[str]:
+    """Return the names of the fields that are not empty."""
+    in_result = {name for name, value in msgspec.structs.asdict(result).items() if value}
+    in_subs = {f"subs.{name}" for options in subs.values() for name, value in options.items() if value}
+    return in_result | in_subs
+
+
+def _read_publication_fields(result: _Result) -> Fields:
+    fields: Fields = {}
+    if result.tags:
+        fields[kinds.TAGS] = msgspec.convert(result.tags, dict[str, str])
+    if result.idempotency_key:
+        fields[kinds.IDEMPOTENCY_KEY] = msgspec.convert(result.idempotency_key, str)
+    return fields
+
+
+def _read_details(channels: list[str], subs: dict[str, Json]) -> dict[str, SubscriptionDetails]:
+    details = {}
+    for channel in channels:
+        options = decode_subscription(msgspec.convert(subs.get(channel, {}), ServerSideSubscription))
+        details[name_of(channel)] = SubscriptionDetails(options.info, options.data)
+    return details
+
+
+def _read_expiries(subs: dict[str, Json]) -> dict[str, float]:
     """Return the ``expire_at`` of each channel in a connect result's ``subs`` that has one."""
     expiries: dict[str, float] = {}
     for channel, options in subs.items():
-        if not isinstance(options, dict):
-            continue
-        expire_at = {key.lower(): value for key, value in options.items()}.get("expire_at")
+        expire_at = options.get("expire_at")
         if expire_at:
             expiries[name_of(channel)] = msgspec.convert(expire_at, _UnixTime)
     return expiries

@@ -53,6 +53,7 @@ class PendingSubscription(msgspec.Struct, frozen=True):
     Attributes:
         ttl_s: The remaining lifetime of its token.
         data: Data from the server to include in the result.
+        is_from_proxy: Whether the result of a connect proxy has listed its channel.
     """
 
     command: Subscribe
@@ -60,6 +61,7 @@ class PendingSubscription(msgspec.Struct, frozen=True):
     server_side: bool = False
     ttl_s: float | None = None
     data: Any = None
+    is_from_proxy: bool = False
 
 
 class SubscribedExtras(msgspec.Struct, frozen=True):

@@ -26,6 +26,7 @@ from relay.dialects.base import ListenerSettings
 from relay.dialects.shown_channels import ShownChannels
 from relay.errors import BadBody, LimitExceeded
 from relay.wire import kinds
+from relay.wire._http_hooks import SubscriptionDetails
 from relay.wire._subscribe_fields import DROP_DENIED_OPTIONS, HOOK_DATA
 from relay.wire.contracts import PUBLISHER_INFO
 from relay.wire.handshake import HistoryOptions, Position, RefreshOptions, SubscribeOptions, write
@@ -149,6 +150,15 @@ class CommandHandler:
         )
         seq = self._add_pending(id_, command, name, pending_subscription)
         return self._subscribe_request(seq, name, subscription, command.token, command)
+
+    def add_proxy_subscription(self, command: commands.Subscribe, details: SubscriptionDetails) -> Message:
+        """Record a subscription that a connect proxy has made, and build the request for its options."""
+        message = self.add_subscription(0, command, ServerSideSubscription(info=details.info, data=details.data))
+        pending = self.pending[message.seq]
+        pending.detail = msgspec.structs.replace(pending.detail, is_from_proxy=True)
+        # It is already admitted, so events need not wait for the reply, unless that decides about their encoding.
+        self.subscriptions[message.name].is_confirmed = not command.delta
+        return message
 
     def add_confirmed_subscription(self, name: str) -> None:
         """Record a subscription that the core has made by itself."""

@@ -75,13 +75,13 @@ def read_unverified_claims(token: str) -> Claims:
     padding = "=" * (-len(payload) % 4)
     try:
         claims = _decode_claims(base64.urlsafe_b64decode(payload + padding))
-        subs = {name: _decode_subscription(options) for name, options in claims.subs.items()}
+        subs = {name: decode_subscription(options) for name, options in claims.subs.items()}
         return msgspec.structs.replace(claims, info=_plain_or_base64(claims.info, claims.b64info), subs=subs)
     except (ValueError, RecursionError):  # Invalid base64, UTF-8 or JSON.
         return NO_CLAIMS
 
 
-def _decode_subscription(options: ServerSideSubscription | None) -> ServerSideSubscription:
+def decode_subscription(options: ServerSideSubscription | None) -> ServerSideSubscription:
     """Decode the base64 fields of a server-side subscription."""
     if options is None:
         return ServerSideSubscription()
