@@ -68,6 +68,12 @@ class Rooms(Section, frozen=True, kw_only=True):
             "migrates without them"
         ),
     ] = False
+    expand_as_subscriber: Annotated[
+        bool,
+        Meta(description="expand `{room}` in the permissions of `as_subscriber`; false: it is ordinary text there"),
+        NEEDS_RESTART,
+        ADVANCED,
+    ] = False
     warnings: Annotated[
         bool, Meta(description="warn about rooms that would lose data in a migration, or have invalid settings")
     ] = True

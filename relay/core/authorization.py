@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Protocol
 
 from msgspec import UNSET
 
-from relay.core.permissions import OWN_NAME, Action, Permissions, Rule, covers, own_pattern
+from relay.core.permissions import OWN_NAME, Action, Permissions, Rule, covers, expand_rooms, own_pattern
 from relay.errors import Denied
 from relay.wire import kinds, names
 from relay.wire.handshake import BindOptions, read
@@ -212,7 +212,9 @@ def subscriber_may(session: Session, action: str, channel: str) -> bool:
     if action == "publish" and permissions.rules["publish"].overlaps_denied(channel):
         return False
 
-    listed = getattr(permissions.permit.as_subscriber, action, ())
+    listed: tuple[str, ...] = getattr(permissions.permit.as_subscriber, action, ())
+    if listed and session.hub.config.rooms.expand_as_subscriber:
+        listed = expand_rooms(listed, permissions.rooms)
     patterns = [pattern for pattern in listed if session.user or OWN_NAME not in pattern]
     return any(covers(own_pattern(pattern, session.user), channel) for pattern in patterns)
 

@@ -13,7 +13,7 @@ become ``%25``, ``%2E`` and ``%2A``, and a ``$`` at the start of the pattern bec
 user.
 
 ``{room}`` expands to each room that the session is in (``relay.rooms``), for the actions in ``IN_ROOMS`` and in
-``deny``.
+``deny``. With ``rooms.expand_as_subscriber``, it does in ``as_subscriber`` too.
 
 Some actions, such as a push, can be addressed to a user. For these, :meth:`Permissions.allows_user` matches the
 patterns against the segments of the target's user name, without escaping it. The bare pattern ``{user}`` matches the
@@ -30,7 +30,7 @@ from __future__ import annotations
 import functools
 from typing import Final, Literal, get_args
 
-from msgspec import UNSET
+from msgspec import UNSET, structs
 
 from relay.config.auth import Permit
 from relay.errors import Denied
@@ -337,7 +337,7 @@ class Permissions:
         denied, user_channels = _exceptions_of(self.permit, action)
         if denied or user_channels:
             # The placeholder stays, so that a request which cannot skip denied names is refused before a join too.
-            denied += _expand_rooms(_denied_in_rooms(self.permit, action), self.rooms)
+            denied += expand_rooms(_denied_in_rooms(self.permit, action), self.rooms)
             return _RuleWithExceptions(self.patterns(action), self.user, denied, user_channels, self.rooms)
         return Rule(self.patterns(action), self.user)
 
@@ -369,7 +369,7 @@ class Permissions:
     def patterns(self, action: Action) -> tuple[str, ...]:
         """Return the patterns for ``action``, with ``{room}`` expanded and ``{user}`` left as it is."""
         rooms = self.rooms if action in IN_ROOMS else ()
-        return _expand_rooms(_patterns_of(self.permit, action), rooms)
+        return expand_rooms(_patterns_of(self.permit, action), rooms)
 
     def bound_to(self, user: str) -> Permissions:
         """Return these permissions compiled for another user, as needed after ``bind``."""
@@ -380,9 +380,16 @@ class Permissions:
         if rooms == self.rooms:
             return self
         has_grant = any(OWN_ROOM in pattern for action in IN_ROOMS for pattern in _patterns_of(self.permit, action))
-        if has_grant or denies_by_room(self.permit):
+        if has_grant or denies_by_room(self.permit) or has_subscriber_rooms(self.permit):
             return Permissions(self.permit, self.user, rooms)
         return self
+
+
+def has_subscriber_rooms(permit: Permit) -> bool:
+    """Return whether a list of ``as_subscriber`` has ``{room}``."""
+    if permit.as_subscriber is UNSET:
+        return False
+    return any(OWN_ROOM in pattern for patterns in structs.astuple(permit.as_subscriber) for pattern in patterns)
 
 
 def denies_by_room(permit: Permit) -> bool:
@@ -415,7 +422,8 @@ def _exceptions_of(permit: Permit, action: Action) -> tuple[tuple[str, ...], tup
     return denied, ()
 
 
-def _expand_rooms(patterns: tuple[str, ...], rooms: tuple[str, ...]) -> tuple[str, ...]:
+def expand_rooms(patterns: tuple[str, ...], rooms: tuple[str, ...]) -> tuple[str, ...]:
+    """Replace each pattern that has ``{room}`` with one for each of ``rooms``."""
     expanded: list[str] = []
     for pattern in patterns:
         if OWN_ROOM in pattern:
@@ -427,7 +435,7 @@ def _expand_rooms(patterns: tuple[str, ...], rooms: tuple[str, ...]) -> tuple[st
 
 def _with_expansions(patterns: tuple[str, ...], user: str, rooms: tuple[str, ...]) -> tuple[str, ...]:
     """Return ``patterns``, followed by the expansions of those that have a placeholder."""
-    expansions = (own_pattern(pattern, user) for pattern in _expand_rooms(patterns, rooms))
+    expansions = (own_pattern(pattern, user) for pattern in expand_rooms(patterns, rooms))
     return patterns + tuple(pattern for pattern in expansions if pattern not in patterns)
 
 

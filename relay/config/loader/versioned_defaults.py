@@ -84,6 +84,7 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
         "auth.full_permissions_imply_enqueue": False,
         "auth.http.*.all_proxy_fields": True,
         "http_hooks.*.all_proxy_fields": True,
+        "rooms.expand_as_subscriber": True,
         "auth.allow_empty_bind": False,
         "auth.allow_publisher_info": False,
         "auth.anonymous.any_realm": False,

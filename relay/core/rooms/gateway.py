@@ -20,7 +20,7 @@ from relay import app, errors
 from relay.app.arguments import encode
 from relay.core.authorization import authorize_async, is_allowed, session_may
 from relay.core.channel_access import grant_of, is_admitted, login_allows
-from relay.core.permissions import denies_by_room
+from relay.core.permissions import denies_by_room, has_subscriber_rooms
 from relay.core.rooms import messages
 from relay.core.rooms.returning_users import has_verified_user
 from relay.core.rooms.room_types import RoomTypes
@@ -414,6 +414,8 @@ class RoomGateway:
         for name in self._channels.names_of(session) if in_room is not current else ():
             if login_allows(member, name) and not is_admitted(session, name, grant_of(session, name)):
                 self._channels.revoke(session, name, errors.Denied(f"the session is no longer in {room}"))
+        if has_subscriber_rooms(current.permit) and not session.ended:
+            self._rights.recheck(session, member)  # It may have lost the right to watch a channel's members.
 
     def _update_permissions(self, session: Session) -> None:
         permissions = session.identity.permissions.in_rooms(tuple(self.locations.get(session, ())))

@@ -53,6 +53,7 @@ class RoomModelTests(ModelCase):
         machine.call_and_close("marked", node=0)
         machine.return_without_the_key("personal", Person(), leaves=True, by_name=False, node=0)
         machine.publish_beside_a_denial("chat.{room}", node=0)
+        machine.publish_as_a_subscriber(node=0)
         machine.subscribe_to_user_channels("chat.{room}.*", node=0)
         machine.teardown()
         run(RoomMachine, self.search, seed=1, examples=2, steps=6)

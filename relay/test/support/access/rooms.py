@@ -9,6 +9,7 @@
 """
 
 import secrets
+import sys
 import time
 from typing import NamedTuple
 
@@ -41,6 +42,7 @@ class Person(NamedTuple):
     may_join: bool = True
     denied_channel: str = ""
     user_channels: str = ""
+    subscriber_channel: str = ""
 
 
 HOLDERS = (Person(), Person(proof="hello"), Person(proof="bind"), Person(user="", proof="hello"))
@@ -58,6 +60,8 @@ class RoomNodes(JobNodes):
         for node in self._nodes:
             node.config["auth"] |= {"order": ["jwt", "anonymous"], "anonymous": guests}
             node.config["rooms"] = {"classes": [f"{room_classes.__name__}:{name}" for name in ("Keyed", "Personal")]}
+            if python == sys.executable:  # Another installation may lack the setting.
+                node.config["rooms"]["expand_as_subscriber"] = True
 
 
 class RoomClient(RelayClient):
@@ -69,6 +73,8 @@ class RoomClient(RelayClient):
                 permissions |= {"publish": ["**"], "deny": {"publish": [person.denied_channel]}}
             if person.user_channels:
                 permissions |= {"subscribe": ["**"], "user_channels": [person.user_channels]}
+            if person.subscriber_channel:
+                permissions |= {"subscribe": ["**"], "as_subscriber": {"publish": [person.subscriber_channel]}}
             claims = {"sub": person.user, "realm": person.realm, "exp": time.time() + 3600, "permissions": permissions}
             self.log_in(node, Login(token=jwt.encode(claims, SECRET), realm=person.realm))
         elif person.proof == "hello":
@@ -170,3 +176,16 @@ class RoomMachine(RuleBasedStateMachine):
         for user in ("ann", "bob"):
             channel = pattern.format(room=self.room, user="ann").replace("*", f"team#{user}")
             self.compare("subscribing in a room", user == "ann", client.subscribe(channel), (pattern, channel))
+
+    @rule(node=numbers)
+    def publish_as_a_subscriber(self, node):
+        self.create_room("keyed")
+        assert self.join(Person(subscriber_channel="chat.{room}"), node, self.room) is not None
+        client = self.clients[-1]
+        is_expanded = "expand_as_subscriber" in self.nodes[node].config["rooms"]
+        for room in (self.room, "keyed.other"):
+            channel = f"chat.{room}"
+            self.compare("publishing in a room", False, client.publish(channel, "hello"), channel)
+            assert client.subscribe(channel)
+            is_expected = is_expanded and room == self.room
+            self.compare("publishing in a room", is_expected, client.publish(channel, "hello"), channel)

@@ -1,4 +1,4 @@
-"""Tests ``{room}`` in the ``deny`` and ``user_channels`` lists of permissions."""
+"""Tests ``{room}`` in the ``deny``, ``as_subscriber`` and ``user_channels`` lists of permissions."""
 
 import msgspec
 
@@ -16,8 +16,8 @@ NO_SUBSCRIBING = {"deny": {"subscribe": ["chat.{room}"]}}
 
 
 class RoomDenialTests(RoomCase):
-    def connect(self, changes):
-        self.start(permit=msgspec.convert(OPEN | changes, Permit))
+    def connect(self, changes, **options):
+        self.start(permit=msgspec.convert(OPEN | changes, Permit), **options)
         self.ann = self.player("ann")
 
     def join(self):
@@ -35,6 +35,21 @@ class RoomDenialTests(RoomCase):
 
     def ended_subscriptions(self):
         return [message.name for message in self.ann.client.receive(kinds.UNSUBSCRIBE)]
+
+    def test_subscriber_may_publish_only_in_its_room_and_only_with_the_setting(self):
+        for is_expanded, errors in ((True, [None, "denied"]), (False, ["denied", "denied"])):
+            permissions = {"publish": [], "as_subscriber": {"publish": ["chat.{room}"]}}
+            self.connect(permissions, expand_as_subscriber=is_expanded)
+            self.join()
+            self.assertEqual([self.error_of(kinds.SUBSCRIBE, name) for name in (OWN, OTHER)], [None, None])
+            self.assertEqual([self.error_of(kinds.PUBLISH, name) for name in (OWN, OTHER)], errors)
+
+    def test_subscriber_stops_watching_when_it_leaves_the_room(self):
+        self.connect({"as_subscriber": {"presence": ["chat.{room}"]}}, expand_as_subscriber=True)
+        self.join()
+        self.assertIsNone(self.error_of(kinds.SUBSCRIBE, OWN, {"presence": True}))
+        self.ann.call("leave", room="game.a", member=self.seat["member"])
+        self.assertEqual(self.ended_subscriptions(), [OWN])
 
     def test_only_the_own_room_is_denied(self):
         self.connect(NO_PUBLISHING)
