@@ -139,6 +139,11 @@ class FastPathTests(SynchronousTestCase):
 class PeerTests(FramedCase):
     protocol = "teleport"
 
+    def test_route_with_slashes_reaches_a_name_with_an_escaped_dot(self) -> None:
+        self.provide("user.a%2Eb")
+        self.door.connect().feed(call("/user/a.b", b"1"))
+        self.assertEqual(self.reply(b"2").name, "user.a%2Eb")
+
     def test_call_is_answered_in_its_own_version(self) -> None:
         self.provide("group.home.test", "math.add", "Hello.Say")
         old = self.door.connect()
