@@ -52,7 +52,7 @@ from relay.core.auth.plugin_hook import PluginAuthenticator
 from relay.core.auth.public_key import KeyAuthenticator
 from relay.core.auth.sources import ConfiguredAuthenticator, CredentialSources
 from relay.core.auth.static import StaticAuthenticator
-from relay.core.auth.wamp import WampAuthenticator
+from relay.core.auth.wamp import TICKET, WampAuthenticator, wamp_hello_of
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.errors import AuthUnavailable, ConfigError, RelayError, Unauthenticated
@@ -382,7 +382,11 @@ class AuthenticatorChain:
             if result is not None:
                 return self._start_waiting(result, index, attempt, peer)
         if attempt.hello.password or attempt.hello.token:
-            raise attempt.rejection(f"this kind of login is not accepted (auth.order){self._accepted_credentials}")
+            message = f"this kind of login is not accepted (auth.order){self._accepted_credentials}"
+            wamp = wamp_hello_of(attempt.hello)
+            if wamp is not None and wamp.method == TICKET and attempt.hello.password and self._config.jwt:
+                message = f"the ticket is not a well-formed JSON Web Token, so it counts as a password; {message}"
+            raise attempt.rejection(message)
         raise attempt.rejection(f"a token or password is needed{self._accepted_credentials}")
 
     def _find_addressee(self, decoy: Decoy) -> int:

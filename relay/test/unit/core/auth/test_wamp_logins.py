@@ -143,3 +143,10 @@ class ReloadTests(WampLoginCase):
         clients = [self.log_in(method, "ann", "right", "staff") for method in ("ticket", "wampcra")]
         self.reload_listener(methods=["wampcra"])
         self.assertEqual([self.is_open(client) for client in clients], [False, True])
+
+
+class MalformedTokenTests(WampLoginCase):
+    def test_refusal_names_the_form_of_the_ticket(self):
+        self.start(jwt=[JWT])
+        self.assertIsNone(self.log_in("ticket", proof="undefined"))
+        self.assertIn("not a well-formed JSON Web Token", self.refusal)
