@@ -21,6 +21,7 @@ from relay.dialects.wamp.protocol import WampProtocol
 from relay.errors import FrameTooLarge, RemoteProtocolError
 from relay.wire.message import Message
 from relay.wire.size_limits import describe_excess
+from relay.wire.websocket import START_BYTES
 
 LENGTH_BYTES: Final = 4
 AUTOBAHN_SEPARATOR: Final = b"\x18"
@@ -175,12 +176,16 @@ class RawSocket(WampProtocol):
         self._data = bytearray()
         self._handshake_done = False
         self._client_bytes_max = 0
+        self._bytes_to_skip = 0
 
     def receive(self, data: bytes) -> Iterator[Message]:
         """Handle the RawSocket handshake, and then every message that ``data`` completes."""
         buffer = self._data
         offset = 0
         size = len(data)
+        if self._bytes_to_skip:
+            offset = min(self._bytes_to_skip, size)
+            self._bytes_to_skip -= offset
         try:
             # Fast path: messages usually arrive complete.
             while not buffer and self._handshake_done and size - offset > 4 and not data[offset]:
@@ -210,7 +215,13 @@ class RawSocket(WampProtocol):
                 if frame_type not in (MESSAGE, PING, PONG):
                     raise RemoteProtocolError(f"a frame of type {frame_type}")
                 if length > self.frame_bytes_max:
-                    raise FrameTooLarge(describe_excess("message", length, self.frame_bytes_max, self.limit_name))
+                    excess = describe_excess("message", length, self.frame_bytes_max, self.limit_name)
+                    if frame_type != MESSAGE or not self.may_skip_oversized():
+                        raise FrameTooLarge(excess)
+                    if len(buffer) < 4 + START_BYTES:
+                        return
+                    yield from self.receive_oversized(self._skip_message(length), FrameTooLarge(excess))
+                    continue
                 if len(buffer) < 4 + length:
                     return
 
@@ -224,6 +235,13 @@ class RawSocket(WampProtocol):
                     self.ponged()
         except RemoteProtocolError as error:
             self.failed = error
+
+    def _skip_message(self, length: int) -> bytes:
+        """Discard the first buffered message, including what has yet to arrive, and return its first bytes."""
+        start = bytes(self._data[4 : 4 + START_BYTES])
+        self._bytes_to_skip = max(0, 4 + length - len(self._data))
+        del self._data[: 4 + length]
+        return start
 
     def write(self, data: bytes, key: str | None = None, flags: int = 0) -> bool:
         """Send a message. Return False instead if it exceeds the maximum size from the client's handshake."""

@@ -7,11 +7,11 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.config.listener import WebSocket
 from relay.config.wamp import Wamp
 from relay.dialects.wamp import serializers
-from relay.dialects.wamp.codes import CALL, ERROR, INVOCATION, PUBLISH, RESULT, YIELD
+from relay.dialects.wamp.codes import CALL, ERROR, HELLO, INVOCATION, PUBLISH, REGISTER, RESULT, YIELD
 from relay.dialects.wamp.errors import CANCELED
 from relay.dialects.wamp.oversized import answered_invocation
 from relay.test.support.fixtures.listener import MASK
-from relay.test.support.fixtures.wamp import WampNode
+from relay.test.support.fixtures.wamp import ROLES, WampNode
 from relay.wire.websocket import CONTINUATION, START_BYTES, TEXT, client_frame
 
 LARGE = "x" * (1 << 20)
@@ -20,6 +20,11 @@ LARGE = "x" * (1 << 20)
 def unfinished(frame):
     """Clear the bit that marks the last frame of a message."""
     return bytes((frame[0] & 0x7F,)) + frame[1:]
+
+
+def raw_frame(*message):
+    data = json.dumps(message).encode()
+    return len(data).to_bytes(4) + data
 
 
 class StartTests(SynchronousTestCase):
@@ -89,3 +94,28 @@ class OversizedAnswerTests(SynchronousTestCase):
         self.start_two_calls(wamp=Wamp(conventions="crossbar-exact"))
         self.callee.send(YIELD, self.first, {}, [LARGE])
         self.assert_disconnected()
+
+
+class RawSocketTests(SynchronousTestCase):
+    def answer_in_pieces(self, first_answer, piece_bytes):
+        """Answer two calls over RawSocket, and return the type of each response that the caller gets."""
+        node = WampNode()
+        callee = node.door.connect()
+        callee.feed(b"\x7f\xf1\0\0" + raw_frame(HELLO, "realm1", {"roles": ROLES}))
+        callee.feed(raw_frame(REGISTER, 1, {}, "com.export"))
+        caller = node.client()
+        for request in (1, 2):
+            caller.send(CALL, request, {}, "com.export")
+
+        data = raw_frame(*first_answer) + raw_frame(YIELD, 2, {}, ["small"])
+        callee.feed(data[:6])
+        for offset in range(6, len(data), piece_bytes):
+            callee.feed(data[offset : offset + piece_bytes])
+        return [response[0] for response in caller.receive()]
+
+    def test_oversized_result_fails_only_its_call(self):
+        for piece_bytes in (60_000, 2 * len(LARGE)):
+            self.assertEqual(self.answer_in_pieces((YIELD, 1, {}, [LARGE]), piece_bytes), [ERROR, RESULT])
+
+    def test_oversized_publication_still_disconnects(self):
+        self.assertEqual(self.answer_in_pieces((PUBLISH, 2, {}, "com.news", [LARGE]), 2 * len(LARGE)), [ERROR, ERROR])
