@@ -237,6 +237,35 @@ class CommandLogTests(StateTestCase):
         latecomer = await self.replica(4)
         self.assertEqual(latecomer.state.keys.get("n").value, b"60")
 
+    async def erase_after_some_writes(self):
+        """Return a paused replica that has seen the erased writes."""
+        witness = await self.replica(1)
+        for _ in range(5):
+            await witness.execute(Txn((Put("lost", b""),)))
+        await self.elect(witness, "former")
+        witness.group.poller.stop()
+        self.redis.call("FLUSHALL")
+        return witness
+
+    async def assert_revision_jumps(self, witness):
+        former_revision = witness.state.keys.revision
+        witness.group.poller.start()
+        await witness.read_barrier()
+        self.assertGreater(witness.state.keys.revision, former_revision)
+
+    async def test_running_node_raises_the_revision_after_an_erasure(self):
+        await self.assert_revision_jumps(await self.erase_after_some_writes())
+
+    async def test_running_node_raises_the_revision_of_a_log_that_a_new_node_has_begun(self):
+        witness = await self.erase_after_some_writes()
+        await (await self.replica(2)).execute(Txn((Put("new", b""),)))
+        await self.assert_revision_jumps(witness)
+
+    async def test_token_increases_after_an_erasure_that_no_node_has_outlived(self):
+        witness = await self.erase_after_some_writes()
+        current = await self.elect(await self.replica(2), "current")
+        self.assertGreater(current.token, leader_of(witness.state.keys, "e").token)
+
     async def test_tokens_and_revisions_do_not_go_back(self):
         """That holds even if the next writer has never seen the lost entries."""
         witness = await self.replica(1)
