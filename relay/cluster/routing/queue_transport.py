@@ -13,6 +13,7 @@ been silent for too long. The peer cannot notice this by itself, so this node se
 
 from __future__ import annotations
 
+import zlib
 from collections import deque
 from collections.abc import Collection
 from functools import partial
@@ -37,6 +38,8 @@ if TYPE_CHECKING:
 
 REQUEST_BYTES_MAX: Final = 0xFFFF
 """The room for a ``QueueRequest`` in a record."""
+CLAIMS_BYTES_MAX: Final = 1_048_576
+"""The size limit of ``QueueRequest.packed_claims`` after decompression."""
 BACKLOG_QUEUES: Final = 16
 """The size limit of a backlog, as a multiple of ``messages.queue_bytes_max``.
 
@@ -50,6 +53,8 @@ Earlier releases ignore it.
 """
 
 _REQUEST: Final = msgspec.msgpack.Decoder(QueueRequest)
+_CLAIMS: Final = msgspec.msgpack.Decoder(list[tuple[int, bool]])
+"""For each held message, its number of deliveries or 0, and whether its claim is doubtful."""
 
 
 class _Backlog:
@@ -190,8 +195,8 @@ class QueueTransport:
 
     def _request_received(self, node: NodeId, realm: str, packed: bytes, message: Message) -> None:
         try:
-            request = _REQUEST.decode(packed)
-        except msgspec.DecodeError as error:
+            request = _decode_request(packed)
+        except (msgspec.DecodeError, ValueError, zlib.error) as error:
             raise RemoteProtocolError(f"a request for a queue that cannot be read: {error}") from None
         self._queue_leader.handle_request(node, realm, request, message)
 
@@ -223,10 +228,30 @@ class QueueTransport:
 
 
 def _encode_request(request: QueueRequest) -> bytes:
-    """Encode a request. If it claims thousands of messages, omit the details that the leader can do without."""
+    """Encode a request. If it claims thousands of messages, compress the details of those claims."""
     encoded = encode(request)
-    if len(encoded) > REQUEST_BYTES_MAX:
-        encoded = encode(msgspec.structs.replace(request, delivery_counts=()))
-    if len(encoded) > REQUEST_BYTES_MAX:
-        encoded = encode(msgspec.structs.replace(request, delivery_counts=(), doubtful=()))
-    return encoded
+    if len(encoded) <= REQUEST_BYTES_MAX:
+        return encoded
+
+    counts = dict(request.delivery_counts)
+    doubtful = set(request.doubtful)
+    claims = [(counts.get(number, 0), number in doubtful) for number in request.held]
+    bare = msgspec.structs.replace(request, delivery_counts=(), doubtful=())
+    encoded = encode(msgspec.structs.replace(bare, packed_claims=zlib.compress(encode(claims))))
+    # If the numbers alone fill the record, the leader has to do without the details.
+    return encoded if len(encoded) <= REQUEST_BYTES_MAX else encode(bare)
+
+
+def _decode_request(encoded: bytes) -> QueueRequest:
+    request = _REQUEST.decode(encoded)
+    if not request.packed_claims:
+        return request
+
+    details = _CLAIMS.decode(zlib.decompressobj().decompress(request.packed_claims, CLAIMS_BYTES_MAX))
+    claims = list(zip(request.held, details, strict=True))
+    return msgspec.structs.replace(
+        request,
+        delivery_counts=tuple((number, count) for number, (count, _) in claims if count),
+        doubtful=tuple(number for number, (_, is_doubtful) in claims if is_doubtful),
+        packed_claims=b"",
+    )

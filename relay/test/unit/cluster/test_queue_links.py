@@ -235,10 +235,11 @@ class LostNodeTests(SynchronousTestCase):
         requests = []
         self.cluster.leaders[1].handle_request = lambda node, realm, request, message: requests.append(request)
         held = tuple(range(100_000, 110_000))
-        claims = QueueRequest(held=held, doubtful=held, delivery_counts=tuple((number, 1) for number in held))
+        counts = tuple((number, 1 + number % 300) for number in held[1:])
+        claims = QueueRequest(held=held, doubtful=held[::2], delivery_counts=counts)
         self.cluster.cores[2].queues.sessions.nodes.ask(1, "default", claims, Message(kinds.CONSUME, "jobs"))
         self.cluster.settle()
-        self.assertEqual([request.held for request in requests], [held])
+        self.assertEqual(requests, [claims])
 
     def test_attempt_whose_claim_is_withdrawn_stays_numbered(self):
         self.start_job()
