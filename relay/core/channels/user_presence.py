@@ -4,8 +4,8 @@
     last session ends ─▶ grace period ─▶ offline    (``vacated``)
 
 A user is online while they have a session, including one waiting to be resumed, and for ``timing.presence_grace_s``
-afterwards. Last-seen times are written in background batches, both on arrival and on departure. If the node crashes
-before it can record a departure, the stored time therefore shows when the user last arrived.
+afterwards. Last-seen times are written in background batches, both on arrival and on departure. They are also
+refreshed while a user is online, because a node that crashes cannot record the departures.
 """
 
 from __future__ import annotations
@@ -36,6 +36,8 @@ BATCH_MAX: Final = 1000
 """The number of last-seen times per batch. A full batch is written immediately."""
 BATCH_S: Final = 1.0
 """The delay before a partial batch is written."""
+REFRESH_S: Final = 300.0
+"""The interval between the writes of an online user's last-seen time."""
 REMOTE_LOGIN_S: Final = 1.0
 """The shortest grace period for a user who may just have logged in on another node."""
 _STATUS_ATTEMPTS_MAX: Final = 3
@@ -54,6 +56,9 @@ class UserPresenceTracker:
         self._grace_timers: dict[tuple[str, str], TimerCall] = {}
         self._unwritten_last_seen: dict[tuple[str, str], int] = {}
         self._write_timer: TimerCall | None = None
+        self._next_refresh_s: float | None = None
+        self._unrefreshed: list[tuple[Realm, list[str]]] = []
+        """The users whom the current round of ``refresh_last_seen`` has yet to visit."""
         self._lookups: dict[tuple[str, str], dict[object, UserPresence | None]] = {}
         """For each lookup of a user's status that is in progress, the latest change that watchers got meanwhile."""
 
@@ -213,6 +218,27 @@ class UserPresenceTracker:
             hub.on_lifecycle_event(LifecycleEvent(event, realm_name, at_ms, user=user))
 
     # --- last seen ------------------------------------------------------------------------------------------------
+
+    def refresh_last_seen(self, now_s: float) -> None:
+        """Record a batch of online users as seen, if a round is due. The node calls this once a second."""
+        if self._next_refresh_s is None:
+            self._next_refresh_s = now_s + REFRESH_S
+        if not self._unrefreshed:
+            if now_s < self._next_refresh_s:
+                return
+            self._next_refresh_s = now_s + REFRESH_S
+            self._unrefreshed = [(realm, list(realm.users)) for realm in self._hub.realms.values() if realm.users]
+
+        for _ in range(BATCH_MAX):
+            if not self._unrefreshed:
+                break
+            realm, users = self._unrefreshed[-1]
+            user = users.pop()
+            if not users:
+                self._unrefreshed.pop()
+            if realm.count_online(user):
+                self._record_seen(realm.name, user)
+        self._write()
 
     def _record_seen(self, realm: str, user: str) -> None:
         if self._store is None:

@@ -292,6 +292,27 @@ class UserTests(SynchronousTestCase):
         self.store.complete_reads()
         self.assertEqual(self.ann.reply_to(seq).get(kinds.ERROR_CODE), Unavailable.code)
 
+    def test_time_of_an_online_user_is_refreshed_in_case_of_a_crash(self):
+        users = self.core.router.presence.users
+        users.refresh_last_seen(0)
+        self.core.pass_time(2)
+        users.refresh_last_seen(299)
+        self.assertEqual(len(self.store.batches), 1)
+        users.refresh_last_seen(300)
+        self.assertEqual(self.store.times["default", "ann"], int(self.core.hub.unix_time() * 1000))
+
+    def test_refresh_skips_users_who_have_left(self):
+        for number in range(BATCH_MAX):
+            self.core.connect(f"u{number}")
+        users = self.core.router.presence.users
+        users.refresh_last_seen(0)
+        users.refresh_last_seen(300)
+        self.ann.disconnect()
+        left_at_ms = int(self.core.hub.unix_time() * 1000)
+        self.core.pass_time(2)
+        users.refresh_last_seen(301)
+        self.assertEqual(self.store.times["default", "ann"], left_at_ms)
+
     def test_last_seen_is_written_in_batches(self):
         self.assertEqual(self.store.batches, [])
         self.core.pass_time(1.2)
