@@ -30,6 +30,7 @@ from relay.store.sqlite.tools.repair import repair as repair_file
 from relay.store.sqlite.tools.side_files import (
     check_side_files,
     check_side_tables,
+    keeping_owner,
     repair_side_files,
     skip_fencing_tokens,
 )
@@ -166,15 +167,17 @@ def repair(file: str) -> int:
     Unreadable data is lost, including keys and revocations. The damaged file is kept under another name.
     """
     path = _database_path(file)
-    side_repairs = repair_side_files(path)
-    for line in side_repairs:
-        echo(line, err=True)
-    if side_repairs and not os.path.exists(path):
-        return 0
+    with keeping_owner(path):
+        side_repairs = repair_side_files(path)
+        for line in side_repairs:
+            echo(line, err=True)
+        if side_repairs and not os.path.exists(path):
+            return 0
 
-    report = repair_file(path)
-    if side_repairs:
-        skip_fencing_tokens(path)
+        report = repair_file(path)
+        if side_repairs:
+            skip_fencing_tokens(path)
+
     for problem in report.problems:
         echo(f"{path}: {problem}", err=True)
 

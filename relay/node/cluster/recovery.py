@@ -106,6 +106,7 @@ def recover(data: str, progress: Progress) -> tuple[Contents, Path | None]:
     staged = new_directory / SLOTS_DIRECTORY / RESTORE
     files = OsFileSystem()
     saved_as = None
+    owner = FileOwner(old_directory)
     with ExitStack() as locked:
         if old_directory.exists() or not staged.exists():
             stores = _open_stores(old_directory, locked)
@@ -114,6 +115,8 @@ def recover(data: str, progress: Progress) -> tuple[Contents, Path | None]:
             files.make_directory(str(staged.parent))
             _write_backup(old_directory, stores, staged, progress)
         _, contents = verify(str(staged), lambda done: progress("verifying", done, staged.stat().st_size))
+        for created in (staged, staged.parent, new_directory):
+            owner.hand_over(created)
 
         if old_directory.exists():
             saved_as = Path(unused_path(f"{old_directory}{REPLACED_SUFFIX}"))

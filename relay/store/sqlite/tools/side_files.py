@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import os.path
 import sqlite3
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 from relay.core.auth.revocation_file import FILE as REVOCATIONS_FILE
 from relay.errors import ConfigError
 from relay.store.key_log import keys_path_for, stored_key_groups
+from relay.store.sqlite.file import LOCK_SUFFIX
 from relay.store.sqlite.rollback_markers import record_rollback_time
 from relay.store.sqlite.tools.check import open_store
 from relay.store.sqlite.tools.keys import check_keys, check_keys_in_backup, repair_keys
 from relay.store.sqlite.tools.replace import StoreLock
 from relay.store.sqlite.tools.revocations import check_revocations, check_revocations_in_backup, repair_revocations
+from relay.util.file_owner import FileOwner
 
 
 def check_side_files(path: str) -> list[str]:
@@ -56,6 +59,18 @@ def skip_fencing_tokens(path: str) -> None:
         raise ConfigError(f"{path}: the repair of the keys cannot be recorded: {error}") from None
     finally:
         lock.release()
+
+
+@contextmanager
+def keeping_owner(path: str) -> Iterator[None]:
+    """Give the owner of the store at ``path`` those of its files that root writes in a ``with`` block."""
+    owner = FileOwner(path)
+    try:
+        yield
+    finally:
+        databases = [file + suffix for file in (path, *_key_files(path)) for suffix in ("", "-wal", "-shm")]
+        for written in (*databases, path + LOCK_SUFFIX, str(_revocations_for(path))):
+            owner.hand_over(written)
 
 
 def _key_files(path: str) -> list[str]:

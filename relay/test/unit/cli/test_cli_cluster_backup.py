@@ -18,6 +18,7 @@ from relay.interfaces.backup_records import HistoryRecord, KeyRecord, Origin, Pu
 from relay.node.data_layout import RECOVERING_DIRECTORY, check_data_directory, is_replicated, slots_directory
 from relay.store.backup_file import BadBackup, encode_backup, verify
 from relay.store.sqlite.store import SqliteStore
+from relay.test.support.requirements import require
 
 RECORDS = [KeyRecord("a", b"1"), HistoryRecord("r", "c", "e", (0, 0, 0), 1, [PublicationRow(1, 1, 0, b"x")], 1)]
 
@@ -95,3 +96,11 @@ class BackupCommandTests(SynchronousTestCase):
         self.assertRaises(ConfigError, check_data_directory, Config(data=self.data))
         self.assertEqual(self.relay("cluster", "recover", self.data)[0], 0)
         self.assertEqual((slots_directory(self.data) / "import.backup").read_bytes(), self.backup.read_bytes())
+
+    def test_root_recovers_for_the_owner_of_the_data_directory(self):
+        require("root")
+        self.relay("cluster", "restore", self.backup, self.data)
+        slots_directory(self.data).parent.rename(Path(self.data) / RECOVERING_DIRECTORY)
+        os.chown(self.data, 65534, 65534)
+        self.relay("cluster", "recover", self.data)
+        self.assertEqual({path.stat().st_uid for path in Path(self.data).rglob("*")}, {65534})

@@ -230,6 +230,22 @@ class BackupTests(TestCase):
         self.restore_as_root(home / "relay-data")
         self.assertEqual(owners(home.rglob("*")), {SERVICE})
 
+    def test_root_repairs_for_the_owner_of_the_store(self):
+        require("root")
+        store = self.open_store()
+        self.fill(store)
+        store.stop()
+        with open(self.path, "r+b") as file:
+            file.seek(-4096, os.SEEK_END)
+            file.write(b"\xff" * 4096)
+        Path(self.directory, "revoked.jsonl").write_bytes(b"damaged\n")
+        Path(self.directory, "keys.db").write_bytes(b"damaged" * 1000)
+        files = [Path(self.directory, name) for name in ("relay.db", "revoked.jsonl", "keys.db")]
+        for path in files:
+            os.chown(path, *SERVICE)
+        self.assertIn("rewritten", self.run_command("repair", self.path)[1])
+        self.assertEqual(owners([*files, Path(f"{self.path}.lock")]), {SERVICE})
+
     def test_root_gives_away_no_linked_file(self):
         require("root")
         os.chown(self.directory, *SERVICE)
