@@ -1,7 +1,7 @@
 """Writes the data of stopped nodes to Redis, through the same stores that nodes use.
 
 An interrupted move can be repeated. Publications that Redis already has are skipped, queue messages carry idempotency
-keys, and a session replaces the earlier one of its device. Only pending webhook and sink events may be copied twice.
+keys, and sessions and pending events replace their earlier copies.
 
 The revisions of each key group jump ahead before its keys are written, so that none that a client has seen is reused.
 """
@@ -68,7 +68,7 @@ from relay.wire.binary import decode_frame
 BATCH: Final = 100
 POLL_S: Final = 0.05
 REPEAT_MS: Final = 86_400_000
-"""How long an interrupted move can be repeated without duplicating queue messages."""
+"""When nodes may delete the idempotency keys of moved messages. While no node runs, the keys do not expire."""
 NO_NODE: Final = -1
 
 
@@ -262,7 +262,6 @@ class DataMove:
             moved_jobs.setdefault((node, name), MovedJobs(*name)).add(record.rows)
         for jobs in filter(None, moved_jobs.values()):
             await self._forward_handles(jobs)
-        await self._outboxes.flush()
 
         schedules_s = [schedule.missed_s + LATE_S for schedule in self._config.schedules]
         for keys in self._data.queue_keys:
@@ -285,6 +284,10 @@ class DataMove:
             if record.paused:
                 await _call(self._queues.pause, *name, True)
             return
+        if record.name.startswith((WEBHOOKS, SINKS)):
+            await self._outboxes.import_events(node, record)
+            self._counts["webhook and sink events"] += len(record.rows)
+            return
 
         puts = []
         for row in record.rows:
@@ -292,10 +295,6 @@ class DataMove:
             put.key = f"$move\n{node}\n{row.number}\n{row.at_ms}"
             put.key_until_ms = self._now_ms() + REPEAT_MS
             puts.append(put)
-        if record.name.startswith((WEBHOOKS, SINKS)):
-            await _call(self._outboxes.put, puts)
-            self._counts["webhook and sink events"] += len(puts)
-            return
         _raise_first_error(await _call(self._queues.put, puts))
         kind = "results of jobs" if record.name.startswith(END_LOG_PREFIX) else "queue messages"
         self._counts[kind] += sum(not put.repeated for put in puts)

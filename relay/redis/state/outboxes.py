@@ -18,6 +18,7 @@ from zope.interface import implementer
 
 from relay.core.outbox_store import ISharedOutboxStore
 from relay.errors import RelayError
+from relay.interfaces.backup_records import QueueRecord
 from relay.interfaces.records import RETRY, QueueItem, QueuePut, QueueSettlement
 from relay.redis.client import RedisClient
 from relay.redis.connection import Word
@@ -137,6 +138,25 @@ class RedisOutboxes:
         """Load this process's events. There are some only if the destination was removed and configured again."""
         events = (event for event in self._outbox(realm, queue).events.values() if event.number > after)
         done(list(islice(events, limit)))
+
+    async def import_events(self, node: str, record: QueueRecord) -> None:
+        """Store a stopped node's events for another to adopt. Repeating this adds nothing. Raises ``RelayError``."""
+        events = [
+            QueueItem(
+                row.number,
+                row.at_ms,
+                due_ms=0,
+                expires_ms=row.expires_ms,
+                priority=row.priority,
+                deliveries=0,
+                ordering_key=row.ordering_key,
+                frame=row.frame,
+            )
+            for row in record.rows
+        ]
+        name = f"move-{node}\0{record.realm}\0{record.name}"
+        for start in range(0, len(events), ROWS_MAX):
+            await self._write(name, {event.number: event for event in events[start : start + ROWS_MAX]})
 
     async def flush(self) -> None:
         """Write all changes made so far to Redis. Raises ``RelayError``."""

@@ -28,6 +28,8 @@ from relay.test.support.servers.node_process import inherited
 GROUP: Final = "moved"
 CHANNEL: Final = "kept.moved"
 QUEUE: Final = "moved"
+INCREASING: Final = {"tokens": "fencing token", "keys": "revision", "group_keys": "the key group's revision"}
+"""The kinds of write whose results must never go back, and what those results are called."""
 WRITES_BEFORE: Final = 5
 """The acknowledged writes of each kind that the node must have before it moves."""
 IMPORT_S_MAX: Final = 5.0
@@ -159,8 +161,10 @@ class MovedData(Workload):
 
     async def end(self) -> list[str]:
         await cancel(self._tasks)
-        tokens = list(self._results["tokens"].values())
-        problems = [f"fencing token {new} follows {old}" for old, new in itertools.pairwise(tokens) if new <= old]
+        problems = []
+        for kind, name in INCREASING.items():
+            pairs = itertools.pairwise(self._results[kind].values())
+            problems += [f"{name} {new} follows {old}" for old, new in pairs if new <= old]
         for site in range(len(self.deployment.nodes)):
             client = await self.connect(site)
             problems += await self.converge(partial(patiently, partial(self._find_losses, client)))

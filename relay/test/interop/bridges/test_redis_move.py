@@ -16,8 +16,9 @@ from relay.client.aio import connect
 from relay.config import Config
 from relay.core.auth.revocation_entries import Revocation
 from relay.errors import RelayError
-from relay.interfaces.backup_records import HistoryRecord, PublicationRow
+from relay.interfaces.backup_records import HistoryRecord, MessageRow, PublicationRow, QueueRecord
 from relay.interfaces.records import HistoryAppend, Retention
+from relay.node.redis import move
 from relay.node.redis.local_data import LocalData
 from relay.node.redis.move import DataMove
 from relay.test.support.fixtures import mqtt
@@ -193,6 +194,24 @@ class DataMoveTests(RedisTestCase):
             counts = await DataMove(self.config, data, reactor).run()
             written.append(counts["revocations"])
         self.assertEqual(written, [1, 0, 0])
+
+    async def move_twice(self, queue):
+        """Move a message from each of two nodes, repeat that, and return the counts of the second run."""
+        data = LocalData()
+        frame = encode_frame(Message(kinds.PUSH, "note", b"hello"))
+        row = MessageRow(1, now_ms() - 60_000, 0, 0, 0, 0, "", frame, None)
+        data.queues = [(node, QueueRecord("default", queue, False, [row])) for node in ("east", "west")]
+        await DataMove(self.config, data, reactor).run()
+        return await DataMove(self.config, data, reactor).run()
+
+    async def test_repeated_move_copies_no_event_twice(self):
+        await self.move_twice("$webhook.audit")
+        outboxes = self.redis.call("KEYS", "*$webhook.audit")
+        self.assertEqual(sum(self.redis.call("ZCARD", key) for key in outboxes), 2)
+
+    async def test_late_repetition_copies_no_job_twice(self):
+        self.patch(move, "REPEAT_MS", -1000)
+        self.assertEqual((await self.move_twice("jobs"))["queue messages"], 0)
 
     async def test_history_that_redis_rejects_fails_the_move(self):
         """Otherwise the command would retire the only copy."""
