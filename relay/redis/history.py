@@ -146,6 +146,10 @@ class RedisHistory:
         """Return the partition of a channel. A single Redis has only partition 0."""
         return 0 if self._client.cluster is None else _checksum(realm, channel) % PARTITIONS
 
+    def key_of(self, realm: str, channel: str) -> str:
+        """Return the key of a channel's hash, which depends on the kind of Redis."""
+        return f"{self._prefix(self.partition(realm, channel))}:h:{realm}\0{channel}"
+
     def topic(self, partition: int) -> str:
         """Return the pub/sub channel on which Redis sends all publications of a partition."""
         return self.broadcast_channel if self._client.cluster is None else f"{self._prefix(partition)}:history"
@@ -162,7 +166,7 @@ class RedisHistory:
         The Deferred fails with ``RelayError``.
         """
         partition = self.partition(realm, channel)
-        key = f"{self._prefix(partition)}:h:{realm}\0{channel}"
+        key = self.key_of(realm, channel)
         reply = self._evaluate(
             script, partition, key, self._run_id(), self.channel_topic(realm, channel), *arguments, durable=durable
         )
@@ -407,7 +411,7 @@ class RedisHistory:
     def purge(self, realm: str, channel: str, done: Callable[[RelayError | None], None]) -> None:
         """Delete a channel's history and its epoch. The next publication starts a new epoch."""
         partition = self.partition(realm, channel)
-        key = f"{self._prefix(partition)}:h:{realm}\0{channel}"
+        key = self.key_of(realm, channel)
         reply = self._evaluate(scripts.PURGE, partition, key, _deletion_counter(realm, channel), durable=True)
         reply.addCallbacks(lambda _: done(None), lambda failure: done(to_relay_error(failure)))
 

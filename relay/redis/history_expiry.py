@@ -17,7 +17,7 @@ from twisted.internet.interfaces import IReactorTime
 
 from relay.errors import Denied, RelayError
 from relay.redis.client import RedisClient
-from relay.redis.connection import RedisConnection
+from relay.redis.connection import RedisConnection, log
 from relay.redis.history import PARTITIONS, RedisHistory
 from relay.redis.history_catalog import RedisHistoryCatalog
 from relay.redis.sweeper import Sweeper
@@ -54,6 +54,7 @@ class HistoryExpiry:
         self._cursors: dict[RedisConnection, bytes] = {}
         """The servers that the current scan has not finished."""
         self._next_scan_s = 0.0
+        self._has_reported_foreign_key = False
 
     async def sweep_due_channels(self) -> None:
         """Check the indexes of the next group of partitions. A shard that is down does not stop the others."""
@@ -93,7 +94,9 @@ class HistoryExpiry:
     async def _scan_server(self, primary: RedisConnection) -> None:
         cursor, found = await self._catalog.scan_step(primary, self._cursors[primary])
         by_partition = defaultdict(list)
-        for realm, channel in found.values():
+        for key, (realm, channel) in found.items():
+            if key != self._history.key_of(realm, channel).encode():
+                self._report_foreign_key(key)
             by_partition[self._history.partition(realm, channel)].append((realm, channel))
         for partition, channels in by_partition.items():
             await self._history.sweep_channels(partition, channels)
@@ -102,3 +105,13 @@ class HistoryExpiry:
             del self._cursors[primary]
         else:
             self._cursors[primary] = cursor
+
+    def _report_foreign_key(self, key: bytes) -> None:
+        if not self._has_reported_foreign_key:
+            self._has_reported_foreign_key = True
+            log.warn(
+                "Redis has histories from another kind of Redis, such as {key!r}, so those channels have started "
+                "empty; return to the former kind (a single server, a Redis Cluster or shards behind one address), "
+                "or delete those keys",
+                key=key.decode(errors="replace"),
+            )

@@ -21,8 +21,8 @@ The scripts use these keys, in which NUL stands for a zero byte:
   can detect the deletion. On a single server, its field ``primary`` holds the run ID, replication ID and epoch suffix
   that the latest script saw. Its field ``base`` is added to every counter, and changes with the epoch suffix.
 - ``PREFIX:DATABASE:due`` is a sorted set of channels' keys, by the time at which the sweeper must visit them.
-- ``PREFIX:DATABASE:purged`` is a sorted set of the keys of up to 4,096 purged channels, by the time of their latest
-  publication. Earlier versions do not update it.
+- ``PREFIX:DATABASE:purged`` is a sorted set of the keys of the channels that were purged, or deleted as idle, by
+  the time of their latest publication. Earlier versions do not update it.
 - ``PREFIX:DATABASE:logins`` is a sorted set of the latest connections that may not call INFO.
 - ``PREFIX:DATABASE:lineage`` holds the replication ID that the Redis server had when these scripts first ran. A
   server gets a new replication ID whenever it restarts or is promoted to primary, so a mismatch reveals either event.
@@ -102,6 +102,9 @@ Its arguments are the channels' keys with their fields in ``forgotten`` (in Mess
 
 PURGE: Final = COMMON + read_lua("history/purge")
 """The script that deletes a channel's history. Its arguments are the channel's key and its field in ``forgotten``."""
+
+PURGED_MAX: Final = 4096
+"""The size to which the Lua function ``delete_channel`` trims ``purged``."""
 
 FIND_PURGED: Final = COMMON + read_lua("history/find_purged")
 """The script that returns the keys and scores in ``purged``. Its argument is the earliest score."""

@@ -6,6 +6,7 @@ subscribes to a pattern that can match a history in Redis. A purged channel has 
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Final
 
@@ -22,12 +23,15 @@ from relay.errors import Denied, Gone
 from relay.interfaces.records import HistoryResult
 from relay.redis.history_catalog import RedisHistoryCatalog
 from relay.redis.history_subscriber import RETRY_S, ChannelKey, RedisHistorySubscriber
+from relay.redis.scripts import PURGED_MAX
 from relay.redis.state.poller import Poller
 from relay.wire import kinds
 
 log = Logger(namespace="relay.node.redis")
 
 BACKLOG_MAX: Final = 10_000
+POLLS_TO_NOTICE_OUTAGE: Final = 300
+"""An outage is noticed well within this many polls. Unlike a number of seconds, that also holds across a pause."""
 MISSED: Final = "the node was cut off from Redis, and cannot fetch all that the session missed; read the state again"
 
 
@@ -41,6 +45,8 @@ class MissedChannels:
         self._hub = hub
         self._catalog = catalog
         self._subscriber = subscriber
+        self._connected_at_ms: deque[int] = deque(maxlen=POLLS_TO_NOTICE_OUTAGE)
+        """The times of the latest polls at which this process seemed to receive all publications."""
         self._is_scan_denied = False
 
     def subscribed_since_ms(self, key: ChannelKey) -> int | None:
@@ -60,6 +66,8 @@ class MissedChannels:
 
     async def _search(self) -> None:
         subscriber = self._subscriber()
+        if subscriber.is_live and not subscriber.open_gaps:
+            self._connected_at_ms.append(int(self._hub.unix_time() * 1000))
         if not subscriber.open_gaps or self._is_scan_denied:
             return
         gaps = dict(subscriber.open_gaps)
@@ -79,6 +87,8 @@ class MissedChannels:
             for key, published_ms in purged.items():
                 if subscriber.has_missed(key, published_ms):
                     self._report_purged(key)
+            if len(purged) >= PURGED_MAX:
+                self._report_forgotten_purges(until_ms=min(purged.values()))
         subscriber.close_gaps(gaps)
 
     def _history_patterns(self) -> list[Channel]:
@@ -103,6 +113,18 @@ class MissedChannels:
             session.report_loss(Gone(MISSED), name, may_discard=False)
             if session.persistent is None and name not in session.subscriptions:
                 session.close(kinds.UNAVAILABLE, MISSED)
+
+    def _report_forgotten_purges(self, until_ms: int) -> None:
+        """Report that unknown channels may have been purged, with publications up to the time ``until_ms``."""
+        if self._connected_at_ms and until_ms < self._connected_at_ms[0]:
+            return  # Those publications are from before the outage.
+        sessions = {
+            session
+            for pattern in self._history_patterns()
+            for session, subscription in pattern.members.items()
+            if subscription.since <= until_ms
+        }
+        self._report_to_pattern_subscribers(sessions, may_discard=False)
 
     def check_first_page(self, key: ChannelKey, page: HistoryResult) -> None:
         """Report a loss if the channel's limits have removed publications that were missed, or may have."""
@@ -135,9 +157,9 @@ class MissedChannels:
             return []
         return [session for session in subscribers_of(realm, name) if is_subscribed_to(session, name)]
 
-    def _report_to_pattern_subscribers(self, sessions: Iterable[Session]) -> None:
+    def _report_to_pattern_subscribers(self, sessions: Iterable[Session], may_discard: bool = True) -> None:
         """End the sessions, because no offset reveals this loss. A stored session stays open."""
         for session in sessions:
-            session.report_loss(Gone(MISSED))
+            session.report_loss(Gone(MISSED), may_discard=may_discard)
             if session.persistent is None:
                 session.close(kinds.UNAVAILABLE, MISSED)

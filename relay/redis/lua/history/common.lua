@@ -94,9 +94,16 @@ local function delete_keys(name)
   local is_unlinked = number(redis.pcall('XLEN', stream)) > LONG and redis.pcall('UNLINK', stream) == 1
   return redis.call('DEL', name, stream) > 0 or is_unlinked
 end
-local function delete_channel(name, slot)
+-- `latest` is the time of the latest publication that is lost to a node which is cut off, or 0.
+local function delete_channel(name, slot, latest)
+  local PURGED_MAX, purged = 4096, key_prefix .. 'purged'
+  -- Deleting first lets the script write even if Redis is full.
   if delete_keys(name) then redis.call('HINCRBY', deletions, slot, 1) end
   redis.call('ZREM', due_channels, name)
+  if latest > 0 then
+    redis.call('ZADD', purged, text(latest), name)
+    redis.call('ZREMRANGEBYRANK', purged, 0, -PURGED_MAX - 1)
+  end
 end
 -- Return the channel's state as it is stored, or nil if it does not exist.
 local function load(name)
@@ -163,7 +170,7 @@ local function find(name, now, idle, slot)
   if state.b ~= bytes_before then redis.call('HSET', name, 'b', text(state.b), 'tt', text(state.tt)) end
   expire_last_value(state, now)
   if now >= idle_end(state, idle) and is_empty(state) then
-    delete_channel(name, slot)
+    delete_channel(name, slot, state.tt)
     return nil
   end
   if cancel_key_expiry(state) then schedule_sweep(state, idle) end

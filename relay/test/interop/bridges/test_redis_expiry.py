@@ -7,6 +7,7 @@ from functools import partial
 from types import SimpleNamespace
 
 from twisted.internet import reactor
+from twisted.logger import capturedLogs, formatEvent
 
 from relay.config import LastValues
 from relay.interfaces.records import Retention
@@ -158,6 +159,21 @@ class SweepTests(HistoryCase):
         self.assertCountEqual(list_streams(), streams)
         await self.sweep_after(IDLE_MS)
         self.assertEqual(list_streams(), [])
+
+    async def scan_for_warnings(self):
+        with capturedLogs() as events:
+            await self.expiry.scan_keys()
+        return [text for text in map(formatEvent, events) if "another kind of Redis" in text]
+
+    async def test_history_from_another_kind_of_redis_is_reported(self):
+        await self.fill(await self.open(), 1, retention=MINUTE)
+        self.redis.call("RENAME", CHANNEL_KEY, "relay:0:{7}:h:r\0c")
+        (warning,) = await self.scan_for_warnings()
+        self.assertIn("relay:0:{7}:h:r", warning)
+
+    async def test_own_history_is_not_reported(self):
+        await self.fill(await self.open(), 1, retention=MINUTE)
+        self.assertEqual(await self.scan_for_warnings(), [])
 
     async def test_all_shards_of_a_cluster_are_swept(self):
         cluster = RedisClusterProcesses("--user", *ACL_0_4.split(), shards=2, replicas=False)

@@ -20,6 +20,8 @@ from relay.wire.binary import encode_frame
 from relay.wire.message import Message
 
 REALM = "default"
+IDLE_MS = 10**9
+RETENTION = Retention(age_ms_max=60_000)
 FRAME = encode_frame(Message(kinds.EVENT, "kept.a", b"news"))
 
 
@@ -29,13 +31,14 @@ class PurgeTests(RedisTestCase):
         core = QueueCore(config=Config(channels=(ChannelRule(pattern="kept.*", history=ChannelHistory()),)))
         core.connect("ann").send(kinds.SUBSCRIBE, name)
         (self.session,) = core.hub.sessions.values()
+        self.core = core
         self.losses = []
         core.hub.on_refused = lambda session, message, error: self.losses.append(message.name)
         self.now_ms = int(core.hub.unix_time() * 1000) + 1
 
         self.redis = self.server("--user", *ACL_0_4.split())
         client = await self.connected(self.redis.address, **LOGIN)
-        self.history = RedisHistory(client, "relay:0", 10**9, lambda: self.now_ms, os.urandom)
+        self.history = RedisHistory(client, "relay:0", IDLE_MS, lambda: self.now_ms, os.urandom)
         catalog = RedisHistoryCatalog(client, "relay:0", self.history, channels_max=100, clock=reactor)
         self.missed = MissedChannels(core.hub, catalog, lambda: self.subscriber)
         self.subscriber = RedisHistorySubscriber(
@@ -53,7 +56,7 @@ class PurgeTests(RedisTestCase):
     async def publish(self, is_received):
         self.now_ms += 1
         stored = Deferred()
-        self.history.append([HistoryAppend(REALM, "kept.a", FRAME, self.now_ms, Retention())], stored.callback)
+        self.history.append([HistoryAppend(REALM, "kept.a", FRAME, self.now_ms, RETENTION)], stored.callback)
         (append,) = await stored
         if is_received:
             publication = Publication(append.offset, append.at_ms, 0, append.frame)
@@ -95,3 +98,44 @@ class PurgeTests(RedisTestCase):
         await self.purge()
         await self.reconnect()
         self.assertEqual((self.losses, self.session.ended), ([], False))
+
+    async def delete_as_idle(self):
+        self.now_ms += 2 * IDLE_MS
+        await self.history.sweep(0)
+        self.assertEqual(self.redis.call("KEYS", "*kept.a*"), [])
+
+    async def test_loss_in_a_channel_that_was_deleted_as_idle_ends_the_session_of_a_pattern(self):
+        await self.follow("kept.*")
+        await self.publish(is_received=False)
+        await self.delete_as_idle()
+        await self.reconnect()
+        self.assertTrue(self.session.ended)
+
+    async def test_idle_channel_that_was_delivered_is_no_loss(self):
+        await self.follow("kept.*")
+        await self.publish(is_received=True)
+        await self.delete_as_idle()
+        await self.reconnect()
+        self.assertEqual((self.losses, self.session.ended), ([], False))
+
+    def fill_list_of_purges(self):
+        self.now_ms += 1
+        pairs = [(self.now_ms, f"relay:0:h:{REALM}\0other.{number}") for number in range(4096)]
+        self.redis.call("ZADD", "relay:0:purged", *(word for pair in pairs for word in pair))
+
+    async def test_more_purges_than_redis_remembers_end_the_session_of_a_pattern(self):
+        await self.follow("kept.*")
+        await self.publish(is_received=False)
+        self.fill_list_of_purges()
+        await self.purge()
+        await self.reconnect()
+        self.assertTrue(self.session.ended)
+
+    async def test_many_purges_long_before_the_outage_are_no_loss(self):
+        await self.follow("kept.*")
+        self.fill_list_of_purges()
+        self.core.pass_time(1)
+        self.now_ms += 1000
+        await self.missed._search()
+        await self.reconnect()
+        self.assertFalse(self.session.ended)
