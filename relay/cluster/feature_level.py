@@ -35,7 +35,7 @@ LEVEL_3: Final = 3
 LEVEL_4: Final = 4
 """The fourth feature level, which allows Raft groups for key groups."""
 LEVEL_5: Final = 5
-"""The fifth feature level, which allows the ``SkipRevisions`` command."""
+"""The fifth feature level, which allows the ``SkipRevisions`` command and last values for certain receivers."""
 OLDER_SCHEMAS: Final = {0: 4, LEVEL_1: 5}
 """Maps each earlier level to the newest store schema version that every node at that level can open."""
 SUPPORTED_LEVEL: Final = LEVEL_5

@@ -32,6 +32,7 @@ grpc_frames, grpc_shapes    relay's frames as Protocol Buffers messages, and the
 protobuf, protobuf_fields   Protocol Buffers schemas in Python, and a minimal codec for small messages
 typed                       the application's own types, including pydantic's, as bodies and results
 internode, audience         routing data exchanged between nodes
+restricted_frames           the stored form of a last value for certain receivers
 trace_context               W3C Trace Context
 files, rooms, signaling     messages for file transfer, game rooms and peer-to-peer calls
 states                      copies and compares the states of game rooms

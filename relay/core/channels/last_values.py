@@ -4,8 +4,8 @@
                                     └▶ unwritten ─▶ store
 
 A value is written at the end of the reactor iteration if its publisher is waiting for a reply, and otherwise within
-``WRITE_S``. Publishing an empty body deletes the last value. A value that is restricted to certain receivers stays in
-memory, because the restriction cannot be stored.
+``WRITE_S``. Publishing an empty body deletes the last value. A value that is restricted to certain receivers is stored
+with them (``relay.wire.restricted_frames``).
 
 In a cluster, the value that reaches the log last wins. The publisher of a will cannot wait for that before it publishes
 again, on another node. A will is therefore written at once, and so is any value that arrives during that write.
@@ -39,11 +39,12 @@ from relay.interfaces.records import LastValue
 from relay.util.log_throttle import LogThrottle
 from relay.wire import kinds
 from relay.wire.audience import Audience
-from relay.wire.binary import decode_frame, encode_frame
+from relay.wire.binary import encode_frame
 from relay.wire.internode import DeliveryTally, Done
 from relay.wire.message import Message
 from relay.wire.name_table import NameTable
 from relay.wire.names import PatternTable
+from relay.wire.restricted_frames import decode_stored_event, restrict_frame
 
 if TYPE_CHECKING:
     from relay.config import ChannelRule
@@ -146,15 +147,17 @@ class LastValueCache:
             self._hub.undo_filters(event)
         event.fields = {**(event.fields or {}), kinds.KEPT: True}
         frame = encode_frame(event) if event.body else b""
+        audience = event.get(kinds.AUDIENCE)
+        stored_frame = restrict_frame(frame, audience)
         ttl_ms = min(event.get(kinds.TTL_MS, 0), TTL_MS_MAX)
         expires_ms = now_ms + ttl_ms if ttl_ms else 0
 
         limit = self._shared_bytes_max
         if arrived or self.source is not None:
             self.cache(realm, event, now_ms, expires_ms)
-        elif limit and len(frame) + len(event.name) > limit:
+        elif limit and len(stored_frame) + len(event.name) > limit:
             raise errors.LimitExceeded(
-                f"the last value has {len(frame)} bytes; the cluster stores at most {limit} "
+                f"the last value has {len(stored_frame)} bytes; the cluster stores at most {limit} "
                 "(cluster.proposal_bytes_max)"
             )
         elif not event.body:
@@ -165,23 +168,19 @@ class LastValueCache:
                 raise errors.Full(error)
 
         for observer in self._observers:
-            storable_frame = frame if event.get(kinds.AUDIENCE) is None else b""
-            observer(LastValue(realm, event.name, storable_frame, now_ms, expires_ms), arrived)
+            observer(LastValue(realm, event.name, stored_frame, now_ms, expires_ms), arrived)
         if self.unconfirmed is not None:
             self.unconfirmed[realm, event.name] = self._hub.clock.seconds()
         is_replicated = bool(self._shared_bytes_max) and self.source is None
         # A write that waits for a leader can be overtaken by the other node's, so this node repeats the newer value.
         is_urgent = is_replicated and (is_will or (realm, event.name) in self._urgent_writes)
         if self.store is not None and (is_urgent or not (arrived and self._shared_bytes_max)):
-            audience = event.get(kinds.AUDIENCE)
             if self.source is not None and isinstance(audience, Audience):
                 value = RestrictedLastValue(realm, event.name, frame, now_ms, expires_ms, audience=audience)
                 self._schedule_write(value)
                 return
-            if audience is not None:
-                frame = b""
             write = self._write_urgently if is_urgent else self._schedule_write
-            write(LastValue(realm, event.name, frame, now_ms, expires_ms if frame else 0))
+            write(LastValue(realm, event.name, stored_frame, now_ms, expires_ms if stored_frame else 0))
 
     def cache(self, realm: str, event: Message, at_ms: int, expires_ms: int) -> None:
         """Cache a last value that is stored elsewhere, such as in a history.
@@ -479,11 +478,14 @@ class LastValueCache:
         """Yield every storable value as a store record."""
         for value in self.entries():
             event = value.event
-            if event is not None and event.get(kinds.AUDIENCE) is None:
+            if event is None:
+                continue
+            frame = restrict_frame(encode_frame(event), event.get(kinds.AUDIENCE))
+            if frame:
                 yield LastValue(
                     value.realm,
                     value.name,
-                    encode_frame(event),
+                    frame,
                     value.at_ms,
                     value.expires_ms,
                     event.get(kinds.OFFSET, 0),
@@ -510,13 +512,13 @@ def _content_of(event: Message | None) -> object:
     """Return what tells publications apart. Their other fields can differ from one process to the next."""
     if event is None:
         return None
-    return event.body, event.codec, event.get(kinds.FROM_SESSION), event.get(kinds.OFFSET)
+    return event.body, event.codec, event.get(kinds.FROM_SESSION), event.get(kinds.OFFSET), event.get(kinds.AUDIENCE)
 
 
 def _decode_event(value: LastValue) -> Message | None:
     """Return the event of a stored value, or log that it is damaged and return None."""
     try:
-        event = decode_frame(value.frame)
+        event = decode_stored_event(value.frame)
     except errors.RemoteProtocolError as error:
         log.error(
             "the last value of {channel!r} is damaged and was skipped: {error}", channel=value.channel, error=error

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 from relay.interfaces.records import LastValue
 from relay.util.bounded_table import BoundedTable
 from relay.wire import kinds
-from relay.wire.binary import decode_frame
+from relay.wire.restricted_frames import decode_stored_event
 
 if TYPE_CHECKING:
     from relay.core.channels.last_values import LastValueCache
@@ -127,7 +127,7 @@ class ReplicatedLastValues:
             cached = self._table.get(*key)
             if cached is None or cached.event is None:
                 self._table.load_value(value, now_ms)
-            elif not value.frame or _differs(cached.event, decode_frame(value.frame)):
+            elif not value.frame or _differs(cached.event, decode_stored_event(value.frame)):
                 if 0 <= now_ms - cached.at_ms < QUIET_MS:
                     self._postponed[key] = value
                 else:
@@ -147,4 +147,5 @@ def _noop(error: RelayError | None) -> None:
 
 
 def _differs(event: Message, other: Message) -> bool:
-    return event.body != other.body or event.get(kinds.FROM_SESSION) != other.get(kinds.FROM_SESSION)
+    fields = kinds.FROM_SESSION, kinds.AUDIENCE
+    return event.body != other.body or any(event.get(field) != other.get(field) for field in fields)

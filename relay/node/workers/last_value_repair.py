@@ -104,7 +104,7 @@ class PrimaryRepair:
                 self._rpc.notify(other, CHANGED, values)
 
     def _send_table(self, worker: int, _: None, answer: Answer) -> None:
-        """Send all values, and answer with the channels whose values cannot be sent because they are restricted."""
+        """Send all values, and answer with the channels of restricted ones, not all of which can be sent."""
         restricted = [
             (entry.realm, entry.name)
             for entry in self._table.entries()

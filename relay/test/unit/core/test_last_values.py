@@ -26,6 +26,8 @@ from relay.test.support.fixtures.last_values import (
     request_last_values,
 )
 from relay.wire import kinds, name_table
+from relay.wire.audience import USER, Audience, AudienceList
+from relay.wire.binary import decode_frame
 from relay.wire.message import Message
 from relay.wire.name_table import NameTable
 from relay.wire.names import matches
@@ -277,6 +279,25 @@ class OnDiskTests(SynchronousTestCase):
         core.router.last_values.submit()
         disk.complete_writes()
         self.assertEqual([value.channel for value in disk.values.values()], ["a.1"])
+
+    def store_value_for_bob(self):
+        disk = FakeLastValueStore()
+        core = core_with_last_values(disk)
+        fields = {kinds.AUDIENCE: Audience((AudienceList(USER, True, frozenset(["bob"])),))}
+        core.connect("ann").connection.receive(Message(kinds.PUBLISH, "a", b"1", flags=kinds.RETAINED, fields=fields))
+        core.router.last_values.submit()
+        disk.complete_writes()
+        return disk
+
+    def test_value_keeps_its_receivers_across_a_restart(self):
+        restarted = core_with_last_values(self.store_value_for_bob())
+        for user, expected in (("bob", [b"1"]), ("eve", [])):
+            _, events = subscribe(restarted, restarted.connect(user), "**", retained=True)
+            self.assertEqual([event.body for event in events], expected)
+
+    def test_earlier_version_cannot_take_a_restricted_value_for_a_public_one(self):
+        (value,) = self.store_value_for_bob().values.values()
+        self.assertRaises(errors.RemoteProtocolError, decode_frame, value.frame)
 
     def test_unexpired_values_survive_restart(self) -> None:
         disk = FakeLastValueStore()
