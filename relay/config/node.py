@@ -71,6 +71,7 @@ DATA_ENTRIES: Final = (
     "relay-*.db",
     "revoked.jsonl",
     "schedules.json",
+    "source-sessions.shared",
     "source-topics.json",
     "spill-*",
     "start-errors-*.json",

@@ -18,7 +18,7 @@ from twisted.internet.defer import Deferred, gatherResults
 from relay.admin.schema._bridges import BridgeShown
 from relay.bridges.brokers.exclusive import ExclusiveSource
 from relay.bridges.brokers.feeds import OutboxFeed, QueueFeed
-from relay.bridges.brokers.former_topics import record_topics
+from relay.bridges.brokers.former_topics import record_topics, report_abandoned_sessions
 from relay.bridges.brokers.from_broker import RecordImporter
 from relay.bridges.brokers.interfaces import KINDS, BrokerRecord, ConnectionParams, import_broker_module
 from relay.bridges.brokers.reconnect import ReconnectingService, Wakeup
@@ -83,6 +83,15 @@ class BridgeService(NodeService):
             source for bridge in config.bridges if KINDS[bridge.kind].keeps_topics for source in bridge.sources
         ]
         previous_topics = record_topics(Path(config.data), subscribed)
+        exclusive = [
+            self._connection_params(bridge, source)
+            for bridge in config.bridges
+            if KINDS[bridge.kind].exclusive
+            for source in bridge.sources
+        ]
+        if exclusive:
+            client_ids = [params.shared_name for params in exclusive]
+            report_abandoned_sessions(Path(config.data), client_ids, exclusive[0].multi_node)
 
         for number, bridge in enumerate(config.bridges):
             if bridge.kind == "postgres":
