@@ -149,6 +149,13 @@ class QueueLimits(Section, frozen=True, kw_only=True):
             "false: the job becomes a dead letter"
         ),
     ] = False
+    require_node_to_cancel: Annotated[
+        bool,
+        Meta(
+            description="if each node has its own queues, a cancellation in the API must name the job's node; "
+            "false: it acts on the node that receives it"
+        ),
+    ] = False
     early_max: Annotated[
         Count,
         Meta(

@@ -38,3 +38,10 @@ class StoredSessions(Section, frozen=True, kw_only=True):
             "a warning"
         ),
     ] = True
+    require_replication: Annotated[
+        bool,
+        Meta(
+            description="in a cluster or with the Redis store, disconnect a client whose session or will cannot be "
+            "replicated; false: wills, and the sessions of a new cluster, are confirmed while only in memory"
+        ),
+    ] = False

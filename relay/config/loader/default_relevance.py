@@ -22,6 +22,8 @@ def is_relevant(config: Config, path: Path, has_plugins: bool) -> bool:
     has_calls = has_application or not all(map(_serves_only_mqtt, listeners))
     has_documents = has_calls or bool(config.config_sources)
     procedures = config.auth.procedures
+    shares_store = config.cluster is not None or config.store.kind == "redis"
+    is_alone = all(section is None for section in (config.cluster, config.mesh, config.redis, config.bus))
 
     match path:
         case (_, int(), "wamp", "uris"):
@@ -57,9 +59,11 @@ def is_relevant(config: Config, path: Path, has_plugins: bool) -> bool:
         "log.extra_fields": has_application,
         "log.journal_priorities": not config.log.file,
         "majula.*": "majula" in protocols,
+        "queue_limits.require_node_to_cancel": not is_alone and not shares_store,
         "queue_limits.*": has_calls or bool(config.queues),
         "rooms.*": has_rooms,
-        "stored_sessions.discard_after_gap": config.cluster is not None or config.store.kind == "redis",
+        "store.keep_memberships": has_calls and is_alone and config.store.kind == "sqlite",
+        "stored_sessions.*": shares_store,
         "yaml_1_2_documents": has_documents,
     }
     name = row_name(path)

@@ -394,6 +394,7 @@ class NewestDefaultsTests(CommandCase):
         "queue_limits.",
         "redis.api",
         "rooms.",
+        "store.keep_memberships",
         "yaml_1_2_documents",
     )
     MQTT = "auth.local_sys_topics"
