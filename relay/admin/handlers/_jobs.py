@@ -79,10 +79,12 @@ class JobOperations:
         return JobSeen(job=describe_queued(job, caller))
 
     async def _cancel(self, request: OneJob, caller: Caller) -> JobCancelled:
+        self._queues.check_cancellation_target(request.node)
         result = await self._ask_leader(caller, request.queue, "cancel", offset=request.offset, running=request.running)
         return msgspec.convert(result or GONE, JobCancelled)
 
     async def _withdraw(self, request: WithdrawJob, caller: Caller) -> JobCancelled:
+        self._queues.check_cancellation_target(request.node)
         digest = key_digest(request.cancel_key)
         result = await self._ask_leader(
             caller, request.queue, "cancel", offset=request.offset, key_digest=digest, running=request.running

@@ -124,6 +124,15 @@ class Queues:
             if message.kind == kinds.PUSH:
                 self._sequencer.end_writes(session)
 
+    def check_cancellation_target(self, node: str) -> None:
+        """Raise ``BadBody`` if a cancellation has to name the job's ``node``, and does not."""
+        hub = self._hub
+        if not node and hub.stores.has_separate_queues and hub.config.queue_limits.require_node_to_cancel:
+            raise errors.BadBody(
+                "each node has its own queues, so this offset could be another job's; set `node` to the node on which "
+                "the job was enqueued (queue_limits.require_node_to_cancel)"
+            )
+
     def handle(self, session: Session, message: Message) -> None:
         """Handle a frame of one of the kinds in ``handlers``."""
         if message.name == HANDLE_REQUESTS and message.kind == kinds.QUEUE_KIND:
