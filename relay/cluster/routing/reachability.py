@@ -53,6 +53,7 @@ class PeerReachability:
         self._forget_at_by_node: dict[NodeId, float] = {}
         self._departing: set[NodeId] = set()
         self._loss_count = 0
+        self.reunion_count = 0
         self._waiting_for_round: list[Deferred[DeliveryTally]] = []
         exchange.add_peer_callbacks(self._peer_lost, self._peer_ready)
         requests.register(DEPARTURE, NodeId, self._peer_departing)
@@ -128,5 +129,7 @@ class PeerReachability:
         self._forget_at_by_node[node] = self._clock.seconds() + self._peers.options.forget_s
 
     def _peer_ready(self, node: NodeId) -> None:
+        if self._loss_count:
+            self.reunion_count += 1
         self._departing.discard(node)
         self._forget_at_by_node.pop(node, None)

@@ -61,6 +61,9 @@ class HistoryGaps(Protocol):
 class Reachability(Protocol):
     """Knows whether a message that is not stored can reach the clients of all other processes."""
 
+    reunion_count: int
+    """How often a peer has become reachable since this process first lost one."""
+
     def count_unreachable(self) -> int:
         """Return how many processes may have clients that a message would miss. It is at least 1 if that is unknown."""
 

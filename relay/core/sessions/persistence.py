@@ -213,6 +213,10 @@ class WriteBarrier:
         self._frames.remove(_HOLD)
         self.hold_count -= 1
 
+    def make_holds_permanent(self) -> None:
+        """Keep the frames behind the current holds from ever being sent, even when the connection is closed."""
+        self.hold_count = 0
+
     def buffer_if_blocked(self, *frame: Any) -> bool:
         """If ``frame`` has to wait for the store, buffer it and return True. Otherwise return False."""
         if self._is_releasing or (self.awaited_batch <= self._persistence.last_stored_batch and not self._frames):
@@ -265,6 +269,7 @@ class PersistentSession:
         adopted: Whether this node adopted the session from a node that was unreachable.
         generation: The value of ``_GENERATION_PART``, or 0 if the session has never changed hands.
         is_replacing_copy: Whether the session has migrated here, and the cluster still has its old node's copy.
+        reunions_at_write: ``ReplicatedSessions.reunion_count`` when its latest successful write began.
     """
 
     __slots__ = (
@@ -283,6 +288,7 @@ class PersistentSession:
         "is_replacing_copy",
         "number",
         "positions",
+        "reunions_at_write",
         "session",
         "written",
     )
@@ -303,6 +309,7 @@ class PersistentSession:
         self.adoptable = self.adopted = False
         self.is_replacing_copy = False
         self.generation = 0
+        self.reunions_at_write = 0
         self.cursor: JournalCursor | None = None
         self.is_incomplete = False
 
@@ -352,7 +359,9 @@ class PersistentSession:
             # ones, or it would drop out of the history, which counts as a loss.
             return is_reliable or replicated is not None
         # An adopted copy of the session queues reliable events, and would deliver them a second time.
-        return is_reliable and replicated is not None and replicated.may_have_lost_sessions()
+        if not is_reliable or replicated is None:
+            return False
+        return self.reunions_at_write != replicated.reunion_count or replicated.may_have_lost_sessions()
 
     def _append(self, message: Message) -> None:
         """Append a frame to the resume buffer, and trim the buffer if it is over its limit."""
@@ -823,10 +832,13 @@ class SessionPersistence:
             batch.collect(stored)
         changed = dict.fromkeys(batch.changes)
         redo_numbers = sorted(self._redo_log.delivered)
+        reunion_count = 0 if self.replicated is None else self.replicated.reunion_count
 
         def done(error: RelayError | None) -> None:
             if error is None:
                 self._redo_log.delivered.difference_update(redo_numbers)
+                for stored in changed:
+                    stored.reunions_at_write = reunion_count
             else:
                 for stored in changed:
                     stored.is_in_store = False  # rewrite the whole session on its next change

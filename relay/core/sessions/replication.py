@@ -43,7 +43,7 @@ from relay.core.sessions.migration.lookup import FETCH_S
 from relay.core.sessions.migration.messages import TakeoverRequest, device_session_name
 from relay.core.sessions.persistence import CORE_PART, WILLS_ONLY, PersistentSession
 from relay.core.sessions.stored_wills import create_placeholder, encode_wills
-from relay.errors import RelayError, Unavailable
+from relay.errors import RelayError, Unavailable, Unsupported
 from relay.interfaces.records import OwnedSession, SessionChange, StoredSession
 from relay.interfaces.storage import ISessionHolder, ISharedSessions
 from relay.wire import kinds
@@ -119,6 +119,8 @@ class ReplicatedSessions:
         includes the acknowledgement of a new session, which a crash would lose.
         """
         may_be_stored = error is None or error.outcome == "unknown"
+        if isinstance(error, Unsupported) and self._hub.config.stored_sessions.require_replication:
+            error = Unavailable(str(error))  # The cluster cannot store sessions yet.
         for stored in batch:
             session = stored.session
             if session.ended or session.persistent is not stored or session.unacked is None:
@@ -178,7 +180,8 @@ class ReplicatedSessions:
                 self._sessions_by_number.pop(number, None)
                 batch.append(SessionChange(number, ended=True))
 
-        confirm = self._sessions.wills.confirmations.begin_write()
+        is_required = self._hub.config.stored_sessions.require_replication
+        confirm = self._sessions.wills.confirmations.begin_write(is_required)
 
         def done(error: RelayError | None) -> None:
             if error is not None:
@@ -189,7 +192,7 @@ class ReplicatedSessions:
                         self._wills[session] = number, b""
                 self._retry([session for session, _ in submitted])
             if confirm is not None:
-                confirm()
+                confirm(error)
 
         # An unchanged will may still be in an earlier write. An empty batch finishes after that one.
         if batch or confirm is not None:
@@ -219,6 +222,12 @@ class ReplicatedSessions:
         if session in self._wills:
             self._wills[session] = number, b""
         self._retry([session.persistent or session])
+
+    @property
+    def reunion_count(self) -> int:
+        """A number that grows when a partition heals. Only a later write shows that a session was not adopted."""
+        reachability = self._hub.reachability
+        return 0 if reachability is None else reachability.reunion_count
 
     def may_have_lost_sessions(self) -> bool:
         """Return whether there are signs of a pause or a partition, in which other nodes adopt this node's sessions."""

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from msgspec import structs
+
 from relay.cluster.feature_level import FeatureLevel
 from relay.cluster.slots.sessions import LINKING_S, SlotSessions
+from relay.config.sessions import StoredSessions
 from relay.core.sessions.migration.incoming import IncomingMigration
 from relay.core.sessions.will_confirmations import WAIT_S_MAX
 from relay.dialects.mqtt.codec import SESSION_EXPIRY
@@ -22,6 +25,11 @@ from relay.wire.handshake import Welcome, read
 PUBREC = 0x50
 PUBREL = 0x62
 WILL = ("status", b"gone", 1, False)
+
+
+def require_replication(core):
+    settings = StoredSessions(require_replication=True)
+    core.hub.reconfigure(structs.replace(core.hub.config, stored_sessions=settings))
 
 
 class SessionTests(StoredSessionCase):
@@ -258,6 +266,17 @@ class JoiningTests(StoredSessionCase):
         self.all.kill(1)
         self.assertEqual(self.connected(2, "ann", clean=False).welcome[1:], (1, 0))
 
+    def test_required_replication_refuses_a_session_until_every_node_was_seen(self):
+        self.stay_at_level_0()
+        self.restart_without_node_3()
+        require_replication(self.all.cores[1])
+        ann = MqttNode(core=self.all.cores[1]).client("ann", clean=False)
+        self.all.run(LINKING_S + 1)
+        self.assertNotIn((CONNACK, 0, 0), ann.receive())
+        self.assertTrue(ann.ended)
+        self.all.restart(3)
+        self.assertEqual(self.connected(1, "ann", clean=False).welcome[2], 0)
+
     def test_first_session_waits_for_unknown_node_version(self):
         """The absent node might run an earlier release, which could not apply the session's log entry."""
         self.stay_at_level_0()
@@ -338,6 +357,37 @@ class WillTests(StoredSessionCase):
         self.assertEqual((client.receive(), client.pings), ([], 0))
         messages = self.all.until(client.receive, 1.2)
         self.assertEqual(([message[0] for message in messages], client.pings), ([RESULT, EVENT], 1))
+
+    def test_required_replication_confirms_a_stored_will(self):
+        require_replication(self.all.cores[1])
+        self.assertEqual(self.all.until(self.start_connecting().receive), [(CONNACK, 0, 0)])
+
+    def test_required_replication_refuses_a_will_without_a_majority(self):
+        require_replication(self.all.cores[1])
+        watcher = self.connected(1, "watcher")
+        self.exchange(watcher, subscribe(1, "status"))
+        self.all.kill(2)
+        self.all.kill(3)
+        ann = self.start_connecting()
+        self.all.until(lambda: ann.ended)
+        self.assertNotIn((CONNACK, 0, 0), ann.receive())
+        self.assertFalse(watcher.ended)
+
+    def test_required_replication_confirms_no_will_whose_write_stalls(self):
+        require_replication(self.all.cores[1])
+        eve = self.native_client()
+        eve.receive()
+        self.stall_writes()
+        eve.send(kinds.WILL, "status", b"gone")
+        self.all.until(lambda: not self.all.cores[1].hub.sessions)
+        self.assertNotIn(kinds.REPLY, [message.kind for message in eve.receive()])
+
+    def test_required_replication_confirms_no_testament_whose_write_stalls(self):
+        require_replication(self.all.cores[1])
+        self.stall_writes()
+        client = self.add_testament(resumable=True)
+        self.all.until(lambda: not self.all.cores[1].hub.sessions)
+        self.assertNotIn(RESULT, [message[0] for message in client.receive()])
 
     def test_client_with_a_will_is_accepted_without_a_majority(self):
         self.all.kill(2)

@@ -2,6 +2,9 @@
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.cluster.routing.peer_rpc import PeerRpc
+from relay.cluster.routing.reachability import PeerReachability
+from relay.core.sessions.replication import ReplicatedSessions
 from relay.dialects.mqtt.session_state import SUBSCRIPTIONS
 from relay.errors import Full
 from relay.test.support.clusters.stored_session_case import StoredSessionCase
@@ -168,3 +171,35 @@ class ClusterTests(StoredSessionCase):
         self.all.run(1)
         self.exchange(eve, publish("t", b"a"), publish("t", b"b", 1, 1))
         self.assertEqual(payloads_of(self.ann.receive()), [b"a"])
+
+    def partition_for(self, seconds):
+        core = self.all.cores[1]
+        exchange = self.all.messages.messages[1]
+        requests = PeerRpc(exchange, core.hub.wheel)
+        reachability = PeerReachability(exchange, requests, core.clock, lambda: False, lambda node: None)
+        core.add_collaborators(reachability=reachability)
+        self.all.partition(1)
+        self.all.run(seconds)
+
+    def test_message_just_after_a_partition_arrives_once(self):
+        """The nodes compare their devices after a partition, but on Redis that is spread out over time."""
+        self.patch(ReplicatedSessions, "check_ownership", lambda self, session: None)
+        self.partition_for(8)
+        self.assertEqual(len(self.holders("ann")), 2)
+        self.all.messages.join(1)  # The Raft log, which tells of the adoption, lags behind.
+        self.all.run(0.1)
+        self.exchange(self.bob, publish("t", b"a", 1, 1))
+        received = payloads_of(self.ann.receive())
+        for other in (2, 3):
+            self.all.slots.groups.restore_link(1, other)
+        self.all.run(3)
+        received += payloads_of(self.connected(3, "ann", clean=False).inbox)
+        self.assertEqual(received, [b"a"])
+
+    def test_session_that_has_outlasted_a_partition_is_written_only_once(self):
+        self.partition_for(0.1)
+        self.all.join(1)
+        self.all.run(3)
+        self.exchange(self.bob, publish("t", b"a", 1, 1))
+        self.assertEqual(payloads_of(self.all.until(self.ann.receive)), [b"a"])
+        self.test_qos_0_deliveries_are_not_written()
