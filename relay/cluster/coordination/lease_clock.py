@@ -50,7 +50,7 @@ class LeaseClock:
         self._machine = machine
         self._keys = keys
         self._clock = clock
-        self._limits = limits
+        self.limits = limits
         self._term = 0  # the term in which this node leads, or 0
         self._is_caught_up = False  # this node leads, and has applied the time commands of all earlier leaders
         self._catching_up: object | None = None  # identifies the read barrier in progress
@@ -125,7 +125,7 @@ class LeaseClock:
 
         state = self._machine.state
         now_ms = self.now_ms()
-        limits = state.limits if self._limits is None else limits_to_replicate(state, self._limits)
+        limits = state.limits if self.limits is None else limits_to_replicate(state, self.limits)
         if state.limits != limits:
             self._propose(SetLimits(limits))
         elif state.leases.needs_time_command(now_ms) or now_ms - state.leases.time_ms >= self._record_interval_ms():

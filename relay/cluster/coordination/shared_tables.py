@@ -33,6 +33,8 @@ RETRY_S: Final = 1.0
 """The delay between attempts of a background write."""
 PENDING_MAX: Final = 100_000
 """The maximum number of pending background writes."""
+FLUSH_S_MAX: Final = 2.0
+FLUSH_POLL_S: Final = 0.01
 PAGE: Final = 1000
 PAGE_BYTES: Final = 1_048_576
 
@@ -77,6 +79,12 @@ class ReplicatedTables:
         self._stop_listening = keys.listen(SHARED_PREFIX, self._keys_changed)
         self._keys_changed(None)
         self._start_writing()
+
+    async def flush(self) -> None:
+        """Wait for the background writes, for at most ``FLUSH_S_MAX``."""
+        deadline_s = self._clock.seconds() + FLUSH_S_MAX
+        while self._pending and self._clock.seconds() < deadline_s:
+            await deferLater(self._clock, FLUSH_POLL_S)
 
     def stop(self) -> None:
         """Stop following changes, and cancel the background write."""

@@ -2,14 +2,14 @@
 
 Handlers and the admin API create them. They are held in memory and limited by ``limits.memberships_max``. Workers,
 cluster nodes and nodes with the Redis store replicate them through the shared tables. Other nodes only send each change
-to the peers that are running at the time.
+to the peers that are running at the time. A single node can keep them on its disk (``relay.node.local_keys``).
 
 A subscription that is limited to one session, or in time, is not a membership. It is kept only with the sessions.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 
@@ -47,6 +47,16 @@ class SessionSubscription(msgspec.Struct, frozen=True, array_like=True):
     expires_in_s: float
 
 
+class MembershipStore(Protocol):
+    """Keeps the rows of a single node's memberships. A value of None deletes a row."""
+
+    async def write(self, name: str, value: bytes | None) -> None:
+        """Write a row, and wait until it is on the disk. Raises ``RelayError``."""
+
+    def write_soon(self, name: str, value: bytes | None) -> None:
+        """Write a row in the background."""
+
+
 class Memberships:
     """A node's user-level subscriptions. ``len()`` returns their total number."""
 
@@ -56,6 +66,8 @@ class Memberships:
         self._count = 0
         # By realm and user: channel -> role.
         self._by_user: dict[tuple[str, str], dict[str, str]] = {}
+        self.store: MembershipStore | None = None
+        """The store of a node that has only this process, if it keeps its memberships."""
         self.directory_realms: set[str] = set()
         """The realms whose memberships are read from a user directory at each login."""
         self.unread_users: set[tuple[str, str]] = set()
@@ -91,8 +103,10 @@ class Memberships:
         if role is not None:
             self._check_join(realm, user, channel)
         if tables is not None:
-            await tables.put(MEMBERS, *_encode_row(realm, user, channel, role))
+            await tables.put(MEMBERS, *encode_row(realm, user, channel, role))
         self._apply(realm, user, channel, role)
+        if self.store is not None:
+            await self.store.write(*encode_row(realm, user, channel, role))
 
         if requests is None:
             return
@@ -109,7 +123,9 @@ class Memberships:
         self._apply(realm, user, channel, role)
         requests = self._hub.peer_requests
         if self._hub.shared_tables is not None:
-            self._hub.shared_tables.want(MEMBERS, *_encode_row(realm, user, channel, role))
+            self._hub.shared_tables.want(MEMBERS, *encode_row(realm, user, channel, role))
+        elif self.store is not None:
+            self.store.write_soon(*encode_row(realm, user, channel, role))
         elif requests is not None:
             requests.call_each(requests.peers(), APPLY_CHANGE, (realm, user, channel, role), None)
 
@@ -222,7 +238,7 @@ def _has_other_subscription(session: Session, channel: str) -> bool:
     return channel in session.subscriptions and not (grant is not None and grant.ends_with_user)
 
 
-def _encode_row(realm: str, user: str, channel: str, role: str | None) -> tuple[str, bytes | None]:
+def encode_row(realm: str, user: str, channel: str, role: str | None) -> tuple[str, bytes | None]:
     """Return the name and value of a membership's row in the shared table."""
     value = None if role is None else msgspec.json.encode((realm, user, channel, role))
     return f"{realm}\0{user}\0{channel}", value

@@ -6,19 +6,22 @@ import sqlite3
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.logger import Logger
 
+from relay.core.channels.memberships import encode_row
 from relay.core.rpc.key_group_access import KeyGroupGuard
 from relay.core.rpc.local_access import create_guard
-from relay.errors import ConfigError, Unavailable, Unsupported
+from relay.errors import ConfigError, RelayError, Unavailable, Unsupported
 from relay.interfaces.problems import Problem
 from relay.node.core import CoreService
 from relay.node.data_layout import has_separate_stores
+from relay.node.local_keys.memberships import Membership, StoredMemberships, read_memberships
 from relay.node.service import NodeService, NodeServices
 from relay.store.key_log import is_damage, keys_file_name, keys_path_for
+from relay.util.coroutines import start_coroutine
 from relay.wire import key_groups
 from relay.wire.key_groups import DEFAULT_GROUP
 
@@ -43,6 +46,7 @@ class LocalKeyValueService(NodeService):
         self._node = node
         self._stores: dict[str, LocalKeyValueStore | LocalKeyGroup] = {}
         self._damage: dict[str, str] = {}  # by key group
+        self._memberships = StoredMemberships(node.reactor, self._open_for_memberships)
         hub = node[CoreService].hub
         access = node.config.store.keys_api
         for prefix in PREFIXES:
@@ -63,6 +67,36 @@ class LocalKeyValueService(NodeService):
             except Unavailable as error:  # The node can serve everything else, and each call tries again.
                 if group not in self._damage:
                     log.warn("the key-value store is not available: {error}", error=str(error))
+        if self._node.owns_data:
+            self._load_memberships()
+
+    def _load_memberships(self) -> None:
+        keys = self.key_store()
+        stored = [] if keys is None else read_memberships(keys)
+        if stored:
+            self._open_for_memberships()
+        if self._node.config.store.keep_memberships:
+            self._keep_memberships(stored)
+            return
+        # Removals are no longer stored, so these rows must not come back with the setting, or in a move.
+        for realm, user, channel, _ in stored:
+            self._memberships.write_soon(*encode_row(realm, user, channel, None))
+
+    def _keep_memberships(self, stored: list[Membership]) -> None:
+        """Apply the stored memberships, and store all changes from now on."""
+        memberships = self._node[CoreService].sessions.memberships
+        memberships.store = self._memberships
+        try:
+            for membership in stored:
+                memberships.join(*membership)
+        except RelayError as error:
+            log.warn("not all stored subscriptions of users are in effect: {error}", error=str(error))
+
+    def _open_for_memberships(self) -> KeyValueClient:
+        self._open()
+        store = cast("LocalKeyValueStore", self._stores[DEFAULT_GROUP])
+        store.add_shared_space()
+        return store.client
 
     def _check_access(self, guard: SystemProcedureGuard, session: Session, name: str) -> None:
         guard(session, name)
@@ -121,4 +155,8 @@ class LocalKeyValueService(NodeService):
     def stopService(self) -> Deferred[Any] | None:
         """Close the stores."""
         super().stopService()
-        return gatherResults([store.close() for store in self._stores.values()]) if self._stores else None
+        return start_coroutine(self._close_stores()) if self._stores else None
+
+    async def _close_stores(self) -> None:
+        await self._memberships.close()
+        await gatherResults([store.close() for store in self._stores.values()])

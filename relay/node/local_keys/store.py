@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from functools import partial
 from pathlib import Path
+from typing import Final
 
 from twisted.internet.defer import Deferred
 
 from relay.cluster.coordination.key_group import KeyGroupReplica
+from relay.cluster.coordination.key_quota import with_shared_space
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.coordination.lease_clock import LeaseClock
 from relay.cluster.coordination.procedures import ClusterProcedures, KeyValueProcedures
@@ -22,6 +24,8 @@ from relay.store.key_log import KeyLogFile, keys_path_for
 from relay.store.sqlite.rollback_markers import last_rollback_us
 from relay.util.threads import PARSING
 from relay.wire.key_groups import DEFAULT_GROUP
+
+_LIMITS_WITH_SHARED_SPACE: Final = with_shared_space(ClusterKeys().limits())
 
 
 class LocalKeyValueStore:
@@ -53,6 +57,10 @@ class LocalKeyValueStore:
             )
         )
         self.client = client
+
+    def add_shared_space(self) -> None:
+        """Keep the rows of shared tables from using up the space of the application's keys."""
+        self._lease_clock.limits = _LIMITS_WITH_SHARED_SPACE
 
     def close(self) -> Deferred[None]:
         """Stop expiring leases, and close the file."""

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from relay.cluster.coordination.procedures import ClusterProcedures, KeyValueProcedures
+from relay.core.channels.memberships import MEMBERS, encode_row
 from relay.node.cluster.app_config import AppConfig
 from relay.node.core import CoreService
+from relay.node.local_keys.memberships import Membership
 from relay.node.local_keys.service import LocalKeyValueService
 from relay.node.service import NodeServices
 from relay.node.workers.links import WorkerLinkService
@@ -20,6 +22,10 @@ class PrimaryKeyValueService(LocalKeyValueService):
         links = node[WorkerLinkService]
         server = ProcedureServer(node[CoreService].hub, links.rpc, self._open)
         links.observe_workers(server.worker_lost)
+
+    def _keep_memberships(self, stored: list[Membership]) -> None:
+        rows = [(MEMBERS, *encode_row(*membership)) for membership in stored]
+        self._node[WorkerLinkService].tables.keep_memberships(self._memberships, rows)
 
 
 class SecondaryKeyValueService(LocalKeyValueService):

@@ -17,6 +17,7 @@ from zope.interface import implementer
 
 from relay.cluster.coordination.shared_tables import Changed, MarkDamaged, ReplicatedTables, apply_change
 from relay.cluster.routing.internal_rpc import Answer, InternalRpc
+from relay.core.channels.memberships import MEMBERS, MembershipStore
 from relay.core.internode.interfaces import ISynchronizedTables
 from relay.errors import RelayError
 
@@ -49,6 +50,12 @@ class WorkerTables:
         self._tables = tables
         self._rpc = rpc
         self._rows: dict[tuple[str, str], bytes] = {}
+        self._membership_store: MembershipStore | None = None
+
+    def keep_memberships(self, store: MembershipStore, stored: list[Row]) -> None:
+        """In worker 0, apply the stored memberships and store all changes. Call this before other workers start."""
+        self._membership_store = store
+        self._apply_rows(stored)
 
     def serve(self, rpc: InternalRpc) -> None:
         """Register the RPC handlers for changes from other workers."""
@@ -56,7 +63,7 @@ class WorkerTables:
             rpc.register("changed", list[Row], lambda worker, rows, answer: self._apply_rows(rows))
         else:
             rpc.register("put", Row, self._put)
-            rpc.register("want", Row, self._put)
+            rpc.register("want", Row, self._want)
             rpc.register("synchronize", None, lambda worker, _, answer: answer(None, None))
 
     def serve_cluster(self, rpc: InternalRpc, shared: ReplicatedTables) -> None:
@@ -111,14 +118,30 @@ class WorkerTables:
     def _submit(self, method: str, row: Row, done: Answer) -> None:
         if self._number:
             self._rpc().request(0, method, row, None, done)
-        else:
+        elif method == "put":
             self._put(0, row, done)
+        else:
+            self._want(0, row, done)
 
     def _put(self, worker: int, row: Row, answer: Answer) -> None:
+        self._broadcast(row)
+        table, name, value = row
+        if table == MEMBERS and self._membership_store is not None:
+            _answer_after(self._membership_store.write(name, value), answer)
+        else:
+            answer(None, None)
+
+    def _want(self, worker: int, row: Row, answer: Answer) -> None:
+        self._broadcast(row)
+        table, name, value = row
+        if table == MEMBERS and self._membership_store is not None:
+            self._membership_store.write_soon(name, value)
+        answer(None, None)
+
+    def _broadcast(self, row: Row) -> None:
         self._apply_rows([row])
         for secondary in range(1, self._count):
             self._rpc().notify(secondary, "changed", [row])
-        answer(None, None)
 
     def _apply_rows(self, rows: list[Row]) -> None:
         for table, name, value in rows:

@@ -21,6 +21,7 @@ import relay
 from relay.cluster.kv import internal_keys
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.config.node import DATA_ENTRIES
+from relay.dialects.wamp.codes import PUBLISH, PUBLISHED
 from relay.errors import Gone
 from relay.interfaces.backup_records import Record
 from relay.node.cluster.shared_tables import SharedTableSync
@@ -30,6 +31,7 @@ from relay.store import internal_names
 from relay.store.key_log import KeyLogFile
 from relay.test.support.fixtures import mqtt
 from relay.test.support.fixtures.mqtt_socket import MqttSocket
+from relay.test.support.fixtures.wamp_socket import WampSocket
 from relay.test.support.polling import until
 
 CHECKS = 2
@@ -48,7 +50,7 @@ def site_settings(webhook_port):
     """Return the settings that the kinds need. Nobody may accept connections on ``webhook_port``."""
     webhook = {"name": "audit", "url": f"http://127.0.0.1:{webhook_port}/", "secret": SECRET}
     return {
-        "store": {"kind": "sqlite"},
+        "store": {"kind": "sqlite", "keep_memberships": True},
         "auth": {
             "order": ["jwt", "anonymous"],
             "allow_anonymous": True,
@@ -73,12 +75,10 @@ class Kind:
     Attributes:
         places: Where it is stored.
         lost_by: The steps that the manual says it does not survive.
-        is_in_single_node: Whether a single node stores it. If not, it is written once the site is a cluster.
     """
 
     places: tuple[str, ...]
     lost_by: tuple[str, ...] = ()
-    is_in_single_node = True
 
     def __init__(self, site, case):
         self.site = site
@@ -136,6 +136,24 @@ class LastValues(Kind):
             await self.client.subscribe(channel, values.append, retained=True)
             await until(values.copy, channel)
             self.expect(values[0].value, "open")
+
+
+class RestrictedLastValues(Kind):
+    places = ()
+
+    async def write(self):
+        with closing(WampSocket(self.site.node.stream, timeout_s=60)) as publisher:
+            publisher.join()
+            options = {"retain": True, "acknowledge": True, "eligible_authid": ["dan"]}
+            self.expect(publisher.ask(PUBLISH, options, "salary", [17])[0], PUBLISHED)
+
+    async def is_shown_to(self, user):
+        async with await self.site.connect(token=token(user)) as client:
+            return bool(await client.last_values("salary"))
+
+    async def check(self):
+        await until(lambda: self.is_shown_to("dan"), "the value")
+        self.case.assertFalse(await self.is_shown_to("eve"))
 
 
 class Queues(Kind):
@@ -333,7 +351,6 @@ class Revocations(Kind):
 
 class Memberships(Kind):
     places = ("shared table members",)
-    is_in_single_node = False
 
     async def write(self):
         await self.admin("channel.subscribe", channel="club", user="cat")
@@ -469,6 +486,7 @@ NOT_CARRIED = {
     "file proxy": _OF_NODE,
     "file registry": _OF_NODE,
     "file schedules.json": _OF_NODE,
+    "file source-sessions.shared": _OF_NODE,
     "file source-topics.json": _OF_NODE,
     "file spill-*": _OF_NODE,
     "file start-errors-*.json": _OF_NODE,

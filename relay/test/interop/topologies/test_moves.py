@@ -93,7 +93,7 @@ class MoveTests(SynchronousTestCase):
 
     def fill_single_node(self):
         site = Site(self, self.closing(NodeProcess(self.settings)).start())
-        site.write(kind for kind in KINDS if kind.is_in_single_node)
+        site.write(KINDS)
         return site
 
     def assert_every_place_is_known(self, data):
@@ -142,7 +142,6 @@ class MoveTests(SynchronousTestCase):
             start(*cluster.nodes.values())
             wait_until_ready(*cluster.nodes.values())
             site.check(TO_CLUSTER, cluster.nodes[2])
-            site.write(kind for kind in KINDS if not kind.is_in_single_node)
             run_command("cluster", "backup", backup, "--url", cluster.url(3))
             site.use_after_backup()
 
