@@ -506,7 +506,8 @@ class Auth(Section, frozen=True, kw_only=True):
         bool,
         Meta(
             description="let clients of other protocols set the metadata `centrifuge.info`, which Centrifuge clients "
-            "see as the publisher's `connInfo`; false: remove it from their publications"
+            "see as the publisher's `connInfo`; false: remove it from their publications, and hide their "
+            "member info from Centrifuge clients"
         ),
     ] = True
     duplicate_device: Annotated[

@@ -46,6 +46,7 @@ class SubscribeOptions(msgspec.Struct, frozen=True, omit_defaults=True):
         skip_own: Do not deliver this session's own publications.
         token: A token that authorizes this subscription until it expires.
         updates: With ``presence``, also send an event when a member's ``info`` or ``role`` changes.
+        unverified: The value for ``Member.unverified``. The server sets it, whatever the client has sent.
     """
 
     presence: bool = False
@@ -61,6 +62,7 @@ class SubscribeOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     skip_own: bool = False
     token: str = ""
     updates: bool = False
+    unverified: bool = False
 
     def __repr__(self) -> str:
         return masked_repr(self, "token")
@@ -156,6 +158,7 @@ class Member(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes:
         since: When it joined, as Unix time in ms.
         id: Identifies the member in join and leave events and in lists. It is omitted if it equals ``session``.
+        unverified: Whether ``auth.allow_publisher_info`` keeps ``info`` from the protocols whose clients trust it.
     """
 
     session: str
@@ -165,6 +168,7 @@ class Member(msgspec.Struct, frozen=True, omit_defaults=True):
     info: Any = None
     since: int = 0
     id: str = ""
+    unverified: bool = False
 
     @property
     def key(self) -> str:

@@ -253,7 +253,8 @@ class CentrifugoMethods:
         presence = await self._fetch_members(params, caller)
         return {
             "presence": {
-                member.session: client_info_of(member.user, member.session, member.info) for member in presence.members
+                member.session: client_info_of(member.user, member.session, None if member.unverified else member.info)
+                for member in presence.members
             }
         }
 

@@ -241,13 +241,14 @@ class AuthenticatorChain:
             config, reactor, agent, passwords, earliest_time, skew, hook_format, listeners, review_sessions
         )
         is_anonymous_default = allows_anonymous(config, sole_source, plugins)
-        anonymous: IAuthenticator = AnonymousAuthenticator(
+        plain_guests = AnonymousAuthenticator(
             structs.replace(config.anonymous, enabled=is_anonymous_default),
             public=config.allow_anonymous,
             reserved=wamp.names | {user.name for user in config.static} | {user.name for user in config.keys},
             listeners=listeners,
             has_credentials=has_credentials,
         )
+        anonymous: IAuthenticator = plain_guests
         if procedures is not None and caller is not None:
             cookies = {listener.wamp.cookie.name for listener in listeners if listener.wamp.cookie is not None}
             realms = {listener.label: listener.realm for listener in listeners}
@@ -255,7 +256,7 @@ class AuthenticatorChain:
             by_name[PROCEDURE].append(procedure)
             if decides_about_guests(config):
                 # It takes the place of anonymous access, so that no ``auth.order`` lets a guest bypass it.
-                anonymous = GuestAuthenticator(anonymous, procedure)
+                anonymous = GuestAuthenticator(plain_guests, procedure)
         by_name[ANONYMOUS] = [anonymous] if is_anonymous_default else []
         by_name[IF_ALONE] = by_name[ANONYMOUS]
 

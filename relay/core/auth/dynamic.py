@@ -25,6 +25,7 @@ from zope.interface import implementer
 from relay import errors
 from relay.config._procedures import MethodAuthenticator, UriRule
 from relay.config.auth import EVERYTHING, Auth, Permit, Procedures, Role
+from relay.core.auth.anonymous import AnonymousAuthenticator
 from relay.core.auth.grant import Declined, Grant, check_permit, identity_of
 from relay.core.auth.password_pool import PasswordCheckPool
 from relay.core.auth.principal import Principal
@@ -298,7 +299,7 @@ class GuestAuthenticator:
 
     name = ANONYMOUS
 
-    def __init__(self, anonymous: IAuthenticator, procedure: ProcedureAuthenticator) -> None:
+    def __init__(self, anonymous: AnonymousAuthenticator, procedure: ProcedureAuthenticator) -> None:
         self.anonymous = anonymous
         self._procedure = procedure
 

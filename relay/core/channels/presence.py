@@ -594,7 +594,8 @@ def _member_bytes(member: Member) -> int:
     """Estimate the encoded size of a member list entry."""
     info = 0 if member.info is None else len(member.info)
     texts = len(member.session) + len(member.user) + len(member.device) + len(member.role) + len(member.id)
-    return MEMBER_OVERHEAD_BYTES + texts + info
+    mark = len(',"unverified":true') if member.unverified else 0
+    return MEMBER_OVERHEAD_BYTES + texts + info + mark
 
 
 def _cache_entry(session: Session, subscription: Subscription) -> bytes:
@@ -606,4 +607,13 @@ def member_of(session: Session, subscription: Subscription) -> Member:
     """Build the presence entry for a subscription."""
     options = subscription.options
     id_ = subscription.id if subscription.id != session.id else ""
-    return Member(session.id, session.user, session.device, options.role, options.info, subscription.since, id_)
+    return Member(
+        session.id,
+        session.user,
+        session.device,
+        options.role,
+        options.info,
+        subscription.since,
+        id_,
+        options.unverified,
+    )

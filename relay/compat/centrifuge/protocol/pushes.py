@@ -22,7 +22,7 @@ from relay.wire.message import Message
 
 def member_of(member: Member) -> Json:
     """Convert a presence member to a client info object."""
-    return client_info_of(member.user, member.session, member.info)
+    return client_info_of(member.user, member.session, None if member.unverified else member.info)
 
 
 def publication(message: Message, serializer: Encoding) -> Json:

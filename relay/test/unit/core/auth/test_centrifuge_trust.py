@@ -54,6 +54,38 @@ class PublisherInfoTests(SynchronousTestCase):
         self.assertEqual(self.shown_info(), "admin")
 
 
+class MemberInfoTests(SynchronousTestCase):
+    def start(self, allow_publisher_info=False, **settings):
+        auth = {"jwt": [JWT], "allow_publisher_info": allow_publisher_info}
+        self.node = ConfiguredCore(msgspec.convert({"auth": auth, **settings}, Config))
+        self.native = self.node.core.connect(token=token("bob"))
+        self.native.send(kinds.SUBSCRIBE, "chat", {"info": "admin", "unverified": False})
+
+    def shown_info(self):
+        reply = self.node.client(token=token("ann")).ask(presence={"channel": "chat"})
+        return {member["user"]: member.get("conn_info") for member in reply["presence"]["presence"].values()}
+
+    def test_only_the_info_of_a_token_is_shown(self):
+        self.start()
+        self.node.client(token=token("cy", info="Cy")).ask(subscribe={"channel": "chat"})
+        self.assertEqual(self.shown_info(), {"bob": None, "cy": "Cy"})
+
+    def test_info_of_a_hook_is_shown(self):
+        self.start(http_hooks=[{"event": "subscribe", "url": "http://127.0.0.1:1/", "check_reads": False}])
+        self.node.respond(info="Bob")
+        self.assertEqual(self.shown_info(), {"bob": "Bob"})
+
+    def test_native_clients_still_see_it(self):
+        self.start()
+        reply = self.native.reply_to(self.native.send(kinds.PRESENCE, "chat"))
+        (member,) = msgspec.json.decode(reply.body)["members"]
+        self.assertEqual(member["info"], "admin")
+
+    def test_setting_lets_other_protocols_choose_it(self):
+        self.start(allow_publisher_info=True)
+        self.assertEqual(self.shown_info(), {"bob": "admin"})
+
+
 class ConnectResultTests(SynchronousTestCase):
     def connect(self, lifetime_s=10, **settings):
         auth = {"http": [WEBHOOK | {"format": "centrifugo", "permissions": {}}]}
