@@ -52,11 +52,12 @@ class SystemProcedureGuard:
         """Raise ``Denied`` if ``session`` may not call ``name``, or ``Unavailable`` if ``closed`` is set."""
         is_explicit = is_explicitly_allowed(session.identity.permissions, "call", name, self._prefix)
         if not (is_explicit or self._is_local(session.identity, session.peer)):
-            if session.identity.source_kind == "api-session":
-                raise Denied(f'call of {name}: use an API key with role: admin and realm: "" (api.keys)')
             # For a key group, suggest a permission that opens none of the others.
             namespace = name.rpartition(".")[0] + "." if self._prefix == KEY_GROUPS_PREFIX else self._prefix
-            raise Denied(f"call of {name}: the permission `call` must name it, for example as {namespace}**")
+            message = f"call of {name}: the permission `call` must name it, for example as {namespace}**"
+            if session.identity.source_kind == "api-session" and name.startswith(("$backup.", "$keys.", "$raft.")):
+                message += '; an API key has it with role: admin and realm: "" (api.keys)'
+            raise Denied(message)
         if self._covers_all_realms and session.identity.realm != REALM:
             raise Denied(f"call of {name}: it covers all realms, so the caller must belong to the realm {REALM}")
         if self.unavailable_reason:
