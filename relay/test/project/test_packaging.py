@@ -151,6 +151,13 @@ class WheelTests(SynchronousTestCase):
         expected = {name for name in package if name.startswith("relay/test/") or not name.endswith((".c", ".h"))}
         self.assertEqual(shipped ^ expected, set())
 
+    def test_description_has_no_relative_links(self):
+        with zipfile.ZipFile(build_wheel(CC="false")) as archive:
+            [name] = [name for name in archive.namelist() if name.endswith(".dist-info/METADATA")]
+            _, _, description = archive.read(name).decode().partition("\n\n")
+        self.assertIn("twistd relay --config=relay.yaml", description)
+        self.assertNotRegex(description, r"\]\((?!https://)")
+
     def test_installed_tests_run_or_skip_with_the_reason(self) -> None:
         installed = self.install(CC="false")
         without_hypothesis = (
