@@ -27,7 +27,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from relay.errors import ConfigError
 
@@ -200,7 +200,15 @@ def set_mode(descriptor: int, mode: int) -> None:
         os.fchmod(descriptor, mode)
 
 
-def copy_permissions(original: os.stat_result, descriptor: int) -> None:
+class FilePermissions(NamedTuple):
+    """The part of an ``os.stat_result`` that ``copy_permissions`` needs, in a form that can be stored."""
+
+    st_mode: int
+    st_uid: int
+    st_gid: int
+
+
+def copy_permissions(original: os.stat_result | FilePermissions, descriptor: int) -> None:
     """Give a file the mode of ``original``, and its group and owner if that is permitted. Does nothing on Windows."""
     if not IS_POSIX:
         return

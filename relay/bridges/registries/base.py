@@ -97,6 +97,7 @@ class VersionedKey(msgspec.Struct, frozen=True):
     suffix: str
     value: bytes
     version: int
+    flags: int = 0
 
 
 @runtime_checkable
@@ -109,10 +110,10 @@ class DocumentCatalog(KeyValueCatalog, Protocol):
     async def read_versioned(self, key: str) -> VersionedKey | None:
         """Return ``key`` with its version, or None if it does not exist. Its ``suffix`` is empty."""
 
-    async def replace(self, key: str, value: bytes | None, version: int) -> bool:
+    async def replace(self, key: str, value: bytes | None, version: int, flags: int = 0) -> bool:
         """Set ``key``, or delete it if ``value`` is None, and return True. If it is not at ``version``, return False.
 
-        A key that does not exist is at version 0.
+        A key that does not exist is at version 0. In Consul it gets ``flags``, while an existing key keeps its own.
         """
 
 

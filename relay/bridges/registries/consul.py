@@ -8,7 +8,6 @@ Source: https://developer.hashicorp.com/consul/api-docs (agent/service, agent/ch
 
 from __future__ import annotations
 
-import posixpath
 from collections.abc import Awaitable, Callable
 from typing import Final
 from urllib.parse import quote
@@ -28,12 +27,10 @@ from relay.bridges.registries.base import (
 from relay.bridges.registries.http_client import RegistryServers, decode_entries, decode_response
 from relay.config.addresses import host_and_port
 from relay.config.registry import Registry
-from relay.util.bounded_table import BoundedTable
 
 NOT_FOUND: Final = 404
 UNKNOWN_CHECK: Final = (404, 500)
 """The HTTP statuses that mean that the agent no longer knows the service. Versions before Consul 1.11 return 500."""
-DELETED_KEYS_MAX: Final = 1000
 CONSUL_WEIGHT_MAX: Final = 65_535
 DEREGISTER_AFTER: Final = "1m"
 """How long a failing service stays registered. This is Consul's minimum."""
@@ -84,8 +81,6 @@ class Consul:
         self._registered: Record | None = None
         self._filtered: set[str] = set()
         """The services for which Consul's ACLs hid some instances. This is tracked to log each service only once."""
-        self._deleted_flags: BoundedTable[str, int] = BoundedTable(DELETED_KEYS_MAX)
-        """The flags of the keys that this process has deleted, by their names without the suffix."""
 
     async def instances(self, service: str, port_name: str) -> list[Instance]:
         """List the instances of ``service`` whose checks pass."""
@@ -159,14 +154,11 @@ class Consul:
     async def read_versioned(self, key: str) -> VersionedKey | None:
         """Return ``key`` with its version, or None if it does not exist."""
         found = await self._read_key(key)
-        return None if found is None else VersionedKey("", found.value or b"", found.modify_index)
+        return None if found is None else VersionedKey("", found.value or b"", found.modify_index, found.flags)
 
-    async def replace(self, key: str, value: bytes | None, version: int) -> bool:
+    async def replace(self, key: str, value: bytes | None, version: int, flags: int = 0) -> bool:
         """Set or delete ``key`` if it is at ``version``, and return whether it was. The key keeps its flags."""
         path = f"/v1/kv/{quote(key.lstrip('/'))}?cas={version}"
-        # A change of a document's format deletes its key, and later writes one with another suffix.
-        name, _ = posixpath.splitext(key)
-        flags = self._deleted_flags.get(name, 0)
         if version:
             # A write without flags clears them. If they change after this reading, so does the version.
             previous = await self._read_key(key)
@@ -176,13 +168,7 @@ class Consul:
         if value is not None and flags:
             path += f"&flags={flags}"
         response = await self._servers.request(b"DELETE" if value is None else b"PUT", path, self._headers, value)
-        if not decode_response(response, bool):
-            return False
-
-        self._deleted_flags.pop(name, None)
-        if value is None and flags:
-            self._deleted_flags[name] = flags
-        return True
+        return decode_response(response, bool)
 
     async def _read_key(self, key: str) -> _Key | None:
         path = f"/v1/kv/{quote(key.lstrip('/'))}?consistent=true"

@@ -141,7 +141,7 @@ class Etcd:
         response = await self._call("kv/range", {"key": key.encode()}, _Range)
         return next((VersionedKey("", pair.value, int(pair.mod_revision)) for pair in response.kvs), None)
 
-    async def replace(self, key: str, value: bytes | None, version: int) -> bool:
+    async def replace(self, key: str, value: bytes | None, version: int, flags: int = 0) -> bool:
         """Set or delete ``key`` if it is at ``version``, and return whether it was."""
         name = {"key": key.encode()}
         is_unchanged = name | {"target": "MOD", "result": "EQUAL", "mod_revision": str(version)}

@@ -18,6 +18,7 @@ from twisted.internet import defer
 from relay.node.config_sources.documents import (
     DOCUMENTS_MAX,
     FORMATS,
+    Attributes,
     Document,
     DocumentError,
     SourceError,
@@ -26,6 +27,7 @@ from relay.node.config_sources.documents import (
 from relay.util.atomic_write import atomic_write, sync_directory
 from relay.util.bounded_table import BoundedTable
 from relay.util.own_files import OwnFiles
+from relay.util.platforms import FilePermissions
 from relay.util.reactor_interface import IReactor
 from relay.util.threads import BULK_FILES
 
@@ -49,8 +51,8 @@ class DirectorySource:
         self._directory = os.path.abspath(directory)
         self._reactor = reactor
         self._is_busy = False
-        self._deleted_files: BoundedTable[str, os.stat_result] = BoundedTable(DOCUMENTS_MAX)
-        """The last status of the files that this process has deleted, by their paths without the suffix."""
+        self._deleted_files: BoundedTable[str, FilePermissions] = BoundedTable(DOCUMENTS_MAX)
+        """The permissions of the files that this process has deleted, by their paths without the suffix."""
 
     async def read(self) -> list[Document]:
         """Return all documents."""
@@ -64,9 +66,15 @@ class DirectorySource:
         """Return whether the file is gone, although the directory is there."""
         return await self._in_thread(lambda root: _is_missing(root / path))
 
-    async def write(self, path: str, data: bytes, previous: Document | None) -> bool:
+    async def read_attributes(self, path: str) -> Attributes | None:
+        """Return a file's mode, owner and group, or None if it does not exist."""
+        permissions = await self._in_thread(lambda root: _permissions_of(root / path))
+        return None if permissions is None else Attributes(permissions)
+
+    async def write(self, path: str, data: bytes, previous: Document | None, inherited: Attributes | None) -> bool:
         """Replace or create a file, unless it has changed."""
-        return await self._in_thread(self._replace_unless_own, path, data, previous)
+        permissions = None if inherited is None else inherited.permissions
+        return await self._in_thread(self._replace_unless_own, path, data, previous, permissions)
 
     async def delete(self, previous: Document) -> bool:
         """Delete a file, unless it has changed."""
@@ -82,12 +90,19 @@ class DirectorySource:
             return Document(document.path, error=OWN_FILE)
         return document
 
-    def _replace_unless_own(self, root: Path, path: str, data: bytes | None, previous: Document | None) -> bool:
+    def _replace_unless_own(
+        self,
+        root: Path,
+        path: str,
+        data: bytes | None,
+        previous: Document | None,
+        inherited: FilePermissions | None = None,
+    ) -> bool:
         if self._own_files.includes(root / path):
             raise DocumentError(OWN_FILE)
-        # A change of format deletes the file, and a later round writes one with another suffix.
+        # An entry that is deleted and then stored again has lost its record, so it inherits nothing from there.
         name = os.path.splitext(path)[0]
-        permissions = _status_of(root / path) or self._deleted_files.get(name)
+        permissions = _permissions_of(root / path) or inherited or self._deleted_files.get(name)
         if not _replace(root, path, data, previous, permissions):
             return False
 
@@ -187,15 +202,16 @@ def _read_document(root: Path, path: str) -> Document:
     return Document(path, data)
 
 
-def _status_of(path: Path) -> os.stat_result | None:
+def _permissions_of(path: Path) -> FilePermissions | None:
     try:
-        return path.stat()
+        status = path.stat()
     except OSError:
         return None  # If the file exists, reading or writing it reports the error.
+    return FilePermissions(status.st_mode, status.st_uid, status.st_gid)
 
 
 def _replace(
-    root: Path, path: str, data: bytes | None, previous: Document | None, permissions: os.stat_result | None
+    root: Path, path: str, data: bytes | None, previous: Document | None, permissions: FilePermissions | None
 ) -> bool:
     """Write ``data`` to a file, or delete the file if it is None. Return False if the file is not ``previous``."""
     location = root / path

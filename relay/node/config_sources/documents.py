@@ -7,6 +7,9 @@ import re
 from typing import Final, Literal, Protocol
 
 import attrs
+import msgspec
+
+from relay.util.platforms import FilePermissions
 
 Format = Literal["json", "yaml", "toml", "xml", "text"]
 
@@ -49,6 +52,13 @@ class Document:
         return (stem if suffix.lower() in FORMATS else self.path).replace("/", ".")
 
 
+class Attributes(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a document keeps when its format changes: a file's permissions, or the flags of a key in Consul."""
+
+    permissions: FilePermissions | None = None
+    flags: int = 0
+
+
 class Source(Protocol):
     """Holds documents. Each method raises ``SourceError`` if the source as a whole cannot be used."""
 
@@ -61,10 +71,13 @@ class Source(Protocol):
     async def is_missing(self, path: str) -> bool:
         """Confirm that a document which ``read`` did not return is gone, and not merely hidden from relay."""
 
-    async def write(self, path: str, data: bytes, previous: Document | None) -> bool:
+    async def read_attributes(self, path: str) -> Attributes | None:
+        """Return a document's attributes, or None if it does not exist."""
+
+    async def write(self, path: str, data: bytes, previous: Document | None, inherited: Attributes | None) -> bool:
         """Store a document unless it has changed since it was read as ``previous``, and return whether it was stored.
 
-        Raises ``DocumentError`` if the source refuses this document.
+        A new document gets the ``inherited`` attributes. Raises ``DocumentError`` if the source refuses this document.
         """
 
     async def delete(self, previous: Document) -> bool:

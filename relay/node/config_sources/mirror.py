@@ -314,15 +314,17 @@ class Mirror:
             self._sizes[item.name] = max(size, self._sizes.get(item.name, 0))  # The write may fail.
         if digest not in record.sent:
             record = replace(record, sent=(*record.sent[1 - SENT_MAX :], digest))
+        if previous is not None and must_delete and entry is not None:
+            record = replace(record, inherited=await self._source.read_attributes(previous.path))
         if not await self._store(item, record):
             return
 
         if previous is not None and must_delete:
             await self._source.delete(previous)
-        elif entry is not None and await self._source.write(path, entry.text.encode(), previous):
+        elif entry is not None and await self._source.write(path, entry.text.encode(), previous, record.inherited):
             # Say so at once, or a change that somebody makes to the document now might be taken for its old state.
             key = record_key(self._section.realm, self._full_name(item.name))
-            written = Put(key, msgspec.json.encode(replace(record, path=path, digest=digest, sent=())))
+            written = Put(key, msgspec.json.encode(replace(record, path=path, digest=digest, sent=(), inherited=None)))
             await self._keys.execute(Txn((written,), (Compare(key, "value", "=", msgspec.json.encode(record)),)))
 
     async def _finish(self, item: _Item, record: Record | None) -> None:
@@ -351,7 +353,7 @@ class Mirror:
 
 def _agreed(record: Record, item: _Item, digest: str) -> Record | None:
     """Return the record for a document and an entry that both have ``digest``, or None if neither exists."""
-    return replace(record, path=item.documents[0].path, digest=digest, sent=()) if digest else None
+    return replace(record, path=item.documents[0].path, digest=digest, sent=(), inherited=None) if digest else None
 
 
 def _is_unchanged(key: str, pair: Pair | None) -> Compare:

@@ -19,7 +19,7 @@ from relay.cluster.kv.elections import leader_of
 from relay.cluster.kv.state import KeyValueState
 from relay.config.config_sources import ConfigSource
 from relay.errors import BadName, Denied
-from relay.node.config_sources.documents import PORTABLE_NAMES, Format, is_portable
+from relay.node.config_sources.documents import PORTABLE_NAMES, Attributes, Format, is_portable
 
 _RECORDS: Final = "relay.config.!mirrored/"
 _DIRECTORIES: Final = "relay.config.!directory/"
@@ -35,6 +35,8 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True):
         is_created: Whether the mirror created the entry, and so may delete it.
         sent: The digests of the versions that the mirror has tried to write to the source since. A write can take
             effect although it seems to fail, and must not then be taken for somebody's change to the source.
+        inherited: The attributes of a document that is deleted to change its format. Another process may be the one
+            that writes its successor.
     """
 
     prefix: str = ""
@@ -43,6 +45,7 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True):
     digest: str = ""
     is_created: bool = False
     sent: tuple[str, ...] = ()
+    inherited: Attributes | None = None
 
 
 def decode_record(pair: Pair | None) -> Record:

@@ -8,7 +8,14 @@ from collections.abc import Iterator
 from relay.bridges.registries.base import DocumentCatalog
 from relay.bridges.registries.http_client import AnswerTooLarge
 from relay.errors import Unavailable
-from relay.node.config_sources.documents import DOCUMENTS_MAX, Document, DocumentError, SourceError, SourceTooLarge
+from relay.node.config_sources.documents import (
+    DOCUMENTS_MAX,
+    Attributes,
+    Document,
+    DocumentError,
+    SourceError,
+    SourceTooLarge,
+)
 from relay.util.redaction import redact
 
 
@@ -42,11 +49,18 @@ class RegistrySource:
         with _for_one_document("read"):
             return await self._catalog.read(self._prefix + path) is None
 
-    async def write(self, path: str, data: bytes, previous: Document | None) -> bool:
+    async def read_attributes(self, path: str) -> Attributes | None:
+        """Return a key's flags, or None if it does not exist."""
+        with _for_one_document("read"):
+            key = await self._catalog.read_versioned(self._prefix + path)
+        return None if key is None else Attributes(flags=key.flags)
+
+    async def write(self, path: str, data: bytes, previous: Document | None, inherited: Attributes | None) -> bool:
         """Set a key, unless it has changed."""
         version = 0 if previous is None else previous.version
+        flags = 0 if inherited is None else inherited.flags
         with _for_one_document("written"):
-            return await self._catalog.replace(self._prefix + path, data, version)
+            return await self._catalog.replace(self._prefix + path, data, version, flags)
 
     async def delete(self, previous: Document) -> bool:
         """Delete a key, unless it has changed."""

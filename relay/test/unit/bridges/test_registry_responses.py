@@ -192,11 +192,11 @@ class RegistrySourceTests(SynchronousTestCase):
         self.assertEqual(servers.urls[-1], "first/v1/kv/a?cas=7&flags=42")
 
     def test_consul_flags_follow_a_change_of_format(self):
-        servers = ScriptedServers((200, [{"Key": "a.json", "ModifyIndex": 7, "Flags": 42}]), *[(200, True)] * 3)
-        catalog = Consul(Registry(kind="consul"), servers, None)
-        self.successResultOf(catalog.replace("a.json", None, 7))
-        for key in ("b.yaml", "a.yaml"):
-            self.successResultOf(catalog.replace(key, b"1", 0))
+        servers = ScriptedServers((200, [{"Key": "a.json", "ModifyIndex": 7, "Flags": 42}]), *[(200, True)] * 2)
+        source = RegistrySource(Consul(Registry(kind="consul"), servers, None), "/")
+        attributes = self.successResultOf(source.read_attributes("a.json"))
+        self.successResultOf(source.write("b.yaml", b"1", None, None))
+        self.successResultOf(source.write("a.yaml", b"1", None, attributes))
         self.assertEqual(servers.urls[-2:], ["first/v1/kv/b.yaml?cas=0", "first/v1/kv/a.yaml?cas=0&flags=42"])
 
     def test_long_answer_is_not_an_outage(self):

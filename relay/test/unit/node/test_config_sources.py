@@ -602,6 +602,16 @@ class WritingTests(SourceCase):
         self.wait_for_files({"prices.json": '{"tea": 3}'})
         self.assertEqual((self.directory / "prices.json").stat().st_mode & 0o777, 0o600)
 
+    def test_file_keeps_its_permissions_when_another_process_finishes_the_change_of_format(self):
+        write = directory.DirectorySource.write
+
+        def write_from_new_source(source, *arguments):
+            successor = directory.DirectorySource(str(self.directory), source._reactor, source._own_files)
+            return write(successor, *arguments)
+
+        self.patch(directory.DirectorySource, "write", write_from_new_source)
+        self.test_file_keeps_its_permissions_when_its_format_changes()
+
     def test_umask_does_not_narrow_the_permissions(self):
         self.addCleanup(os.umask, os.umask(0o077))
         (self.directory / "prices.yaml").chmod(0o664)
