@@ -53,12 +53,16 @@ def read_keys(store_path: str) -> dict[str, list[KeyRecord]]:
     return records
 
 
-def retire_key_files(store_path: str) -> None:
-    """Rename the files that ``read_keys`` has read, so that no later move brings deleted keys back."""
+def retire_key_files(store_path: str) -> list[str]:
+    """Rename the files that ``read_keys`` has read, so that no later move revives keys. Return the new names."""
     files = OsFileSystem()
+    new_paths = []
     for path in key_files(store_path).values():
-        files.rename(path, unused_path(path + MOVED_SUFFIX))
+        new_path = unused_path(path + MOVED_SUFFIX)
+        files.rename(path, new_path)
+        new_paths.append(new_path)
     files.sync_directory(os.path.dirname(store_path))
+    return new_paths
 
 
 class StagedKeys:

@@ -86,9 +86,9 @@ class LocalData:
     def retire_files(self) -> list[Path]:
         """Close and rename the stores, so that they are not used or moved again. Return the new names."""
         self.close()
-        for path in self._paths:
-            retire_key_files(str(path))
-        return [path.rename(path.with_name(path.name + MOVED_SUFFIX)) for path in self._paths]
+        key_stores = [Path(new_path) for path in self._paths for new_path in retire_key_files(str(path))]
+        stores = [path.rename(path.with_name(path.name + MOVED_SUFFIX)) for path in self._paths]
+        return stores + key_stores
 
     def merge_history(self, name: Name) -> dict[Identity, HistoryAppend]:
         """Return the publications that any node has in a channel, oldest first.

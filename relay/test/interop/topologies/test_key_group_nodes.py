@@ -128,7 +128,8 @@ class RedisTests(SynchronousTestCase):
             node.stop()
             node.config |= self.settings | {"key_groups": GROUPS[:1]}
             node.write_config()
-            relay("store", "move-to-redis", "--config", node.file)
+            output = relay("store", "move-to-redis", "--config", node.file)
+            self.assertIn("key-group.orders.db.moved now: remove it", output)
 
         node = self.start_node(GROUPS)
         moved = [values(node, prefix) for prefix in ("$keys.orders", "$keys.jobs", "$raft")]
