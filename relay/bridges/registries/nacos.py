@@ -29,6 +29,7 @@ log = Logger(namespace="relay.bridges.registries.nacos")
 DEFAULT_GROUP: Final = "DEFAULT_GROUP"
 DEFAULT_CLUSTER: Final = "DEFAULT"
 INSTANCE: Final = "/v1/ns/instance"
+BAD_REQUEST: Final = 400
 NOT_FOUND: Final = 404
 UNKNOWN_INSTANCE: Final = 20404
 """The code in the response to a heartbeat for an instance that has expired."""
@@ -112,10 +113,18 @@ class Nacos:
             "preserved.heart.beat.timeout": str(ttl_ms),
             "preserved.ip.delete.timeout": str(ttl_ms),
         }
-        metadata = _fit_metadata(metadata)
-        details = {"weight": min(record.weight, NACOS_WEIGHT_MAX), "metadata": msgspec.json.encode(metadata)}
-        await self._call(b"POST", INSTANCE, identity | details)
+        await self._post_instance(identity | {"weight": min(record.weight, NACOS_WEIGHT_MAX)}, metadata)
         self._registered = (service, record)
+
+    async def _post_instance(self, parameters: dict[str, object], metadata: dict[str, str]) -> None:
+        """Register an instance. Its metadata is shortened only after a refusal, since not every server has a limit."""
+        fitted = _fit_metadata(metadata)
+        allowed_statuses = () if fitted == metadata else (BAD_REQUEST,)
+        whole = parameters | {"metadata": msgspec.json.encode(metadata)}
+        response = await self._call(b"POST", INSTANCE, whole, allowed_statuses)
+        if response.status == BAD_REQUEST:
+            await self._call(b"POST", INSTANCE, parameters | {"metadata": msgspec.json.encode(fitted)})
+            log.warn("this node's entry in Nacos omits some of its listeners' URLs, because its metadata was too long")
 
     async def withdraw(self) -> None:
         """Deregister this node's instance, if it is registered."""
@@ -193,6 +202,4 @@ def _fit_metadata(metadata: dict[str, str]) -> dict[str, str]:
         fitted[key] = fitted[key].rpartition(",")[0]
         if not fitted[key]:
             del fitted[key]
-    if fitted != metadata:
-        log.warn("this node's entry in Nacos omits some of its listeners' URLs, because its metadata would be too long")
     return fitted

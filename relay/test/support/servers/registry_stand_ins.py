@@ -51,6 +51,7 @@ class NacosStandIn(StandIn):
     def __init__(self):
         super().__init__()
         self.configs = {}
+        self.metadata_chars_max = 1024
 
     def serve(self, method, path, query, headers, body):
         if headers.get("content-type", "").startswith("application/x-www-form-urlencoded"):
@@ -76,6 +77,9 @@ class NacosStandIn(StandIn):
             self.instances.pop(key, None)
             return 200, b"ok"
         if (method, path) == ("POST", "/nacos/v1/ns/instance"):
+            metadata = json.loads(query.get("metadata", "{}"))
+            if len("".join([*metadata, *metadata.values()])) > self.metadata_chars_max:
+                return 400, b"the metadata is too long"
             self.registrations += 1
             self.instances[key] = {
                 "ip": key[2],
@@ -84,7 +88,7 @@ class NacosStandIn(StandIn):
                 "weight": float(query.get("weight", 1)),
                 "healthy": True,
                 "enabled": True,
-                "metadata": json.loads(query.get("metadata", "{}")),
+                "metadata": metadata,
             }
         elif (method, path) != ("PUT", "/nacos/v1/ns/instance/beat"):
             return 404, b""

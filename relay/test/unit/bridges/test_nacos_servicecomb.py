@@ -106,6 +106,13 @@ class NacosTests(CatalogTests, SynchronousTestCase):
         self.assertEqual([metadata[f"clients_{name}"].split(",")[0] for name in clients], [urls[0]] * 6)
         self.assertEqual(self.listed(), [Instance("host:1", zone="a", draining=True)])
 
+    def test_server_with_a_higher_limit_gets_all_metadata(self):
+        self.server.metadata_chars_max = 10_000
+        url = f"wss://host/{'p' * 400}"
+        clients = {f"protocol{number}": (url,) for number in range(3)}
+        metadata = self.entry(Instance("host:1", clients=clients))["metadata"]
+        self.assertEqual([metadata.get(f"clients_{name}") for name in clients], [url] * 3)
+
     def test_fractional_weights_keep_their_ratio(self):
         self.entry(Instance("host:1"))
         self.entry(Instance("host:2"))["weight"] = 0.05
