@@ -18,6 +18,7 @@ _handler_errors             prepares a handler's error for its caller
 _masked_repr                keeps credentials out of the ``repr`` of structs
 _http_hooks                 the requests and responses of HTTP hooks
 _server_filters             recognizes Centrifugo's filters for a subscriber, which relay refuses
+_client_claim               recognizes a subscription token that is for another session
 contracts                   interfaces of protocol adapters (dialects), encoders and filters
 upgrade, websocket          the WebSocket handshake and framing
 server_urls, http_connect   URLs with credentials, and the handshake with a forward proxy

@@ -10,7 +10,6 @@ token before then renews the subscription without missing events.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -20,6 +19,7 @@ from relay.core.channel_access import Reason, SubscriptionGrant, grant_of, is_ad
 from relay.core.identity import Identity
 from relay.dialects.base import PersistentSessionState
 from relay.wire import names
+from relay.wire._client_claim import names_another_session
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -41,7 +41,7 @@ def grant_for(session: Session, token: Identity, name: str) -> SubscriptionGrant
         raise errors.Denied(f"the subscription token is for another user, {token.user}")
     if session.user and not token.user and token.source.startswith("jwt:"):
         raise errors.Denied("the subscription token is for a guest, but this session has a user")
-    if _names_another_session(token.client_claim, session):
+    if names_another_session(token.client_claim, session.id):
         raise errors.Denied("the subscription token is for another session (its `client` claim); fetch a new token")
     if token.channel:
         if names.is_pattern(name) or name not in (token.channel, names.to_name(token.channel, ":")):
@@ -54,17 +54,6 @@ def grant_for(session: Session, token: Identity, name: str) -> SubscriptionGrant
         except errors.Denied as error:
             raise errors.Denied(f"the subscription token has no `channel` claim, and {error}") from None
     return SubscriptionGrant.of(token, name)
-
-
-def _names_another_session(claim: str, session: Session) -> bool:
-    """Return whether a token's ``client`` claim has the form of a session ID, and is not the ID of ``session``.
-
-    Only Centrifuge defines this claim. Other applications may have one of that name, such as ``"client": "web"``.
-    """
-    prefix, _, number = claim.rpartition("-")
-    own_prefix, _, _ = session.id.rpartition("-")
-    is_session_id = len(prefix) == len(own_prefix) and re.fullmatch("[0-9a-f]+", number) is not None
-    return is_session_id and claim != session.id
 
 
 class SubscriptionGrants:

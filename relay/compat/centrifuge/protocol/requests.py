@@ -26,6 +26,7 @@ from relay.dialects.base import ListenerSettings
 from relay.dialects.shown_channels import ShownChannels
 from relay.errors import BadBody, LimitExceeded
 from relay.wire import kinds
+from relay.wire._client_claim import names_another_session
 from relay.wire._http_hooks import SubscriptionDetails
 from relay.wire._subscribe_fields import DROP_DENIED_OPTIONS, HOOK_DATA
 from relay.wire.contracts import PUBLISHER_INFO
@@ -223,7 +224,7 @@ class CommandHandler:
         return (self._subscribe_request(seq, name, renewed, request.token),)
 
     def _is_for_other_client(self, claims: Claims) -> bool:
-        return bool(claims.client) and claims.client != self.session
+        return isinstance(claims.client, str) and names_another_session(claims.client, self.session)
 
     def _ttl_s(self, claims: Claims) -> float | None:
         """Return the token's remaining lifetime in seconds, or None if it is unlimited."""

@@ -39,6 +39,11 @@ class TokenTests(SynchronousTestCase):
             self.assertEqual(self.present(command, client=other.welcome["client"]), TOKEN_EXPIRED, command)
             self.assertEqual(self.present(command, client=self.client.welcome["client"]), 0, command)
 
+    def test_client_claim_with_another_meaning_is_ignored(self):
+        self.assertEqual(self.present("subscribe", client="web"), 0)
+        for claim in ("web", "shop-1", 7, {"name": "web"}):
+            self.assertEqual(self.present("sub_refresh", client=claim), 0, claim)
+
     def test_subscription_ends_at_expire_at(self):
         self.present("subscribe", expire_at=self.node.core.hub.unix_time() + 2)
         self.node.core.pass_time(2)
