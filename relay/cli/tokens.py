@@ -75,7 +75,9 @@ def token(context: click.Context, /, user: str, **options: Any) -> None:
 
 
 def _reject_misplaced_restrictions(context: click.Context) -> None:
-    """Refuse a lifetime or permissions before a subcommand, which would sign a token without them."""
+    """Refuse a lifetime or permissions before a subcommand that would sign a token without them."""
+    if context.invoked_subcommand not in ("create", "make", "issue"):
+        return
     flags = {"lifetime_s": "--for"} | {_parameter_name(action): _flag(action) for action in ACTIONS}
     for name, flag in flags.items():
         if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:

@@ -108,7 +108,7 @@ def expose(**options: Any) -> None:
     if source_of("token") is ParameterSource.COMMANDLINE and source_of("token_file") is ParameterSource.ENVIRONMENT:
         options["token_file"] = None
     if source_of("password") is ParameterSource.COMMANDLINE:
-        _check_login_password(options)
+        _warn_of_login_password(options)
     if options["forever"]:
         from relay.cli.tunnels_forever import run_forever
 
@@ -153,8 +153,8 @@ def _given_flags(options: dict[str, Any], names: tuple[str, ...]) -> str:
     return ", ".join(option.opts[0] for option in expose.params if option.name in names and options[option.name])
 
 
-def _check_login_password(options: dict[str, Any]) -> None:
-    """Refuse a ``--password`` that was evidently meant for visitors, since a token is there for the login."""
+def _warn_of_login_password(options: dict[str, Any]) -> None:
+    """Warn of a ``--password`` that may be meant for visitors. Only the node knows whether its login needs it."""
     has_token = options["token"] or options["token_file"]
     if not options["password"] or not has_token or options["http_password"]:
         return
@@ -162,9 +162,7 @@ def _check_login_password(options: dict[str, Any]) -> None:
         "--password is for the login, which has a token, and protects no tunnel; use --http-password for visitors, "
         "or RELAY_PASSWORD if the login needs both"
     )
-    if not options["user"]:
-        raise click.UsageError(problem)
-    echo(f"relay: warning: {problem}", err=True)  # Only the node knows whether this user logs in with a password.
+    echo(f"relay: warning: {problem}", err=True)
 
 
 @click.command()

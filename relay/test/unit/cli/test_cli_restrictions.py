@@ -137,10 +137,13 @@ class ExposeTests(CommandCase):
             self.assertEqual(result.exit_code, 0)
             self.assertIn(f"warning: {flag} will have no effect", result.stderr)
 
-    def test_password_beside_a_token_is_refused(self):
+    def test_password_beside_a_token_gets_a_warning(self):
+        """An authentication hook may need both, even without a user."""
         for mode in EXPOSE_MODES:
             for login in ("--token mine", "--token-file token"):
-                self.assert_refused(f"expose {mode} {login} --password sesame", "use --http-password for visitors")
+                result = self.invoke(f"expose {mode} {login} --password sesame")
+                self.assertEqual(result.exit_code, 0, mode)
+                self.assertIn("use --http-password for visitors", result.stderr)
 
     def test_password_that_may_be_the_users_gets_a_warning(self):
         result = self.invoke("expose http 3000 --user ann --password sesame", RELAY_TOKEN="mine")
@@ -177,8 +180,13 @@ class TokenTests(CommandCase):
 
     def test_restriction_before_the_subcommand_is_refused(self):
         for flag in CLASSIFIED_OPTIONS[tokens.create][0].split():
-            for subcommand in ("create ann", "make ann --config relay.yaml"):
+            for subcommand in ("create ann", "make ann --config relay.yaml", "issue --help"):
                 self.assert_refused(f"token {flag} 60 {subcommand}", f"{flag} has no effect before")
+
+    def test_restriction_before_a_subcommand_that_signs_nothing_is_ignored(self):
+        for name in tokens.token.commands.keys() - {"create", "make", "issue"}:
+            result = self.invoke(f"token --for 60 --publish news {name} --help")
+            self.assertEqual((result.exit_code, result.stderr), (0, ""), name)
 
 
 class DeviceTests(CommandCase):
