@@ -56,14 +56,14 @@ async function applicationKeepsAnInvitationThatMentionsAFile() {
   assert.equal(taken.length, 1);
 }
 
-async function applicationOutlastsALaterFileReceiver() {
+async function fileReceiverRemovesAnEarlierHandler() {
   const receiver = await receiverOf("liz");
   const taken = [];
   await receiver.onDirect((direct) => taken.push(direct));
   (await receiver._conversations()).takeFiles(() => {});
   await sendTo("liz");
-  (await ann.direct("liz")).close();
-  assert.equal(taken.length, 1);
+  await assert.rejects(ann.direct("liz"), /declined/);
+  assert.equal(taken.length, 0);
 }
 
 async function applicationIsSkippedForAReceiverThatDeclaresNothing() {
@@ -103,7 +103,7 @@ await falsyVerdictAdmitsWithOneWarning();
 await strictClientDeclinesAFalsyVerdict();
 await fileDoesNotDisturbAnApplication();
 await applicationKeepsAnInvitationThatMentionsAFile();
-await applicationOutlastsALaterFileReceiver();
+await fileReceiverRemovesAnEarlierHandler();
 await applicationIsSkippedForAReceiverThatDeclaresNothing();
 await laterAttemptAsksForTheServersAgain();
 for (const client of clients) await client.close();
