@@ -42,6 +42,9 @@ SAVE_REMEDY: Final = "return it from save() and set it in restore()"
 
 _SEQUENCES: Final = (list, tuple, set, frozenset, deque)
 
+_PlacedSecret = tuple[RecordField | None, bytes]
+"""The innermost model's field that holds a secret, if there is one, and the secret's encoded value."""
+
 
 class Supplement(NamedTuple):
     """The encoded delta, or b"" if there is none, and why each of the fields in ``skipped`` is not in it."""
@@ -61,7 +64,11 @@ def create_supplement(room_type: RoomType, state: Any, shown: Any) -> Supplement
     completer = _Completer(room_type)
     supplement = _build_supplement(completer, room_type, state, shown)
     if completer.secrets and not supplement.data:
-        # A secret that cannot migrate must not hold back the other hidden fields.
+        # A secret that cannot migrate must not hold back the others.
+        completer = _Completer(room_type, withheld=_find_lost_secrets(room_type, state, shown))
+        supplement = _build_supplement(completer, room_type, state, shown)
+    if completer.secrets and not supplement.data:
+        # A validator's refusal does not tell which secret it concerns. The other hidden fields may still migrate.
         completer = _Completer(room_type, carries_secrets=False)
         supplement = _build_supplement(completer, room_type, state, shown)
     if not completer.serialized:
@@ -74,11 +81,24 @@ def create_supplement(room_type: RoomType, state: Any, shown: Any) -> Supplement
         lost_fields = lost_fields.intersection(field for loss in losses for field in loss.fields)
     if not lost_fields:
         return supplement
-    completer = _Completer(room_type, completer.carries_secrets, frozenset(lost_fields))
+    completer = _Completer(room_type, completer.carries_secrets, frozenset(lost_fields), completer.withheld)
     with_originals = _build_supplement(completer, room_type, state, shown)
     skips_shown_field = any(not field.is_excluded for field in with_originals.skipped)
     is_exact = not skips_shown_field and _find_losses(room_type, state, shown, with_originals) == []
     return with_originals if with_originals.data and is_exact else supplement
+
+
+def _find_lost_secrets(room_type: RoomType, state: Any, shown: Any) -> frozenset[_PlacedSecret]:
+    """Return the secrets that would be restored as something else, such as a plain text."""
+    before = _Completer(room_type)
+    after = _Completer(room_type)
+    try:
+        complete = before.complete(state, shown, room_type.state_models)
+        restored = room_type.convert_state(msgspec.to_builtins(complete))
+        after.complete(restored, shown, room_type.state_models)
+    except Exception:  # noqa: BLE001 - from the application's validators; the room's check reports the loss
+        return frozenset()
+    return frozenset(Counter(before.secrets) - Counter(after.secrets))
 
 
 def _find_losses(room_type: RoomType, state: Any, shown: Any, supplement: Supplement) -> list[Difference] | None:
@@ -170,18 +190,22 @@ def _has_further_keys(new: Any, old: Any) -> bool:
     return False
 
 
-def _keeps_secrets(restored: Any, secrets: list[Any]) -> bool:
+def _keeps_secrets(restored: Any, secrets: list[_PlacedSecret]) -> bool:
     """Return whether each of ``secrets`` is a secret in the ``restored`` state too."""
     if not secrets:
         return True
     kept = filter(is_secret, _walk_parts(restored))
-    return Counter(map(_encode_secret, secrets)) <= Counter(map(_encode_secret, kept))
+    return Counter(encoded for _, encoded in secrets) <= Counter(map(_encode_secret, kept))
 
 
 def _encode_secret(secret: Any) -> bytes:
-    from pydantic_core import to_json
+    """Return a secret's value as JSON, or b"" if it has no such form. The room's check reports that loss."""
+    from pydantic_core import PydanticSerializationError, to_json
 
-    return to_json(secret.get_secret_value())
+    try:
+        return to_json(secret.get_secret_value())
+    except PydanticSerializationError:
+        return b""
 
 
 class _Completer:
@@ -189,6 +213,7 @@ class _Completer:
 
     Args:
         bypassed: The fields whose original values it uses, although a validator may expect a serializer's output.
+        withheld: The secrets that it leaves masked.
 
     Attributes:
         carried: The hidden fields that it has added.
@@ -198,11 +223,16 @@ class _Completer:
     """
 
     def __init__(
-        self, room_type: RoomType, carries_secrets: bool = True, bypassed: frozenset[RecordField] = frozenset()
+        self,
+        room_type: RoomType,
+        carries_secrets: bool = True,
+        bypassed: frozenset[RecordField] = frozenset(),
+        withheld: frozenset[_PlacedSecret] = frozenset(),
     ) -> None:
         self.carries_secrets = carries_secrets
         self._bypassed = bypassed
-        self.secrets: list[Any] = []
+        self.withheld = withheld
+        self.secrets: list[_PlacedSecret] = []
         self.serialized: set[RecordField] = set()
         self.carried: dict[RecordField, None] = {}
         self.skipped: dict[RecordField, str] = {}
@@ -212,28 +242,31 @@ class _Completer:
         # A room that carries a field itself may rely on finding it empty, as ``self.state.deck += saved`` does.
         self._carried_by_room = names if "state" in names else set()
 
-    def complete(self, value: Any, shown: Any, classes: frozenset[type]) -> Any:
-        """Return the complete form of ``value``. Only instances of ``classes`` will be restored as such."""
+    def complete(self, value: Any, shown: Any, classes: frozenset[type], field: RecordField | None = None) -> Any:
+        """Return the complete form of ``value``, a part of ``field``. Only ``classes`` will be restored as such."""
         if not classes:
             return shown
         for cls in type(value).__mro__:
             if cls in classes:
-                return (
-                    self._complete_secret(value, shown) if is_secret(value) else self._complete_model(cls, value, shown)
-                )
+                if is_secret(value):
+                    return self._complete_secret(value, shown, field)
+                return self._complete_model(cls, value, shown)
 
         if isinstance(value, _SEQUENCES) and isinstance(shown, list) and len(value) == len(shown):
-            return [self.complete(*pair, classes) for pair in zip(value, shown, strict=True)]
+            return [self.complete(*pair, classes, field) for pair in zip(value, shown, strict=True)]
         if isinstance(shown, dict):
             items = _items_by_shown_key(value, shown)
-            return {key: self.complete(items.get(key), item, classes) for key, item in shown.items()}
+            return {key: self.complete(items.get(key), item, classes, field) for key, item in shown.items()}
         return shown
 
-    def _complete_secret(self, secret: Any, shown: Any) -> Any:
+    def _complete_secret(self, secret: Any, shown: Any, field: RecordField | None) -> Any:
         if not self.carries_secrets:
             return shown
-        self.secrets.append(secret)
-        return msgspec.json.decode(_encode_secret(secret))
+        encoded = _encode_secret(secret)
+        if not encoded or (field, encoded) in self.withheld:
+            return shown
+        self.secrets.append((field, encoded))
+        return msgspec.json.decode(encoded)
 
     def _keeps_serialized(self, plans: list[_FieldPlan]) -> bool:
         """Return whether to keep the output of the serializer that writes these fields, and note them if in doubt."""
@@ -275,7 +308,7 @@ class _Completer:
 
     def _complete_field(self, plan: _FieldPlan, model: Any, shown: Any) -> Any:
         if not plan.has_serializer:
-            return self.complete(getattr(model, plan.field.name), shown, plan.classes)
+            return self.complete(getattr(model, plan.field.name), shown, plan.classes, plan.field)
         if plan.field.name in self._carried_by_room or (plan.has_validator and self._keeps_serialized([plan])):
             return shown  # That code may expect what the serializer writes.
         try:
@@ -291,7 +324,7 @@ class _Completer:
         try:
             adapter = _list_adapter(plan.field, keeps_metadata=may_be_reversed or not plan.has_serializer)
             [shown] = adapter.dump_python([value], mode="json", by_alias=True, warnings=False)
-            complete = self.complete(value, shown, plan.classes)
+            complete = self.complete(value, shown, plan.classes, plan.field)
             [restored] = adapter.validate_json(msgspec.json.encode([complete]))
         except Exception as error:  # noqa: BLE001 - from pydantic or the application; it becomes a warning
             raise _CannotCarry(f"it cannot be encoded and read as its type ({type(error).__name__})") from None

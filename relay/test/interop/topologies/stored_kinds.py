@@ -451,14 +451,16 @@ class Checkpoints(Kind):
 
     async def write(self):
         await self.admin("room.create", room="cards.final", wait_s=3000)
-        self.deck = await self.read_deck()
+        self.deck = await self.call_room("show_deck")
+        self.code = await self.call_room("show_code")
 
-    async def read_deck(self):
-        return (await self.admin("room.call", room="cards.final", method="show_deck"))["result"]
+    async def call_room(self, method):
+        return (await self.admin("room.call", room="cards.final", method=method))["result"]
 
     async def check(self):
         await until(self.is_running, "the room", interval_s=0.1)
-        self.expect(await self.read_deck(), self.deck)
+        self.expect(await self.call_room("show_deck"), self.deck)
+        self.expect(await self.call_room("show_code"), self.code)
 
     async def is_running(self):
         return (await self.admin("room.list")).get("rooms")

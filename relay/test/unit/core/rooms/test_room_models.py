@@ -144,6 +144,27 @@ class MigrationTests(ModelCase):
         state = self.migrate(room_with(Vault(deck=[7], code=SecretStr(SECRET_TEXT))))
         self.assertEqual(state, Vault(deck=[7], code=MASK))
 
+    def assert_only_odd_secret_is_lost(self, annotation, odd, **options):
+        class Vault(BaseModel):
+            code: SecretStr
+            spare: SecretStr = Field(exclude=True)
+            odd: annotation = Field(None, **options)
+
+        state = self.migrate(room_with(Vault(code=SECRET_TEXT, spare="spare", odd=odd)))
+        self.assertEqual((state.code, state.spare), (SecretStr(SECRET_TEXT), SecretStr("spare")))
+        self.assertEqual(set(self.ann.read().values()), {MASK})
+        [warning] = self.warnings
+        self.assertIn(".odd ", warning)
+
+    def test_ambiguous_secret_does_not_hold_back_the_others(self):
+        self.assert_only_odd_secret_is_lost(str | SecretStr, SecretStr(SECRET_TEXT))
+
+    def test_excluded_ambiguous_secret_does_not_hold_back_the_others(self):
+        self.assert_only_odd_secret_is_lost(str | SecretStr, SecretStr(SECRET_TEXT), exclude=True)
+
+    def test_secret_without_a_json_form_does_not_hold_back_the_others(self):
+        self.assert_only_odd_secret_is_lost(pydantic.SecretBytes, b"\xff")
+
     def test_masked_field_of_a_model_that_returns_as_a_dictionary_is_not_carried(self):
         vault = pydantic.create_model("Vault", code=(SecretStr, SecretStr(SECRET_TEXT)))
         for model in (vault, Password):
