@@ -41,7 +41,8 @@ class StoredSessions(Section, frozen=True, kw_only=True):
     require_replication: Annotated[
         bool,
         Meta(
-            description="in a cluster or with the Redis store, disconnect a client whose session or will cannot be "
-            "replicated; false: wills, and the sessions of a new cluster, are confirmed while only in memory"
+            description="in a cluster or with the Redis store, disconnect a client whose will cannot be replicated, "
+            "or whose session a new cluster cannot store yet; false: these are confirmed while only in memory, as a "
+            "session always is if the store is full or beyond `sessions_max`"
         ),
     ] = False
