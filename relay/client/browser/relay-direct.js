@@ -605,9 +605,9 @@ export class Directs extends Map {
     this.client.own.set("$direct.ring", (ring, call) => this._acceptInvitation(ring, call));
   }
 
-  /** Starts accepting the invitations of clients that send files, in place of an earlier handler. */
-  takeFiles(handler) {
-    this._application = null; // A page may rely on this to stop admitting callers.
+  /** Starts accepting the invitations of clients that send files, by default in place of an earlier handler. */
+  takeFiles(handler, keepsApplication = false) {
+    if (!keepsApplication) this._application = null; // A page may rely on this to stop admitting callers.
     this._fileReceiver = { handler, accept: () => true };
     this.client.own.set("$direct.ring", (ring, call) => this._acceptInvitation(ring, call));
   }

@@ -52,8 +52,10 @@ export interface ReceiveOptions {
   /** Called with each complete file. The sender is notified once the result has resolved. */
   onFile: (file: File, user: string) => unknown;
   onProgress?: (progress: Progress) => void;
-  /** Whether to accept direct paths, which removes an earlier `onDirect` handler. The default is true. */
+  /** Whether to accept direct paths. The default is true. */
   direct?: boolean;
+  /** Whether an earlier `onDirect` handler stays in place. By default, accepting direct paths removes it. */
+  keepOnDirect?: boolean;
 }
 
 export interface Receiver {

@@ -66,6 +66,16 @@ async function fileReceiverRemovesAnEarlierHandler() {
   assert.equal(taken.length, 0);
 }
 
+async function fileReceiverCanKeepAnEarlierHandler() {
+  const receiver = await receiverOf("una");
+  const taken = [];
+  await receiver.onDirect((direct) => taken.push(direct));
+  (await receiver._conversations()).takeFiles(() => {}, true);
+  await sendTo("una");
+  (await ann.direct("una")).close();
+  assert.equal(taken.length, 1);
+}
+
 async function applicationIsSkippedForAReceiverThatDeclaresNothing() {
   let reportTaken;
   const taken = new Promise((resolve) => (reportTaken = resolve));
@@ -104,6 +114,7 @@ await strictClientDeclinesAFalsyVerdict();
 await fileDoesNotDisturbAnApplication();
 await applicationKeepsAnInvitationThatMentionsAFile();
 await fileReceiverRemovesAnEarlierHandler();
+await fileReceiverCanKeepAnEarlierHandler();
 await applicationIsSkippedForAReceiverThatDeclaresNothing();
 await laterAttemptAsksForTheServersAgain();
 for (const client of clients) await client.close();
