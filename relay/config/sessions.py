@@ -41,8 +41,7 @@ class StoredSessions(Section, frozen=True, kw_only=True):
     require_replication: Annotated[
         bool,
         Meta(
-            description="in a cluster or with the Redis store, disconnect a client whose will cannot be replicated, "
-            "or whose session a new cluster cannot store yet; false: these are confirmed while only in memory, as a "
-            "session always is if the store is full or beyond `sessions_max`"
+            description="in a cluster or with the Redis store, disconnect a client whose will or new session cannot be "
+            "replicated; false: these can be confirmed while only in memory, as sessions beyond `sessions_max` are"
         ),
     ] = False

@@ -119,7 +119,8 @@ class ReplicatedSessions:
         includes the acknowledgement of a new session, which a crash would lose.
         """
         may_be_stored = error is None or error.outcome == "unknown"
-        if isinstance(error, Unsupported) and self._hub.config.stored_sessions.require_replication:
+        is_required = self._hub.config.stored_sessions.require_replication
+        if isinstance(error, Unsupported) and is_required:
             error = Unavailable(str(error))  # The cluster cannot store sessions yet.
         for stored in batch:
             session = stored.session
@@ -140,7 +141,9 @@ class ReplicatedSessions:
             if may_be_stored:
                 stored.adoptable = True
             connection = self._sessions.connections.get(session)
-            if connection is not None and isinstance(error, Unavailable):
+            # In a full store, a session that has a copy must continue, because its acknowledgements free space.
+            lacks_required_copy = is_required and not stored.adoptable
+            if connection is not None and (isinstance(error, Unavailable) or lacks_required_copy):
                 connection.close(kinds.UNAVAILABLE, f"the session cannot be stored: {error}")
 
         if error is not None:

@@ -11,7 +11,7 @@ from relay.core.sessions.migration.incoming import IncomingMigration
 from relay.core.sessions.will_confirmations import WAIT_S_MAX
 from relay.dialects.mqtt.codec import SESSION_EXPIRY
 from relay.dialects.wamp.codes import CALL, EVENT, RESULT, SUBSCRIBE
-from relay.errors import Unavailable
+from relay.errors import Full, Unavailable
 from relay.store.sqlite.replica.sessions import ReplicaSessions
 from relay.test.support.clusters.slot_cluster import COMMAND_BYTES_MAX
 from relay.test.support.clusters.stored_session_case import StoredSessionCase
@@ -388,6 +388,17 @@ class WillTests(StoredSessionCase):
         client = self.add_testament(resumable=True)
         self.all.until(lambda: not self.all.cores[1].hub.sessions)
         self.assertNotIn(RESULT, [message[0] for message in client.receive()])
+
+    def test_required_replication_refuses_only_new_sessions_while_the_store_is_full(self):
+        core = self.all.cores[1]
+        require_replication(core)
+        bob = self.connected(1, "bob", clean=False)
+        self.patch(SlotSessions, "change", lambda self, batch, done: core.clock.callLater(0, done, Full("no room")))
+        ann = MqttNode(core=core).client("ann", clean=False)
+        self.exchange(bob, subscribe(1, "status"))
+        self.all.run(1)
+        self.assertNotIn((CONNACK, 0, 0), ann.receive())
+        self.assertEqual((bool(ann.ended), bool(bob.ended)), (True, False))
 
     def test_client_with_a_will_is_accepted_without_a_majority(self):
         self.all.kill(2)
