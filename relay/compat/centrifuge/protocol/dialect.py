@@ -128,6 +128,7 @@ class CentrifugeProtocol(DialectProtocol, LoginSubscriber):
 
     def closed(self) -> None:
         """Release the client's channel names at once, instead of at the next garbage collection."""
+        self._requested_subscriptions = {}
         self._requests.pending.clear()
         self._requests.clear_subscriptions()
         self._requests.claims = read_unverified_claims("")
