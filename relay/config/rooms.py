@@ -64,8 +64,8 @@ class Rooms(Section, frozen=True, kw_only=True):
     require_hidden_fields: Annotated[
         bool,
         Meta(
-            description="a room that fits `move_bytes_max` only without its hidden fields does not migrate; false: it "
-            "migrates without them"
+            description="a room that fits `move_bytes_max` only without its hidden fields, or that would lose a "
+            "secret, does not migrate; false: it migrates without them"
         ),
     ] = False
     expand_as_subscriber: Annotated[

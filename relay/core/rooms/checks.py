@@ -18,7 +18,7 @@ from twisted.logger import Logger
 
 from relay.core.rooms.differences import custom_attributes
 from relay.core.rooms.hidden_state import SAVE_REMEDY, Supplement, create_supplement, restore_state
-from relay.core.rooms.mentions import names_used_by
+from relay.core.rooms.mentions import may_restore_attribute
 from relay.core.rooms.room_types import RoomType
 from relay.core.rooms.settings import CONSTRAINTS, instance_settings
 from relay.rooms import Room
@@ -35,8 +35,6 @@ TIME_SHARE_MAX: Final = 0.001
 """The fraction of the node's time that checking one room class may take."""
 WARNINGS_MAX: Final = 20
 """The number of warnings for one room class."""
-DYNAMIC_ACCESS: Final = frozenset(("setattr", "vars", "__dict__"))
-"""Code that uses one of these names can restore an attribute without mentioning it."""
 INVALID_STATE: Final = "self.state cannot migrate; it must be JSON-compatible and fit its annotation"
 SECRET_REMEDY: Final = "declare the exact type of every secret in the annotation of `state`, and give it a JSON value"
 LARGE_SUPPLEMENT: Final = (
@@ -122,7 +120,7 @@ def _check_attributes(room: Room, initial_summaries: dict[str, str]) -> Iterator
 
         is_recreated = summary == initial_summaries.get(name)
         is_cache = isinstance(inspect.getattr_static(type(room), name, None), functools.cached_property)
-        if not (is_recreated or is_cache or _may_restore(type(room), name)):
+        if not (is_recreated or is_cache or may_restore_attribute(type(room), name)):
             yield name, f"self.{name} is lost when the room migrates; {SAVE_REMEDY}"
 
 
@@ -158,7 +156,7 @@ def _check_state(room_type: RoomType, room: Room, bytes_max: int) -> Iterator[tu
 
 def _check_round_trip(room_type: RoomType, state: Any, shown: Any, supplement: Supplement) -> Iterator[tuple[str, str]]:
     """Restore a state from the form in which it migrates, and yield the kind and the text of each loss."""
-    may_restore = functools.cache(functools.partial(_may_restore, room_type.room_class))
+    may_restore = functools.cache(functools.partial(may_restore_attribute, room_type.room_class))
     for field, reason in supplement.skipped.items():
         if not may_restore(field.name):
             yield str(field), f"{field} is skipped when the room migrates, because {reason}; {SAVE_REMEDY}"
@@ -192,8 +190,3 @@ def _describe_loss(loss: str, change: str, fields: tuple[RecordField, ...]) -> t
     if fields and fields[-1].info is not None:
         return str(fields[-1]), f"{loss}; declare its exact type, and make its model accept what it writes"
     return change, f"{loss}; declare its type in the annotation of `state`"
-
-
-def _may_restore(room_class: type[Room], attribute: str) -> bool:
-    names = names_used_by(room_class, "restore")
-    return attribute in names or not DYNAMIC_ACCESS.isdisjoint(names)

@@ -13,13 +13,13 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
 from twisted.logger import Logger
 
-from relay.core.rooms.mentions import names_used_by
+from relay.core.rooms.mentions import may_restore_attribute, names_used_by
 from relay.core.rooms.room_types import RoomType
 from relay.wire.bodies import encode_json
 from relay.wire.rooms import apply_delta, compute_delta, values_differ
@@ -65,10 +65,10 @@ def create_supplement(room_type: RoomType, state: Any, shown: Any) -> Supplement
     supplement = _build_supplement(completer, room_type, state, shown)
     if completer.secrets and not supplement.data:
         # A secret that cannot migrate must not hold back the others.
-        completer = _Completer(room_type, withheld=_find_lost_secrets(room_type, state, shown))
+        completer = _Completer(room_type, withheld=_choose_withheld_secrets(room_type, state, shown, completer.secrets))
         supplement = _build_supplement(completer, room_type, state, shown)
     if completer.secrets and not supplement.data:
-        # A validator's refusal does not tell which secret it concerns. The other hidden fields may still migrate.
+        # No single field is the cause. The other hidden fields may still migrate.
         completer = _Completer(room_type, carries_secrets=False)
         supplement = _build_supplement(completer, room_type, state, shown)
     if not completer.serialized:
@@ -88,16 +88,32 @@ def create_supplement(room_type: RoomType, state: Any, shown: Any) -> Supplement
     return with_originals if with_originals.data and is_exact else supplement
 
 
-def _find_lost_secrets(room_type: RoomType, state: Any, shown: Any) -> frozenset[_PlacedSecret]:
-    """Return the secrets that would be restored as something else, such as a plain text."""
-    before = _Completer(room_type)
+def _choose_withheld_secrets(
+    room_type: RoomType, state: Any, shown: Any, secrets: list[_PlacedSecret]
+) -> frozenset[_PlacedSecret]:
+    """Return those of ``secrets`` that must stay masked for the others to migrate."""
+    # A validator's refusal does not tell which secret it concerns, so each field is left out in turn.
+    suspects = dict.fromkeys(field for field, _ in secrets)
+    candidates = [frozenset((field, value) for field, value in secrets if field == suspect) for suspect in suspects]
+    for withheld in (frozenset(), *candidates):
+        lost = _find_lost_secrets(room_type, state, shown, withheld)
+        if lost is not None:
+            return withheld | lost
+    return frozenset()
+
+
+def _find_lost_secrets(
+    room_type: RoomType, state: Any, shown: Any, withheld: frozenset[_PlacedSecret]
+) -> frozenset[_PlacedSecret] | None:
+    """Return the secrets that would be restored as something else, such as a text, or None if the state is refused."""
+    before = _Completer(room_type, withheld=withheld)
     after = _Completer(room_type)
     try:
         complete = before.complete(state, shown, room_type.state_models)
         restored = room_type.convert_state(msgspec.to_builtins(complete))
         after.complete(restored, shown, room_type.state_models)
     except Exception:  # noqa: BLE001 - from the application's validators; the room's check reports the loss
-        return frozenset()
+        return None
     return frozenset(Counter(before.secrets) - Counter(after.secrets))
 
 
@@ -134,6 +150,45 @@ def _build_supplement(completer: _Completer, room_type: RoomType, state: Any, sh
     if reason:
         return Supplement(b"", dict.fromkeys(completer.carried, reason) | completer.skipped)
     return Supplement(data, completer.skipped)
+
+
+def find_fields_losing_secrets(room_type: RoomType, state: Any, supplement: bytes) -> list[str]:
+    """Return the names of the fields with a secret that neither the migration nor the room's ``restore`` recreates."""
+    secrets = _locate_secrets(state)
+    if not secrets:
+        return []
+    shown = msgspec.json.decode(encode_json(state))
+    try:
+        kept = _locate_secrets(restore_state(room_type, shown, supplement, requires_supplement=True))
+    except Exception:  # noqa: BLE001 - from the application's validators, which may refuse a secret's asterisks
+        kept = set()
+
+    lost_paths = {path or ("state",) for path, _ in secrets - kept}
+    may_restore = partial(may_restore_attribute, room_type.room_class)
+    return sorted(".".join(path) for path in lost_paths if not any(map(may_restore, path)))
+
+
+def _locate_secrets(state: Any) -> set[tuple[tuple[str, ...], bytes]]:
+    """Return the names of the fields that lead to each secret, with its encoded value. Private ones are left out."""
+    secrets = set()
+    pending: deque[tuple[tuple[str, ...], Any]] = deque([((), state)])
+    seen = set()
+    while pending:
+        path, part = pending.popleft()
+        if is_secret(part):
+            secrets.add((path, _encode_secret(part)))
+            continue
+        if id(part) in seen:
+            continue
+        seen.add(id(part))
+        if isinstance(part, dict):
+            pending += [(path, item) for item in part.values()]
+        elif isinstance(part, _SEQUENCES):
+            pending += [(path, item) for item in part]
+        else:
+            names = [field.name for field in fields_of_class(part.__class__) if not field.is_private]
+            pending += [((*path, name), getattr(part, name, None)) for name in names]
+    return secrets
 
 
 def _unchanged(state: Any) -> Any:

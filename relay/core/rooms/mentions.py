@@ -5,8 +5,12 @@ from __future__ import annotations
 import inspect
 from collections.abc import Iterator
 from types import CodeType
+from typing import Final
 
 from relay.rooms import Room
+
+DYNAMIC_ACCESS: Final = frozenset(("setattr", "vars", "__dict__"))
+"""Code that uses one of these names can restore an attribute without mentioning it."""
 
 
 def names_used_by(room_class: type[Room], method_name: str) -> set[str]:
@@ -20,6 +24,12 @@ def names_used_by(room_class: type[Room], method_name: str) -> set[str]:
             names.add(name)
             pending.extend(_implementations(room_class, name))
     return names
+
+
+def may_restore_attribute(room_class: type[Room], attribute: str) -> bool:
+    """Return whether the room's ``restore`` may set an attribute of this name, on the room or in its state."""
+    names = names_used_by(room_class, "restore")
+    return attribute in names or not DYNAMIC_ACCESS.isdisjoint(names)
 
 
 def _implementations(room_class: type[Room], method_name: str) -> Iterator[CodeType]:

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from relay import errors
-from relay.core.rooms.hidden_state import create_supplement, restore_state
+from relay.core.rooms.hidden_state import SAVE_REMEDY, create_supplement, find_fields_losing_secrets, restore_state
 from relay.core.rooms.messages import MigratingMember, PrepareMigration
 from relay.core.rooms.runner import RoomRunner
 from relay.core.rooms.settings import instance_settings
@@ -17,9 +17,12 @@ from relay.wire.typed.stored_values import check_stored_value
 
 
 def serialize_room(runner: RoomRunner, is_checkpoint: bool = False) -> PrepareMigration:
-    """Serialize a room. Raises ``RelayError`` if it is too large or the application's code fails.
+    """Serialize a room.
 
-    A checkpoint is too frequent to be checked for losses.
+    A checkpoint is not checked for losses, because it is too frequent, and a refusal would end the match.
+
+    Raises:
+        RelayError: If the room is too large, it would lose a required secret, or the application's code fails.
     """
     room = runner.room
     checker = runner.environment.checker
@@ -73,6 +76,9 @@ def serialize_room(runner: RoomRunner, is_checkpoint: bool = False) -> PrepareMi
     if len(runner.call("save", function=lambda: msgspec.msgpack.encode(transfer))) > bytes_max:
         raise errors.LimitExceeded(f"its state exceeds {bytes_max} bytes (rooms.move_bytes_max)")
 
+    if config.require_hidden_fields and not is_checkpoint:
+        _require_secrets(runner, supplement)
+
     if supplement:
         complete_transfer = msgspec.structs.replace(transfer, supplement=supplement)
         # The store has its own limit for a checkpoint.
@@ -84,6 +90,18 @@ def serialize_room(runner: RoomRunner, is_checkpoint: bool = False) -> PrepareMi
             )
         checker.report_large_supplement(runner.room_type)
     return transfer
+
+
+def _require_secrets(runner: RoomRunner, supplement: bytes) -> None:
+    """Raise ``RelayError`` if the room would arrive without one of the secrets in its state."""
+    fields = runner.call(
+        "save", function=lambda: find_fields_losing_secrets(runner.room_type, runner.room.state, supplement)
+    )
+    if fields:
+        raise errors.Unsupported(
+            f"it would lose a secret in `{fields[0]}` (rooms.require_hidden_fields); "
+            f"give the secret an exact type and a valid JSON value, or {SAVE_REMEDY}"
+        )
 
 
 def restore_room(runner: RoomRunner, transfer: PrepareMigration, is_checkpoint: bool = False) -> None:

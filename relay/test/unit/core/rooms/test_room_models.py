@@ -165,6 +165,14 @@ class MigrationTests(ModelCase):
     def test_secret_without_a_json_form_does_not_hold_back_the_others(self):
         self.assert_only_odd_secret_is_lost(pydantic.SecretBytes, b"\xff")
 
+    def test_secret_that_a_validator_refuses_does_not_hold_back_the_others(self):
+        class Vault(BaseModel):
+            code: SecretStr
+            odd: SecretStr = Field(SecretStr("x"), min_length=2)
+
+        state = self.migrate(room_with(Vault(code=SECRET_TEXT)))
+        self.assertEqual(state, Vault(code=SECRET_TEXT, odd=MASK))
+
     def test_masked_field_of_a_model_that_returns_as_a_dictionary_is_not_carried(self):
         vault = pydantic.create_model("Vault", code=(SecretStr, SecretStr(SECRET_TEXT)))
         for model in (vault, Password):
@@ -272,6 +280,57 @@ class MigrationTests(ModelCase):
             migration.restore_room(self.runner(), transfer)
         self.assertEqual(self.runner().room.state, later(pot=5))
         self.assertIn("deck: Input should be a valid string", formatEvent(events[0]))
+
+
+class Safe(BaseModel):
+    code: SecretStr | None = None
+    ambiguous: str | SecretStr = ""
+    excluded: Any = Field(None, exclude=True)
+
+
+class RequiredSecretTests(ModelCase):
+    count = 2
+    secret = SecretStr(SECRET_TEXT)
+
+    def assert_stays(self, state, annotation=None):
+        with capturedLogs() as events:
+            self.open(room_with(state, annotation), require_hidden_fields=True, warnings=False)
+            [home] = self.homes()
+            self.nodes[home - 1].draining = True
+            self.wait(2)
+        self.assertEqual(self.homes(), [home])
+        logged = "\n".join(map(formatEvent, events))
+        self.assertIn("cannot move to another node: it would lose a secret", logged)
+        self.assertNotIn(SECRET_TEXT, logged)
+
+    def test_room_stays_if_a_secret_would_return_as_text(self):
+        self.assert_stays(Safe(code=self.secret, ambiguous=self.secret))
+
+    def test_room_stays_if_an_excluded_secret_would_be_skipped(self):
+        self.assert_stays(Safe(excluded=[self.secret]))
+
+    def test_room_stays_if_the_secrets_model_is_not_declared(self):
+        self.assert_stays({"safe": Safe(code=self.secret)}, dict)
+
+    def test_room_migrates_if_it_skips_only_a_field_without_secrets(self):
+        self.open(room_with(Safe(code=self.secret, excluded=random.Random())), require_hidden_fields=True)
+        self.migrate_room()
+        self.assertEqual(self.runner().room.state, Safe(code=self.secret))
+
+    def test_room_migrates_if_it_restores_the_secret_itself(self):
+        class Restoring(room_with(Safe(ambiguous=self.secret))):
+            def restore(self, saved):
+                self.state.ambiguous = SecretStr("restored")
+
+        self.open(Restoring, require_hidden_fields=True)
+        self.migrate_room()
+        self.assertEqual(self.runner().room.state.ambiguous, SecretStr("restored"))
+
+    def test_checkpoint_is_made_without_the_secret(self):
+        self.open(room_with(Safe(code=self.secret, ambiguous=self.secret)), require_hidden_fields=True)
+        checkpoint = migration.serialize_room(self.runner(), is_checkpoint=True)
+        migration.restore_room(self.runner(), checkpoint, is_checkpoint=True)
+        self.assertEqual(self.runner().room.state, Safe(code=self.secret, ambiguous=MASK))
 
 
 class GeneratedTypeTests(ModelCase):
