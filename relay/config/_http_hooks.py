@@ -37,7 +37,8 @@ class EndpointSettings(Section, frozen=True, kw_only=True):
         bool,
         Meta(
             description="in Centrifugo's formats, also apply `tags`, `idempotency_key` and the options of a connect "
-            "result's channels, and send the session's ID in a connect request"
+            "result's channels, show a subscribe result's `info` in publications, and send the session's ID in a "
+            "connect request"
         ),
     ] = False
 

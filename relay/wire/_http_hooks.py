@@ -70,11 +70,13 @@ class ForeignHookResponse(HookResponse, frozen=True, kw_only=True):
 
     Attributes:
         publication_fields: The fields to set in the approved publication.
+        channel_info: The info that the approved subscriber's publications show, or None.
         subscription_details: The details of each of ``subscriptions``, or None if they are plain subscriptions.
         ignored_fields: The fields of the response that the format defines, but that have no effect.
     """
 
     publication_fields: Fields = {}
+    channel_info: Any = None
     subscription_details: dict[str, SubscriptionDetails] | None = None
     ignored_fields: frozenset[str] = frozenset()
 

@@ -17,7 +17,7 @@ import msgspec
 
 from relay.compat.centrifuge.protocol import codes, commands, replies
 from relay.compat.centrifuge.protocol.channels import channel_of, is_private, name_of
-from relay.compat.centrifuge.protocol.client_info import client_info_of
+from relay.compat.centrifuge.protocol.client_info import client_info_of, combine_info
 from relay.compat.centrifuge.protocol.codes import BAD_COMMAND, CentrifugeProtocolError
 from relay.compat.centrifuge.protocol.encodings import JSON, PROTOBUF, Encoding, Json
 from relay.compat.centrifuge.protocol.namespaces import rejection_code
@@ -344,8 +344,10 @@ class CentrifugeProtocol(DialectProtocol, LoginSubscriber):
 
         if error is None:
             subscription.is_confirmed = True
-            if subscription.join_leave:
-                subscription.join_leave = read(message, replies.SubscribedExtras).count is not None
+            extras = read(message, replies.SubscribedExtras)
+            subscription.join_leave = subscription.join_leave and extras.count is not None
+            if extras.channel_info is not None:
+                subscription.info = combine_info(self._requests.claims.info, extras.channel_info)
             if command.delta == FOSSIL and any(names.matches(pattern, pending.name) for pattern in self._options.delta):
                 subscription.uses_delta = result["delta"] = True
         elif is_current:

@@ -133,11 +133,12 @@ class ProxyFormat(HookFormat):
         channels = [*(result.channels or ()), *(result.subs or ())]
         subs = _read_subs(result)
         ignored = UNSUPPORTED_FIELDS if all_fields else UNSUPPORTED_FIELDS | OPTIONAL_FIELDS
+        info = msgspec.json.decode(result.b64info) if result.b64info else result.info
         return ForeignHookResponse(
             user=result.user or "",
             body=result.data,
             body_base64=result.b64data or b"",
-            info=msgspec.json.decode(result.b64info) if result.b64info else result.info,
+            info=info,
             meta=result.meta,
             expires_in_s=result.expire_at - unix_time if result.expire_at else None,
             skip_history=bool(result.skip_history),
@@ -145,6 +146,7 @@ class ProxyFormat(HookFormat):
             subscription_expiries=_read_expiries(subs) or None,
             subscription_details=_read_details(channels, subs) if all_fields else None,
             publication_fields=_read_publication_fields(result) if all_fields and event == "publish" else {},
+            channel_info=info if all_fields and event == "subscribe" else None,
             ignored_fields=ignored & _fields_in_use(result, subs),
         )
 

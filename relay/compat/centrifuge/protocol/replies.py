@@ -65,9 +65,13 @@ class PendingSubscription(msgspec.Struct, frozen=True):
 
 
 class SubscribedExtras(msgspec.Struct, frozen=True):
-    """Optional parts of the core's subscribe reply: a hook's ``data``, and ``count`` if join events will follow."""
+    """Optional parts of the core's subscribe reply.
+
+    ``data`` and ``channel_info`` come from a hook, and ``count`` is set if join events will follow.
+    """
 
     data: Any = None
+    channel_info: Any = None
     count: int | None = None
 
 

@@ -58,6 +58,33 @@ class PublishResultTests(SynchronousTestCase):
         self.assertEqual([event["field"] for event in events if "field" in event], ["tags"])
 
 
+class SubscribeResultTests(SynchronousTestCase):
+    def publisher_info(self, result, **settings):
+        """Return the infos in a client's publication, after the proxy has approved its subscription with ``result``."""
+        config = {
+            "auth": {"http": [PROXY | {"permissions": {"subscribe": ["**"], "publish": ["**"]}}]},
+            "http_hooks": [PROXY | {"event": "subscribe"} | settings],
+        }
+        node = ConfiguredCore(msgspec.convert(config, Config))
+        client = CentrifugeClient(node)
+        client.send({"id": 1, "connect": {}})
+        node.respond(result={"user": "ann", "info": "Ann"})
+        client.send({"id": 2, "subscribe": {"channel": "news"}})
+        node.respond(result=result)
+        client.send({"id": 3, "publish": {"channel": "news", "data": 1}})
+        (publication,) = pushes(client.receive(), "pub")
+        return publication["info"].get("conn_info"), publication["info"].get("chan_info")
+
+    def test_info_reaches_publications(self):
+        self.assertEqual(self.publisher_info({"info": "editor"}), ("Ann", "editor"))
+
+    def test_result_without_info_leaves_that_of_the_connection(self):
+        self.assertEqual(self.publisher_info({}), ("Ann", None))
+
+    def test_info_stays_out_of_publications_without_the_setting(self):
+        self.assertEqual(self.publisher_info({"info": "editor"}, all_proxy_fields=False), ("Ann", None))
+
+
 class ConnectResultTests(SynchronousTestCase):
     def start(self, all_proxy_fields=True, **permissions):
         namespaces = [{"name": "", "force_join_leave": True}]
