@@ -72,6 +72,14 @@ class Timing(Section, frozen=True, kw_only=True):
             "seconds below the service manager's stop timeout; null: none, but jobs get only 6 seconds"
         ),
     ] = None
+    push_drain_s: Annotated[
+        Seconds,
+        Meta(
+            description="a stopping node waits this long for the handler of a one-way push, and then cancels it; more "
+            "than the default needs `stop_max_s`"
+        ),
+        ADVANCED,
+    ] = 3.0
     unready_s: Annotated[
         Seconds,
         Meta(

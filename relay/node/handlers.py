@@ -6,7 +6,6 @@ import math
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Final
 
 from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.internet.interfaces import IReactorTime
@@ -26,10 +25,6 @@ from relay.node.start_errors import StartErrorFile
 from relay.node.stop_deadline import GRACE_S, POLL_S, StopStep
 
 log = Logger(namespace="relay.parts")
-
-PUSH_S_MAX: Final = GRACE_S / 2
-"""How long the handler of a push may run during a stop. Some never return, so even a long deadline does not prolong
-this, and half of the default grace is left for their clean-up."""
 
 
 class HandlerService(NodeService):
@@ -88,6 +83,7 @@ class HandlerService(NodeService):
         """Wait for the handlers of the accepted pushes, because their senders will not repeat them."""
         clock = self._node.reactor
         deadline = self._node.stop_deadline
+        limit_s = self._node.config.timing.push_drain_s
         running = self._core.application.running_pushes
         # Later pushes are not awaited, or a plugin that keeps sending them would prolong the stop.
         awaited = list(running)
@@ -96,9 +92,9 @@ class HandlerService(NodeService):
             # The newest handler is the last one to run out of time.
             while awaited and awaited[-1] not in running:
                 awaited.pop()
-            return bool(awaited) and min(deadline.elapsed_s, clock.seconds() - running[awaited[-1]]) < PUSH_S_MAX
+            return bool(awaited) and min(deadline.elapsed_s, clock.seconds() - running[awaited[-1]]) < limit_s
 
-        await deadline.wait_while("the handlers of pushes", is_busy, PUSH_S_MAX, StopStep.WORK)
+        await deadline.wait_while("the handlers of pushes", is_busy, limit_s, StopStep.WORK)
 
     async def _finish_session_hooks(self) -> None:
         hooks = self._core.hooks

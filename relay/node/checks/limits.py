@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from relay.config import Config
+from relay.config import Config, Timing
 from relay.config.listener import WebSocket
 from relay.node.workers.identity import worker_count
 
@@ -14,7 +14,7 @@ BACKLOGS_PER_BUDGET_MIN: Final = 3
 
 
 def check_limits(config: Config) -> Iterator[str]:
-    """Check the pairs of settings in which one must not exceed the other."""
+    """Check the settings that another one limits."""
     limits = config.limits
     timing = config.timing
     for low, high, low_setting, high_setting in (
@@ -25,6 +25,12 @@ def check_limits(config: Config) -> Iterator[str]:
     ):
         if low > high:
             yield f"{low_setting}: {low} is more than {high_setting}, which is {high}"
+
+    # Without a deadline, a longer wait would use up the time in which cancelled handlers clean up. The supervisors of
+    # workers and of ``--reload`` would also take the waiting process for hung, and kill it.
+    default_s = Timing().push_drain_s
+    if timing.push_drain_s > default_s and timing.stop_max_s is None:
+        yield f"timing.push_drain_s: more than {default_s:g} s needs a deadline for the stop; set timing.stop_max_s too"
 
 
 def message_size_notes(config: Config) -> Iterator[tuple[str, bool]]:

@@ -8,8 +8,10 @@ from twisted.logger import capturedLogs, formatEvent
 from zope.interface import implementer
 
 from relay.client.options import ClientOptions
+from relay.config import Config, Timing
 from relay.hosting.host import CLEANUP_S_MAX
 from relay.interfaces import IRelayPlugin
+from relay.node.checks.config import problems
 from relay.node.stop_deadline import GRACE_S
 from relay.node.storage import StorageService
 from relay.test.support.fixtures.in_process import Gate, InProcessCase
@@ -125,6 +127,29 @@ class PushTests(StopCase):
         self.push("orders.wait")
         self.begin_stop()
         self.assert_stops_after(3)
+
+    def test_handler_can_be_given_longer(self):
+        self.start_node(Plugin(self, save=8), push_drain_s=10, stop_max_s=55)
+        self.push("orders.save")
+        self.begin_stop()
+        self.assert_stops_after(8)
+        self.assertIn("saved", self.events)
+
+    def test_handler_can_be_cancelled_at_once(self):
+        self.start_node(Plugin(self), push_drain_s=0)
+        self.push("orders.wait")
+        self.begin_stop()
+        self.assert_stops_after(0)
+
+    def test_deadline_shortens_the_handlers_time(self):
+        self.start_node(Plugin(self), push_drain_s=10, stop_max_s=9)
+        self.push("orders.wait")
+        self.begin_stop()
+        self.assert_stops_after(6)
+
+    def test_longer_time_needs_a_deadline(self):
+        [problem] = problems(Config(timing=Timing(push_drain_s=10)))
+        self.assertRegex(problem, "^timing.push_drain_s.*set timing.stop_max_s")
 
     def test_handler_that_never_returns_can_still_clean_up(self):
         self.start_node(Plugin(self, clean_up=2))
