@@ -278,25 +278,26 @@ class Dealer:
     def send_result(self, request: int, encoded: EncodedMessage, receive_progress: bool | None) -> None:
         """Send a final or progressive RESULT."""
         is_final = not encoded.message.flags & kinds.MORE
-        reason = self.wamp.decoding_error(encoded) if is_final or receive_progress else ""
+        if is_final:
+            self.calls.pop(request, None)
+        elif not receive_progress:
+            return
+
+        details: dict[str, Any] = {} if is_final else {"progress": True}
+        details.update(encoded.passthru_options)
+        reason = self.wamp.decoding_error(encoded)
         if reason:
             text = f"the caller would be unable to decode the result: {reason}"
             self.wamp.refuse(Call, request, wamp_errors.URIS[errors.BadBody.code], text)
-            self.calls.pop(request, None)
-            if not is_final:
-                self._abandon_call(request, encoded.message.seq)
-        elif is_final:
-            self.calls.pop(request, None)
-            if encoded.passthru_options and not self.wamp.supports_passthru(encoded.passthru_options):
-                text = "the result uses a payload passthru mode that the client does not support"
-                self.wamp.refuse(Call, request, wamp_errors.URIS[errors.Unsupported.code], text)
-            elif not self.wamp.write_with_payload((codes.RESULT, request, dict(encoded.passthru_options)), encoded):
-                self.wamp.refuse_oversized(Call, request)
-        elif receive_progress:
-            details = {"progress": True, **encoded.passthru_options}
-            if not self.wamp.write_with_payload((codes.RESULT, request, details), encoded):
-                self.wamp.refuse_oversized(Call, request)
-                self._abandon_call(request, encoded.message.seq)
+        elif encoded.passthru_options and not self.wamp.supports_passthru(encoded.passthru_options):
+            text = "the result uses a payload passthru mode that the client does not support"
+            self.wamp.refuse(Call, request, wamp_errors.URIS[errors.Unsupported.code], text)
+        elif self.wamp.write_with_payload((codes.RESULT, request, details), encoded):
+            return
+        else:
+            self.wamp.refuse_oversized(Call, request)
+        if not is_final:
+            self._abandon_call(request, encoded.message.seq)
 
     def _abandon_call(self, request: int, seq: int) -> None:
         """Cancel a call whose caller has been sent an error, and ignore its remaining results."""

@@ -386,9 +386,7 @@ class WampProtocol(DialectProtocol, OversizeHandler):
 
         elements = (codes.ERROR, CODES[request_type], request, dict(encoded.passthru_options), uri)
         data = self.serializer.write(elements, tail)
-        reason = find_decoding_error(self.serializer, data) if self._is_autobahn_python else ""
-        if self._has_strict_map_keys and not reason:
-            reason = find_map_key_error(data)
+        reason = self._find_decoding_error(data)
         if reason:
             self.refuse(request_type, request, uri, f"the caller would be unable to decode the error: {reason}")
         elif not self.write(data):
@@ -464,6 +462,22 @@ class WampProtocol(DialectProtocol, OversizeHandler):
         if self._has_strict_map_keys and encoded.map_key_error:
             return encoded.map_key_error
         return encoded.autobahn_python_error if self._is_autobahn_python else ""
+
+    def result_decoding_error(self, result: object) -> str:
+        """Return why a RESULT with the argument ``result`` would make this client disconnect, or ""."""
+        if not self._is_autobahn_python:
+            return ""
+        try:
+            tail = self.serializer.tail((msgspec.json.encode([result]), b""))
+        except BadBody as error:
+            return str(error)
+        return self._find_decoding_error(self.serializer.write((codes.RESULT, 1, {}), tail))
+
+    def _find_decoding_error(self, data: bytes) -> str:
+        reason = find_decoding_error(self.serializer, data) if self._is_autobahn_python else ""
+        if self._has_strict_map_keys and not reason:
+            reason = find_map_key_error(data)
+        return reason
 
     def ping(self) -> None:
         """Send a ping. The reply also confirms that everything before it has arrived."""

@@ -258,10 +258,9 @@ class SessionProcedures:
         except BadBody:
             return  # Skip a publication that has no JSON form, as a replay does.
         if self._is_crossbar_exact:
-            events.collected.append(self._describe_as_crossbar(events.topic, encoded, (args, kwargs)))
-            return
-        events.collected.append(
-            {
+            entry = self._describe_as_crossbar(events.topic, encoded, (args, kwargs))
+        else:
+            entry = {
                 "timestamp": format_iso_time(accepted_at),
                 "subscription": events.entry.id,
                 "publication": encoded.publication,
@@ -270,7 +269,14 @@ class SessionProcedures:
                 "args": Raw(args or b"[]"),
                 "kwargs": Raw(kwargs or b"{}"),
             }
-        )
+
+        # The entry is checked at the depth that it will have in the result.
+        reason = self.wamp.result_decoding_error({"events": [entry]} if events.is_paged else [entry])
+        if reason:
+            text = f"a stored event of {events.channel!r} was not sent to autobahn-python, which could not decode it"
+            self.wamp.setting.warn("wamp event", f"{text}: {reason}")
+            return
+        events.collected.append(entry)
 
     def _send_events(self, events: EventHistoryResult, end: HistoryEnd) -> None:
         for start_id in events.start_ids:

@@ -114,6 +114,20 @@ class EventTests(BackEndCase):
         self.assertEqual(self.received_after({"enc_algo": "x_own"}, "\0eA=="), ["\0eA==", ["later"]])
 
 
+class HistoryTests(BackEndCase):
+    def read_by(self, reader):
+        for text in ("\0x", "later"):
+            self.user.ask(PUBLISH, {"acknowledge": True}, "kept.x", [text])
+        (events,) = reader.ask(CALL, {}, "wamp.subscription.get_events", [reader.subscribe("kept.x")])[3]
+        return [event["args"] for event in events]
+
+    def test_undecodable_event_is_left_out(self):
+        self.assertEqual(self.read_by(self.back_end), [["later"]])
+
+    def test_other_libraries_get_the_event(self):
+        self.assertEqual(self.read_by(self.user), [["\0x"], ["later"]])
+
+
 class AnswerTests(BackEndCase):
     def setUp(self):
         super().setUp()
@@ -134,6 +148,11 @@ class AnswerTests(BackEndCase):
         self.user.send(YIELD, self.invocation, {"progress": True}, ["\0x"])
         self.user.send(YIELD, self.invocation, {}, ["done"])
         self.assert_call_fails()
+
+    def test_progress_in_an_unsupported_passthru_mode_ends_its_call(self):
+        self.user.send(YIELD, self.invocation, {"progress": True, "ppt_scheme": "x_mine"}, ["\0eA=="])
+        self.user.send(YIELD, self.invocation, {}, ["done"])
+        self.assertEqual([answer[:3] for answer in self.back_end.receive()], [[ERROR, CALL, 1]])
 
     def test_undecodable_error_loses_its_arguments(self):
         self.user.send(ERROR, INVOCATION, self.invocation, {}, "com.error", ["\0x"])
