@@ -4,7 +4,6 @@ import { ErrorCode, SessionLost, isSignedOut, refusal } from "./relay-core-error
 import { fetchToken } from "./relay-core-identity.js";
 import { Interest, InterestTable } from "./relay-core-interests.js";
 import { incoming, matches } from "./relay-form.js";
-import { isPartial } from "./relay-positions.js";
 
 const TOKEN_EARLY_MS = 30_000; // A subscription token is renewed this long before it expires.
 const TOKEN_RETRY_MS = 2000;
@@ -275,11 +274,11 @@ export class Subscriptions extends InterestTable {
     };
   }
 
-  /** Returns whether any subscription receives the channel's events or, if `needsAll` is true, all of them. */
-  covers(channel, needsAll = false) {
+  /** Returns whether any subscription receives the channel's events. `isExcluded(options)` can rule some out. */
+  covers(channel, isExcluded) {
     for (const [pattern, { options, isReceiving, isInterrupted }] of this) {
       if (!isReceiving || !matches(pattern, channel)) continue;
-      if (!needsAll || !(isInterrupted || isPartial(options))) return true;
+      if (!isExcluded || !(isInterrupted || isExcluded(options))) return true;
     }
     return false;
   }

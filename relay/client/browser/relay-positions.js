@@ -22,6 +22,9 @@ const unborn = (track) => track.offset === 0 && track.epoch.startsWith("-");
 /** Returns whether a subscription with these options skips some of its channel's events. */
 export const isPartial = (options) => Boolean(options.tags || options.max_rate || options.skip_own);
 
+/** The client can apply `tags` and `skip_own` to the events that it fetches after a loss, but not a rate limit. */
+const isThrottled = (options) => Boolean(options.max_rate);
+
 export class Positions {
   constructor(client) {
     this.client = client;
@@ -69,7 +72,7 @@ export class Positions {
 
   /** Checks every channel for missed events, because the server has dropped frames. */
   leftOut() {
-    for (const track of this.tracks.values()) this._check(track);
+    for (const track of this.tracks.values()) this._check(track, isThrottled);
   }
 
   /** Abandons all backfills and marks every channel as possibly having a gap, because a new session has started. */
@@ -127,7 +130,7 @@ export class Positions {
       this._tell(track, false); // The epoch changed, so the old history is lost.
       Object.assign(track, { epoch, offset });
       this._deliver(message);
-    } else if (offset === track.offset + 1 || (offset > track.offset && !this.client._listens(track.name, true))) {
+    } else if (offset === track.offset + 1 || (offset > track.offset && !this.client._listens(track.name, isPartial))) {
       Object.assign(track, { epoch, offset }); // A channel gets its real epoch with its first publication.
       this._deliver(message);
     } else if (offset > track.offset) {
@@ -179,7 +182,7 @@ export class Positions {
         this._drop(track);
       }
       for (const each of this.tracks.values()) {
-        if (each.away && !this.client.subscriptions.has(each.name) && matches(name, each.name)) this._check(each);
+        if (each.away && !this.client.subscriptions.has(each.name) && matches(name, each.name)) this._check(each, isThrottled);
       }
       return;
     }
@@ -218,8 +221,8 @@ export class Positions {
     }
   }
 
-  _check(track) {
-    if (!track.filling && this.client._listens(track.name, true)) this._fill(track);
+  _check(track, isExcluded = isPartial) {
+    if (!track.filling && this.client._listens(track.name, isExcluded)) this._fill(track);
   }
 
   _fill(track) {
@@ -284,6 +287,8 @@ export class Positions {
   }
 
   _lost(track, epoch, offset) {
+    // A filtered subscription may have missed nothing, so it continues with its buffered events.
+    if (track.held.length && !this.client._listens(track.name, isPartial)) offset = 0;
     this._tell(track, false);
     const known = { [track.epoch]: track.offset };
     known[epoch] = Math.max(offset, known[epoch] ?? 0);
@@ -300,6 +305,6 @@ export class Positions {
     const { held, again } = track;
     this._stop(track);
     for (const message of held) this._take(track, message);
-    if (again) this._check(track);
+    if (again) this._check(track, isThrottled);
   }
 }

@@ -263,7 +263,7 @@ class Delivery {
     }
     const frame = { ...message, name: this.queue, offset: this.offset };
     if (!wait) {
-      if (client.state !== "closed") client._transmit(frame);
+      if (client.state !== "closed") client._transmit(frame, true); // The credits bound these frames, instead of keptMax.
       return;
     }
     let known = false;
@@ -382,7 +382,8 @@ class Consumer extends Interest {
         .filter((each) => now - each._since > leaseMs * 0.3)
         .map(({ offset }) => offset);
       if (offsets.length && client.state === "open" && client.welcome.features?.includes("renew")) {
-        client._transmit({ kind: "renew", name: this.queue, body: { offsets } });
+        // This bypasses keptMax. Renewals cannot pile up, because none is sent without a connection.
+        client._transmit({ kind: "renew", name: this.queue, body: { offsets } }, true);
         for (const offset of offsets) this.held.get(offset)._until = now + leaseMs;
       }
       this.watch(leaseMs);
@@ -433,7 +434,7 @@ class Consumer extends Interest {
       const frame = { kind: "nack", name: this.queue, offset: delivery.offset, body: { reason } };
       this.client._complain(frame, error);
       // The queue has refused the delay. Its backoff applies instead, or the job would keep its credit for ever.
-      if (error.code === BAD_BODY && this.client.state !== "closed") this.client._transmit(frame);
+      if (error.code === BAD_BODY && this.client.state !== "closed") this.client._transmit(frame, true);
     }
   }
 
@@ -558,6 +559,6 @@ export class Queues {
   _deliver(message) {
     const consumer = this.consumers.get(message.queue);
     if (consumer) consumer.take(message);
-    else this.client._transmit({ kind: "nack", name: message.queue, offset: message.offset, body: { released: true } });
+    else this.client._transmit({ kind: "nack", name: message.queue, offset: message.offset, body: { released: true } }, true);
   }
 }

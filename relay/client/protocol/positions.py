@@ -14,7 +14,8 @@ or lost, or access is denied. In that case none of the missed events are deliver
 and the channel continues from the newest event.
 
 A subscription with a tag filter or a rate limit skips events on purpose. Its position is tracked, but a jump in the
-offsets is not treated as a gap.
+offsets is not treated as a gap, and neither is silence. Unless it has a rate limit, it still fetches its missed events
+after dropped frames and in a new session.
 """
 
 from __future__ import annotations
@@ -124,7 +125,7 @@ class Positions:
     def left_out(self, now: float) -> None:
         """Check every channel for missed events, because the server has dropped frames."""
         for cursor in self._cursors.values():
-            self._fetch_missed_events(cursor, now)
+            self._fetch_after_loss(cursor, now)
 
     def fresh(self, session: str, now: float) -> None:
         """Handle a new session: stop fetching missed events, and mark every channel as possibly having a gap."""
@@ -242,7 +243,7 @@ class Positions:
         """Fetch the missed events of the channels that match a restored pattern subscription."""
         for cursor in self._cursors.values():
             if cursor.away and cursor.name not in self._subscriptions and matches(pattern, cursor.name):
-                self._fetch_missed_events(cursor, now)
+                self._fetch_after_loss(cursor, now)
 
     # --- backfill ---------------------------------------------------------------------------------------------------
 
@@ -261,6 +262,11 @@ class Positions:
         if not cursor.filling and _receives_all_events(self._subscriptions, cursor.name):
             self._backfill.begin(cursor, now)
 
+    def _fetch_after_loss(self, cursor: BackfillCursor, now: float) -> None:
+        """Fetch missed events even for a filtered subscription. ``_deliver`` applies filters, but no rate limit."""
+        if not cursor.filling and self._subscriptions.chosen(cursor.name, lambda options: not options.max_rate):
+            self._backfill.begin(cursor, now)
+
     def handle_page(self, cursor: BackfillCursor, page: dict[int, Message], end: HistoryEnd, now: float) -> bool:
         """Deliver a page of history, and return whether to fetch the next one."""
         missed = [page[offset] for offset in sorted(page) if offset > cursor.offset]
@@ -277,7 +283,7 @@ class Positions:
             message.kind = kinds.EVENT
             message.seq = 0
             message.flags &= ~kinds.MORE
-            self._deliver(message)
+            self._deliver(message, is_fetched=True)
 
         cursor.offset = end.next or end.last
         if end.next:
@@ -290,6 +296,8 @@ class Positions:
     def skip_gap(self, cursor: BackfillCursor, epoch: str, offset: int, now: float) -> None:
         """Report an unrecoverable gap and continue after it."""
         self._report_recovery(cursor, recovered=False)
+        if cursor.held and not _receives_all_events(self._subscriptions, cursor.name):
+            offset = 0  # A filtered subscription may have missed nothing, so it continues with its buffered events.
         offset_by_epoch = {cursor.epoch: cursor.offset}
         offset_by_epoch[epoch] = max(offset, offset_by_epoch.get(epoch, 0))
         cursor.epoch = epoch
@@ -309,9 +317,9 @@ class Positions:
         for message in buffered:
             self._handle_event(cursor, message, now)
         if needs_refetch:
-            self._fetch_missed_events(cursor, now)
+            self._fetch_after_loss(cursor, now)
 
-    def _deliver(self, message: Message) -> None:
+    def _deliver(self, message: Message, is_fetched: bool = False) -> None:
         if message.flags & kinds.NO_ECHO and self._is_own(message):
             return
 
@@ -324,7 +332,8 @@ class Positions:
                     continue
                 if not (options.skip_own and self._is_own(message)):
                     listeners.append(interest.listener)
-        self._effects.append(Deliver(tuple(listeners), message))
+        if listeners or not is_fetched:  # A fetched event that the filters reject must not be reported as unclaimed.
+            self._effects.append(Deliver(tuple(listeners), message))
 
     def _is_own(self, message: Message) -> bool:
         """Return whether this client published ``message``, possibly in an earlier session."""

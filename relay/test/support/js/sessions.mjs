@@ -29,6 +29,29 @@ const checks = {
     assert.deepEqual(values, ["later"]);
   },
 
+  async "a pattern with tags recovers the events that it has missed"(ann, bob) {
+    const values = [];
+    const tags = { city: "berlin" };
+    await ann.subscribe("kept.tagged.*", ({ value }) => values.push(value), { tags });
+    await bob.publish("kept.tagged.a", "first", { tags });
+    await until("the first event arrives", () => values.length);
+    ann.socket.onmessage = null;
+    await bob.publish("kept.tagged.a", "untagged");
+    await bob.publish("kept.tagged.a", "missed", { tags });
+    await reset(ann);
+    await until("the missed event arrives", () => values.includes("missed"));
+    assert.deepEqual(values, ["first", "missed"]);
+  },
+
+  async "a job is renewed and acknowledged even at keptMax"(ann, bob) {
+    const frames = sentBy(ann);
+    const untilSent = (kind) => until(`${kind} is sent`, () => frames.some((frame) => frame.kind === kind));
+    await new Queues(ann).consume("crowded", () => untilSent("renew"), { leaseMs: 1000 });
+    ann.options.keptMax = 0;
+    await new Queues(bob).enqueue("crowded", 1);
+    await untilSent("ack");
+  },
+
   async "skipOwn covers earlier sessions"(ann, bob) {
     const values = [];
     await ann.subscribe("kept.earlier", ({ value }) => values.push(value), { skipOwn: true });

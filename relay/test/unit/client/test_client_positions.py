@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
+from relay.client.protocol.effects import Deliver
 from relay.test.support.fixtures.client import ClientHarness
 from relay.wire import kinds
-from relay.wire.handshake import Position, Subscribed, SubscribeOptions, write
+from relay.wire.handshake import HistoryEnd, Position, Subscribed, SubscribeOptions, write
+from relay.wire.message import Message
+
+TAGS = {"city": "berlin"}
 
 
 class PositionTests(unittest.TestCase):
@@ -17,3 +21,53 @@ class PositionTests(unittest.TestCase):
         positions.confirmed("c", filtered, write(kinds.REPLY, Subscribed(None, 0, "-empty"), 1), 0.0)
         positions.confirmed("c", SubscribeOptions(), write(kinds.REPLY, Subscribed(None, 3, "e1"), 2), 0.0)
         self.assertEqual(positions.position("c"), Position(3, "e1"))
+
+
+def publication(offset, tags=TAGS, kind=kinds.EVENT, **header):
+    return Message(kind, "c.a", fields={kinds.OFFSET: offset, kinds.EPOCH: "e", kinds.TAGS: tags}, **header)
+
+
+class FilteredRecoveryTests(unittest.TestCase):
+    def subscribe(self, **options):
+        self.client = ClientHarness().start()
+        self.client.join("c.*", "listener", **options)
+        self.client.reply(self.client.last(kinds.SUBSCRIBE), {})
+        self.client.deliver(publication(1))
+        self.client.clear()
+
+    def drop_frame(self):
+        self.client.deliver(Message(kinds.PONG, fields={kinds.SKIPPED: 1}))
+
+    def delivered_offsets(self):
+        return [effect.message.get(kinds.OFFSET) for effect in self.client.effects_of(Deliver)]
+
+    def assert_fetches_tagged_event(self):
+        request = self.client.last(kinds.HISTORY)
+        for offset, tags in ((2, {}), (3, TAGS)):
+            self.client.deliver(publication(offset, tags, kinds.REPLY, flags=kinds.MORE, seq=request.seq))
+        self.client.reply(request, HistoryEnd(epoch="e", first=1, last=3))
+        self.assertEqual(self.delivered_offsets(), [3])
+
+    def test_dropped_event_is_fetched(self):
+        self.subscribe(tags=TAGS)
+        self.drop_frame()
+        self.assert_fetches_tagged_event()
+
+    def test_pattern_recovers_in_a_new_session(self):
+        self.subscribe(tags=TAGS)
+        self.client.lose()
+        self.client.reconnect()
+        self.client.reply(self.client.last(kinds.SUBSCRIBE), {})
+        self.assert_fetches_tagged_event()
+
+    def test_live_event_survives_a_failed_recovery(self):
+        self.subscribe(tags=TAGS)
+        self.drop_frame()
+        self.client.deliver(publication(8))
+        self.client.reply(self.client.last(kinds.HISTORY), HistoryEnd(epoch="e", first=5, last=9))
+        self.assertEqual(self.delivered_offsets(), [8])
+
+    def test_throttled_subscription_fetches_nothing(self):
+        self.subscribe(max_rate=1)
+        self.drop_frame()
+        self.assertNotIn("history", self.client.sent_kinds())
