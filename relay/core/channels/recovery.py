@@ -376,7 +376,7 @@ class Recovery:
         retained = page.retained
         if self._subscription.options.retained and retained is not None and retained.offset <= offset:
             event = event_of(retained, page.epoch, int(self._hub.unix_time() * 1000))
-            if event.body:  # an empty body deletes the last value
+            if event.body and self._passes_filters(event):  # an empty body deletes the last value
                 event.flags |= kinds.RETAINED
                 assert event.fields is not None
                 event.fields[kinds.ASKED_BY] = self._name
@@ -443,13 +443,17 @@ class Recovery:
                 batch.send(session, LIMIT_EXEMPT)
                 return
 
-        options = self._subscription.options
-        tags = tuple((options.tags or {}).items())
         for publication in block:
             event = event_of(publication, self._epoch, now_ms)
-            is_echo = is_own(event, session) or (options.skip_own and is_from(event, session))
-            if not is_echo and (not tags or has_tags(event, tags)):
+            if not is_own(event, session) and self._passes_filters(event):
                 self._hub.replay(session, event)
+
+    def _passes_filters(self, event: Message) -> bool:
+        """Return whether the subscription's ``skip_own`` and ``tags`` let ``event`` through."""
+        options = self._subscription.options
+        if options.skip_own and is_from(event, self._session):
+            return False
+        return not options.tags or has_tags(event, options.tags.items())
 
     def _can_share_events(self) -> bool:
         """Return whether the channel is large, and nothing has to look at each event for this session."""

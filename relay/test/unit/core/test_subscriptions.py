@@ -134,6 +134,25 @@ class ClusterLastValueTests(SynchronousTestCase):
         self.assertEqual((event.body, event.get(kinds.FROM_USER)), (b"x", "ann"))
 
 
+class FilteredLastValueTests(SynchronousTestCase):
+    """The channel has a history, and the subscriber has published its last value."""
+
+    def received_with(self, **options):
+        core = Core(Config(channels=RULES))
+        ann = core.connect("ann")
+        ann.send(kinds.PUBLISH, "mem.1", b"value", seq=0, flags=kinds.RETAINED, tags={"city": "berlin"})
+        return [event.body for event in subscribe(core, ann, "mem.1", retained=True, **options)[1]]
+
+    def test_value_with_the_tags_is_sent(self):
+        self.assertEqual(self.received_with(tags={"city": "berlin"}), [b"value"])
+
+    def test_value_with_other_tags_is_omitted(self):
+        self.assertEqual(self.received_with(tags={"city": "paris"}), [])
+
+    def test_own_value_is_omitted(self):
+        self.assertEqual(self.received_with(skip_own=True), [])
+
+
 class SkipOwnTests(SynchronousTestCase):
     def test_skip_own_omits_own_publications(self) -> None:
         core = Core(Config(channels=RULES))
