@@ -91,4 +91,11 @@ def decode_subscription(options: ServerSideSubscription | None) -> ServerSideSub
 
 
 def _plain_or_base64(value: Any, encoded: str) -> Any:
-    return msgspec.json.decode(base64.b64decode(encoded)) if encoded else value
+    """Return the JSON value in ``encoded``, or else ``value``. Raises ``ValueError`` for invalid base64."""
+    if not encoded:
+        return value
+    data = base64.b64decode(encoded)
+    try:
+        return msgspec.json.decode(data)
+    except ValueError:
+        return value  # Centrifuge allows any bytes here. relay cannot carry them, but the other claims still apply.

@@ -212,6 +212,11 @@ class SessionTests(SynchronousTestCase):
         (member,) = bare.ask(presence={"channel": "e"})["presence"]["presence"].values()
         self.assertEqual((member["chan_info"], "conn_info" in member), ("x", False))
 
+    def test_binary_info_does_not_discard_other_claims(self) -> None:
+        subscriptions = {"b": {"b64info": "AP8=", "b64data": "NA=="}}
+        client = self.node.client(token=token(b64info="AP8=", channels=["a"], subs=subscriptions))
+        self.assertEqual({name: each.get("data") for name, each in client.welcome["subs"].items()}, {"a": None, "b": 4})
+
     def test_tag_filters_apply_live_and_recovered(self) -> None:
         node = CentrifugeNode(filter_nodes_max=4)
         native = node.core.connect("ann")
