@@ -94,6 +94,7 @@ class Stub:
         self.node = node
         self.peer_stub_id = peer
         self.idle_s = 0
+        self._unreachable_s = 0
         self._network = network
         self._window_bytes = network.options.stream_window_bytes
         self._endpoint: StreamEndpoint | None = end
@@ -218,9 +219,12 @@ class Stub:
         self._resend_requested.clear()
 
         is_reachable = self.node in self._network.remote_nodes
+        self._unreachable_s = 0 if is_reachable else self._unreachable_s + 1
+        # Silence from before the link was lost counts only against a stream that was already closing.
+        is_lost = not is_reachable and (self._peer_closing or self._unreachable_s > options.idle_timeout_s)
         if not self.peer_stub_id and self.idle_s > options.call_timeout_s:
             self.reset(f"{self.node} has not answered in time (majula.call_timeout_s)")
-        elif self.idle_s > options.idle_timeout_s and (self._is_awaiting_peer() or not is_reachable):
+        elif self.idle_s > options.idle_timeout_s and (self._is_awaiting_peer() or is_lost):
             self.reset(f"{self.node} has stopped answering (majula.idle_timeout_s)")
         elif self.idle_s > options.stream_idle_s:
             self.reset("the stream was idle for too long (majula.stream_idle_s)")

@@ -149,6 +149,17 @@ class StreamTests(StreamCase):
             self.seconds(1)
             self.assertIn(words, end.close_reason)
 
+    def test_idle_stream_waits_for_its_lost_link(self) -> None:
+        _, end = self.accept()
+        self.seconds(20)
+        self.n1.transport.lose()
+        for _ in range(10):
+            self.relay.second()
+        self.assertIsNone(end.close_reason)
+        for _ in range(2):
+            self.relay.second()
+        self.assertIn("idle_timeout_s", end.close_reason)
+
     def test_same_id_replaces_first_connection(self) -> None:
         """relay sends no close, because it would end the second connection."""
         self.use(streams_max=1)
