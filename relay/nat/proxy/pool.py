@@ -42,7 +42,8 @@ class Pool:
         self.backends: list[Backend] = []
         self.needs_key = False
         """Whether ``choose`` needs a key."""
-        self.has_protected_backends = False
+        self.protected_addresses: set[str] = set()
+        """The configured addresses whose tunnels have a password, or had one when they were last available."""
         self.response_counts = [0] * 10
         self._now = now
         self._changed = changed
@@ -55,7 +56,6 @@ class Pool:
         self.options = options
         self.backends = backends
         self.needs_key = options.policy in ("hash", "cookie")
-        self.has_protected_backends = any(backend.target.guard is not None for backend in backends)
         self.update_weights()
 
     def choose(self, key: bytes = b"", tried: Collection[Backend] = ()) -> Backend | None:

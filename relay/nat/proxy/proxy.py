@@ -249,8 +249,14 @@ class Proxy:
         old_backends = {backend.target.name: backend for backend in pool.backends}
         since = self.clock.seconds() if old_backends else LONG_AGO
         backends = []
+        protected_addresses: set[str] = set()
         for configured in options.backends:
-            for target in self._resolve_targets(configured, old_backends):
+            targets = list(self._resolve_targets(configured, old_backends))
+            # Browsers keep sending a tunnel's password while the tunnel is away.
+            stays_protected = not targets and configured.address in pool.protected_addresses
+            if stays_protected or any(target.guard is not None for target in targets):
+                protected_addresses.add(configured.address)
+            for target in targets:
                 backend = old_backends.get(target.name)
                 if backend is None or backend.target.connector != target.connector:
                     backend = Backend(pool.name, target, since)
@@ -266,6 +272,7 @@ class Proxy:
 
         for backend in old_backends.values():
             self._retire(pool, backend)
+        pool.protected_addresses = protected_addresses
         pool.configure(options, backends)
         self._health_checker.watch(pool)
 

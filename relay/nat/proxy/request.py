@@ -221,7 +221,7 @@ class RequestForwarder:
             self._refuse(refusal)
             return
 
-        if pool.has_protected_backends:
+        if pool.protected_addresses:
             # Each attempt is checked, because a retry may go to a backend with another password.
             guard = backend.target.guard
             denial = None if guard is None else guard.refusal_for(self._head.headers, self._address)

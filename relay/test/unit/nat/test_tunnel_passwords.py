@@ -62,6 +62,24 @@ class CheckTests(ProtectedCase):
             self.get("/", RIGHT)
             self.assertNotIn(b"authorization", self.backend_request()[2])
 
+    def test_password_is_removed_while_the_tunnel_is_unhealthy(self):
+        self.pool("tunnel:shop", A)
+        self.proxy.add_dynamic_route("shop", [])
+        self.get("/", RIGHT)
+        self.assertNotIn(b"authorization", self.backend_request()[2])
+
+    def test_password_is_removed_after_the_tunnel_has_closed(self):
+        self.pool("tunnel:shop", A)
+        self.proxy.remove_dynamic_route("shop")
+        self.get("/", RIGHT)
+        self.assertNotIn(b"authorization", self.backend_request()[2])
+
+    def test_tunnel_that_returns_without_a_password_gets_credentials(self):
+        self.proxy.remove_dynamic_route("shop")
+        self.proxy.add_dynamic_route("shop", [DynamicBackend("one", self.shop)])
+        self.get("/", RIGHT)
+        self.assertIn(b"authorization: Basic", self.backend_request()[2])
+
     def test_pool_without_a_password_forwards_credentials(self):
         self.pool(A)
         self.get("/", RIGHT)
