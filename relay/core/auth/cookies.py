@@ -10,6 +10,9 @@ therefore stands for the previous one, so that an interrupted or failed attempt 
 A process that does not know a cookie asks the others. All the cookies that descend from one login share its token ID,
 time and expiry, so that a logout or revocation ends them together. When clients are told to authenticate again, their
 sessions may stay a little longer, so the cookies are not revoked; every process forgets them instead.
+
+If a procedure has accepted the login, the token ID ends with a dot and a digest of that procedure's name and realm. Any
+process can therefore tell that it has been replaced. Nodes of release 0.8 add no digest.
 """
 
 from __future__ import annotations
@@ -25,7 +28,9 @@ import msgspec
 from twisted.internet.defer import Deferred, DeferredList
 from twisted.logger import Logger
 
+from relay.core.auth.dynamic import authenticator_of
 from relay.core.auth.revocation_entries import Revocation
+from relay.core.auth.sources import ANY_ROLE
 from relay.core.auth.wamp import NAME as CONFIGURED_USER
 from relay.core.auth.wamp import TICKET, wamp_hello_of
 from relay.core.auth.wamp_logins import ANONYMOUS, record_wamp_login
@@ -38,6 +43,7 @@ from relay.util.bounded_table import BoundedTable
 from relay.util.header_filter import forwarded_headers_of
 
 if TYPE_CHECKING:
+    from relay.config.auth import Auth
     from relay.config.wamp import LoginCookie
     from relay.core.auth.revocation_sync import RevocationSync
     from relay.core.auth.verification import Identify
@@ -186,6 +192,7 @@ class CookieLogins:
     async def _identify(
         self, hello: Hello, wamp: WampHello, peer: IPeer, settings: LoginCookie, authenticate: Identify
     ) -> Identity:
+        auth = self._hub.config.auth  # A reload may replace the authenticator while it is being asked.
         self._pending += 1
         try:
             identity = await self._recall(hello, wamp, peer, settings) if wamp.offers_cookie else None
@@ -196,7 +203,7 @@ class CookieLogins:
                 identity = record_wamp_login(identity, hello, peer)
         finally:
             self._pending -= 1
-        return self._remember(identity, hello, peer, settings)
+        return self._remember(identity, hello, peer, settings, auth)
 
     async def _recall(self, hello: Hello, wamp: WampHello, peer: IPeer, settings: LoginCookie) -> Identity | None:
         """Return the identity of the client's cookie, or None if it has none that is valid for this login."""
@@ -215,6 +222,9 @@ class CookieLogins:
         # If the lifetime was shortened, logouts are no longer kept until the original expiry.
         expires_at = min(identity.valid_until or 0, (identity.authenticated_at or 0) + settings.lifetime_s)
         if expires_at <= self._hub.unix_time():
+            return None
+        _, _, digest = identity.token_id.partition(".")
+        if digest and digest != _authenticator_digest(self._hub.config.auth, identity):
             return None
 
         requested_realm = hello.realm or (wamp.listener_realm if wamp.realm else "")
@@ -255,7 +265,7 @@ class CookieLogins:
         found = self._find_here(key)
         return IdentityRecord.of(found) if isinstance(found, Identity) else found
 
-    def _remember(self, identity: Identity, hello: Hello, peer: IPeer, settings: LoginCookie) -> Identity:
+    def _remember(self, identity: Identity, hello: Hello, peer: IPeer, settings: LoginCookie, auth: Auth) -> Identity:
         """Tie the connection's new cookie to ``identity``. Return the identity with the login's token ID."""
         cookie = _issued_cookie(peer)
         if not cookie:
@@ -267,7 +277,11 @@ class CookieLogins:
             if not _may_remember(identity, hello, peer):
                 return identity
             valid_until = min(self._hub.unix_time() + settings.lifetime_s, identity.expires_at or math.inf)
-            identity = attrs.evolve(identity, token_id=TOKEN_PREFIX + os.urandom(16).hex(), valid_until=valid_until)
+            token_id = TOKEN_PREFIX + os.urandom(16).hex()
+            digest = _authenticator_digest(auth, identity)
+            if digest:
+                token_id += f".{digest}"
+            identity = attrs.evolve(identity, token_id=token_id, valid_until=valid_until)
 
         self._identities[key] = identity
         return identity
@@ -311,6 +325,14 @@ class CookieLogins:
             return
         if failures:
             log.warn("the logout of {user} has not reached every node yet", user=identity.user)
+
+
+def _authenticator_digest(auth: Auth, identity: Identity) -> str:
+    """Return a digest of the procedure that ``auth`` makes responsible for a login, or "" for other kinds of login."""
+    if auth.procedures is None or identity.source_kind != ANY_ROLE:
+        return ""
+    encoded = msgspec.json.encode(authenticator_of(auth.procedures, identity))
+    return hashlib.blake2b(encoded, digest_size=8).hexdigest()
 
 
 def _may_remember(identity: Identity, hello: Hello, peer: IPeer) -> bool:

@@ -335,6 +335,14 @@ def has_same_authenticator(
     return first == second
 
 
+def authenticator_of(settings: Procedures, identity: Identity) -> tuple[str, str]:
+    """Return the name and realm of the procedure that decides about WAMP logins like that of ``identity``."""
+    entry = _find_entry(settings, identity.wamp_method, identity.wamp_listener)
+    if entry is None:
+        return settings.authenticator, settings.realm
+    return entry.procedure, entry.realm or identity.realm
+
+
 def default_role_on(settings: Procedures | None, method: str, listener: str) -> str:
     """Return the role of the logins by ``method`` on a listener for which the procedure names none."""
     entry = None if settings is None else _find_entry(settings, method, listener)

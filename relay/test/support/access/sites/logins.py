@@ -250,7 +250,8 @@ class Logins:
         source = "procedure" if user else "approved guest"
         if not role and not self.procedures.get("roles"):
             role = "user"  # The procedure's result has a credential.
-        return Identity(source, attempt, realm, user, role=role) if role else None
+        approver = (entry["procedure"], entry.get("realm", realm)) if user else ()
+        return Identity(source, attempt, realm, user, approver, role=role) if role else None
 
     @property
     def _has_default_guests(self):

@@ -141,6 +141,10 @@ class SiteModel:
             return False
         if login.has_ended or self.now >= min(login.remembered_until, login.at + settings.get("lifetime_s", WEEK_S)):
             return False
+        if identity.source == "procedure":
+            entry = self.logins.procedure_for(identity.attempt.method, identity.listener)
+            if entry is None or identity.entry != (entry["procedure"], entry.get("realm", identity.realm)):
+                return False
         realm = self.logins.requested_realm(attempt) or listener.get("realm", "default")
         return realm == identity.realm and self.logins.grant_of(identity) is not None
 

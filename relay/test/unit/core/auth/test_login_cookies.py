@@ -171,6 +171,21 @@ class EndedLoginTests(WampLoginCase):
         self.assertEqual(self.valid_cookies(), [False, True])
         self.assertEqual([self.is_open(self.ann), self.is_open(self.bob)], [False, True])
 
+    def test_replaced_authenticator(self):
+        self.entries[0]["procedure"] = "app.other"
+        self.node.reconfigure(procedures={"authenticators": self.entries})
+        self.assertEqual(self.valid_cookies(), [False, True])
+        self.assertTrue(self.is_open(self.ann))
+
+    def test_authenticator_moved_to_another_realm(self):
+        self.entries[0]["realm"] = "tenant"
+        self.node.reconfigure(procedures={"authenticators": self.entries})
+        self.assertEqual(self.valid_cookies(), [False, True])
+
+    def test_same_authenticator_in_the_short_form(self):
+        self.node.reconfigure(procedures={"authenticator": "app.decide"})
+        self.assertEqual(self.valid_cookies(), [True, True])
+
     def test_method_that_the_listener_no_longer_accepts(self):
         self.reload_listener(methods=["wampcra"], **COOKIES)
         self.assertEqual(self.valid_cookies(), [False, True])
