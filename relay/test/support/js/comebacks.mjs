@@ -5,7 +5,7 @@ import { createServer } from "node:net";
 import { network, once, until } from "./module_tools.mjs";
 
 const [modules, url] = process.argv.slice(2);
-const { connect } = await import(`${modules}/relay.js`);
+const { Client, connect } = await import(`${modules}/relay.js`);
 
 // An invalid or oversized argument fails only its own call, with a message that names the problem.
 let deep = "bottom";
@@ -106,6 +106,25 @@ await until("the silenced client adds an attempt", () => silenced.attempts.lengt
 assert.equal(closed.attempts.length, 2);
 closed.relay.close();
 silenced.relay.close();
+
+// A client with only encrypted addresses follows no redirect to an unencrypted one. These sockets connect to nothing.
+for (const [own, offered, expected] of [
+  ["wss://a.invalid", "ws://b.invalid", "wss://a.invalid"],
+  ["https://a.invalid", "ws://b.invalid", "https://a.invalid"],
+  ["wss://a.invalid", "wss://b.invalid", "wss://b.invalid"],
+  ["ws://a.invalid", "ws://b.invalid", "ws://b.invalid"],
+]) {
+  const dialed = [];
+  class IdleSocket {
+    constructor(address) { dialed.push(address); }
+    close() {}
+  }
+  const redirected = new Client(own, { WebSocket: IdleSocket, backoffMinMs: 1, backoffMaxMs: 1 });
+  redirected._on_goodbye({ body: { reconnect: true, reconnect_to: offered } });
+  await until("the redirected client reconnects", () => dialed.length > 0);
+  assert.equal(dialed[0], expected);
+  redirected.close();
+}
 
 // All clients are still connected.
 for (const each of [client, page, found, slow]) {
