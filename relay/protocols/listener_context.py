@@ -38,7 +38,7 @@ from relay.interfaces import IAdmission
 from relay.protocols import sniff
 from relay.protocols.datagram.demux import DatagramDemuxRegistry
 from relay.protocols.socket_options import set_socket_options
-from relay.util.addresses import AddressCounter
+from relay.util.addresses import AddressCounter, NetworkFilter
 from relay.util.header_filter import ForwardedHeaders, HeaderFilter
 from relay.util.log_throttle import LogThrottle, suppressed_suffix
 from relay.util.timer_wheel import TimerWheel
@@ -211,6 +211,8 @@ class ListenerContext:
     header_filter: HeaderFilter = attrs.field(factory=HeaderFilter)
     are_logins_backed_up: Callable[[], bool] = lambda: False
     address_resolver: ClientAddressResolver = attrs.field(init=False)
+    networks: NetworkFilter = attrs.field(init=False)
+    """The listener's ``allow`` and ``deny``, for requests that open no connection."""
     _log_throttle: LogThrottle = attrs.field(init=False)
     _warning_throttle: LogThrottle = attrs.field(init=False)
     detectable: tuple[str, ...] = attrs.field(init=False)
@@ -229,6 +231,7 @@ class ListenerContext:
     def apply_settings(self, listener: Listener) -> None:
         """Apply ``listener`` to future connections."""
         self.listener = listener
+        self.networks = NetworkFilter(listener.allow, listener.deny)
         needs_websocket = listener.websocket.required and "websocket" in listener.protocols
         specs = [] if needs_websocket else registry.on_streams(listener.protocols)
         names = tuple(spec.name for spec in specs if spec.first != registry.ANY)

@@ -75,11 +75,7 @@ class UdpPort(ConnectionPort[UdpTransport]):
                     self.send_unknown_connection(datagram, address)
             elif is_stun(datagram):
                 # A STUN response starts like a hello, so STUN must be checked first.
-                reply = answer_binding_request(datagram, address[:2], self.factory.listener_context.prove_address)
-                if reply is None:
-                    self.ignored += 1
-                else:
-                    self.send([reply], address)
+                self._answer_stun(datagram, address)
             elif not datagram or not self._acceptor.receive(datagram, address, now):
                 self.ignored += 1
 
@@ -87,6 +83,16 @@ class UdpPort(ConnectionPort[UdpTransport]):
         if datagram[0] in (packets.PACKET, packets.FINISH):
             return datagram[1 : packets.HEAD_BYTES] in self.connections
         return is_stun(datagram) or (datagram.startswith(HELLO) and len(datagram) >= packets.HELLO_BYTES_MIN)
+
+    def _answer_stun(self, datagram: bytes, address: Address) -> None:
+        listener_context = self.factory.listener_context
+        reply = None
+        if listener_context.networks.admits(address[0]):
+            reply = answer_binding_request(datagram, address[:2], listener_context.prove_address)
+        if reply is None:
+            self.ignored += 1
+        else:
+            self.send([reply], address)
 
     def _handle_packet(self, transport: UdpTransport, datagram: bytes, address: Address, now: float) -> None:
         content = None if transport.protocol is None else transport.open(datagram)

@@ -10,6 +10,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Limits, Timing
 from relay.config.udp import Udp
+from relay.nat.ice import stun
 from relay.protocols.udp.transport import BUFFERED_BYTES_MAX, BUFFERED_FRAMES_MAX
 from relay.test.support.fixtures.listener import publication
 from relay.test.support.fixtures.udp import AWAY, HOME, Client, UdpHarness
@@ -20,6 +21,20 @@ from relay.wire.message import Message
 from relay.wire.secure import ClientHandshake
 from relay.wire.secure_records import OVERHEAD_BYTES
 from relay.wire.udp_link import CHALLENGE, CONTENT, CONTENT_BYTES, RELIABLE
+
+
+class StunTests(SynchronousTestCase):
+    def responses(self, **networks):
+        return UdpHarness(**networks).deliver(stun.HEADER.pack(1, 0, stun.COOKIE, bytes(12)))
+
+    def test_allowed_address_is_answered(self):
+        self.assertEqual(len(self.responses(allow=(HOME[0],))), 1)
+
+    def test_denied_address_is_ignored(self):
+        self.assertEqual(self.responses(deny=(HOME[0],)), [])
+
+    def test_address_that_is_not_allowed_is_ignored(self):
+        self.assertEqual(self.responses(allow=("2001:db8::/32",)), [])
 
 
 class HandshakeTests(SynchronousTestCase):
