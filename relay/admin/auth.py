@@ -54,7 +54,7 @@ from relay.core.identity import Identity
 from relay.core.internode.interfaces import PeerRequests
 from relay.core.permissions import Permissions, backend_permissions
 from relay.core.sessions.internal_session import METHOD
-from relay.errors import Expired, RelayError, Unauthenticated, Unavailable
+from relay.errors import AuthUnavailable, Expired, RelayError, Unauthenticated, Unavailable
 from relay.http.message import HttpError, Request, SiteLogin
 from relay.http.origin import allows, same_host
 from relay.util.coroutines import start_coroutine
@@ -502,7 +502,8 @@ class ApiKeyAuthenticator:
         try:
             verified = await verify_bearer_token(self._verify_token, token, realm)
             identity = verified.identity_for(Purpose.HTTP_API)
-        except Unavailable as error:  # The token may be valid, so this does not count as a failed attempt.
+        except (AuthUnavailable, Unavailable) as error:
+            # The token may be valid, so this does not count as a failed attempt.
             raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, str(error)) from None
         except RelayError as error:
             return await self._refuse(address, str(error))

@@ -15,6 +15,7 @@ from relay.config.api import Api as ApiConfig
 from relay.config.api import ApiCertificate
 from relay.config.auth import Jwt
 from relay.core.auth.jwt import JwtAuthenticator, jwt_authenticator
+from relay.core.auth.jwt_keys import KeysUnavailable
 from relay.core.identity import Identity
 from relay.http.message import HttpPeer
 from relay.test.support.fixtures.admin_resource import OverResource
@@ -41,6 +42,16 @@ class WhoTests(ApiCase):
         )
         self.json("publish/a", b"x")
         self.problem(403, "session.list", method="GET")
+
+    def test_token_gets_a_temporary_error_while_its_keys_are_unavailable(self):
+        def identify(token, realm):
+            raise KeysUnavailable("the key set cannot be fetched")
+
+        keys = ApiKeyAuthenticator(ApiConfig(), self.core.hub.wheel, identify=identify)
+        self.talk = self.connection_class(
+            *RestApi(self.dispatcher, keys, 1000).routes(), client=REMOTE_CLIENT, wheel=self.core.hub.wheel
+        )
+        self.problem(503, "publish/a", b"x", Authorization="Bearer a.b.c")
 
     def test_key_is_limited_by_role_realm_and_names(self):
         keys = (key("p", names=("room.*",)), key("r", role="read"), key("t", realm="tenant"))
