@@ -47,10 +47,16 @@ class PluginAuthenticator:
         """Return what the hook returns, or an awaitable for it."""
         if self._entry.loop is not None or inspect.iscoroutinefunction(self._plugin.authenticate):
             return self._authenticate_when_awaited(hello, peer)  # The chain may have too many pending logins.
-        result: Identity | Invocation | None = self._entry.invoke(
+        result: object = self._entry.invoke(
             self._plugin.authenticate, hello, peer, secrets=(hello.token, hello.password)
         )
-        return self._limit_time(result) if isinstance(result, Invocation) else result
+        if isinstance(result, Invocation):
+            return self._limit_time(result)
+        if result is None or isinstance(result, Identity):
+            return result
+        error = TypeError(f"authenticate must return an Identity or None, not {type(result).__name__}")
+        self._entry.report(error, self._entry.new_context())
+        raise error
 
     async def _authenticate_when_awaited(self, hello: Hello, peer: IPeer) -> Identity | None:
         if self._start_gate is not None:

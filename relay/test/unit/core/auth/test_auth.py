@@ -323,6 +323,12 @@ class OrderTests(AuthTestCase):
         self.assertEqual(authentication.failures, 3)
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
 
+    def test_invalid_result_of_a_plugin_is_logged(self):
+        authentication = self.authentication(None, ScriptedAuthenticator("a", True))
+        self.assertRaises(AuthUnavailable, authentication.identify, Hello(), self.peer)
+        (failure,) = self.flushLoggedErrors(TypeError)
+        self.assertIn("an Identity or None, not bool", str(failure.value))
+
     def test_async_authenticators_run_in_sequence(self):
         gates: list[Deferred[Any]] = [Deferred() for _ in range(3)]
         plugins = [ScriptedAuthenticator(str(number), later(gate)) for number, gate in enumerate(gates)]
