@@ -118,6 +118,11 @@ class PublishingTests(SynchronousTestCase):
                 reply_error_code(ann, ann.send(kinds.PUBLISH, bad, b"")), (errors.BadName.code, errors.Denied.code), bad
             )
 
+    def test_message_id_counts_towards_the_size_of_the_fields(self):
+        ann = Core(Config(limits=Limits(metadata_bytes_max=30))).connect("ann")
+        seq = ann.send(kinds.PUBLISH, "c", b"", message_id=bytes(31))
+        self.assertEqual(reply_error_code(ann, seq), errors.LimitExceeded.code)
+
     def test_metadata_is_forwarded_and_validated(self):
         core = Core(Config(limits=Limits(metadata_bytes_max=30)))
         ann, bob = core.connect("ann"), core.connect("bob")
