@@ -47,6 +47,7 @@ from relay.util.file_owner import FileOwner
 from relay.wire.key_groups import DEFAULT_GROUP
 
 PART_SUFFIX: Final = ".part"
+UNVERIFIED_SUFFIX: Final = ".unverified"
 RESTORED_SUFFIX: Final = ".restored"
 REPLACED_SUFFIX: Final = ".replaced"
 STEP_PAGES: Final = 4096
@@ -58,7 +59,8 @@ NAME: Final = "relay-%Y%m%dT%H%M%SZ.db"
 def backup(path: str, target: str, log_bytes_max: int, revocations: Path) -> tuple[str, CheckReport]:
     """Back up the store at ``path`` and the file ``revocations`` to ``target``, which is a file or a directory.
 
-    An existing backup with the same name is replaced once the new one is complete.
+    An existing backup with the same name is replaced once the new one is complete. If the new one is damaged, it is
+    stored beside the existing one instead, with ``UNVERIFIED_SUFFIX``.
 
     Returns:
         The backup's path and a report on its contents.
@@ -106,6 +108,8 @@ def backup(path: str, target: str, log_bytes_max: int, revocations: Path) -> tup
         connection.close()
     report.problems.extend(check_side_tables(temporary_path))
 
+    if report.problems and os.path.exists(target):
+        target += UNVERIFIED_SUFFIX
     _sync_and_rename(temporary_path, target)
     return target, report
 

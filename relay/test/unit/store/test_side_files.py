@@ -108,6 +108,13 @@ class DamageTests:
         damage(self.file, *self.change)
         self.assertEqual(run_command("backup", self.data, self.backup)[0], 1)
 
+    def test_damaged_copy_does_not_replace_a_backup(self):
+        run_command("backup", self.data, self.backup)
+        damage(self.file, *self.change)
+        self.assertEqual(run_command("backup", self.data, self.backup)[0], 1)
+        self.assertEqual(run_command("check", self.backup)[0], 0)
+        self.assertEqual(run_command("check", f"{self.backup}.unverified")[0], 1)
+
     def test_damaged_backup_is_refused(self):
         run_command("backup", self.data, self.backup)
         damage(self.backup, *self.change)
