@@ -279,14 +279,9 @@ class ProcedureRouter:
                 )
         return None
 
-    def call_session(self, session: Session, message: Message, deadline_s: float, may_search: bool = True) -> None:
-        """Call the user or session that ``message`` names. Raises ``RelayError``.
-
-        Args:
-            may_search: Whether to ask the user's nodes for a connected session before using a disconnected one.
-        """
-        has_peers = self._hub.remote_nodes is not None
-        if has_peers and self.remote.try_remote_session_call(session, message, deadline_s, may_search):
+    def call_session(self, session: Session, message: Message, deadline_s: float) -> None:
+        """Call the user or session that ``message`` names. Raises ``RelayError``."""
+        if self._hub.remote_nodes is not None and self.remote.try_remote_session_call(session, message, deadline_s):
             return
         addressed = resolve_receivers(session, message.fields or {}, "call", message.name)
         sessions = able_to_receive(addressed, message)

@@ -259,7 +259,7 @@ class RemoteCallRouter:
         target = Target(internode.PROCEDURE, procedure, deadline_ms=int(deadline_s * 1000))
         return CallPlan(self, target, deadline_s, include_local)
 
-    def try_remote_session_call(self, session: Session, message: Message, deadline_s: float, may_search: bool) -> bool:
+    def try_remote_session_call(self, session: Session, message: Message, deadline_s: float) -> bool:
         """Call a user or session on another node. Return False if the target is local or cannot be found."""
         remote_nodes = self._hub.remote_nodes
         fields = message.fields
@@ -268,15 +268,8 @@ class RemoteCallRouter:
             return False
         target = target_of(session, message, "call")
         if target.what == internode.USER:
-            local_sessions = able_to_receive(resolve_receivers(session, fields, "call", message.name), message)
-            if any(local.peer is not None for local in local_sessions):
-                return False
-            # Later messages can overtake a redirected call, so search only if there is known to be a choice.
-            # A device has only one session, and a stream cannot be redirected.
-            host_count = remote_nodes.find_known(session.realm.name, target).bit_count() + bool(local_sessions)
-            if may_search and host_count > 1 and not target.device and not message.flags & kinds.MORE:
-                target = target.only_if_connected()
-            elif local_sessions:
+            local_sessions = resolve_receivers(session, fields, "call", message.name)
+            if able_to_receive(local_sessions, message):
                 return False
 
         host_mask = remote_nodes.choose_host(session.realm.name, target)
@@ -313,22 +306,20 @@ class RemoteCallRouter:
         return True
 
     def _retry_session(self, call: OutboundRemoteCall) -> bool:
-        """Look for the target again, since its session may have just migrated, or another one may be connected."""
+        """Look for the target again, since its session may have just migrated."""
         remote_nodes = self._hub.remote_nodes
         session = call.caller
         target = call.plan.target
         assert remote_nodes is not None
-        hosts_mask = remote_nodes.find_known(session.realm.name, target, call.tried_mask)
-        # If no node has a connected session, the call starts again and accepts a disconnected one.
-        starts_again = not hosts_mask if target.needs_connection else self._is_local(session, target, call.message)
-        if starts_again:
+        if self._is_local(session, target, call.message):
             call.finish()
             try:
-                self._procedures.call_session(session, call.message, call.plan.deadline_s, may_search=False)
+                self._procedures.call_session(session, call.message, call.plan.deadline_s)
             except errors.RelayError as error:
                 self._hub.send_error(session, call.message, error)
             return True
 
+        hosts_mask = remote_nodes.find_known(session.realm.name, target, call.tried_mask)
         if hosts_mask:
             first_host_mask = hosts_mask & -hosts_mask
             call.send_to(first_host_mask)
@@ -387,8 +378,6 @@ class RemoteCallRouter:
             if not sessions:
                 raise errors.NoReceiver(NOT_CONNECTED)
             provider = next((session for session in sessions if session.peer is not None), sessions[0])
-            if target.needs_connection and provider.peer is None:
-                raise errors.NoReceiver(NOT_CONNECTED)
             self._procedures.check_not_withdrawn(provider)
         if len(provider.incoming_calls) >= hub.config.limits.pending_pulls_max:
             raise self._procedures.provider_limit.refuse_call(provider)
