@@ -141,8 +141,9 @@ def restore_room(runner: RoomRunner, transfer: PrepareMigration, is_checkpoint: 
     def restore() -> None:
         state, saved = msgspec.json.decode(transfer.saved)
         supplement = transfer.supplement or b""
+        is_required = is_checkpoint or runner.environment.hub.config.rooms.require_hidden_fields
         try:
-            room.state = restore_state(runner.room_type, state, supplement, adapt, requires_supplement=is_checkpoint)
+            room.state = restore_state(runner.room_type, state, supplement, adapt, requires_supplement=is_required)
             room.restore(saved)
         except Exception as error:
             summary = f"a room of the class {type(room).__name__} cannot be restored"

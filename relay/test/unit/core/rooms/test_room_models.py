@@ -11,6 +11,7 @@ from pydantic import BaseModel, Field, SecretStr
 from twisted.logger import capturedLogs, formatEvent
 
 from relay.core.rooms import migration
+from relay.errors import RelayError
 from relay.rooms import Room
 from relay.test.support.fixtures.rooms import RoomCase
 from relay.test.support.generated_types import HIDDEN_TEXT, SECRET_TEXT, typed_values
@@ -280,6 +281,28 @@ class MigrationTests(ModelCase):
             migration.restore_room(self.runner(), transfer)
         self.assertEqual(self.runner().room.state, later(pot=5))
         self.assertIn("deck: Input should be a valid string", formatEvent(events[0]))
+
+    def test_later_version_cannot_take_a_room_without_its_required_field(self):
+        self.open(room_with(Table(pot=5, deck=[7])))
+        transfer = migration.serialize_room(self.runner())
+        later = pydantic.create_model("Later", pot=(int, 0), deck=(str, Field("", exclude=True)))
+        self.open(room_with(later()), require_hidden_fields=True)
+        self.assertRaises(RelayError, migration.restore_room, self.runner(), transfer)
+        self.assertEqual(len(self.flushLoggedErrors()), 1)
+
+
+class InputTests(ModelCase):
+    def test_keys_of_a_dictionary_are_converted_from_json(self):
+        inputs = []
+
+        class Orders(room_with(Table())):
+            def input(self, player, value: dict[int, str]):
+                inputs.append(value)
+
+        self.open(Orders)
+        self.ann.send(seq=1, value={"7": "north"})
+        self.wait(0.2)
+        self.assertEqual(inputs, [{7: "north"}])
 
 
 class Safe(BaseModel):
