@@ -182,7 +182,9 @@ export class Positions {
         this._drop(track);
       }
       for (const each of this.tracks.values()) {
-        if (each.away && !this.client.subscriptions.has(each.name) && matches(name, each.name)) this._check(each, isThrottled);
+        if (!each.away || this.client.subscriptions.has(each.name) || !matches(name, each.name)) continue;
+        if (this.client._listens(each.name, isThrottled)) this._check(each, isThrottled);
+        else if (isThrottled(sent)) this._tell(each, false);
       }
       return;
     }

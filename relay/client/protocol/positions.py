@@ -52,6 +52,11 @@ def _receives_all_events(subscriptions: InterestRegistry[SubscribeOptions], name
     return bool(subscriptions.chosen(name, lambda options: not is_part(options)))
 
 
+def _has_unthrottled_listener(subscriptions: InterestRegistry[SubscribeOptions], name: str) -> bool:
+    """Return whether any subscription receives the channel's events without a rate limit."""
+    return bool(subscriptions.chosen(name, lambda options: not options.max_rate))
+
+
 class Positions:
     """Delivers one client's events in order, and tracks its position in each channel.
 
@@ -240,10 +245,13 @@ class Positions:
                 self._remove_cursor(cursor)
 
     def _recover_pattern(self, pattern: str, now: float) -> None:
-        """Fetch the missed events of the channels that match a restored pattern subscription."""
+        """Fetch the missed events of the channels that match a restored pattern, or report a gap if it is throttled."""
         for cursor in self._cursors.values():
             if cursor.away and cursor.name not in self._subscriptions and matches(pattern, cursor.name):
-                self._fetch_after_loss(cursor, now)
+                if _has_unthrottled_listener(self._subscriptions, cursor.name):
+                    self._fetch_after_loss(cursor, now)
+                else:
+                    self._report_recovery(cursor, recovered=False)
 
     # --- backfill ---------------------------------------------------------------------------------------------------
 
@@ -264,7 +272,7 @@ class Positions:
 
     def _fetch_after_loss(self, cursor: BackfillCursor, now: float) -> None:
         """Fetch missed events even for a filtered subscription. ``_deliver`` applies filters, but no rate limit."""
-        if not cursor.filling and self._subscriptions.chosen(cursor.name, lambda options: not options.max_rate):
+        if not cursor.filling and _has_unthrottled_listener(self._subscriptions, cursor.name):
             self._backfill.begin(cursor, now)
 
     def handle_page(self, cursor: BackfillCursor, page: dict[int, Message], end: HistoryEnd, now: float) -> bool:

@@ -43,6 +43,18 @@ const checks = {
     assert.deepEqual(values, ["first", "missed"]);
   },
 
+  async "a pattern with maxRate reports a gap in a new session"(ann, bob) {
+    const values = [];
+    const reports = [];
+    ann.addEventListener("recovered", ({ detail }) => reports.push(detail));
+    await ann.subscribe("kept.throttled.*", ({ value }) => values.push(value), { maxRate: 1 });
+    await bob.publish("kept.throttled.a", "first");
+    await until("the first event arrives", () => values.length);
+    await reset(ann);
+    await until("the gap is reported", () => reports.length);
+    assert.deepEqual(reports, [{ channel: "kept.throttled.a", recovered: false }]);
+  },
+
   async "a job is renewed and acknowledged even at keptMax"(ann, bob) {
     const frames = sentBy(ann);
     const untilSent = (kind) => until(`${kind} is sent`, () => frames.some((frame) => frame.kind === kind));

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
-from relay.client.protocol.effects import Deliver
+from relay.client.protocol.effects import Deliver, Recovered
 from relay.test.support.fixtures.client import ClientHarness
 from relay.wire import kinds
 from relay.wire.handshake import HistoryEnd, Position, Subscribed, SubscribeOptions, write
@@ -38,6 +38,11 @@ class FilteredRecoveryTests(unittest.TestCase):
     def drop_frame(self):
         self.client.deliver(Message(kinds.PONG, fields={kinds.SKIPPED: 1}))
 
+    def lose_session(self):
+        self.client.lose()
+        self.client.reconnect()
+        self.client.reply(self.client.last(kinds.SUBSCRIBE), {})
+
     def delivered_offsets(self):
         return [effect.message.get(kinds.OFFSET) for effect in self.client.effects_of(Deliver)]
 
@@ -55,10 +60,16 @@ class FilteredRecoveryTests(unittest.TestCase):
 
     def test_pattern_recovers_in_a_new_session(self):
         self.subscribe(tags=TAGS)
-        self.client.lose()
-        self.client.reconnect()
-        self.client.reply(self.client.last(kinds.SUBSCRIBE), {})
+        self.lose_session()
         self.assert_fetches_tagged_event()
+        self.assertEqual(self.client.effects_of(Recovered), [Recovered("c.a", True)])
+
+    def test_throttled_pattern_reports_a_gap_in_a_new_session(self):
+        self.subscribe(max_rate=1)
+        self.lose_session()
+        self.client.deliver(publication(8))
+        self.assertEqual(self.client.effects_of(Recovered), [Recovered("c.a", False)])
+        self.assertEqual(self.delivered_offsets(), [8])
 
     def test_live_event_survives_a_failed_recovery(self):
         self.subscribe(tags=TAGS)
