@@ -46,7 +46,7 @@ type PresenceKind string
 const (
 	// Listed has all members of a channel. It comes first, and again after a reconnect that starts a new session.
 	Listed PresenceKind = "listed"
-	// Joined and Left have one member. A client gets neither about itself.
+	// Joined and Left have one member. A client gets neither about itself. A pattern needs [WithPatternMembers].
 	Joined PresenceKind = "joined"
 	Left   PresenceKind = "left"
 	// Updated has one other member, whose Info or Role has changed. It needs [WithUpdates].
@@ -178,7 +178,8 @@ func (c *Client) presenceLocked(f *wire.Frame) {
 	}
 	for _, s := range c.subscriptions.match(f.Name) {
 		watchesMembers := s.name == f.Name && !strings.HasPrefix(s.name, "$user.")
-		if s.active && s.opts.Presence && aboutMember == watchesMembers && (f.Kind != wire.Updated || s.opts.Updates) {
+		isWanted := aboutMember == watchesMembers || (aboutMember && s.opts.patternMembers)
+		if s.active && s.opts.Presence && isWanted && (f.Kind != wire.Updated || s.opts.Updates) {
 			s.offerLocked(item{presence: event}, len(f.Body))
 		}
 	}

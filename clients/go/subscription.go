@@ -42,6 +42,7 @@ type subscribeOptions struct {
 
 	tokenSource           TokenSource
 	onPresence            func(PresenceEvent)
+	patternMembers        bool
 	onGap                 func(channel string)
 	maxMessages, maxBytes int
 	err                   error
@@ -103,6 +104,12 @@ func OnPresence(callback func(PresenceEvent)) SubscribeOption {
 
 // WithUpdates makes [OnPresence] also receive [Updated] events.
 func WithUpdates() SubscribeOption { return func(o *subscribeOptions) { o.Updates = true } }
+
+// WithPatternMembers makes the [OnPresence] of a pattern subscription also receive [Joined] and [Left] events for all
+// matching channels, and [Updated] events if it has [WithUpdates].
+func WithPatternMembers() SubscribeOption {
+	return func(o *subscribeOptions) { o.patternMembers = true }
+}
 
 // OnGap sets a callback for missed events that cannot be recovered, because the channel's history has been trimmed,
 // lost or denied. Reload the application's state there. By default, [OnError] receives [ErrGone].

@@ -209,6 +209,35 @@ func TestPresence(t *testing.T) {
 	equal(t, len(rooms), 0)
 }
 
+func TestPatternMembers(t *testing.T) {
+	ctx, base := begin(t), unique("plain.")
+	channel := base + ".room"
+	watch := func(opts ...relay.SubscribeOption) chan relay.PresenceEvent {
+		callback, events := collect[relay.PresenceEvent]()
+		ok(connect(t, shared.stream).Subscribe(ctx, base+".*", nil, append(opts, relay.OnPresence(callback))...))(t)
+		return events
+	}
+	expect := func(events chan relay.PresenceEvent, kinds ...relay.PresenceKind) {
+		t.Helper()
+		for _, kind := range kinds {
+			event := receive(t, events)
+			equal(t, event.Kind, kind)
+			equal(t, event.Channel, channel)
+		}
+	}
+	plain := watch()
+	members := watch(relay.WithPatternMembers())
+	updates := watch(relay.WithPatternMembers(), relay.WithUpdates())
+
+	sub := ok(connect(t, shared.stream).SubscribeSync(ctx, channel))(t)
+	check(t, sub.SetInfo(ctx, "away"))
+	check(t, sub.Unsubscribe(ctx))
+
+	expect(plain, relay.Occupied, relay.Vacated)
+	expect(members, relay.Occupied, relay.Joined, relay.Left, relay.Vacated)
+	expect(updates, relay.Occupied, relay.Joined, relay.Updated, relay.Left, relay.Vacated)
+}
+
 func TestPush(t *testing.T) {
 	ctx, user, procedure := begin(t), unique("bob"), unique("notify.")
 	onUnhandled, unhandled := collect[*relay.Message]()
