@@ -459,7 +459,7 @@ class InterestRegistry(Generic[Options]):
                 else:
                     self._effects.append(Renewed(interest.listener, result))
                 self._finish_changes(interest, None)
-        elif was_established and self._is_worth_retrying(result):
+        elif was_established and self._is_worth_retrying(entry, result):
             self._deadlines.add(now + AGAIN_S, lambda now: None if self._requests.closed else self._sync(entry, now))
             return
         elif isinstance(result, Denied) and entry.precedes_seats:
@@ -479,9 +479,14 @@ class InterestRegistry(Generic[Options]):
         elif self._entries.get(entry.name) is entry:
             self._release(entry, None, now)
 
-    def _is_worth_retrying(self, error: RelayError) -> bool:
-        # A subscription's request may be a change whose caller is waiting, but a registration's only restores it.
-        return error.temporary and (isinstance(error, Unavailable) or self._join_kind == kinds.REGISTER)
+    def _is_worth_retrying(self, entry: _Entry[Options], error: RelayError) -> bool:
+        if not error.temporary:
+            return False
+        if isinstance(error, Unavailable) or self._join_kind == kinds.REGISTER:
+            return True
+        # The caller of a change is waiting for its error, and an expired token has to be replaced instead.
+        only_restores = entry.confirmed is None and not any(interest.changes for interest in entry.wanted.values())
+        return only_restores and not isinstance(error, Expired)
 
     def _confirm(self, interest: _Interest[Options], reply: Message | None) -> None:
         assert interest.pending is not None

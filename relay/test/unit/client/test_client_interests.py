@@ -16,7 +16,7 @@ class Gatekeeper:
 
     def before_message(self, session, message):
         self.kinds.append(message.kind)
-        if message.kind == kinds.REGISTER and self.refusals:
+        if message.kind in (kinds.REGISTER, kinds.SUBSCRIBE) and self.refusals:
             raise self.refusals.pop()
 
 
@@ -33,15 +33,26 @@ class InterestTests(InProcessCase):
     def register(self):
         self.wait(self.client.register("answer", lambda call: 42))
 
-    def test_registration_is_restored_after_a_temporary_error(self):
-        self.register()
+    def lose_session_and_refuse_once(self):
         self.plugin.refusals.append(errors.AuthUnavailable("the back end is down"))
         session = self.session_of(self.client)
         self.node_end.abortConnection()
         session.close(kinds.KICKED)
         self.wait_until(lambda: not self.plugin.refusals)
         self.pass_time(1)
+
+    def test_registration_is_restored_after_a_temporary_error(self):
+        self.register()
+        self.lose_session_and_refuse_once()
         self.assertEqual(self.wait(self.connect().call("answer")).value, 42)
+
+    def test_subscription_is_restored_after_a_temporary_error(self):
+        events = []
+        self.wait(self.client.subscribe("news", events.append))
+        self.lose_session_and_refuse_once()
+        self.wait(self.connect().publish("news", 1))
+        self.settle()
+        self.assertEqual([event.value for event in events], [1])
 
     def test_first_registration_fails_with_a_temporary_error(self):
         self.plugin.refusals.append(errors.AuthUnavailable("the back end is down"))
