@@ -68,7 +68,7 @@ def create_supplement(room_type: RoomType, state: Any, shown: Any) -> Supplement
         completer = _Completer(room_type, withheld=_choose_withheld_secrets(room_type, state, shown, completer.secrets))
         supplement = _build_supplement(completer, room_type, state, shown)
     if completer.secrets and not supplement.data:
-        # No single field is the cause. The other hidden fields may still migrate.
+        # No secret can migrate. The other hidden fields may still migrate.
         completer = _Completer(room_type, carries_secrets=False)
         supplement = _build_supplement(completer, room_type, state, shown)
     if not completer.serialized:
@@ -99,7 +99,14 @@ def _choose_withheld_secrets(
         lost = _find_lost_secrets(room_type, state, shown, withheld)
         if lost is not None:
             return withheld | lost
-    return frozenset()
+
+    # Several fields are refused, so all are left out, and each is put back if the state stays valid.
+    withheld = frozenset(secrets)
+    for candidate in candidates:
+        lost = _find_lost_secrets(room_type, state, shown, withheld - candidate)
+        if lost is not None:
+            withheld = (withheld - candidate) | lost
+    return frozenset() if withheld.issuperset(secrets) else withheld
 
 
 def _find_lost_secrets(

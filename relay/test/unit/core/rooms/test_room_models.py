@@ -174,6 +174,17 @@ class MigrationTests(ModelCase):
         state = self.migrate(room_with(Vault(code=SECRET_TEXT)))
         self.assertEqual(state, Vault(code=SECRET_TEXT, odd=MASK))
 
+    def test_several_refused_secrets_do_not_hold_back_the_others(self):
+        class Vault(BaseModel):
+            code: SecretStr
+            odd: SecretStr = Field(SecretStr("x"), min_length=2)
+            ambiguous: str | SecretStr = SecretStr(SECRET_TEXT)
+            odder: SecretStr = Field(SecretStr("y"), min_length=2)
+            spare: SecretStr | None = Field(None, exclude=True)
+
+        state = self.migrate(room_with(Vault(code=SECRET_TEXT, spare="spare")))
+        self.assertEqual(state, Vault(code=SECRET_TEXT, spare="spare", odd=MASK, ambiguous=MASK, odder=MASK))
+
     def test_masked_field_of_a_model_that_returns_as_a_dictionary_is_not_carried(self):
         vault = pydantic.create_model("Vault", code=(SecretStr, SecretStr(SECRET_TEXT)))
         for model in (vault, Password):
