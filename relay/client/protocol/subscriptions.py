@@ -459,7 +459,8 @@ class InterestRegistry(Generic[Options]):
                 else:
                     self._effects.append(Renewed(interest.listener, result))
                 self._finish_changes(interest, None)
-        elif was_established and self._is_worth_retrying(entry, result):
+        elif isinstance(result, Unavailable) and result.temporary and was_established:
+            # Other temporary errors are not retried, because released programs rely on getting them in ``on_end``.
             self._deadlines.add(now + AGAIN_S, lambda now: None if self._requests.closed else self._sync(entry, now))
             return
         elif isinstance(result, Denied) and entry.precedes_seats:
@@ -478,15 +479,6 @@ class InterestRegistry(Generic[Options]):
             self._sync(entry, now)
         elif self._entries.get(entry.name) is entry:
             self._release(entry, None, now)
-
-    def _is_worth_retrying(self, entry: _Entry[Options], error: RelayError) -> bool:
-        if not error.temporary:
-            return False
-        if isinstance(error, Unavailable) or self._join_kind == kinds.REGISTER:
-            return True
-        # The caller of a change is waiting for its error, and an expired token has to be replaced instead.
-        only_restores = entry.confirmed is None and not any(interest.changes for interest in entry.wanted.values())
-        return only_restores and not isinstance(error, Expired)
 
     def _confirm(self, interest: _Interest[Options], reply: Message | None) -> None:
         assert interest.pending is not None

@@ -33,26 +33,38 @@ class InterestTests(InProcessCase):
     def register(self):
         self.wait(self.client.register("answer", lambda call: 42))
 
-    def lose_session_and_refuse_once(self):
-        self.plugin.refusals.append(errors.AuthUnavailable("the back end is down"))
+    def lose_session_and_refuse_once(self, error_class):
+        self.plugin.refusals.append(error_class("the back end is down"))
         session = self.session_of(self.client)
         self.node_end.abortConnection()
         session.close(kinds.KICKED)
         self.wait_until(lambda: not self.plugin.refusals)
         self.pass_time(1)
 
-    def test_registration_is_restored_after_a_temporary_error(self):
+    def test_registration_is_restored_after_unavailable(self):
         self.register()
-        self.lose_session_and_refuse_once()
+        self.lose_session_and_refuse_once(errors.Unavailable)
         self.assertEqual(self.wait(self.connect().call("answer")).value, 42)
 
-    def test_subscription_is_restored_after_a_temporary_error(self):
+    def test_subscription_is_restored_after_unavailable(self):
         events = []
         self.wait(self.client.subscribe("news", events.append))
-        self.lose_session_and_refuse_once()
+        self.lose_session_and_refuse_once(errors.Unavailable)
         self.wait(self.connect().publish("news", 1))
         self.settle()
         self.assertEqual([event.value for event in events], [1])
+
+    def test_registration_ends_with_another_temporary_error(self):
+        ends = []
+        self.wait(self.client.register("answer", lambda call: 42, on_end=ends.append))
+        self.lose_session_and_refuse_once(errors.AuthUnavailable)
+        self.assertEqual([type(error) for error in ends], [errors.AuthUnavailable])
+
+    def test_subscription_ends_with_another_temporary_error(self):
+        ends = []
+        self.wait(self.client.subscribe("news", on_end=ends.append))
+        self.lose_session_and_refuse_once(errors.AuthUnavailable)
+        self.assertEqual([type(error) for error in ends], [errors.AuthUnavailable])
 
     def test_first_registration_fails_with_a_temporary_error(self):
         self.plugin.refusals.append(errors.AuthUnavailable("the back end is down"))
