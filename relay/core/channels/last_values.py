@@ -223,13 +223,6 @@ class LastValueCache:
         for value in store.take():
             self.load_value(value, now_ms)
 
-    def import_value(self, value: LastValue) -> None:
-        """Import ``value`` from another store, unless its channel already has a last value."""
-        if self.get(value.realm, value.channel) is None:
-            self.load_value(value, int(self._hub.unix_time() * 1000))
-            if self.get(value.realm, value.channel) is not None:
-                self._schedule_write(value)
-
     def correct(self, value: LastValue) -> None:
         """Adopt a value or deletion from another table of this node, unless this table already agrees."""
         entry = self.get(value.realm, value.channel)

@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Final
 
+from relay.core.channels.last_value_import import LastValueImport
 from relay.interfaces.records import LastValue
 from relay.util.bounded_table import BoundedTable
 from relay.wire import kinds
@@ -25,7 +26,6 @@ from relay.wire.restricted_frames import decode_stored_event
 if TYPE_CHECKING:
     from relay.core.channels.last_values import LastValueCache
     from relay.core.hub import Hub
-    from relay.errors import RelayError
     from relay.interfaces.storage import ILastValues
     from relay.wire.message import Message
 
@@ -41,8 +41,6 @@ A published value is written to the log within ``last_values.WRITE_S``.
 RETRY_S: Final = 1.0
 CONFIRM_S: Final = 5.0
 """How long a published value may be missing from the log before the log's value is read instead."""
-DELETE_IMPORTED_S: Final = 60.0
-"""The delay before values imported into the cluster are deleted from the local store."""
 
 
 class ReplicatedLastValues:
@@ -53,6 +51,7 @@ class ReplicatedLastValues:
         self._table = table
         self._postponed: dict[tuple[str, str], LastValue] = {}
         self._deleted: BoundedTable[tuple[str, str], int] = BoundedTable(DELETED_MAX)
+        self._import: LastValueImport | None = None
         self._retry_scheduled = False
 
     def reconcile(self, reread: Callable[[Callable[[], Collection[tuple[str, str]]]], object]) -> None:
@@ -95,25 +94,18 @@ class ReplicatedLastValues:
         else:
             done()
 
-    def import_local(self, local_store: ILastValues) -> None:
-        """Import into the cluster the values that this node stored while it ran standalone.
-
-        If a channel already has a value in the cluster, that value is kept. Call this after ``merge_stored`` has
-        finished.
-        """
-        values = [value for value in local_store.take() if not value.epoch]
-        for value in values:
-            self._table.import_value(value)
-        if values:
-            deletions = [LastValue(value.realm, value.channel, b"", value.at_ms) for value in values]
-            # Delete them later, once they have had time to reach the log.
-            self._hub.clock.callLater(DELETE_IMPORTED_S, local_store.keep, deletions, _noop)
+    def prepare_import(self, local_store: ILastValues) -> LastValueImport:
+        """Return the import of the values that this node stored while it ran standalone."""
+        self._import = LastValueImport(self._hub, self._table, local_store)
+        return self._import
 
     def apply_committed(self, values: Sequence[LastValue]) -> None:
         """Apply values that were committed to the log, in order."""
         if self._table.unconfirmed:
             for value in values:
                 self._table.unconfirmed.pop((value.realm, value.channel), None)
+        if self._import is not None:
+            self._import.committed(values)
         self._apply(values)
 
     def _apply(self, values: Sequence[LastValue]) -> None:
@@ -140,10 +132,6 @@ class ReplicatedLastValues:
     def _retry_postponed(self) -> None:
         self._retry_scheduled = False
         self._apply(list(self._postponed.values()))
-
-
-def _noop(error: RelayError | None) -> None:
-    """Ignore the result. If the deletion failed, the next start-up repeats the import, which is harmless."""
 
 
 def _differs(event: Message, other: Message) -> bool:

@@ -28,7 +28,7 @@ When a node pauses or returns:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -44,6 +44,7 @@ from relay.core.sessions.migration.messages import TakeoverRequest, device_sessi
 from relay.core.sessions.persistence import CORE_PART, WILLS_ONLY, PersistentSession
 from relay.core.sessions.stored_wills import create_placeholder, encode_wills
 from relay.errors import RelayError, Unavailable, Unsupported
+from relay.interfaces.problems import Problem
 from relay.interfaces.records import OwnedSession, SessionChange, StoredSession
 from relay.interfaces.storage import ISessionHolder, ISharedSessions
 from relay.wire import kinds
@@ -84,6 +85,8 @@ class ReplicatedSessions:
         """The numbers of the stored sessions that have migrated away but whose new nodes have not stored them yet."""
         self._changed: dict[Session, None] = {}
         self._failed: dict[PersistentSession | Session, None] = {}
+        self._importing: set[PersistentSession] = set()
+        """The sessions from this node's own store that are waiting for the cluster to become available."""
         self._is_cluster_unreachable = False
         """Whether the most recent batch failed because the cluster was unavailable."""
         sessions.persistence.replicated = self
@@ -99,6 +102,17 @@ class ReplicatedSessions:
                 session.persistent.positions.imported_ms = int(self._hub.unix_time() * 1000)
                 session.persistent.is_in_store = False
                 session.persistent.mark_changed()
+                self._importing.add(session.persistent)
+
+    def problems(self) -> Iterator[Problem]:
+        """Yield a problem until the cluster has stored or refused the sessions that ``start`` has restored.
+
+        A backup would lack them, and no other node could adopt them. A refusal does not keep the node unready, because
+        it can last until the other nodes are upgraded, or until clients have freed space.
+        """
+        if self._importing:
+            message = "this node's persistent sessions have not been imported into the cluster yet"
+            yield Problem("import", message, unready=True)
 
     def when_stored(self) -> Deferred[None]:
         """Return a Deferred that fires when all changes so far have been stored or have failed."""
@@ -110,7 +124,7 @@ class ReplicatedSessions:
 
     # --- changes ----------------------------------------------------------------------------------------------------
 
-    def on_batch_written(self, batch: Iterable[PersistentSession], error: RelayError | None) -> None:
+    def on_batch_written(self, batch: Collection[PersistentSession], error: RelayError | None) -> None:
         """Record the result of writing a batch, and schedule a retry if it failed.
 
         If the cluster is unreachable, another node may adopt the stored copy of a session. If the client received
@@ -118,6 +132,9 @@ class ReplicatedSessions:
         held back until its batch is stored. If the write fails, the client is disconnected without that output. That
         includes the acknowledgement of a new session, which a crash would lose.
         """
+        if self._importing and not isinstance(error, Unavailable):
+            self._importing.difference_update(batch)
+
         may_be_stored = error is None or error.outcome == "unknown"
         is_required = self._hub.config.stored_sessions.require_replication
         if isinstance(error, Unsupported) and is_required:

@@ -36,6 +36,7 @@ from relay.cluster.slots import import_plan
 from relay.cluster.slots.manager import SLOT_MAP_KEY
 from relay.config import Config
 from relay.config.cluster import MEMBERS, Cluster
+from relay.core.channels.last_value_import import LastValueImport
 from relay.core.channels.replicated_last_values import ReplicatedLastValues
 from relay.core.collaborators import HubCollaborators
 from relay.core.rpc.key_group_access import KeyGroupGuard
@@ -140,6 +141,7 @@ class ClusterNodeService(NodeService):
 
         self.stores: SlotStores | None = None
         self._sessions: ReplicatedSessions | None = None
+        self._value_import: LastValueImport | None = None
         if is_replicated(config):
             self.stores = self._create_stores(node, data, staged_keys)
             self._imports = self.stores.imports
@@ -222,11 +224,12 @@ class ClusterNodeService(NodeService):
         local_values = node[StorageService].last_values
 
         def import_local_values() -> None:
-            if local_values is not None:
-                replicated_values.import_local(local_values)
+            if self._value_import is not None:
+                self._value_import.start()
 
         stores.replicate_last_values(replicated_values, import_local_values)
         if local_values is not None:
+            self._value_import = replicated_values.prepare_import(local_values)
             values.load(stores.last_values, service.config.proposal_bytes_max - ENVELOPE_BYTES, core.is_time_trusted)
         return stores
 
@@ -243,6 +246,8 @@ class ClusterNodeService(NodeService):
             self.stores.start()
         if self._sessions is not None:
             self._sessions.start()
+        if self._value_import is not None:
+            self._value_import.load()
         self._service.startService()
 
         section = self._service.config
@@ -397,6 +402,12 @@ class ClusterNodeService(NodeService):
             yield from self.stores.problems()
         else:
             yield from self._imports.problems()
+
+        # Sessions and last values follow once the stores serve. Until then, they must not override ``startup_grace``.
+        if self.stores is not None and self.stores.slots.is_serving:
+            for importer in (self._sessions, self._value_import):
+                if importer is not None:
+                    yield from importer.problems()
 
     def key_store(self) -> KeyValueClient | None:
         """Return the cluster's key-value store, once its Raft group runs."""

@@ -18,12 +18,15 @@ from relay.test.interop.topologies.stored_kinds import (
     NODE_BACKUP,
     TO_CLUSTER,
     TO_REDIS,
+    AcknowledgedMessages,
     Documents,
     FencingTokens,
     KeyGroups,
     Keys,
+    LastValues,
     Revisions,
 )
+from relay.test.support.polling import until
 from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess, inherited
 from relay.test.support.servers.redis_process import RedisProcess
@@ -154,6 +157,23 @@ class MoveTests(SynchronousTestCase):
     def test_every_kind_of_data_survives_moves_and_backups(self):
         self.restore_and_move_to_redis()
         self.move_to_cluster_and_restore()
+
+    def test_node_can_be_lost_as_soon_as_it_is_ready_in_a_cluster(self):
+        site = Site(self, self.closing(NodeProcess(self.settings)).start())
+        site.write([AcknowledgedMessages, LastValues])
+        site.node.stop()
+        cluster = self.closing(ClusterProcesses(**self.settings))
+        cluster.nodes[2].config["data"] = site.node.config["data"]
+        start(*cluster.nodes.values())
+        wait_until_ready(*cluster.nodes.values())
+        cluster.nodes[2].kill()
+
+        async def wait_for_data():
+            async with await connect(cluster.nodes[3].tcp) as site.client:
+                await until(lambda: site.client.last_values("window"), "the last value")
+                await until(lambda: AcknowledgedMessages(site, self).has_session("reader1"), "the session")
+
+        asyncio.run(wait_for_data())
 
     def test_cluster_of_one_node_has_the_keys_and_documents(self):
         site = Site(self, self.closing(NodeProcess(self.settings)).start())

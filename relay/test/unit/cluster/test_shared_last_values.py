@@ -10,7 +10,7 @@ from zope.interface.verify import verifyObject
 
 from relay.cluster.feature_level import LEVEL_4, FeatureLevel
 from relay.cluster.slots.last_values import SlotLastValues
-from relay.core.channels.replicated_last_values import DELETE_IMPORTED_S, QUIET_MS, ReplicatedLastValues
+from relay.core.channels.replicated_last_values import QUIET_MS, ReplicatedLastValues
 from relay.errors import LimitExceeded, RelayError, Unavailable
 from relay.interfaces import ILastValues
 from relay.interfaces.records import LastValue, Publication
@@ -166,18 +166,52 @@ class CatchUpTests(SynchronousTestCase):
         self.assertEqual(done, [True])
         self.assertEqual(self.visible_values(), {"a": b"new", "c": b"old"})
 
-    def test_local_values_move_to_cluster(self) -> None:
+    def start_import(self):
         before = FakeLastValueStore()
         before.values = {("default", name): self.stored(name, b"before") for name in ("a", "b")}
-        self.replicated.apply_committed([self.stored("a", b"1")])
-        self.replicated.import_local(before)
-        self.assertEqual(self.visible_values(), {"a": b"1", "b": b"before"})
-
+        self.importer = self.replicated.prepare_import(before)
+        self.importer.load()
+        self.importer.start()
         self.core.clock.advance(1)
+        return before
+
+    def test_local_values_move_to_cluster(self) -> None:
+        self.replicated.apply_committed([self.stored("a", b"1")])
+        before = self.start_import()
+        self.assertEqual(self.visible_values(), {"a": b"1", "b": b"before"})
         self.assertEqual([entry.channel for batch, _ in self.disk.waiting for entry in batch], ["b"])
-        self.core.clock.advance(DELETE_IMPORTED_S)
+        self.assertEqual([problem.unready for problem in self.importer.problems()], [True])
+
+        self.disk.complete_writes()
         before.complete_writes()
         self.assertEqual(before.values, {})
+        self.assertEqual(list(self.importer.problems()), [])
+
+    def test_local_values_outlast_an_unavailable_cluster(self):
+        before = self.start_import()
+        for _ in range(100):
+            self.disk.complete_writes(Unavailable("no majority"))
+            self.core.clock.advance(1)
+        self.assertEqual(before.complete_writes(), 0)
+        self.disk.complete_writes()
+        self.assertEqual(self.disk.values, before.values)
+
+    def test_repeated_import_does_not_replace_a_newer_value(self):
+        self.start_import()
+        self.disk.complete_writes(Unavailable("no majority"))
+        self.core.router.last_values.publish("default", Message(kinds.EVENT, "a", b"newer"), arrived=True)
+        self.core.clock.advance(1)
+        self.disk.complete_writes()
+        self.assertEqual(list(self.disk.values), [("default", "b")])
+
+    def test_refused_local_value_is_kept_for_the_next_start(self):
+        before = self.start_import()
+        self.disk.complete_writes(LimitExceeded("b is too large"))
+        self.replicated.apply_committed([self.stored("a", b"before")])
+        self.core.clock.advance(100)
+        before.complete_writes()
+        self.assertEqual(list(before.values), [("default", "b")])
+        self.assertEqual(list(self.importer.problems()), [])
 
     def test_only_publishers_node_writes(self) -> None:
         self.core.router.last_values.publish("default", Message(kinds.EVENT, "a", b"1"), arrived=True)

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 from msgspec import structs
 
 from relay.cluster.feature_level import FeatureLevel
+from relay.cluster.slots.manager import SlotGroup
 from relay.cluster.slots.sessions import LINKING_S, SlotSessions
 from relay.config.sessions import StoredSessions
 from relay.core.sessions.migration.incoming import IncomingMigration
@@ -229,15 +232,41 @@ class SessionTests(StoredSessionCase):
 class JoiningTests(StoredSessionCase):
     """A node joins a cluster with sessions that it stored while standalone."""
 
-    def test_local_session_moves_to_cluster(self):
+    def join_with_session(self):
         disk = FakeSessionStore()
         alone = MqttNode(disk)
         alone.connected("ann", clean=False).subscribe("t", options=1)
         alone.connected("p").publish("t", b"1", 1)
         self.begin(own={1: disk})
+        return disk
+
+    def refuse_writes(self, error):
+        return self.patch(SlotGroup, "check_writable", Mock(side_effect=error))
+
+    def is_ready(self):
+        return not any(problem.unready for problem in self.all.cores[1].sessions.persistence.replicated.problems())
+
+    def test_local_session_moves_to_cluster(self):
+        disk = self.join_with_session()
         self.all.until(lambda: not disk.sessions)
         self.all.kill(1)
         self.assertEqual(self.payloads(self.connected(3, "ann", clean=False)), [b"1"])
+
+    def test_node_is_unready_until_the_cluster_has_its_sessions(self):
+        refusal = self.refuse_writes(Unavailable("the cluster is importing"))
+        self.join_with_session()
+        self.all.run(LINKING_S)
+        self.assertFalse(self.is_ready())
+        refusal.restore()
+        self.all.until(self.is_ready)
+        self.all.kill(1)
+        self.assertEqual(self.payloads(self.connected(3, "ann", clean=False)), [b"1"])
+
+    def test_full_cluster_does_not_keep_the_node_unready(self):
+        self.refuse_writes(Full("the disk is full"))
+        disk = self.join_with_session()
+        self.all.until(self.is_ready)
+        self.assertTrue(disk.sessions)
 
     def restart_without_node_3(self):
         self.begin()
