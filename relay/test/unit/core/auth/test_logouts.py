@@ -394,3 +394,62 @@ class ConfirmationTests(LogoutCase):
         self.assertEqual(self.successResultOf(confirming), {})
         self.assertEqual(ann.goodbye().reason, kinds.REVOKED)
         self.assertEqual(list(receiver.revocations), [revocation])
+
+
+class TokenReserveTests(LogoutCase):
+    """One realm has filled a list of four entries, and each other realm has a reserve of two."""
+
+    kind = "token"
+
+    def setUp(self):
+        super().setUp()
+        self.patch(revocations, "RESERVE_SHARES", 2)
+        self.patch(revocations, "UNPACKED_USERS_MAX", 4)
+        self.credentials.reload(revocations_max=4)
+        self.store("greedy", "a", "b", "c", "d")
+
+    def entry(self, realm, name, **fields):
+        return Revocation(realm=realm, issued_before=int(self.now()), **{self.kind: name}, **fields)
+
+    def store(self, realm, *names, **fields):
+        for name in names:
+            entry = self.entry(realm, name, **fields)
+            self.successResultOf(self.credentials.revocation_sync.store(entry))
+            self.assertEqual(self.revocations.get(entry.key), entry)
+
+    def assert_full(self, realm):
+        self.failureResultOf(self.credentials.revocation_sync.store(self.entry(realm, "further")), LimitExceeded)
+
+    def test_realm_that_filled_the_list_has_no_reserve(self):
+        self.assert_full("greedy")
+
+    def test_other_realm_can_use_only_its_share(self):
+        self.store("shop", "a", "b")
+        self.assert_full("shop")
+
+    def test_revocations_for_all_realms_have_their_own_share(self):
+        self.store("default", "a", "b")
+        self.store("default", "c", in_all_realms=True)
+
+    def test_reserves_end_at_twice_the_limit(self):
+        self.store("shop", "a", "b")
+        self.store("blog", "a", "b")
+        self.assert_full("wiki")
+
+    def test_expiry_frees_the_share(self):
+        self.store("shop", "a", "b", until=int(self.now()) + 60)
+        self.sweep(after_s=30 * DAY_S)
+        self.store("shop", "c", "d")
+
+    def test_replicated_entries_count(self):
+        for name in "ab":
+            self.credentials.revocation_sync.row_changed(msgspec.json.encode(self.entry("shop", name)), None)
+        self.assert_full("shop")
+
+    def test_loaded_entries_count(self):
+        self.store("shop", "a", "b")
+        self.assertRaises(LimitExceeded, self.reopened().check_space, self.entry("shop", "c").key, 4)
+
+
+class UserReserveTests(TokenReserveTests):
+    kind = "user"
