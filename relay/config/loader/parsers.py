@@ -29,9 +29,17 @@ from relay.errors import ConfigError
 FILE_BYTES_MAX: Final = 4 * 1024 * 1024
 LINES_LISTED_MAX: Final = 20
 _TAB_MESSAGE: Final = "YAML is indented with spaces, and this line begins with a tab"
+_LINE_WITHOUT_TEXT: Final = re.compile(r"[ -]*\w+:(?: +(?:[0-9.]+|true|false))?")
+"""Matches a name with no value, a number or a Boolean. Any other value may be a plugin's secret."""
+_UNKNOWN_TAG_MESSAGE: Final = "a value that begins with ! is a tag, and this one is unknown; put the text in quotes"
 _PLAIN_MESSAGES: Final = (
     ("the indentation of this line does not fit the lines above it", "expected <block end>"),
     ("a colon is not possible here; check the indentation, or put the text in quotes", "mapping values are"),
+    # PyYAML's messages for these quote the value, which may be a password.
+    ("a value that begins with * is an alias, and this one has no anchor; put the text in quotes", "undefined alias"),
+    ("a value that begins with & is an anchor, and this one is repeated; put the text in quotes", "second occurrence"),
+    (_UNKNOWN_TAG_MESSAGE, "could not determine a constructor"),
+    (_UNKNOWN_TAG_MESSAGE, "undefined tag handle"),
 )
 """Pairs each of PyYAML's most common error messages with a plain explanation to show instead."""
 
@@ -231,7 +239,7 @@ def _read_yaml(text: str) -> tuple[Tree, Line]:
         near = () if mark is None else (mark.line, mark.line - 1)
         for number in near:
             if number in tabbed:
-                raise ConfigError(f":{number + 1}: {_TAB_MESSAGE}; write `{masked_line(tabbed[number])}`") from None
+                raise ConfigError(f":{number + 1}: {_describe_tab(tabbed[number])}") from None
         raise ConfigError(f"{line}: {describe_yaml_error(error, text)}") from None
     except yaml.YAMLError as error:
         raise ConfigError(f": {' '.join(str(error).split())}") from None
@@ -252,6 +260,13 @@ def describe_yaml_error(error: yaml.MarkedYAMLError, text: str) -> str:
         if parser_text in problem:
             return explanation
     return ", ".join(part for part in (error.context, problem) if part)
+
+
+def _describe_tab(corrected_line: str) -> str:
+    """Describe a line that is indented with a tab. Quote its correction only if that reveals no secret."""
+    if _LINE_WITHOUT_TEXT.fullmatch(corrected_line):
+        return f"{_TAB_MESSAGE}; write `{masked_line(corrected_line)}`"
+    return f"{_TAB_MESSAGE}; replace each tab with two spaces"
 
 
 def _tab_indented_lines(text: str) -> dict[int, str]:
@@ -275,9 +290,7 @@ def _without_tabs(text: str, path: str, notes: list[str]) -> str:
     try:
         parse_yaml(text)
     except yaml.YAMLError:
-        notes += [
-            f"{path}:{number + 1}: {_TAB_MESSAGE}; write `{masked_line(line)}`" for number, line in tabbed.items()
-        ]
+        notes += [f"{path}:{number + 1}: {_describe_tab(line)}" for number, line in tabbed.items()]
         return "\n".join(tabbed.get(number, line) for number, line in enumerate(text.splitlines()))
     except (ValueError, RecursionError):
         pass  # the caller reports this when it parses the text
