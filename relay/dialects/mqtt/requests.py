@@ -139,8 +139,8 @@ class SubscribeHandler:
         self.output.changed()
         ack = PendingAck(SUBACK, packet.id)
         requests = list(self._subscribe_requests(packet, ack, identity))
-        # Every part of a narrowed filter must be active at SUBACK, even if a hook or another node delays one of them.
-        ack.missing = sum(ack.undecided.values())
+        # Every part of a filter must be active at SUBACK, even if a hook or another node delays one of them.
+        ack.missing = len(requests)
         has_several_parts = ack.missing > 1
         if not ack.missing:
             self._send_ack(ack)
@@ -150,11 +150,11 @@ class SubscribeHandler:
                 body = RETAINED_OPTIONS if request.wants_retained else b""
                 if packet.token:
                     body = msgspec.json.encode({"retained": request.wants_retained, "token": packet.token})
-                message = self._build_request(kinds.SUBSCRIBE, request, request.subscription is not None, body)
+                message = self._build_request(kinds.SUBSCRIBE, request, body)
                 if has_several_parts and request.wants_retained:
                     message.fields = {WHEN_ACKNOWLEDGED: ack.when_finished}
                 yield message
-            elif request.subscription is not None:
+            else:
                 self._count_response(ack)  # Its filter has already failed, so the request is not made.
 
     def abandon_acks(self) -> None:
@@ -213,7 +213,7 @@ class SubscribeHandler:
         if not to_unsubscribe:
             self._send_ack(ack)
         for name in to_unsubscribe:
-            yield self._build_request(kinds.UNSUBSCRIBE, PendingRequest(name, ack), awaited=True)
+            yield self._build_request(kinds.UNSUBSCRIBE, PendingRequest(name, ack))
 
     def refresh(self, token: str) -> Iterator[Message]:
         """Yield the request to continue the session with a new token."""
@@ -303,10 +303,9 @@ class SubscribeHandler:
             return False
         return not request.handling or request.filter not in self.session_state.subscriptions
 
-    def _build_request(self, kind: int, pending: PendingRequest, awaited: bool, body: bytes = b"") -> Message:
+    def _build_request(self, kind: int, pending: PendingRequest, body: bytes = b"") -> Message:
         self.session_state.last_request_seq += 1
-        if awaited:
-            self._pending[self.session_state.last_request_seq] = pending
+        self._pending[self.session_state.last_request_seq] = pending
         return Message(
             kind, pending.name, body, kinds.JSON if body else kinds.RAW, 0, self.session_state.last_request_seq
         )

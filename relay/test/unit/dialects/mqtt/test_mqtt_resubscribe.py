@@ -1,7 +1,11 @@
 """Tests MQTT subscriptions that wait for a hook, which refuses some of them."""
 
+from twisted.trial.unittest import SynchronousTestCase
+
 from relay.dialects.mqtt.codec import SESSION_EXPIRY
+from relay.test.support.fixtures.authorizer import AUTHORIZED, Authorizer
 from relay.test.support.fixtures.channel_access import ChannelAccessCase
+from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.credentials import token
 from relay.test.support.fixtures.mqtt import CONNACK, SUBACK, UNSUBACK, V5, MqttNode, Published, subscribe, unsubscribe
 from relay.wire import kinds
@@ -68,6 +72,27 @@ class NarrowedFilterTests(ChannelAccessCase):
 
     def test_refused_part_does_not_fail_the_filter(self):
         self.node.respond(403)
+        self.assertEqual(self.client.receive(), [(SUBACK, 1, 1)])
+
+
+class ParentLevelTests(SynchronousTestCase):
+    """A guest subscribes to ``home/#``. The authorizer has allowed ``home.**``, and has yet to decide on ``home``."""
+
+    def setUp(self):
+        core = Core(AUTHORIZED)
+        self.authorizer = Authorizer(core)
+        self.client = MqttNode(core=core).connected(level=V5)
+        self.client.send_raw(subscribe(1, "home/#", options=1, level=V5))
+        (query,) = self.authorizer.client.receive(kinds.PULL)
+        self.authorizer.client.send(kinds.REPLY, "", True, seq=query.seq)
+
+    def test_acknowledgement_waits_for_the_parent_level(self):
+        self.assertEqual(self.client.receive(), [])
+        self.assertEqual(self.authorizer.answer(True), [("home", "subscribe", {})])
+        self.assertEqual(self.client.receive(), [(SUBACK, 1, 1)])
+
+    def test_refused_parent_level_does_not_fail_the_filter(self):
+        self.assertEqual(self.authorizer.answer(False), [("home", "subscribe", {})])
         self.assertEqual(self.client.receive(), [(SUBACK, 1, 1)])
 
 
