@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable
 
 _BOOTTIME: int | None = getattr(time, "CLOCK_BOOTTIME", None)  # Linux: monotonic time including suspends
+_SUSPEND_S_MIN = 0.5
 
 
 def steady_clock(start: float) -> Callable[[], float]:
@@ -44,6 +45,21 @@ def monotonic_with_suspend() -> float:
 def suspended_s() -> float:
     """Return the seconds for which the host has been suspended since boot, or 0.0 if the system cannot tell."""
     return 0.0 if _BOOTTIME is None else time.clock_gettime(_BOOTTIME) - time.monotonic()
+
+
+class SuspendCounter:
+    """Measures how long the host has been suspended since this object was created."""
+
+    def __init__(self) -> None:
+        self._initial_s = self._latest_s = max(0.0, suspended_s())
+
+    def total_s(self) -> float:
+        """Return the seconds so far. The result stays exactly the same until the next suspend."""
+        # ``suspended_s`` reads two clocks in turn, so it is too low by a varying amount. Ignore that noise.
+        measured_s = suspended_s()
+        if measured_s > self._latest_s + _SUSPEND_S_MIN:
+            self._latest_s = measured_s
+        return self._latest_s - self._initial_s
 
 
 # The names under which earlier releases exported these functions.

@@ -62,6 +62,7 @@ from relay.core.fan_out import FanOutQueue
 from relay.errors import RemoteProtocolError
 from relay.interfaces import INodeTransport, IRaftReceiver
 from relay.util.bounded_table import BoundedTable
+from relay.util.monotonic_clock import SuspendCounter
 from relay.util.node_ids import NodeId, NodeMask
 
 CHECK_INTERVAL_S: Final = 1.0
@@ -272,6 +273,8 @@ class PeerNodes:
         self._sweep_scheduled = False
         self._checks = LoopingCall(self._check_peers)
         self._checks.clock = clock
+        self._suspends = SuspendCounter()
+        self._suspended_s = 0.0
         self._checked_at = math.inf
         self._woke_at = -math.inf
 
@@ -311,13 +314,22 @@ class PeerNodes:
 
         If it has, its knowledge of the other nodes may be out of date.
         """
+        self._notice_host_suspend()
         now = self._clock.seconds()
         # After a pause, sockets may be read before or after the overdue check runs. Each term covers one order.
         return now - self._checked_at > CHECK_INTERVAL_S + PAUSE_S or now < self._woke_at + AFTER_PAUSE_S
 
     def was_paused_since(self, time_s: float) -> bool:
         """Return whether this process has been suspended at any point after ``time_s``."""
+        self._notice_host_suspend()
         return time_s < self._woke_at or self._clock.seconds() - self._checked_at > CHECK_INTERVAL_S + PAUSE_S
+
+    def _notice_host_suspend(self) -> None:
+        """Count a suspend of the host as a pause. It stops the reactor's clock, so it makes no check late."""
+        suspended_s = self._suspends.total_s()
+        if suspended_s > self._suspended_s + PAUSE_S:
+            self._woke_at = self._clock.seconds()
+        self._suspended_s = suspended_s
 
     def reset_pauses(self) -> None:
         """Make ``was_paused`` ignore any suspension that happened before this call."""
@@ -480,6 +492,7 @@ class PeerNodes:
 
     def _check_peers(self) -> None:
         """Send heartbeats, declare silent peers lost, and forget those that have been lost for too long."""
+        self._notice_host_suspend()
         now = self._clock.seconds()
         if now - self._checked_at > CHECK_INTERVAL_S + PAUSE_S:
             self._woke_at = now

@@ -84,7 +84,7 @@ class Queues:
     def join(self, clients: QueueProxy) -> None:
         """Switch to cluster mode, in which other nodes may lead queues. Call it before the first session starts."""
         self.proxy = self.sessions = clients
-        self.registry.freshness = Freshness(self._hub, clients.nodes)
+        self.registry.freshness = Freshness(self._hub, clients.nodes, self.registry.seconds_with_suspends)
         self.registry.holders = clients.holders
 
     def open(self, store: IQueueStore, opened: Callable[[], None] | None = None) -> None:

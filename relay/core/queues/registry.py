@@ -39,6 +39,7 @@ from relay.core.queues.window import OVERHEAD_BYTES, MemoryUsage
 from relay.interfaces.records import ACKED, END_LOG_PREFIX, RETRY, QueuePut, QueueSettlement, QueueState
 from relay.util.iteration_end import next_iteration_scheduler
 from relay.util.log_throttle import LogThrottle
+from relay.util.monotonic_clock import SuspendCounter
 from relay.wire import names
 
 if TYPE_CHECKING:
@@ -90,6 +91,7 @@ class QueueRegistry:
     def __init__(self, hub: Hub, publish: Publish) -> None:
         self._hub = hub
         self.clock = hub.clock
+        self._suspends = SuspendCounter()
         self.wheel = hub.wheel
         self.metrics = hub.metrics
         self.counts = QueueCounts(hub)
@@ -295,7 +297,7 @@ class QueueRegistry:
     def fail_settlement(self, settlement: QueueSettlement) -> None:
         """Treat a settlement that has its ``error`` set as if the store had failed."""
         self.settling += 1
-        self._settled(self.clock.seconds(), [settlement])
+        self._settled(self.seconds_with_suspends(), [settlement])
 
     def may_ack_wait_for_put(self, queue: Queue) -> bool:
         """Return whether an ack for ``queue`` should wait for the next put, and share its commit."""
@@ -337,6 +339,10 @@ class QueueRegistry:
         for queue in waiting:
             queue.run()
 
+    def seconds_with_suspends(self) -> float:
+        """Return the time for ``Queue.confirmed_at_s``. Another node can take over while this host is suspended."""
+        return self.clock.seconds() + self._suspends.total_s()
+
     def _schedule(self) -> None:
         self._scheduled = True
         self._call_in_next_iteration(self.flush)
@@ -349,7 +355,7 @@ class QueueRegistry:
         puts = self._puts
         if puts:
             self._puts = []
-            self.store.put(puts, partial(self._put_done, self.clock.seconds()))
+            self.store.put(puts, partial(self._put_done, self.seconds_with_suspends()))
         else:
             self._has_steady_flow = False
         self._submit_settlements()
@@ -366,7 +372,7 @@ class QueueRegistry:
         settlements = self._settlements
         if settlements:
             self._settlements = []
-            self.store.settle(settlements, partial(self._settled, self.clock.seconds()))
+            self.store.settle(settlements, partial(self._settled, self.seconds_with_suspends()))
 
     def _put_done(self, sent_at_s: float, batch: Sequence[QueuePut]) -> None:
         metrics = self.metrics

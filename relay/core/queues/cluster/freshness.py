@@ -8,11 +8,12 @@ therefore needs nothing else. A queue that has not been written for ``FRESH_S`` 
 
 Invariant:
     A former leader delivers nothing, and renews no lease, later than ``FRESH_S`` after the takeover. This needs only
-    that the monotonic clock keeps running while the process is paused.
+    that the clock keeps running while the process is paused or its host is suspended.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -34,8 +35,8 @@ RETRY_S: Final = 0.1
 class Freshness:
     """Checks and renews the proof of leadership for the queues of one node."""
 
-    def __init__(self, hub: Hub, nodes: IQueueRouting) -> None:
-        self._seconds = hub.clock.seconds
+    def __init__(self, hub: Hub, nodes: IQueueRouting, seconds: Callable[[], float]) -> None:
+        self._seconds = seconds
         self._wheel = hub.wheel
         self._nodes = nodes
         self._confirming: set[Queue] = set()

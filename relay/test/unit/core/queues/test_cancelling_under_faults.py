@@ -23,6 +23,7 @@ from relay.core.queues.tracking.status import TrackedJob
 from relay.interfaces.records import ACKED, RETRY, QueuePut, QueueSettlement
 from relay.test.support.clusters.elected_queues import LEASE_S, RULE, Cluster
 from relay.test.support.fixtures.queue import DelayedQueueStore
+from relay.util import monotonic_clock
 from relay.wire import internode, kinds
 from relay.wire.handshake import read
 from relay.wire.job_tracking import JobHandle, create_key, handle_digest, with_tracking
@@ -49,6 +50,10 @@ class FaultCase(SynchronousTestCase):
     def received(self, worker):
         self.cluster.settle(0.2)
         return [job.get(kinds.OFFSET) for job in worker.receive(kinds.PUSH)]
+
+    def suspend_hosts(self, duration_s):
+        total_s = monotonic_clock.suspended_s() + duration_s
+        self.patch(monotonic_clock, "suspended_s", lambda: total_s)
 
     def cancel(self, offset, node=None):
         """Return the outcome, or "refused" for a temporary error."""
@@ -89,6 +94,20 @@ class FreshnessTests(FaultCase):
         self.cluster.cores[1].queues.consume("default", "jobs", pause_and_lose_leadership, credits=2)
         self.cluster.settle(1)
         self.assertEqual(delivered, [1])
+
+    def test_leader_that_was_replaced_during_a_suspend_does_not_deliver(self):
+        worker = self.start_worker(1)
+        self.enqueue(delay_s=1)
+        self.suspend_hosts(60)
+        self.cluster.leader = 2
+        self.cluster.settle(2)
+        self.assertEqual(self.received(worker), [])
+
+    def test_write_after_a_suspend_is_a_proof(self):
+        worker = self.start_worker(1)
+        self.suspend_hosts(60)
+        offset = self.enqueue()
+        self.assertEqual((self.received(worker), self.cluster.routing[1].confirmations), ([offset], 0))
 
     def test_late_confirmation_is_no_proof(self):
         worker = self.start_worker(1)
@@ -157,7 +176,7 @@ class FreshnessTests(FaultCase):
 
 
 class PausedNodeTests(FaultCase):
-    def deliver_to_paused_node(self, pause_s):
+    def deliver_to_paused_node(self, pause_s, suspend_s=0):
         """Have a delivery wait on its link while the worker's node is paused. Return the worker and the offset."""
         worker = self.start_worker(2)
         self.cluster.settle(1)
@@ -165,6 +184,7 @@ class PausedNodeTests(FaultCase):
         link.held.add(2)
         offset = self.enqueue()
         self.cluster.clock.rightNow += pause_s
+        self.suspend_hosts(suspend_s)
         link.held.clear()
         link.carry(2)
         return worker, offset
@@ -172,6 +192,13 @@ class PausedNodeTests(FaultCase):
     def test_delivery_that_waited_through_a_pause_is_not_passed_on(self):
         worker, _ = self.deliver_to_paused_node(4)
         self.assertEqual(worker.receive(kinds.PUSH), [])
+
+    def test_delivery_that_waited_through_a_suspend_is_discarded_and_repeated(self):
+        worker, offset = self.deliver_to_paused_node(0, suspend_s=60)
+        self.assertEqual(worker.receive(kinds.PUSH), [])
+        self.cluster.settle(2)
+        jobs = [(job.get(kinds.OFFSET), job.get(kinds.DELIVERIES)) for job in worker.receive(kinds.PUSH)]
+        self.assertEqual(jobs, [(offset, 1)])
 
     def test_discarded_delivery_is_repeated_without_counting_as_a_failure(self):
         worker, offset = self.deliver_to_paused_node(4)
