@@ -256,10 +256,7 @@ class ConnectionAdmission:
             if not session.ended:
                 self._apply_token(session, message, verdict)
 
-        def do_nothing(session: Session, message: Message) -> None:
-            """Do nothing, because ``wait`` finishes the request."""
-
-        self.router.suspend(session, message, wait(), do_nothing)
+        self.router.suspend_until_handled(session, message, start_coroutine(wait()))
 
     def _apply_token(self, session: Session, message: Message, verdict: Verdict) -> None:
         identity = verdict.identity_for(TOKEN_PURPOSES[message.kind])
