@@ -343,6 +343,7 @@ class KeyValueProcedures:
             require_leader: Raise ``Unavailable`` when this node has no majority, or has lost Redis. By default, the
                 watch stays open and silent until the node is back.
         """
+        await self._keys.wait_for_import()
         epoch = ""
         if require_leader:
             try:
@@ -413,6 +414,7 @@ class KeyValueProcedures:
     @app.pull
     async def election(self, election: Text, candidate: Text = "", stale: bool = False) -> dict[str, object]:
         """Return the leader of an election and the state of ``candidate``."""
+        await self._keys.wait_for_import()
         if not stale:
             await self._keys.read_barrier()
         return self._election_status(election, candidate)

@@ -412,6 +412,20 @@ class KeyImportTests(ImportCase):
         keys.is_importing = lambda: True
         self.assertRaises(Unavailable, self.run_coroutine, KeyValueProcedures(keys).get("own"))
 
+    def test_election_is_not_reported_while_keys_are_missing(self):
+        keys = self.new_cluster().nodes[1].keys
+        keys.is_importing = lambda: True
+        self.assertRaises(Unavailable, self.run_coroutine, KeyValueProcedures(keys).election("job"))
+
+    def test_watch_is_refused_while_keys_are_missing(self):
+        keys = self.new_cluster().nodes[1].keys
+        keys.is_importing = lambda: True
+
+        async def start_watch():
+            await anext(KeyValueProcedures(keys).watch())
+
+        self.assertRaises(Unavailable, self.run_coroutine, start_watch())
+
 
 class RenumberedJobTests(ImportCase):
     def setUp(self):
