@@ -244,7 +244,7 @@ class DurableOutbox:
         errors = []
         for put in batch:
             if put.error is not None:  # The caller still has this event, and will offer it again.
-                self._release_usage(put.context, "store")
+                self._usage.count(put.context, -1)
                 errors.append(put.error)
         self._stored([put for put in batch if put.error is None])
         if errors:

@@ -254,6 +254,7 @@ class LimitTests(SynchronousTestCase):
         harness = self.create_harness_that_refuses_one_event()
         entries = [OutboxEntry("a", event, harness.now_ms()) for event in (b"a1", b"a2")]
         self.failureResultOf(harness.outbox.add_durably(entries), Full)
+        self.assertEqual(harness.counts.dropped, {})
         self.assertEqual(events_of(harness.next()), ["a2"])
         self.assertEqual(harness.counts.waiting, 1)
 
