@@ -57,22 +57,23 @@ class SetupProblem:
     may_be_intended: bool = False
 
 
-def check_postgres(bridge: Bridge) -> list[str]:
+def check_postgres(bridge: Bridge) -> list[SetupProblem]:
     """Connect to a bridge's database, and return the cause and remedy of each problem. This blocks.
 
     Args:
         bridge: A valid entry of ``bridges`` of the kind ``postgres``, whose secrets have been resolved.
     """
-    messages = []
+    problems: list[SetupProblem] = []
     for source in bridge.sources:
         try:
             session = OutboxSession(bridge, source)
             with closing(session.connection):
-                messages += [problem.message for problem in find_setup_problems(session)]
+                problems += find_setup_problems(session)
         except psycopg.Error as error:
-            messages.append(f"cannot use the database: {summarize_error(error)}; check dsn, and that the server is up")
+            message = f"cannot use the database: {summarize_error(error)}; check dsn, and that the server is up"
+            problems.append(SetupProblem(message, prevents_reading=True))
             break
-    return messages
+    return problems
 
 
 def find_setup_problems(session: OutboxSession) -> list[SetupProblem]:

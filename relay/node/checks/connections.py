@@ -93,7 +93,10 @@ async def _try_redis(config: Config, reactor: IReactor) -> Findings:
 async def _try_postgres(bridge: Bridge, reactor: IReactor) -> Findings:
     from relay.bridges.brokers.postgres_check import check_postgres  # psycopg is optional
 
-    return Findings(await BLOCKING_CLIENTS.run(reactor, check_postgres, bridge))
+    problems = await BLOCKING_CLIENTS.run(reactor, check_postgres, bridge)
+    errors = [problem.message for problem in problems if not problem.may_be_intended]
+    warnings = [problem.message for problem in problems if problem.may_be_intended]
+    return Findings(errors, warnings)
 
 
 async def _try_broker(broker: Broker, reactor: IReactor) -> Findings:

@@ -49,7 +49,7 @@ class SetupTestCase(SynchronousTestCase):
 
 class CheckTests(SetupTestCase):
     def check(self):
-        return check_postgres(msgspec.convert(self.bridge(), Bridge))
+        return [problem.message for problem in check_postgres(msgspec.convert(self.bridge(), Bridge))]
 
     def assert_reported(self, expected):
         [message] = self.check()
