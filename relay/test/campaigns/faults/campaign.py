@@ -155,14 +155,14 @@ class Campaign:
         if "wills" in names and self._why_missing("rollout"):  # Stored wills came with the same version.
             names.remove("wills")
         needs = {need for name in self.options.how for need in FAULTS[name].needs.split()}
-        if "rollout" in needs and not self._why_missing("rollout"):
+        if "rollout" in needs and "node" in deployment.parts and not self._why_missing("rollout"):
             names.append("rollouts")
         if "limits" in needs and "node" in deployment.parts and not self._why_missing("limits"):
             names += ["limits", "long_jobs"]
         if "matches" in needs and "node" in deployment.parts and not self._why_missing("matches"):
             has_other_faults = any("matches" not in FAULTS[name].needs for name in self.options.how)
             names = [*names, "matches"] if has_other_faults else ["matches"]
-        if "poison-job" in self.options.how and not self._why_missing("poison"):
+        if "poison-job" in self.options.how and "node" in deployment.parts and not self._why_missing("poison"):
             names.append("poison")
         self.workloads = {name: WORKLOADS[name](deployment) for name in names}
         deployment.workload_settings = await self._for_all(lambda workload: workload.prepare())
