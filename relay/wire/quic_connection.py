@@ -36,11 +36,11 @@ from aioquic.quic.connection import (
     QuicConnectionId,
     QuicConnectionState,
 )
-from aioquic.quic.packet import QuicFrameType
+from aioquic.quic.packet import QuicErrorCode, QuicFrameType
 from aioquic.quic.packet_builder import QuicPacketBuilder
 from aioquic.quic.recovery import QuicPacketPacer, QuicPacketSpace
 from aioquic.quic.stream import QuicStream
-from aioquic.tls import Epoch
+from aioquic.tls import AlertDescription, Epoch
 
 ALPN: Final = "relay/1"
 ALPN_MQTT: Final = "mqtt"
@@ -147,7 +147,12 @@ class BoundedConnection(QuicConnection):
         event = self._close_event
         if event is None:
             return "closed", True
-        return event.reason_phrase or f"closed with code {event.error_code}", event.error_code == 0
+        reason = event.reason_phrase or f"closed with code {event.error_code}"
+        is_bad_certificate = event.error_code == QuicErrorCode.CRYPTO_ERROR + AlertDescription.bad_certificate
+        if is_bad_certificate and "certificate" not in reason.lower():
+            # Newer versions of aioquic describe an unknown authority only as "candidates exhausted".
+            reason = f"certificate verify failed: {reason}"
+        return reason, event.error_code == 0
 
     @property
     def started(self) -> bool:

@@ -379,6 +379,13 @@ class GarbageTests(SynchronousTestCase):
 
 
 class CertificateTests(SynchronousTestCase):
+    def test_refusal_of_another_name_mentions_the_certificate(self):
+        client = Client(QuicHarness())
+        client.connection.configuration.server_name = "other.example"
+        self.assertFalse(client.connect().complete)
+        reason, _ = client.connection.outcome
+        self.assertIn("certificate", reason)
+
     def test_reload_affects_only_new_connections(self):
         world = QuicHarness()
         old = Client(world).connect()
