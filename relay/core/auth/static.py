@@ -24,6 +24,7 @@ from relay.core.auth.grant import (
 )
 from relay.core.auth.password_pool import PasswordCheckPool
 from relay.core.auth.passwords import PASSWORD_BYTES_MAX, GeneratedHash, StoredHash, parse
+from relay.core.auth.wamp import wamp_hello_of
 from relay.core.identity import Identity
 from relay.errors import BadName, ConfigError, Unauthenticated
 from relay.interfaces import IAuthenticator, IPeer
@@ -96,7 +97,13 @@ class StaticAuthenticator:
         by_realm = self._users.get(hello.user, {})
         if not hello.realm and len(by_realm) == 1:
             return next(iter(by_realm.values()))
-        return by_realm.get(hello.realm)
+
+        account = by_realm.get(hello.realm)
+        wamp = wamp_hello_of(hello)
+        if account is None and wamp is not None and not hello.realm:
+            # The WAMP handshake leaves the realm empty if the client has asked for the listener's.
+            return by_realm.get(wamp.listener_realm)
+        return account
 
 
 def _conclude_login(account: _Account | None, is_correct: bool) -> Identity:

@@ -22,7 +22,7 @@ from relay.errors import AuthUnavailable, BadName, ConfigError, Denied, Expired,
 from relay.interfaces import IAuthenticator, INode, IPeer
 from relay.test.support import fakes_app
 from relay.test.support.fakes_app import FakeNode, FakePeer, ThreadlessReactor
-from relay.wire.handshake import Hello
+from relay.wire.handshake import Hello, Login, WampHello
 
 SECRET_HASH = hash_password("secret", bytes(16), 16, 1, 1).line()
 OTHER_HASH = hash_password("other", bytes(range(16)), 32, 1, 1).line()
@@ -222,6 +222,16 @@ class StaticTests(AuthTestCase):
         plugin = ScriptedAuthenticator("tokens", fakes_app.identity())
         authentication = self.authentication(Auth(static=self.users), plugin)
         self.assertIsInstance(authentication.identify(Hello(user="ann", token="t"), self.peer), Identity)
+
+    def test_wamp_user_of_two_realms_joins_that_of_the_listener(self):
+        wamp = WampHello("ticket", realm="two", listener_realm="two")
+        identity = self.successResultOf(self.ask(Login(user="eve", password="other", wamp=wamp)))
+        self.assertEqual(identity.realm, "two")
+
+    def test_wamp_user_cannot_use_the_password_of_another_realm(self):
+        for realm in ("two", "three"):
+            wamp = WampHello("ticket", realm=realm, listener_realm=realm)
+            self.failureResultOf(self.ask(Login(user="eve", password="secret", wamp=wamp)), Unauthenticated)
 
     def test_credentials_are_scoped_to_realm(self):
         two = self.successResultOf(self.ask(Hello(user="eve", realm="two", password="other")))
