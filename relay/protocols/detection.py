@@ -19,7 +19,7 @@ from relay.protocols import sniff
 from relay.protocols.disabled_protocols import report_stream
 from relay.protocols.grpc_disabled import GrpcDisabledProtocol
 from relay.protocols.hang_up import has_hung_up
-from relay.protocols.http.server import RequestHead
+from relay.protocols.http.server import REFUSED, RequestHead
 from relay.protocols.listener_context import ListenerContext, PendingConnection, SetupProtocol, host_of, switch_protocol
 from relay.protocols.peer import Peer
 from relay.protocols.proxy_protocol import ProxyHeader
@@ -43,12 +43,6 @@ EXPLAINED: Final = (FULL, ADDRESS_LIMIT_REACHED)
 
 After any other kind of rejection, the connection is closed at once, because that is cheapest.
 """
-REFUSED: Final = {
-    kinds.UNAUTHORIZED: "this address may not connect (allow and deny of the listener)",
-    kinds.LIMIT: "the node or this address has reached its connection limit (limits.connections_max, "
-    "limits.connections_per_address_max)",
-}
-"""Maps the close reasons with which admission control rejects a connection to their error messages."""
 
 
 @implementer(IHandshakeListener)
@@ -291,9 +285,10 @@ class ProtocolDetectorFactory:
             pending.tracker = listener_context.open_connections
             return RejectionProtocol(pending, reason, text)
 
-        # A proxy's connection is not counted by address until its header names the client.
-        listener_context.add_connection("" if listener_context.is_proxy(host) else host)
         pending = PendingConnection(listener_context, addr, host, unix=isinstance(addr, UNIXAddress))
+        # A proxy's connection is not counted by address until its header names the client.
+        pending.counted_host = "" if listener_context.is_proxy(host) else host
+        listener_context.add_connection(pending.counted_host)
         pending.tracker = listener_context.open_connections
         if listener_context.listener.proxy_protocol:
             return ProxyHeader(pending, ProtocolDetector)

@@ -21,7 +21,7 @@ from twisted.python.failure import Failure
 
 from relay.http.message import HttpPeer, Request
 from relay.http2 import status
-from relay.protocols.http.server import ListenerHttpPeer
+from relay.protocols.http.server import REFUSED, ListenerHttpPeer
 from relay.protocols.listener_context import ListenerContext, PendingConnection, SetupProtocol, switch_protocol
 from relay.protocols.peer import Peer
 from relay.protocols.stream import StreamProtocol
@@ -165,8 +165,9 @@ class GrpcServer:
         listener_context = self._listener_context
         request = call.request
         address = request.caller.address
-        if address != request.client.host and listener_context.gate.admit(address, listener_context.name):
-            text = "this address may not connect (allow and deny of the listener)"
+        reason = 0 if address == request.client.host else listener_context.gate.admit(address, listener_context.name)
+        if reason:
+            text = REFUSED.get(reason, "the node is stopping")
             raise status.GrpcError(status.PERMISSION_DENIED, text)
 
         if request.path == methods.session:

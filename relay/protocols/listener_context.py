@@ -339,6 +339,7 @@ class PendingConnection:
         http_headers: The request headers that may be forwarded to the application.
         issued_cookie: The value of the login cookie that was sent to the client, or "".
         tracker: Where the first step must record the connection's transport, if anywhere.
+        counted_host: The address whose count ``set_proxied_host`` must release, or "" if there is none.
     """
 
     listener_context: ListenerContext
@@ -355,6 +356,7 @@ class PendingConnection:
     http_headers: ForwardedHeaders = attrs.field(default=(), repr=False)
     issued_cookie: str = attrs.field(default="", repr=False)
     tracker: OpenConnections | None = None
+    counted_host: str = ""
 
     def __attrs_post_init__(self) -> None:
         self.local = is_local_client(self.host, None)
@@ -376,8 +378,9 @@ class PendingConnection:
         is_rejected = listener_context.is_at_address_limit(host) or listener_context.gate.admit(
             host, listener_context.name
         )
-        listener_context.remove_connection("")
+        listener_context.remove_connection(self.counted_host)
         listener_context.add_connection(host)
+        self.counted_host = host
         self.host = host
         return not is_rejected
 

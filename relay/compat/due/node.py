@@ -34,8 +34,8 @@ from relay.core.hub import Hub
 from relay.core.node_api import NodeApi
 from relay.dialects.base import DialectProtocol, DialectScheduler
 from relay.dialects.length_prefixed import hello
-from relay.protocols.detection import REFUSED
 from relay.protocols.dialect_output import StreamOutput
+from relay.protocols.http.server import REFUSED
 from relay.protocols.listener_context import ListenerContext, PendingConnection
 from relay.protocols.peer import Peer
 from relay.protocols.stream import DialectStreamProtocol

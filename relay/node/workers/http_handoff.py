@@ -276,7 +276,8 @@ class HandoffReceiver(Protocol):
         pending.local = header.local
 
         # As in the accepting worker, a trusted proxy's connection is not counted until it names the client.
-        listener_context.add_connection("" if listener_context.address_resolver.trusts(header.host) else header.host)
+        pending.counted_host = "" if listener_context.address_resolver.trusts(header.host) else header.host
+        listener_context.add_connection(pending.counted_host)
         detector = ProtocolDetector(pending)
         switch_protocol(self.transport, detector)
         pending.unix = header.unix  # it was True so that no TCP options were set on the handoff socket

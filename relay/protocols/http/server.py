@@ -27,9 +27,14 @@ from relay.protocols.disabled_protocols import report_upgrade
 from relay.protocols.listener_context import ListenerContext, PendingConnection, SetupProtocol, switch_protocol
 from relay.wire import kinds
 
-NOT_ADMITTED: Final = rejecting_route(
-    HTTPStatus.FORBIDDEN, "this address may not connect (allow and deny of the listener)"
-)
+REFUSED: Final = {
+    kinds.UNAUTHORIZED: "this address may not connect (allow and deny of the listener)",
+    kinds.LIMIT: "the node or this address has reached its connection limit (limits.connections_max, "
+    "limits.connections_per_address_max)",
+}
+"""Maps the close reasons with which admission control rejects a connection to their error messages."""
+NOT_ADMITTED: Final = rejecting_route(HTTPStatus.FORBIDDEN, REFUSED[kinds.UNAUTHORIZED])
+AT_LIMIT: Final = rejecting_route(HTTPStatus.FORBIDDEN, REFUSED[kinds.LIMIT])
 STOPPING: Final = rejecting_route(HTTPStatus.SERVICE_UNAVAILABLE, "the node is stopping")
 UPGRADE: Final = re.compile(rb"\r\nupgrade[ \t]*:[^\r\n]*\bwebsocket\b", re.IGNORECASE)
 
@@ -126,6 +131,8 @@ def _refusal_for(context: ListenerContext, request: Request) -> Route | None:
     reason = 0 if address == request.client.host else context.gate.admit(address, context.name)
     if not reason:
         return None
+    if reason == kinds.LIMIT:
+        return AT_LIMIT
     return STOPPING if reason == kinds.UNAVAILABLE else NOT_ADMITTED
 
 

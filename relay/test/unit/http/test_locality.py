@@ -251,6 +251,32 @@ class ListenerTests(SynchronousTestCase):
             transport.feed(b"GET /x HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: " + address + b"\r\n\r\n")
             self.assertEqual(transport.take().split()[1], status)
 
+    def test_refusal_through_proxy_names_its_cause(self):
+        for reason, cause in ((kinds.LIMIT, b"limits.connections_max"), (kinds.UNAUTHORIZED, b"allow and deny")):
+            door = self.door()
+            door.gate.refuse["203.0.113.9"] = reason
+            transport = door.connect(LOOPBACK)
+            transport.feed(b"GET /x HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 203.0.113.9\r\n\r\n")
+            response = transport.take()
+            self.assertEqual(response.split()[1], b"403")
+            self.assertIn(cause, response)
+
+    def test_websocket_behind_two_proxies_counts_only_for_its_client(self):
+        door = self.door(trusted=("127.0.0.1", "10.0.0.1"), proxy_protocol=True)
+        transport = door.connect(LOOPBACK)
+        transport.feed(b"PROXY TCP4 10.0.0.1 10.0.0.2 5 80\r\n")
+        transport.feed(request_head(headers={"X-Forwarded-For": "203.0.113.7"}))
+        self.assertEqual(door.listener_context.addresses.counts, {"203.0.113.7": 1})
+        transport.lose()
+        self.assertEqual(door.listener_context.addresses.counts, {})
+
+    def test_websocket_of_newly_trusted_proxy_counts_only_for_its_client(self):
+        door = self.door(trusted=())
+        transport = door.connect(IPv4Address("TCP", "10.0.0.1", 5))
+        door.listener_context.apply_settings(self.door(trusted=("10.0.0.1",)).listener_context.listener)
+        transport.feed(request_head(headers={"X-Forwarded-For": "203.0.113.7"}))
+        self.assertEqual(door.listener_context.addresses.counts, {"203.0.113.7": 1})
+
     def test_reload_changes_trusted_proxies(self):
         door = self.door(trusted=())
         self.assertEqual(
