@@ -8,11 +8,13 @@ from collections import Counter
 from functools import partial
 
 from relay.test.support.access.comparison import Disagreement, Search, run
+from relay.test.support.access.connect_proxy import ProxyMachine, ProxyNodes
 from relay.test.support.access.discovery import DiscoveryMachine, DiscoveryNodes
 from relay.test.support.access.guests import GuestMachine, GuestNodes
 from relay.test.support.access.jobs import JobMachine, JobNodes
 from relay.test.support.access.keys import KeyMachine, KeyNodes
 from relay.test.support.access.machine import AccessMachine, OperatorMachine, RestartMachine
+from relay.test.support.access.memberships import MembershipMachine, MembershipNodes
 from relay.test.support.access.nodes import TOPOLOGIES, ChannelNodes
 from relay.test.support.access.rooms import RoomMachine, RoomNodes
 from relay.test.support.access.sites.machine import ImportedSiteMachine, SiteMachine
@@ -36,6 +38,8 @@ def parse_arguments():
     parser.add_argument("--imports", type=int, default=50, help="examples with an imported Crossbar.io file")
     parser.add_argument("--keys", type=int, default=20, help="examples with keys and key groups")
     parser.add_argument("--guests", type=int, default=3, help="examples with guests beside a plugin")
+    parser.add_argument("--memberships", type=int, default=5, help="examples with memberships across restarts")
+    parser.add_argument("--proxies", type=int, default=5, help="examples with a connect proxy's channels")
     parser.add_argument("--jobs", type=int, default=10, help="examples with tracked jobs")
     parser.add_argument("--rooms", type=int, default=3, help="examples with game rooms and their seats")
     parser.add_argument("--tunnels", type=int, default=10, help="examples with the passwords of tunnels")
@@ -54,7 +58,7 @@ def parse_arguments():
     return arguments
 
 
-def plan_runs(arguments):
+def plan_runs(topology, arguments):
     """Return the machines to run on each kind of nodes, with their numbers of examples and their arguments."""
     channel_machine = OperatorMachine if arguments.python == sys.executable else AccessMachine
     by_hooks = ((channel_machine, arguments.examples), (RestartMachine, arguments.restarts))
@@ -72,6 +76,9 @@ def plan_runs(arguments):
         plan[TunnelNodes] = [(TunnelMachine, arguments.tunnels)]
         plan[DiscoveryNodes] = [(DiscoveryMachine, arguments.discovery)]
         plan[OperatedNodes] = [(machine, arguments.operations) for machine in OPERATION_MACHINES]
+        if topology == "one":
+            plan[MembershipNodes] = [(MembershipMachine, arguments.memberships)]
+            plan[ProxyNodes] = [(ProxyMachine, arguments.proxies)]
     return plan
 
 
@@ -82,7 +89,7 @@ def search_topology(topology, arguments):
     counts = Counter()
     options = {"seed": arguments.seed, "steps": arguments.steps, "shrink": arguments.shrink}
     try:
-        for create_nodes, runs in plan_runs(arguments).items():
+        for create_nodes, runs in plan_runs(topology, arguments).items():
             with contextlib.closing(create_nodes(topology, arguments.python)) as nodes:
                 collected = findings if arguments.keep_going else None
                 search = Search(nodes, arguments.release, arguments.patience, counts, collected)

@@ -1,10 +1,14 @@
 """Compares a running node with the model of access. ``relay.test.campaigns.access`` searches further."""
 
+import sys
+from functools import partial
 from itertools import product
 
 from relay.test.support.access.clients import RelayClient
 from relay.test.support.access.comparison import run
+from relay.test.support.access.connect_proxy import ProxyMachine, ProxyNodes
 from relay.test.support.access.machine import MAIN_PROTOCOLS, AccessMachine, OperatorMachine, RestartMachine
+from relay.test.support.access.memberships import MembershipMachine, MembershipNodes
 from relay.test.support.access.model import COPY_OF_DEFAULT, Configuration, Credential, Model, Policy
 from relay.test.support.access.model_case import ModelCase
 from relay.test.support.access.nodes import ChannelNodes
@@ -95,3 +99,36 @@ class AccessModelTests(ModelCase):
     def test_restarts(self):
         run(RestartMachine, self.search, NO_HOOKS, seed=1, examples=3, steps=10)
         self.assertIn(("restart", "taken"), self.search.counts)
+
+
+class MembershipModelTests(ModelCase):
+    create_nodes = staticmethod(partial(MembershipNodes, "one", sys.executable))
+
+    def test_memberships_across_restarts(self):
+        """Restarts are too slow for a search, so this keeps the setting on, turns it off, and turns it on again."""
+        ann = ("acme", "ann")
+        machine = MembershipMachine(self.search)
+        self.addCleanup(machine.teardown)
+        machine.start({"defaults_version": 2, "store": {"kind": "sqlite"}})
+        machine.subscribe(ann, "news")
+        machine.subscribe(ann, "room.staff")
+        machine.unsubscribe(ann, "room.staff")
+        for setting in (True, False, True):
+            machine.restart({"defaults_version": 1, "store": {"kind": "sqlite", "keep_memberships": setting}})
+            machine.clients_get_exactly_what_they_may_read()
+        self.assert_exercised("membership after a restart")
+
+
+class ConnectProxyModelTests(ModelCase):
+    create_nodes = staticmethod(partial(ProxyNodes, "one", sys.executable))
+
+    def test_listed_channels(self):
+        """A short search seldom has both the setting and a permission, so this takes each combination that decides."""
+        machine = ProxyMachine(self.search)
+        settings = ((1, {}), (1, {"all_proxy_fields": True}), (2, {}), (2, {"all_proxy_fields": False}))
+        for version, setting in settings:
+            narrow = {"permissions": {"history": ["news"], "presence": ["staff"]}}
+            machine.connect(version, setting | narrow, listed=("news", "staff"), field="subs")
+            wide = {"permissions": {"presence": ["**"]}}
+            machine.connect(version, setting | wide, listed=("news",), field="channels")
+        self.assert_exercised("recovery through a connect proxy", "join through a connect proxy")

@@ -12,7 +12,7 @@ from hypothesis import Phase, given, seed, settings
 from msgspec import inspect
 
 from relay.config import Config
-from relay.test.support.access import guests, spellings
+from relay.test.support.access import connect_proxy, guests, memberships, spellings
 from relay.test.support.access import strategies as draw
 from relay.test.support.access.comparison import BATCH_SIZE
 from relay.test.support.access.model import Model
@@ -71,6 +71,20 @@ def varying_settings(configurations):
     return {setting for setting in written if len(values[setting]) > 1}
 
 
+def sample(strategy):
+    """Return one seeded batch of a strategy's values."""
+    values = []
+
+    @seed(0)
+    @settings(runs(BATCH_SIZE), database=None, phases=[Phase.generate])
+    @given(strategy)
+    def collect(value):
+        values.append(value)
+
+    collect()
+    return values
+
+
 @cache
 def drawn_settings():
     """Return the settings that vary in a seeded sample of what the model's strategies generate."""
@@ -83,23 +97,12 @@ def drawn_settings():
         for_channels.append(settings_of(Model(configuration, hooks, policy), APPLICATION_URL))
         for_sites.append(settings_with_addresses(site, dict.fromkeys(LISTENERS, 8080)))
 
-    for_spellings = []
-
-    @settings(runs(BATCH_SIZE), database=None, phases=[Phase.generate])
-    @given(spellings.listener_spellings)
-    def collect_spellings(uris):
-        for_spellings.append({"listeners": spellings.listener_settings(uris)})
-
-    for_guests = []
-
-    @settings(runs(BATCH_SIZE), database=None, phases=[Phase.generate])
-    @given(guests.configurations)
-    def collect_guests(configuration):
-        for_guests.append(configuration)
-
-    seed(0)(collect_spellings)()
-    seed(0)(collect_guests)()
+    for_spellings = [{"listeners": spellings.listener_settings(uris)} for uris in sample(spellings.listener_spellings)]
+    for_proxies = [connect_proxy.settings_of(0, proxy, APPLICATION_URL) for proxy in sample(connect_proxy.proxies)]
+    for_guests = sample(guests.configurations)
+    for_memberships = sample(memberships.configurations)
     for number in range(BATCHES):
         seed(number)(collect)()
     # A setting does not vary merely because one part of the model fixes it, and the other leaves it out.
-    return set().union(*map(varying_settings, (for_channels, for_sites, for_spellings, for_guests)))
+    parts = (for_channels, for_sites, for_spellings, for_proxies, for_guests, for_memberships)
+    return set().union(*map(varying_settings, parts))
