@@ -271,6 +271,7 @@ class Replica:
         if self.raw.raft.role == LEADER and self._maybe_quiesce():
             return
         self.raw.tick()
+        self._forget_silent_leader()
 
         ticks = self.host.ticks
         cutoff_tick = ticks - self.host.options.request_ticks
@@ -281,6 +282,17 @@ class Replica:
         if len(self.conf_changes):
             self.conf_changes.expire(ticks)
         self.host.schedule(self)
+
+    def _forget_silent_leader(self) -> None:
+        """Make a learner notice that its leader has gone. A voter does so by campaigning, which a learner cannot."""
+        raft = self.raw.raft
+        if raft.role == LEADER or raft.lead == NONE or raft.id not in raft.configuration.learners:
+            return
+        if raft.election_elapsed == raft.options.election_tick:
+            # The leader may only be quiet. A read wakes it, and it then sends heartbeats again.
+            self.reads.add(lambda result, error: None, self.host.ticks)
+        elif raft.election_elapsed >= 2 * raft.options.election_tick:
+            self.raw.forget_leader()
 
     def work(self) -> None:
         """Pass queued requests to the Raft core, and process all of its output."""

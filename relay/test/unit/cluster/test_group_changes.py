@@ -117,6 +117,35 @@ class MemberTests(SynchronousTestCase):
                 cluster.kill(node)
         self.assertRaises(DeadlineExceeded, cluster.call, leader.group().propose, b"x")
 
+    def test_learner_forgets_a_reachable_leader_that_has_lost_its_majority(self):
+        cluster = GroupCluster(4, founders=3)
+        leader = cluster.elect()
+        cluster.call(leader.group().add_learner, 4)
+        cluster.run(10)
+        self.assertEqual(cluster[4].group().leader, leader.node)
+
+        others = {1, 2, 3} - {leader.node}
+        for node in others:
+            cluster.kill(node)
+        cluster.run(10)
+        self.assertFalse(cluster[4].group().leader)
+
+        for node in others:
+            cluster.restart(node)
+        cluster.until(lambda: cluster[4].group().leader)
+
+    def test_learner_that_wakes_alone_keeps_the_leader_of_a_quiet_group(self):
+        cluster = GroupCluster(4, founders=3)
+        leader = cluster.elect()
+        cluster.call(leader.group().add_learner, 4)
+        learner = cluster[4].groups.replicas[1]
+        cluster.until(lambda: learner.quiet)
+        learner.wake()
+        for _ in range(100):
+            cluster.run(0.1)
+            self.assertEqual(cluster[4].group().leader, leader.node)
+        self.assertTrue(learner.quiet)
+
     def test_removed_leader_keeps_running_other_groups(self):
         """The removal commits while the leader's own disk write is still pending."""
         cluster = GroupCluster()
