@@ -127,7 +127,14 @@ class LeaseTracker:
             else:
                 return True
         self.drop(delivery, done=False)
+        self._free_credit(delivery)
         return False
+
+    def _free_credit(self, delivery: Delivery) -> None:
+        """Release a skipped message, because even an expired one uses a credit until this consumer responds."""
+        if delivery.generation == self._consumption.entry.generation and not self._consumption._ended:
+            consumers = self._driver.core.consumers
+            self._driver.run(lambda now: consumers.release_expired(delivery.queue, delivery.offset, now))
 
     async def renew(self, delivery: Delivery) -> None:
         """Renew one lease. Raises ``NotFound``, ``Unsupported`` or ``ConnectionClosed``."""

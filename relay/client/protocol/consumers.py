@@ -157,6 +157,12 @@ class Consumers:
         message = build_ack(queue, offset, body)
         self._requests.ask(message, None, now, fate="drop", forced=True, answer=_ignore)
 
+    def release_expired(self, queue: str, offset: int, now: float) -> None:
+        """Free the credit of an expired message. The server does so even if it answers with ``not_found``."""
+        if self._requests.closed is None:
+            nack = build_nack(queue, offset, {"released": True})
+            self._requests.ask(nack, None, now, timeout_s=float("inf"), fate="drop", forced=True, answer=_ignore)
+
     def renew(self, queue: str, offsets: list[int], now: float) -> None:
         """Renew the leases of ``offsets``. The server does not respond."""
         for start in range(0, len(offsets), RENEWED_MAX):
