@@ -420,18 +420,19 @@ class ClientConnection:
 
     def _handle_frame_counts(self, message: Message, now: float) -> None:
         """Apply the numbers of skipped and received frames that a ping or pong carries."""
-        resume_buffer = self._outbound.ledger
-        if resume_buffer is None or self.state != "ready":
+        if self.state != "ready":
             return
 
+        resume_buffer = self._outbound.ledger
         skipped = message.get(kinds.SKIPPED)
         if skipped is not None:
-            resume_buffer.skip(skipped)
+            if resume_buffer is not None:
+                resume_buffer.skip(skipped)
             self._effects.append(Gap(skipped))
             self._delegate.left_out(now)
 
         received = message.get(kinds.RECEIVED)
-        if received is not None:
+        if received is not None and resume_buffer is not None:
             self._is_ack_requested = False
             bytes_before = resume_buffer.kept_bytes
             if resume_buffer.acknowledge(received):

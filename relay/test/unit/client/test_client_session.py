@@ -114,6 +114,11 @@ class ResumeTests(unittest.TestCase):
         assert resume is not None
         self.assertEqual(resume.received, 7)
 
+    def test_skipped_frames_are_reported_without_a_resumable_session(self) -> None:
+        bench = ClientHarness().start(secret="")
+        bench.deliver(Message(kinds.PONG, fields={kinds.SKIPPED: 5, kinds.RECEIVED: 0}))
+        self.assertEqual(bench.effects_of(effects.Gap), [effects.Gap(5)])
+
     def test_what_is_of_an_unknown_kind_counts(self) -> None:
         bench = ClientHarness().start()
         bench.deliver(Message(200), Message(201, seq=4), Message(9))
