@@ -109,7 +109,8 @@ class TokenRenewer:
         options = msgspec.structs.replace(options, token=token)
         self._is_token_new = True
         if self._is_subscribed:
-            options = msgspec.structs.replace(options, since=None, last=0, since_time=0, retained=False)
+            # ``retained`` stays set for the next session. It is not sent while the server has the subscription.
+            options = msgspec.structs.replace(options, since=None, last=0, since_time=0)
             registry.update(subscription.name, subscription, options, now)
         else:
             registry.join(subscription.name, subscription, options, now, renews=True)

@@ -68,10 +68,16 @@ class Subscription extends Interest {
     return this.isEstablished || !(this.hasReplay || this.table.leaving.has(this.name));
   }
 
+  /** True if a listener wants the last values, which a new session then requests again. Otherwise undefined. */
+  get retained() {
+    return [...this.listeners].find((listener) => listener.retained)?.retained;
+  }
+
   /** Adds a listener, and resolves with the body of the reply. `replay` has the options that ask for earlier events. */
   async addListener(listener, replay) {
+    listener.retained = replay.retained;
     this.listeners.add(listener);
-    this.options = { ...mergeOptions(this.listeners), ...replay };
+    this.options = { ...mergeOptions(this.listeners), ...replay, retained: this.retained };
     try {
       return await this.updateRetryingToken();
     } catch (error) {
@@ -95,7 +101,7 @@ class Subscription extends Interest {
     this.listeners.delete(listener);
     if (!this.listeners.size) return true;
     const after = mergeOptions(this.listeners);
-    this.options = { token: fallbackToken, ...after };
+    this.options = { token: fallbackToken, retained: this.retained, ...after };
     return JSON.stringify(after) !== JSON.stringify(before);
   }
 

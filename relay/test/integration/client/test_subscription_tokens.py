@@ -83,6 +83,22 @@ class PythonClientTests(TokenCase):
     async def test_replaced_after_it_has_expired(self):
         await self.assert_renewed("chat 0.1", "chat 600")
 
+    async def test_last_value_comes_with_a_new_session_but_not_with_a_renewal(self):
+        client = await self.connect("all")
+        await client.publish("chat", "last", flags=("retained",))
+        tokens = iter(["chat 600", "chat 6000"])
+        subscription = await client.subscribe("chat", token=tokens.__next__, retained=True)
+        subscription._renewer.renew()
+        await until_twisted(reactor, lambda: self.expiry() > time.time() + 1000)
+        await client.publish("chat", "renewed")
+        events = aiter(subscription)
+        self.assertEqual([(await anext(events)).value for _ in range(2)], ["last", "renewed"])
+
+        self.node.forget_sessions()
+        await until_twisted(reactor, self.expiry)
+        await client.publish("chat", "restored")
+        self.assertEqual((await anext(events)).value, "last")
+
     async def test_callback_that_returns_expired_tokens_ends_the_subscription(self):
         client = await self.connect("none")
         ended = []

@@ -16,6 +16,22 @@ await reader.refresh("none"); // Its reply comes after that to the last renewal.
 await writer.publish("chat", "hello");
 assert.equal((await received).value, "hello");
 
+// A new session gets the last value again, although another listener has come and gone.
+const watcher = await connect(url, { token: "all" });
+const values = [];
+await watcher.publish("door", "open", { retained: true });
+await watcher.subscribe("door", ({ value }) => values.push(value), { retained: true });
+await (await watcher.subscribe("door", () => {})).unsubscribe();
+const reset = new Promise((resolve) => watcher.addEventListener("reset", resolve));
+watcher.welcome.secret = "";
+watcher.socket.close(4008);
+await reset;
+while (!watcher.subscriptions.get("door").isActive) await new Promise((resolve) => setTimeout(resolve, 20));
+await watcher.publish("door", "end");
+while (!values.includes("end")) await new Promise((resolve) => setTimeout(resolve, 20));
+assert.deepEqual(values, ["open", "open", "end"]);
+await watcher.close();
+
 const troubles = [];
 writer.addEventListener("trouble", ({ detail }) => troubles.push(detail.message.kind));
 const queues = new Queues(writer);
