@@ -339,7 +339,7 @@ class PendingConnection:
         http_headers: The request headers that may be forwarded to the application.
         issued_cookie: The value of the login cookie that was sent to the client, or "".
         tracker: Where the first step must record the connection's transport, if anywhere.
-        counted_host: The address whose count ``set_proxied_host`` must release, or "" if there is none.
+        counted_host: The address under which the connection is counted, or "" if there is none.
     """
 
     listener_context: ListenerContext
@@ -378,11 +378,15 @@ class PendingConnection:
         is_rejected = listener_context.is_at_address_limit(host) or listener_context.gate.admit(
             host, listener_context.name
         )
-        listener_context.remove_connection(self.counted_host)
-        listener_context.add_connection(host)
-        self.counted_host = host
+        self.count_under(host)
         self.host = host
         return not is_rejected
+
+    def count_under(self, host: str) -> None:
+        """Move the connection's count to ``host``, or to no address if that is ""."""
+        self.listener_context.remove_connection(self.counted_host)
+        self.listener_context.add_connection(host)
+        self.counted_host = host
 
     def start_handshake_timeout(self, transport: StreamTransport) -> None:
         """Start the handshake timeout, which aborts ``transport`` when it expires."""

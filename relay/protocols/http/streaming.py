@@ -184,15 +184,29 @@ def pending_connection_of(request: Request) -> PendingConnection:
     return client.pending
 
 
+def _assign_connection_to_client(request: Request) -> PendingConnection:
+    """Make the request's connection belong to its client, or raise ``HttpError`` if that client is not admitted."""
+    pending = pending_connection_of(request)
+    host = pending.host
+    counted_host = pending.counted_host
+    was_local = pending.local
+    denial = resolve_client_address(pending, request.headers)
+    if denial is None:
+        return pending
+
+    # The proxy keeps this connection, and will send other clients' requests on it.
+    pending.count_under(counted_host)
+    pending.host = host
+    pending.local = was_local
+    raise HttpError(*denial)
+
+
 def streaming_response(request: Request, adapter: HttpStreamProtocol, data: bytes = b"") -> Response:
     """Start a streaming response that carries the output of ``adapter``.
 
     ``data`` is the adapter's first input. May raise ``HttpError``.
     """
-    pending = pending_connection_of(request)
-    denial = resolve_client_address(pending, request.headers)
-    if denial is not None:
-        raise HttpError(*denial)
+    pending = _assign_connection_to_client(request)
 
     def take_over(transport: Any, unread: bytes, lost: Callable[[], None]) -> None:
         # The stream releases the connection count itself, so ``lost`` is not called.
@@ -221,10 +235,7 @@ def upgrade_to_websocket(request: Request, adapter: DialectProtocol) -> Response
         required_headers = [(b"Upgrade", b"websocket"), (b"Sec-WebSocket-Version", b"13")]
         raise HttpError(HTTPStatus.UPGRADE_REQUIRED, "this path accepts WebSocket connections only", required_headers)
 
-    pending = pending_connection_of(request)
-    denial = resolve_client_address(pending, request.headers)
-    if denial is not None:
-        raise HttpError(*denial)
+    pending = _assign_connection_to_client(request)
 
     def take_over(transport: Any, unread: bytes, lost: Callable[[], None]) -> None:
         # The WebSocket releases the connection count itself, so ``lost`` is not called.

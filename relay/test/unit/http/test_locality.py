@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any
+from unittest.mock import Mock
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -15,6 +16,7 @@ from relay.admin.site import metrics_handler
 from relay.config import Http, Limits, Proxies, WebSocket
 from relay.http.client_address import PROXY_HEADERS, ClientAddress, ClientAddressResolver, Headers, is_local_client
 from relay.http.site import Route, Site
+from relay.protocols.http.streaming import streaming_response
 from relay.test.support.fakes import WireTransport
 from relay.test.support.fixtures.http import responding_with
 from relay.test.support.fixtures.links import capture_log_lines
@@ -260,6 +262,23 @@ class ListenerTests(SynchronousTestCase):
             response = transport.take()
             self.assertEqual(response.split()[1], b"403")
             self.assertIn(cause, response)
+
+    def test_refused_stream_does_not_change_whose_connection_it_is(self):
+        site = Site([Route("GET", "/stream", lambda request: streaming_response(request, Mock()))])
+        door = ListenerHarness(
+            "http", "websocket", site=site, proxies=CHAIN, limits=Limits(connections_per_address_max=1)
+        )
+        door.gate.refuse["203.0.113.9"] = kinds.UNAUTHORIZED
+        self.open_websocket(door, {"X-Forwarded-For": "203.0.113.7"})
+
+        proxy = door.connect(LOOPBACK)
+        proxy.feed(b"GET /stream HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 203.0.113.7\r\n\r\n")
+        self.assertIn(b"too many connections", proxy.take())
+        proxy.feed(b"GET /x HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 203.0.113.9\r\n\r\n")
+        self.assertIn(b"allow and deny", proxy.take())
+        proxy.feed(b"GET /x HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 203.0.113.8\r\n\r\n")
+        self.assertEqual(proxy.take().split()[1], b"404")
+        self.assertEqual(door.listener_context.addresses.counts, {"203.0.113.7": 1})
 
     def test_websocket_behind_two_proxies_counts_only_for_its_client(self):
         door = self.door(trusted=("127.0.0.1", "10.0.0.1"), proxy_protocol=True)
