@@ -248,7 +248,12 @@ class SessionManager:
         return subscriptions
 
     def _join_server_subscriptions(
-        self, session: Session, roles: dict[str, str], requests: dict[str, Message] | None = None
+        self,
+        session: Session,
+        roles: dict[str, str],
+        requests: dict[str, Message] | None = None,
+        *,
+        is_same_user: bool = False,
     ) -> None:
         channels = self._router.channels
         expiries = session.identity.subscription_expiries or {}
@@ -258,6 +263,9 @@ class SessionManager:
             if requests and name in requests:
                 subscribe_with_options(channels, session, requests[name], role)
             elif not is_new and name in (session.identity.subscription_details or ()):
+                join_keeping_options(channels, session, name, role)
+            elif not is_new and is_same_user and "" in session.subscriptions[name].prefixes:
+                # Another user must not inherit the ``info``, and a subscription to a prefix must still be widened.
                 join_keeping_options(channels, session, name, role)
             else:
                 channels.join(session, name, SubscribeOptions(role=role))
@@ -677,7 +685,7 @@ class SessionManager:
             session.persistent.mark_core_changed()
         self.wills.changed(session)
         self.rights.recheck(session, previous)
-        self._join_server_subscriptions(session, new_channels)
+        self._join_server_subscriptions(session, new_channels, is_same_user=not changes_user)
 
     def revoke(self, realm: str, token_id: str) -> int:
         """Close all sessions that logged in with a token, and return their number."""

@@ -140,6 +140,21 @@ class IdentityChangeTests(RightsCase):
         self.succeeds(guest, kinds.REFRESH, body={"token": token("ann", {})})
         self.assertEqual(list(guest.connection.session.subscriptions), ["secret.member"])
 
+    def options_of_automatic_subscription_after_refresh(self, permit):
+        self.core.sessions.memberships.join("default", "ann", "secret.member", "")
+        guest = self.core.connect(token=token("ann", WIDE))
+        self.succeeds(guest, kinds.SUBSCRIBE, "secret.member", body={"presence": True, "tags": {"floor": "1"}})
+        self.succeeds(guest, kinds.REFRESH, body={"token": token("ann", permit)})
+        return guest.connection.session.subscriptions["secret.member"].options
+
+    def test_automatic_subscription_keeps_the_options_of_its_client(self):
+        options = self.options_of_automatic_subscription_after_refresh(WIDE)
+        self.assertEqual((options.presence, options.tags), (True, {"floor": "1"}))
+
+    def test_automatic_subscription_loses_presence_with_the_permission(self):
+        options = self.options_of_automatic_subscription_after_refresh({})
+        self.assertEqual((options.presence, options.tags), (False, {"floor": "1"}))
+
     def test_system_topics(self):
         self.core.hub.system_channels[SYSTEM] = SystemTopics(self.core.hub, lambda: "1", {}).subscribe
         guest = self.core.connect(token=token("ann", {"subscribe": [f"{SYSTEM}.**"]}))
