@@ -207,6 +207,8 @@ class LocalWills:
         for delay_s, due_at, message in state.decode_wills():
             # The time of the crash is unknown, so a delay that had not begun starts now.
             remaining_s = min(due_at - now_s if due_at else delay_s, state.away_s)
+            if record.dialect != WILLS_ONLY:
+                remaining_s = 0.0  # A persistent session has expired during the downtime, which ended the delay.
             wills.append((max(remaining_s, self._shortest_wait_s(message, has_other_nodes)), message))
 
         lifetime_s = max(wait_s for wait_s, _ in wills) + HOOKS_S_MAX

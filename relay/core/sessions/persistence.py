@@ -890,6 +890,8 @@ class SessionPersistence:
                 will_records.append(stored)
             elif stored.dialect == _REDO_RECORD and self.replicated is None:
                 redo_records.append(stored)
+            elif self.replicated is None and self._has_expired_with_wills(stored):
+                will_records.append(stored)
             else:
                 self.restore(stored)
         self._forget_restored_messages()
@@ -899,6 +901,15 @@ class SessionPersistence:
             store.plan_redo = self._redo_log.plan
         if self.replicated is None:
             self._sessions.local_wills.load(store, will_records, has_other_nodes=has_other_nodes)
+
+    def _has_expired_with_wills(self, record: StoredSession) -> bool:
+        """Return whether a session expired while the node was down, and has wills that are still to be published."""
+        if not record.ends_ms or record.ends_ms > self._hub.unix_time() * 1000:
+            return False
+        try:
+            return bool(decode_core_state(record.parts[CORE_PART]).wills)
+        except Exception:  # noqa: BLE001 - ``restore`` meets the same error, logs it and deletes the record
+            return False
 
     def restored_messages(self) -> RestoredMessages:
         """Return the messages of the sessions that were restored, or that migrated to this node, recently."""

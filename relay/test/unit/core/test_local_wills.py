@@ -219,6 +219,23 @@ class SingleNodeTests(WillTestCase):
         self.node.turn()
         self.assertEqual(self.store.sessions, {})
 
+    def test_stored_session_that_expired_during_downtime_publishes_its_will(self):
+        self.connect_pump(delay_s=1000, expiry_s=100).lose()
+        self.crash(at=200)
+        self.assertEqual((self.wills_within(1), self.store.sessions), ([b"offline"], {}))
+
+    def test_client_that_returns_to_an_expired_session_discards_its_will(self):
+        self.connect_pump(retain=False, delay_s=50, expiry_s=100).lose()
+        self.crash(at=200)
+        pump = self.node.connected("pump", clean=False)
+        self.assertEqual(pump.welcome, (CONNACK, 0, 0))
+        self.assertEqual(self.wills_within(WINDOW_S + 1), [])
+
+    def test_expired_session_does_not_repeat_a_published_will(self):
+        self.connect_pump(expiry_s=100).lose()
+        self.crash(at=200)
+        self.assertEqual((self.wills_within(1), self.store.sessions), ([], {}))
+
     def test_expired_token_discards_the_will(self):
         identify = self.node.core.identify
         expires_at = self.node.core.hub.unix_time() + 100
