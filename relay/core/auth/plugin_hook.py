@@ -51,7 +51,11 @@ class PluginAuthenticator:
             self._plugin.authenticate, hello, peer, secrets=(hello.token, hello.password)
         )
         if isinstance(result, Invocation):
-            return self._limit_time(result)
+            return self._limit_time(result).addCallback(self._check_result)
+        return self._check_result(result)
+
+    def _check_result(self, result: object) -> Identity | None:
+        """Return the hook's result if it is valid. Otherwise, report and raise a ``TypeError``."""
         if result is None or isinstance(result, Identity):
             return result
         error = TypeError(f"authenticate must return an Identity or None, not {type(result).__name__}")
@@ -66,8 +70,8 @@ class PluginAuthenticator:
                 raise AuthUnavailable(str(error)) from error
         invocation = self._entry.start(self._plugin.authenticate, hello, peer, secrets=(hello.token, hello.password))
         # A failure that stayed in ``invocation`` would be in a cycle with this frame.
-        identity: Identity | None = await PortableDeferred(self._limit_time(invocation))
-        return identity
+        result: object = await PortableDeferred(self._limit_time(invocation))
+        return self._check_result(result)
 
     def _limit_time(self, invocation: Invocation) -> Invocation:
         # This error ends the login. The next authenticator might accept a client that the plugin would have rejected.

@@ -339,6 +339,23 @@ class OrderTests(AuthTestCase):
         (failure,) = self.flushLoggedErrors(TypeError)
         self.assertIn("an Identity or None, not bool", str(failure.value))
 
+    def test_invalid_result_of_a_plugin_that_waits_is_logged(self):
+        async def coroutine(hello, peer):
+            return await gate
+
+        def plain_function(hello, peer):
+            return gate
+
+        for hook in (coroutine, plain_function):
+            gate = Deferred()
+            plugin = ScriptedAuthenticator("a", None)
+            plugin.authenticate = hook
+            waiting = Deferred.fromCoroutine(self.authentication(None, plugin).identify(Hello(), self.peer))
+            gate.callback(False)
+            self.failureResultOf(waiting, AuthUnavailable)
+            (failure,) = self.flushLoggedErrors(TypeError)
+            self.assertIn("an Identity or None, not bool", str(failure.value))
+
     def test_async_authenticators_run_in_sequence(self):
         gates: list[Deferred[Any]] = [Deferred() for _ in range(3)]
         plugins = [ScriptedAuthenticator(str(number), later(gate)) for number, gate in enumerate(gates)]
