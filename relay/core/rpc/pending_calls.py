@@ -67,6 +67,10 @@ class PendingCall(TimerEntry):
         """Return the call's name if further chunks of it are expected, and otherwise ""."""
         return ""
 
+    def stream_procedure(self) -> str | None:
+        """Return the ``procedure`` field of the first chunk, if any. Use it only while there is a ``stream_name``."""
+        return None
+
     def forward_chunk(self, message: Message) -> None:
         """Handle the next chunk of a streamed call. Raises ``Conflict`` if no further chunk was expected."""
         raise errors.Conflict("another call with this seq is still pending")
@@ -165,6 +169,7 @@ class RoutedCall(PendingCall):
         "frame_number",
         "kept_request",
         "open_stream_name",
+        "procedure_field",
         "provider",
         "provider_seq",
         "registration",
@@ -173,6 +178,8 @@ class RoutedCall(PendingCall):
 
     budget_name: str
     """The budget to which further chunks are charged, or "". It is set only for a streamed call."""
+    procedure_field: str | None
+    """The first chunk's ``procedure`` field. It is set only for a streamed call from a local session."""
 
     def __init__(
         self, hub: Hub, caller: Session | None, seq: int, provider: Session, registration: Registration | None
@@ -238,6 +245,9 @@ class RoutedCall(PendingCall):
 
     def stream_name(self) -> str:
         return self.open_stream_name
+
+    def stream_procedure(self) -> str | None:
+        return self.procedure_field
 
     def forward_chunk(self, message: Message) -> None:
         """Forward the next chunk to the same provider with the same seq. The deadline is not extended."""

@@ -191,15 +191,19 @@ class ProcedureRouter:
         return errors.NoProvider(f"no provider{label} is registered for procedure {name}")
 
     def name_chunk(self, session: Session, message: Message) -> None:
-        """If ``message`` is a later part of a streamed call, set its name to the name of that call.
+        """If ``message`` is a later part of a streamed call, give it the name and ``procedure`` field of that call.
 
         A later part is routed by the call's sequence number (``seq``) alone, but the application's hooks select
-        messages by name. Overwriting the name stops a client from bypassing a hook by sending a part under another
+        messages by those two. Overwriting them stops a client from bypassing a hook by sending a part under another
         name.
         """
         call = session.outgoing_calls.get(message.seq)
-        if call is not None:
-            message.name = call.stream_name() or message.name
+        if call is None or not call.stream_name():
+            return
+        message.name = call.stream_name()
+        procedure = call.stream_procedure()
+        if procedure is not None:
+            message.fields = {**(message.fields or {}), kinds.PROCEDURE: procedure}
 
     def call_local(self, session: Session, message: Message, handler: ILocalProvider, deadline_s: float) -> None:
         """Pass an authorized call to a handler in this node. Raises ``RelayError``."""
@@ -323,6 +327,7 @@ class ProcedureRouter:
         pending = call_class(self._hub, session, message.seq, provider, registration)
         if flags & kinds.MORE:
             pending.open_stream_name = message.name
+            pending.procedure_field = message.get(kinds.PROCEDURE)
             pending.budget_name = budget_name
         elif (
             registration is not None

@@ -118,6 +118,10 @@ class OutboundRemoteCall(PendingCall):
     def stream_name(self) -> str:
         return self.message.name if self._open else ""
 
+    def stream_procedure(self) -> str | None:
+        procedure: str | None = self.message.get(kinds.PROCEDURE)
+        return procedure
+
     def forward_chunk(self, message: Message) -> None:
         """Forward the next chunk to the same provider."""
         if not self._open:

@@ -50,6 +50,14 @@ def stream(first):
     return [msgspec.structs.replace(first, name=name, flags=flags) for name, flags in parts]
 
 
+def stream_routed_by_first(first):
+    """Return a call in three parts, of which the later ones do not repeat the ``procedure`` field of the first."""
+    parts = stream(first)
+    parts[1].fields = None
+    parts[2].fields = {kinds.PROCEDURE: "other"}
+    return parts
+
+
 class ScopedHookTests(FastPathCase):
     def add(self, *patterns):
         plugins = [Censor(patterns) for _ in self.twins.sides]
@@ -89,6 +97,13 @@ class ScopedHookTests(FastPathCase):
             self.ann.send(*stream(self.pull()))
         self.assertEqual([message.body for message in self.bob.take()], [b"***"] * 3)
 
+    def test_procedure_field_of_the_first_part_selects_every_part(self):
+        self.connect_clients(alone=True)
+        self.add("add")
+        with mock.patch.object(procedures, "check_supported"):
+            self.ann.send(*stream_routed_by_first(self.pull("other", procedure="add")))
+        self.assertEqual([message.body for message in self.bob.take()], [b"***"] * 3)
+
     def test_durable_publications_that_do_not_match_stay_on_the_fast_path(self):
         self.ann.send(*SAFE)  # opens the store
         self.twins.both(lambda side: side.core.store())
@@ -108,6 +123,13 @@ class RemoteScopedHookTests(CallsCase):
         self.twins.sides[0].core.hooks.add(plugin)
         self.ann_sends(*stream(self.pull("far")))
         self.assertEqual(plugin.seen, ["far"] * 3)
+
+    def test_procedure_field_of_the_first_part_selects_every_part(self):
+        self.connect_clients(alone=True)
+        plugin = Censor(["far"])
+        self.twins.sides[0].core.hooks.add(plugin)
+        self.ann_sends(*stream_routed_by_first(self.pull("other", procedure="far")))
+        self.assertEqual(plugin.seen, ["other"] * 3)
 
 
 class LiveTraceTests(FastPathCase):
