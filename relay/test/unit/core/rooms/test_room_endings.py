@@ -1,6 +1,7 @@
 """Tests for how matches end and players are refused, mostly on a whole node."""
 
 import asyncio
+from collections import UserList
 
 import msgspec
 from twisted.internet.defer import Deferred, ensureDeferred
@@ -203,6 +204,14 @@ class VerdictTests(NodeCase):
         for callback in ("created", "admit", "later", "joined"):
             for verdict in (False, 0, ""):
                 self.assertRaises(errors.Denied, self.create_room, "guarded.*", **{callback: verdict})
+
+    def test_any_zero_or_empty_collection_refuses(self):
+        self.start_node(defaults_version=1)
+        verdicts = [0.0, b"", frozenset(), UserList(), UserList(["ticket"])]
+        self.patch(Guarded, "admit", lambda room, member: verdicts.pop(0))
+        while len(verdicts) > 1:
+            self.assertRaises(errors.Denied, self.create_room, "guarded.*")
+        self.assertEqual(self.create_room("guarded.*").reason, "")
 
     def test_true_and_none_admit(self):
         self.start_node(defaults_version=1)
