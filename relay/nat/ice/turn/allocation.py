@@ -23,7 +23,7 @@ from relay.nat.ice import stun
 from relay.nat.ice.stun import HostPort, StunMessage
 from relay.nat.ice.turn.accounts import Account
 from relay.nat.ice.turn.claims import parse_claims
-from relay.nat.ice.turn.peer_policy import Verdict
+from relay.nat.ice.turn.peer_policy import PeerPolicy, Verdict
 
 CHANNEL: Final = struct.Struct(">HH")
 HEAD_BYTES: Final = CHANNEL.size
@@ -225,6 +225,22 @@ class Allocation:
             traffic.bytes += relayed_bytes
             traffic.packets += len(frames)
             transport.send(frames, self.client)
+
+    def apply_policy(self, policy: PeerPolicy) -> None:
+        """Update the permissions to match a new ``policy``, and remove the channels that it forbids."""
+        for host, (until, _) in list(self.permissions.items()):
+            verdict = policy.verdict(host)
+            if verdict == "refused":
+                del self.permissions[host]
+            else:
+                self.permissions[host] = until, verdict
+
+        for channel in list(self.channels.values()):
+            host, port = channel.peer
+            verdict = policy.verdict(host)
+            if verdict == "refused" or (channel.is_external and not policy.may_send_externally(verdict, port)):
+                del self.channels[channel.number]
+                del self.channels_by_peer[channel.peer]
 
     def expire(self, now: float) -> None:
         """Remove expired permissions and channels, and update ``next_expiry_at``."""

@@ -205,6 +205,26 @@ class QuotaTests(SynchronousTestCase):
         harness.server.reconfigure(Turn(addresses=(OWN,), allocations_per_user_max=1), SECRET)
         self.assertEqual(TurnClient(harness).allocate(), QUOTA_REACHED)
 
+    def test_reload_stops_traffic_with_a_denied_peer_only(self):
+        harness = TurnHarness()
+        ann = allocated(harness)
+        other = ("93.184.1.2", 1)
+        self.assertEqual((ann.bind(PEER), ann.bind(other, 0x4001)), (0, 0))
+        harness.server.reconfigure(Turn(addresses=(OWN,), deny=(PEER[0],)), SECRET)
+        ann.send(PEER, b"indication")
+        ann.allocation.forward_channel_data([b"\x40\x00\x00\x01x", b"\x40\x01\x00\x01y"])
+        ann.allocation.forward_to_client([(b"in", PEER)])
+        self.assertEqual((ann.sent(), harness.got), ([(b"y", other)], []))
+
+    def test_reload_stops_traffic_to_an_own_port_that_is_no_longer_allowed(self):
+        harness = TurnHarness(allow=(OWN,))
+        ann = allocated(harness)
+        self.assertEqual(ann.bind((OWN, 9)), 0)
+        harness.server.reconfigure(Turn(addresses=(OWN,)), SECRET)
+        ann.send((OWN, 9), b"indication")
+        ann.allocation.forward_channel_data([b"\x40\x00\x00\x01x"])
+        self.assertEqual(ann.sent(), [])
+
     def test_bandwidth_is_shared_by_user_and_realm(self):
         harness = TurnHarness(bytes_per_s_per_user_max=10_000, bytes_per_s_per_realm_max=15_000)
         users = [allocated(harness, name) for name in ("ann", "ann", "bob")]
