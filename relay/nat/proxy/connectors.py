@@ -14,6 +14,7 @@ from relay.config._server_address import ServerAddress
 from relay.config.addresses import host_and_port
 from relay.http.message import HttpPeer
 from relay.nat.proxy.passwords import PasswordGuard
+from relay.util.addresses import NetworkFilter
 from relay.util.dialer import dialer_for
 from relay.util.reactor_interface import IReactor
 
@@ -55,7 +56,7 @@ class DynamicBackend:
     connection to the first client.
 
     ``guard`` checks the password of each request. It belongs to the backend, and not to a route, so that it applies in
-    every pool that has the backend.
+    every pool that has the backend. So does ``networks``, which restricts the addresses of clients.
     """
 
     name: str
@@ -64,6 +65,7 @@ class DynamicBackend:
     reuses_connections: bool = True
     on_request: RequestObserver | None = None
     guard: PasswordGuard | None = None
+    networks: NetworkFilter | None = None
 
 
 class SocketConnector:

@@ -51,6 +51,7 @@ NO_BACKEND: Final = HttpError(
     HTTPStatus.SERVICE_UNAVAILABLE, "no backend can take this request now", [(b"Retry-After", b"1")]
 )
 NO_ANSWER: Final = HttpError(HTTPStatus.BAD_GATEWAY, "the backend cannot be reached, or gave no valid answer")
+ADDRESS_DENIED: Final = HttpError(HTTPStatus.FORBIDDEN, "this address may not use this tunnel")
 BACKEND_TIMEOUT: Final = HttpError(HTTPStatus.GATEWAY_TIMEOUT, "the backend did not answer in time")
 
 
@@ -219,6 +220,11 @@ class RequestForwarder:
             backend = pool.choose(self._balancing_key, self._tried)
         if backend is None:
             self._refuse(refusal)
+            return
+
+        networks = backend.target.networks
+        if networks is not None and not networks.admits(self._address):
+            self._refuse(ADDRESS_DENIED)
             return
 
         if pool.protected_addresses:

@@ -19,6 +19,7 @@ from relay.nat.proxy.connectors import TUNNEL, DynamicBackend
 from relay.nat.proxy.passwords import PasswordGuard
 from relay.nat.proxy.proxy import Proxy
 from relay.nat.tunnels.endpoints import AnyTunnel, ByteStream, Ingress, TunnelEndpoint
+from relay.util.addresses import NetworkFilter
 from relay.wire.tunnels.messages import Balance
 from relay.wire.tunnels.resumable_pipe import Soon
 
@@ -47,6 +48,7 @@ class HttpIngress(Ingress):
         self._call_soon = call_soon
         self._config = config
         self._backends: dict[AnyTunnel, DynamicBackend] = {}
+        self._networks = NetworkFilter(request.allow, request.deny) if request.allow or request.deny else None
         self._guard: PasswordGuard | None = None
         if request.hashed_password:  # All tunnels of an endpoint have the same one.
             self._guard = PasswordGuard(request.name, request.hashed_password, proxy.wrong_guesses)
@@ -71,6 +73,7 @@ class HttpIngress(Ingress):
             tunnel.request.weight,
             reuses_connections=not tunnel.request.announced,
             guard=self._guard,
+            networks=self._networks,
         )
 
     def _update_route(self) -> None:
