@@ -32,6 +32,7 @@ from relay.wire.tunnels.messages import PREFIX, FlowWindows, Lease, TunnelClosed
 from relay.wire.tunnels.resumable_pipe import Soon
 
 if TYPE_CHECKING:
+    from relay.core.identity import Identity
     from relay.core.sessions.session import Session
     from relay.interfaces import INode
     from relay.util.timer_wheel import TimerWheel
@@ -53,7 +54,7 @@ class TunnelRegistry:
     It is registered as a plugin so that it is notified when a session ends. ``stopping()`` returns whether the node is
     draining, ``process`` is the number by which other processes address this one, and ``on_change()`` is called when
     a tunnel opens, closes or changes its availability. ``has_migrated(session)`` returns whether a session has moved to
-    another process.
+    another process. ``check_not_revoked`` raises ``Unauthenticated`` for a revoked login.
     """
 
     name = "tunnels"
@@ -70,6 +71,7 @@ class TunnelRegistry:
         process: NodeId = 0,
         on_change: Callable[[], None] = lambda: None,
         has_migrated: Callable[[Session], bool] = lambda session: False,
+        check_not_revoked: Callable[[Identity], None] = lambda identity: None,
     ) -> None:
         self.accounts = Accounts(config)
         self.endpoints: dict[str, TunnelEndpoint] = {}
@@ -84,6 +86,9 @@ class TunnelRegistry:
         self._has_migrated = has_migrated
         self._on_change = on_change
         self._by_session: dict[CarrierSession, ServerMuxSession] = {}
+        self._check_not_revoked = check_not_revoked
+        self._draining_logins: dict[ServerMuxSession, Identity] = {}
+        """The last login of each carrier whose streams may finish without a session."""
 
     def check_may_lease(self, session: CarrierSession) -> None:
         """Raise ``Denied`` or ``Unavailable`` if the session cannot have a carrier."""
@@ -233,6 +238,7 @@ class TunnelRegistry:
     def sweep(self, unix_s: float) -> None:
         """Enforce timeouts and recheck permissions. Call this every second."""
         self.accounts.tick(unix_s)
+        self._close_revoked_carriers()
         for mux_session in list(self.mux_sessions.values()):
             session = mux_session.session
             if session is not None and self.has_left(session):
@@ -244,6 +250,17 @@ class TunnelRegistry:
             mux_session.tick()
             if not mux_session.attached and self._wheel.clock.seconds() - mux_session.lost_at > REPLACED_AWAY_S:
                 self._end_replaced_streams(mux_session)
+
+    def _close_revoked_carriers(self) -> None:
+        """Apply revocations to draining carriers, which have no session that a revocation could end."""
+        for mux_session, identity in list(self._draining_logins.items()):
+            if mux_session.session is not None:  # The drain was cancelled, and the client has returned.
+                del self._draining_logins[mux_session]
+                continue
+            try:
+                self._check_not_revoked(identity)
+            except errors.Unauthenticated:
+                mux_session.close("its login was revoked")
 
     def _end_replaced_streams(self, mux_session: ServerMuxSession) -> None:
         for stream in list(mux_session.mux.streams.values()):
@@ -264,6 +281,8 @@ class TunnelRegistry:
             return
         mux_session.session = None
         if self.is_stopping():
+            if not isinstance(session, RemoteSession):  # A remote identity lacks the times that revocations compare.
+                self._draining_logins[mux_session] = session.identity
             for tunnel in list(mux_session.tunnels.values()):
                 self.close(tunnel)
         else:
@@ -291,6 +310,7 @@ class TunnelRegistry:
 
     def _mux_session_ended(self, mux_session: ServerMuxSession) -> None:
         del self.mux_sessions[mux_session.lease.ticket]
+        self._draining_logins.pop(mux_session, None)
         if mux_session.session is not None:
             del self._by_session[mux_session.session]
         for tunnel in list(mux_session.tunnels.values()):

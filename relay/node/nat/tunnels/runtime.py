@@ -26,6 +26,7 @@ from relay.nat.tunnels.procedures import TunnelProcedures
 from relay.nat.tunnels.registry import TunnelRegistry
 from relay.nat.tunnels.remote_sessions import REQUEST_TIMEOUT_S, CarrierSession
 from relay.node.admission import AdmissionService
+from relay.node.auth import AuthService
 from relay.node.core import CoreService
 from relay.node.endpoints import parse_endpoint as parse_endpoint
 from relay.node.nat.proxy.service import ProxyService
@@ -69,6 +70,7 @@ class TunnelRuntime:
             process=0 if requests is None else requests.node,
             on_change=self._tunnels_changed,
             has_migrated=lambda session: core.hub.sessions.get(session.id) is not session,
+            check_not_revoked=lambda identity: node[AuthService].revocations.check(identity),
         )
         core.hooks.add(self.registry)
 

@@ -43,6 +43,7 @@ class OutageTests(SynchronousTestCase):
     def open_tunnel(self, quota: Quota | None = None, **options: Any) -> None:
         self.clock = Clock()
         self.pushed = list[Any]()
+        self.is_revoked = False
         self.clock.advance(DAY_S)
         wheel = TimerWheel(self.clock)
         wheel.start()
@@ -56,6 +57,7 @@ class OutageTests(SynchronousTestCase):
             lambda name, ports: ingress,
             os.urandom,
             bool,
+            check_not_revoked=self.check_not_revoked,
         )
 
         self.session = cast(Any, FakeSession())
@@ -65,6 +67,10 @@ class OutageTests(SynchronousTestCase):
         self.connect()
         self.registry.open_authorized(self.session, 1, TunnelRequest(kind="tcp", name="demo", **options))
         self.tunnel = self.mux_session.tunnels[1]
+
+    def check_not_revoked(self, identity: Identity) -> None:
+        if self.is_revoked:
+            raise errors.Unauthenticated("the token was revoked")
 
     def connect(self) -> None:
         self.to_client = bytearray()
@@ -114,6 +120,17 @@ class OutageTests(SynchronousTestCase):
         self.assertEqual(self.tunnel.streams, 1)
         self.run_for(2)
         self.assertEqual(self.tunnel.streams, 0)
+
+    def test_stream_on_a_draining_node_continues_until_its_login_is_revoked(self) -> None:
+        self.open_tunnel()
+        self.open_stream()
+        self.registry.is_stopping = lambda: True
+        self.registry.session_ended(self.session, "")
+        self.run_for(1)
+        self.assertEqual(self.tunnel.streams, 1)
+        self.is_revoked = True
+        self.run_for(STEP_S)
+        self.assertEqual((self.tunnel.streams, self.is_connected), (0, False))
 
     def test_stream_of_a_replaced_client_continues_while_it_is_connected(self) -> None:
         self.open_tunnel()
