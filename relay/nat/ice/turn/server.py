@@ -145,11 +145,13 @@ class TurnServer:
 
     def reconfigure(self, config: Turn, secret: bytes | FindNodeKey) -> None:
         """Use a new configuration and secret, and stop relaying to the peers that it forbids."""
+        has_new_networks = (config.allow, config.deny) != (self._config.allow, self._config.deny)
         self._config = self.accounts.config = config
         self._secret = secret
         self._peer_policy = PeerPolicy(config, self._allocator.is_own, self._allocator.own_ports)
-        for allocation in self.traffic.allocations_by_address.values():
-            allocation.apply_policy(self._peer_policy)
+        if has_new_networks:  # Each verdict may open a socket, which is too slow for every reload.
+            for allocation in self.traffic.allocations_by_address.values():
+                allocation.apply_policy(self._peer_policy)
 
     def credentials(
         self, realm: str, user: str, left_s: float = math.inf, login: TurnClaims | None = None
