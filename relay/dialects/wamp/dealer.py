@@ -336,7 +336,16 @@ class Dealer:
             )
             encoded.discard()
         elif not self.wamp.write_with_payload((codes.INVOCATION, message.seq, registration.id, details), encoded):
+            if message.kind == kinds.PULL:
+                self._fail_oversized_invocation(message.seq)
             encoded.discard()
+
+    def _fail_oversized_invocation(self, seq: int) -> None:
+        """Answer in place of the callee, so that the caller does not wait for its deadline."""
+        args = msgspec.json.encode(["the call exceeds the callee's maximum message size"])
+        body, codec = wamp_errors.pack(wamp_errors.PAYLOAD_SIZE_EXCEEDED, (args, b""))
+        fields: Fields = {kinds.ERROR_CODE: errors.APPLICATION_CODE_MIN}
+        self.wamp.tell_core(Message(kinds.ERROR, body=body, codec=codec, seq=seq, fields=fields))
 
     def interrupt(self, seq: int) -> None:
         """Send INTERRUPT for a cancelled invocation, if the client supports it."""

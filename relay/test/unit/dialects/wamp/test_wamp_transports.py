@@ -25,6 +25,7 @@ from relay.test.support.samples.wamp_codes import (
     INTERRUPT,
     INVOCATION,
     PUBLISH,
+    REGISTER,
     SUBSCRIBE,
     SUBSCRIBED,
     WELCOME,
@@ -80,6 +81,12 @@ class OversizedResponseTests(SynchronousTestCase):
     def test_error_fails_the_call(self):
         self.callee.send(ERROR, INVOCATION, self.invocation, {}, "com.failed", [self.LARGE])
         self.assert_fails(2)
+
+    def test_invocation_fails_the_call(self):
+        self.send(REGISTER, 3, {}, "small")
+        self.receive_one()
+        self.send(CALL, 4, {}, "small", [self.LARGE])
+        self.assert_fails(4)
 
     def test_event_history_fails_the_call(self):
         self.callee.ask(PUBLISH, {"acknowledge": True}, "kept", [self.LARGE])
