@@ -91,11 +91,11 @@ def decode_subscription(options: ServerSideSubscription | None) -> ServerSideSub
 
 
 def _plain_or_base64(value: Any, encoded: str) -> Any:
-    """Return the JSON value in ``encoded``, or else ``value``. Raises ``ValueError`` for invalid base64."""
+    """Return the JSON value in ``encoded``, or ``value`` if ``encoded`` is not JSON in padded base64."""
     if not encoded:
         return value
-    data = base64.b64decode(encoded)
     try:
+        data = base64.b64decode(encoded)
         return msgspec.json.decode(data)
     except ValueError:
         return value  # Centrifuge allows any bytes here. relay cannot carry them, but the other claims still apply.

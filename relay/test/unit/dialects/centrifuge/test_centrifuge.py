@@ -217,6 +217,12 @@ class SessionTests(SynchronousTestCase):
         client = self.node.client(token=token(b64info="AP8=", channels=["a"], subs=subscriptions))
         self.assertEqual({name: each.get("data") for name, each in client.welcome["subs"].items()}, {"a": None, "b": 4})
 
+    def test_invalid_base64_does_not_discard_other_claims(self) -> None:
+        subscriptions = {"b": {"b64info": "é", "b64data": "NA=="}, "c": {"b64data": "A"}}
+        client = self.node.client(token=token(b64info="Mw", channels=["a"], subs=subscriptions))
+        data = {name: each.get("data") for name, each in client.welcome["subs"].items()}
+        self.assertEqual(data, {"a": None, "b": 4, "c": None})
+
     def test_tag_filters_apply_live_and_recovered(self) -> None:
         node = CentrifugeNode(filter_nodes_max=4)
         native = node.core.connect("ann")
