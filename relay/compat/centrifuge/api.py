@@ -307,6 +307,7 @@ class CentrifugoMethods:
         while True:
             request = channels.ListChannels(limit=PAGE_MAX, after=after)
             page = await self._dispatcher.execute(channels.LIST_CHANNELS, request, caller)
+            _require_answers(self._unchecked_nodes(session="", found=0, missing=page.missing))
             for channel in page.channels:
                 name = channel_of(channel.channel)
                 if not params.pattern or fnmatchcase(name, params.pattern):

@@ -297,6 +297,15 @@ class SilentNodeTests(RestrictionCase):
             (client,) = self.connect_subscribers(3)
             self.assertEqual(self.request_while_silent(method, client=id_of(client), **params), INTERNAL, params)
 
+    def test_channels_fails_instead_of_omitting_those_of_the_silent_node(self):
+        self.connect_subscribers(3)
+        self.assertEqual(self.request_while_silent("channels"), INTERNAL)
+
+    def test_channels_succeeds_while_a_node_is_down(self):
+        self.connect_subscribers(2)
+        self.cluster.kill(3)
+        self.assertEqual(self._post("/api/channels", {}), {"result": {"channels": {"open": {"num_clients": 1}}}})
+
     def test_request_for_a_session_on_another_node_succeeds(self):
         for method, params in self.requests:
             (client,) = self.connect_subscribers(2)
