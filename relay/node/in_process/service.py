@@ -161,6 +161,11 @@ class InProcessService(NodeService):
         for client in list(self._clients):
             client._suspend_consumers(self._is_draining())
 
+    def longest_close_timeout_s(self) -> float:
+        """Return the longest ``close_timeout_s`` that the application has set for a client, or 0 if it has set none."""
+        options = (client.options for client in self._clients)
+        return max((float(each.close_timeout_s) for each in options if each._has_own_close_timeout()), default=0.0)
+
     def wind_down(self) -> None:
         """Take no more jobs. The node waits for the running ones as for any client's, unless a client has a limit."""
         self._update_consumers()

@@ -2,6 +2,7 @@
 
 It carries messages and file descriptors over a socket pair that closes when either process exits. Worker 0 sends
 ``configure``, ``drain`` and ``reopen``. The secondary worker sends ``up``, or ``failed`` with an error text.
+It sends ``draining`` if the ``close_timeout_s`` of an in-process client may prolong its drain.
 
 A ``configure`` message comes with file descriptors. The first is a file that holds the configuration, and the rest are
 the sockets of the listeners named in the message.
@@ -45,6 +46,7 @@ class ControlMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     listeners: tuple[tuple[str, str], ...] = ()
     text: str = ""
     node: int = 0
+    close_timeout_s: float = 0.0
 
 
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=str).encode

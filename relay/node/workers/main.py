@@ -30,6 +30,7 @@ from relay.errors import ConfigError
 from relay.node.admin import AdminService
 from relay.node.assembly import service_classes
 from relay.node.core import CoreService
+from relay.node.in_process.service import InProcessService
 from relay.node.listeners import ListenersService
 from relay.node.plugins import add_config_directory_to_path
 from relay.node.process.ending import ProcessEnding
@@ -147,6 +148,9 @@ class WorkerProcess:
         # The listeners close only their own copies. These would keep the ports, and queue connections, until the exit.
         self._reactor.callLater(self._config.timing.unready_s, self._worker.sockets.replace, {})
         self._ending.stop()
+        close_timeout_s = self.services[InProcessService].longest_close_timeout_s()
+        if close_timeout_s:  # Worker 0 would otherwise take this wait for a hang.
+            self._channel.send(ControlMessage("draining", close_timeout_s=close_timeout_s))
 
     def _primary_lost(self) -> None:
         """Stop, because worker 0 has exited and this worker depends on it."""

@@ -35,7 +35,7 @@ RESTART_S_MAX: Final = 10.0
 DRAIN_S: Final = 15.0
 HANDED_OVER_S: Final = 5.0
 """Without ``timing.stop_max_s``, a worker counts as hung, and is killed, if it is still draining both ``DRAIN_S`` after
-worker 0 has drained and ``HANDED_OVER_S`` after ``timing.handover_max_s``."""
+worker 0 has drained and ``HANDED_OVER_S`` after ``timing.handover_max_s``. ``_extra_drain_s`` extends both."""
 LONE_EXIT_S: Final = 5.0
 """How long a worker that has stopped by itself may take to exit, and thereby delay its replacement."""
 POLL_S: Final = 0.02
@@ -54,6 +54,7 @@ class Worker:
 
     def __init__(self, number: int, supervisor: WorkerSupervisor) -> None:
         self.number = number
+        self.close_timeout_s = 0.0
         self.up = False
         self.process: subprocess.Popen[bytes] | None = None
         self._progress = Progress.NOT_BEGUN
@@ -82,6 +83,7 @@ class Worker:
         supervisor = self._supervisor
         self._started_at_s = supervisor.reactor.seconds()
         self._progress = Progress.NOT_BEGUN
+        self.close_timeout_s = 0.0
         parent_end, child_end = create_socket_pair()
         # With -P, the worker imports what this process does, even if the working directory holds an earlier release.
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(path or os.getcwd() for path in sys.path)}
@@ -150,6 +152,8 @@ class Worker:
         if message.what == "up":
             self.up = True
             self._supervisor.worker_started()
+        elif message.what == "draining":
+            self.close_timeout_s = message.close_timeout_s
         elif message.what == "stopping":
             self._progress = Progress.STOPPING
         elif message.what == "stopped":
@@ -259,6 +263,8 @@ class WorkerSupervisor(NodeService):
         if not deadline.is_set:
             timeout_s = max(DRAIN_S, self._handing_over_until_s + HANDED_OVER_S - self.reactor.seconds())
             await deadline.wait_while("", lambda: bool(self._behind(Progress.STOPPING)), timeout_s)
+        if not deadline.is_set:  # The workers' reports may have arrived only during the first wait.
+            await deadline.wait_while("", lambda: bool(self._behind(Progress.STOPPING)), self._extra_drain_s())
         if not deadline.is_set:  # A second signal may have ended that wait.
             for worker in self._behind(Progress.STOPPING):
                 assert worker.process is not None
@@ -272,6 +278,13 @@ class WorkerSupervisor(NodeService):
         """Wait for the workers to stop their services, within the current step."""
         deadline = self._node.stop_deadline
         await deadline.wait_while("the other workers", lambda: bool(self._behind(Progress.STOPPED)), math.inf)
+
+    def _extra_drain_s(self) -> float:
+        """Return how much longer a healthy worker may drain than with the default settings."""
+        timing = self.config.timing
+        turns_s = max(0.0, (timing.drain_s or 0.0) - timing.handover_max_s)
+        close_timeout_s = max((worker.close_timeout_s for worker in self._behind(Progress.STOPPING)), default=0.0)
+        return turns_s + close_timeout_s
 
     def _behind(self, progress: Progress) -> list[Worker]:
         return [worker for worker in self.workers if not worker.has_reached(progress)]
