@@ -57,6 +57,8 @@ TRACED_KINDS: Final = CHANNEL_KINDS | PROCEDURE_KINDS | QUEUE_KINDS | {kinds.PRE
 """The frame kinds that are traced. A reply is recorded as a step of its request."""
 PAYLOAD_KINDS: Final = frozenset((kinds.PUBLISH, kinds.EVENT, kinds.PULL, kinds.PUSH))
 """The frame kinds whose body is application data."""
+CHECKSUM_FILTERS: Final = frozenset((kinds.CRC32C, kinds.MD5))
+"""The filters that leave a body readable. Any other filter is assumed to compress it."""
 READ_KINDS: Final = frozenset((kinds.HISTORY, kinds.PRESENCE, kinds.QUEUE_KIND))
 """Read-only frame kinds.
 
@@ -85,6 +87,7 @@ class MessageTrace:
         "forwarded_count",
         "fragment_subscribers",
         "has_credentials",
+        "is_compressed",
         "is_finished",
         "is_origin",
         "kind",
@@ -105,6 +108,7 @@ class MessageTrace:
         self.name = message.name
         self.body = message.body
         self.codec = message.codec
+        self.is_compressed = not CHECKSUM_FILTERS.issuperset(message.get(kinds.FILTERS) or ())
         self.seq = message.seq
         self.fields = {field: message.get(field, "") for field in DISPLAYED_FIELDS}
         self.user = user
@@ -586,6 +590,8 @@ class MessageTracer(MessageObserver):
 def _body_fields(trace: MessageTrace, subscriber: TraceSubscriber) -> dict[str, Any]:
     """Return the reply fields for the body, without credentials."""
     if len(trace.body) > BODY_BYTES_MAX or trace.kind == kinds.BIND or trace.has_credentials:
+        return {}
+    if trace.is_compressed:  # Credentials cannot be found in a compressed body.
         return {}
     # The options of a request may include a token, which only JSON allows to be found reliably.
     if trace.kind not in PAYLOAD_KINDS and trace.codec != kinds.JSON:

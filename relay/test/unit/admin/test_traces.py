@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import gzip
 from types import SimpleNamespace
 
 import msgspec
+from msgspec import UNSET
 from twisted.internet.defer import CancelledError, Deferred
 
 from relay.admin.dispatcher import ALL_PERMISSIONS, Caller
@@ -215,6 +217,14 @@ class TraceTests(ApiCase):
         self.core.pass_time(TIMEOUT_S + 2)
         self.assertEqual([trace.kind for trace in follower.received], ["subscribe", "subscribe", "call", "bind"])
         self.assertNotIn("hunter2", str(follower.received))
+
+    def test_compressed_body_is_omitted(self):
+        follower = self.follow(user="ann")
+        body = gzip.compress(b'{"password": "hunter2"}')
+        self.ann.send(kinds.PUBLISH, "a", body, filters=(kinds.GZIP,))
+        self.core.pass_time(0.1)
+        (trace,) = follower.received
+        self.assertEqual((trace.size, trace.body, trace.text, trace.data), (len(body), UNSET, UNSET, UNSET))
 
     def test_names_of_a_key_apply_to_queue_and_procedure(self):
         caller = Caller(name="test", name_permissions=permissions_for(Permit(subscribe=("public.*",)), ""))
