@@ -43,6 +43,7 @@ from relay.config.tracing import Tracing
 from relay.core.observers import CURRENT_TRACE, MessageObserver, call_in_trace
 from relay.errors import RelayError
 from relay.interfaces import ILocalProvider, IResponder
+from relay.util.redaction import redact
 from relay.wire import kinds
 from relay.wire.message import Fields, Message
 from relay.wire.trace_context import TraceParent, read_parent, with_trace_context_of, write_parent
@@ -61,6 +62,8 @@ RESPONSE_TIMEOUT_S: Final = 60.0
 """Timeout for an ``accept`` span whose message receives no response."""
 ERROR_CHARACTERS_MAX: Final = 2000
 """An error's text may quote a whole body, and a collector refuses a batch that is too large."""
+SCANNED_CHARACTERS_MAX: Final = 16_000
+"""How much of an error's text is searched for credentials. This bounds the time that a huge error takes."""
 TRACE_FIELDS: Final = (kinds.TRACEPARENT, kinds.TRACESTATE)
 
 Attributes = dict[str, str | int]
@@ -509,6 +512,8 @@ def _record_error(span: Span, error: RelayError) -> None:
 
 
 def _error_status(text: str) -> Status:
+    # Mask before shortening, because a credential that is cut off may not be recognized.
+    masked = redact(text[:SCANNED_CHARACTERS_MAX])
     # A lone surrogate would keep the whole batch from being encoded.
-    description = text[:ERROR_CHARACTERS_MAX].encode("utf-8", "backslashreplace").decode()
+    description = masked[:ERROR_CHARACTERS_MAX].encode("utf-8", "backslashreplace").decode()
     return Status(StatusCode.ERROR, description)

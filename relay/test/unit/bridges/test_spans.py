@@ -137,6 +137,16 @@ class SpanTests(ApiCase):
         failed = self.memory.exporter.get_finished_spans()[-1]
         self.assertEqual(failed.status.description, "x" * ERROR_CHARACTERS_MAX)
 
+    def test_error_is_masked_before_it_is_shortened(self):
+        padding = " " * (ERROR_CHARACTERS_MAX - len("redis://ann:hunter2"))
+        self.start_recording()
+        self.bob.send(kinds.REGISTER, "add")
+        self.ann.send(kinds.PULL, "add")
+        (call,) = self.bob.receive(kinds.PULL)
+        self.bob.send(kinds.ERROR, "", f"{padding}redis://ann:hunter2@db".encode(), seq=call.seq)
+        failed = self.memory.exporter.get_finished_spans()[-1]
+        self.assertEqual((failed.status.description or "").lstrip(), "redis://********@db")
+
     def test_handler_messages_are_child_spans(self):
         application = Application(self.core.node, Handlers(), self.core.clock, self.core.hub.metrics)
         application.add(Shop())
