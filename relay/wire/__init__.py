@@ -26,6 +26,7 @@ deflate                     compressing a WebSocket message once for all its rec
 secure, secure_records      the secure channel's handshake and records
 udp_packets, udp_link       the datagrams of the UDP transport, and its reliability layer
 udp_sent                    the frames that this layer has sent and that are not acknowledged yet
+latest_filter               dropping superseded frames on UDP and QUIC
 quic_link, quic_connection  relay's protocol on a QUIC connection, and the tuning of aioquic
 kcp                         the KCP transport
 grpc_lengths                gRPC's framing of messages

@@ -26,6 +26,7 @@ from aioquic.quic import events
 from relay.errors import RemoteProtocolError
 from relay.wire import kinds
 from relay.wire.binary import LENGTH_BYTES, decode_frame
+from relay.wire.latest_filter import LatestFilter
 from relay.wire.message import Message, is_loose
 from relay.wire.quic_connection import SESSION_STREAM, BoundedConnection
 
@@ -41,8 +42,6 @@ FLAGS_AT: Final = 2
 NO_ERROR: Final = 0
 PROTOCOL_ERROR: Final = 1
 """The application error code for closing a connection whose peer violated the protocol."""
-
-_HALF_U16: Final = 0x8000
 
 
 class Sink(Protocol):
@@ -70,13 +69,13 @@ class QuicLink:
     ``dropped`` counts the unreliable and independent frames that were not sent.
     """
 
-    __slots__ = ("_datagram_number", "_newest_by_key", "_partial_frames", "_sink", "connection", "dropped")
+    __slots__ = ("_datagram_number", "_latest", "_partial_frames", "_sink", "connection", "dropped")
 
     def __init__(self, connection: BoundedConnection, sink: Sink) -> None:
         self.connection = connection
         self.dropped = 0
         self._sink = sink
-        self._newest_by_key: dict[int, int] = {}
+        self._latest = LatestFilter(KEYS_MAX)
         self._datagram_number = 0
         self._partial_frames: dict[int, bytes] = {}
 
@@ -93,6 +92,9 @@ class QuicLink:
                 self._handle_stream_data(event)
             elif kind is events.DatagramFrameReceived:
                 self._handle_datagram(event.data)  # type: ignore[attr-defined]  # by its type
+            elif isinstance(event, events.StreamReset) and event.stream_id != SESSION_STREAM:
+                # The peer may now open another stream, so nothing else would bound these.
+                self._partial_frames.pop(event.stream_id, None)
             else:
                 _EVENT_HANDLERS.get(kind, _ignore_event)(sink, event)
 
@@ -120,19 +122,9 @@ class QuicLink:
             self.fail("a DATAGRAM frame is too short for its header")
             return
         number, key = DATAGRAM_HEAD.unpack_from(data)
-        if key and not self._is_latest(number, key):
+        if not self._latest.accept(key or None, number):
             return
         self._receive_out_of_band(data[DATAGRAM_HEAD.size :])
-
-    def _is_latest(self, number: int, key: int) -> bool:
-        keys = self._newest_by_key
-        newest = keys.get(key)
-        if newest is not None and not 0 < (number - newest) & 0xFFFF < _HALF_U16:
-            return False
-        if newest is None and len(keys) >= KEYS_MAX:
-            del keys[next(iter(keys))]
-        keys[key] = number
-        return True
 
     def _receive_out_of_band(self, frame: bytes) -> None:
         try:

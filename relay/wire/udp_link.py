@@ -27,6 +27,7 @@ from struct import Struct
 from typing import Final
 
 from relay.errors import FrameTooLarge, RemoteProtocolError
+from relay.wire.latest_filter import LatestFilter
 from relay.wire.udp_sent import InflightFrame, RetransmitHistory
 
 NOTHING: Final = 0
@@ -82,7 +83,6 @@ The limit is the silence timeout multiplied by this number.
 TIMER_SLACK_S: Final = 0.0005
 """Timers within this margin count as due, to allow for clock rounding."""
 
-_HALF_U16: Final = 0x8000
 _ACKS_MASK: Final = (1 << ACKS_BITS + 1) - 1
 
 
@@ -135,7 +135,7 @@ class ReceiveState:
         self.next_place = 1
         self.early: dict[int, bytes] = {}
         self.early_bytes = 0
-        self.streams: dict[int, int] = {}
+        self.streams = LatestFilter(STREAMS_MAX)
 
     def fresh(self, number: int) -> bool:
         """Return whether packet ``number`` is neither a duplicate nor older than the bitmap."""
@@ -184,15 +184,7 @@ class ReceiveState:
 
     def is_latest(self, place: int) -> bool:
         """Record a ``latest`` frame, and return whether it is the newest of its stream."""
-        stream = place >> 16
-        count = place & 0xFFFF
-        newest = self.streams.get(stream)
-        if newest is not None and not 0 < (count - newest) & 0xFFFF < _HALF_U16:
-            return False
-        if newest is None and len(self.streams) >= STREAMS_MAX:
-            del self.streams[next(iter(self.streams))]
-        self.streams[stream] = count
-        return True
+        return self.streams.accept(place >> 16, place & 0xFFFF)
 
 
 class UdpLink:

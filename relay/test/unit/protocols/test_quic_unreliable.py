@@ -66,6 +66,17 @@ class OutOfBandTests(SynchronousTestCase):
             world.settle()
         self.assertEqual(len(client.messages), 16 + 50)
 
+    def test_reset_stream_leaves_no_partial_frame(self):
+        world, client = self.open_session()
+        link = world.gate.last.peer._io.link
+        stream = client.connection.get_next_available_stream_id(is_unidirectional=True)
+        client.connection.send_stream_data(stream, b"x" * 1000)
+        world.settle()
+        self.assertEqual(list(link._partial_frames), [stream])
+        client.connection.reset_stream(stream, 0)
+        world.settle()
+        self.assertEqual(link._partial_frames, {})
+
     def test_only_stream_messages_are_retransmitted(self):
         world, client = self.open_session()
         peer = world.peers[0]
