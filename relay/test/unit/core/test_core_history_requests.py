@@ -95,6 +95,15 @@ class TagFilterTests(SynchronousTestCase):
             outcome(ann.reply_to(ann.send(kinds.SUBSCRIBE, "plain", {"latest": True})))[0], errors.BadBody.code
         )
 
+    def test_latest_respects_no_echo(self):
+        core = core_with_history()
+        ann, bob = core.connect("ann"), core.connect("bob")
+        subscribe(core, ann, "plain", max_rate=1.0, latest=True)
+        bob.send(kinds.PUBLISH, "plain", b"other", seq=0)
+        ann.send(kinds.PUBLISH, "plain", b"own", seq=0, flags=kinds.NO_ECHO)
+        core.pass_time(5)
+        self.assertEqual([message.body for message in ann.receive()], [b"other"])
+
     def test_latest_is_bounded(self):
         """The oldest buffered events are dropped at the byte limit."""
         core = core_with_history(live_bytes_max=2500)
