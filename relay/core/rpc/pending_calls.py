@@ -75,6 +75,22 @@ class PendingCall(TimerEntry):
         """Handle the next chunk of a streamed call. Raises ``Conflict`` if no further chunk was expected."""
         raise errors.Conflict("another call with this seq is still pending")
 
+    def continue_stream(self, message: Message) -> None:
+        """Forward a local caller's next chunk.
+
+        Raises:
+            RelayError: If the chunk is rejected. If it was expected, the call has ended, and this is its response.
+        """
+        is_expected = bool(self.stream_name())
+        try:
+            self.forward_chunk(message)
+        except errors.RelayError as error:
+            if is_expected:
+                # The stream must not continue with a gap, and the provider may have acted on its earlier chunks.
+                self.abandon()
+                error.outcome = "unknown"
+            raise
+
     def expire(self) -> None:
         """Fail the call and cancel it at the provider, because its deadline has passed."""
         self.hub.metrics.call_timeouts += 1

@@ -132,7 +132,7 @@ class ProcedureRouter:
             raise errors.BadBody("a call (pull) needs a seq")
         if message.seq in session.outgoing_calls:
             self.name_chunk(session, message)  # for the after_message hook
-            session.outgoing_calls[message.seq].forward_chunk(message)
+            session.outgoing_calls[message.seq].continue_stream(message)
             return
 
         limits = hub.config.limits

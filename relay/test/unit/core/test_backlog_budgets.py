@@ -109,6 +109,15 @@ class SameNodeTests(SynchronousTestCase):
         self.assertEqual([error.get(kinds.OUTCOME) for error in self.eve.receive(kinds.ERROR)], ["unknown"])
         self.assertEqual([message.kind for message in self.peer.inbox], [kinds.PULL, kinds.CANCEL])
 
+    def test_streamed_call_ends_at_an_invalid_part(self):
+        for module in (procedures, remote_calls):
+            self.patch(module, "check_supported", lambda provider, request: None)  # Only WAMP's callees take streams.
+        self.eve.send(kinds.PULL, "slow", b"x", seq=7, flags=kinds.MORE)
+        self.eve.send(kinds.PULL, "slow", b"x", seq=7, flags=kinds.MORE, metadata={"key": "x" * 20_000})
+        self.cluster.settle()
+        self.assertEqual([message.kind for message in self.peer.inbox], [kinds.PULL, kinds.CANCEL])
+        self.assertEqual([error.get(kinds.OUTCOME) for error in self.eve.receive(kinds.ERROR)], ["unknown"])
+
     def test_sessions_share_the_allowance(self):
         self.flood(self.eve)
         self.assertIn("user_budget", self.push(self.connect("eve")))
