@@ -281,8 +281,7 @@ class TunnelRegistry:
             return
         mux_session.session = None
         if self.is_stopping():
-            if not isinstance(session, RemoteSession):  # A remote identity lacks the times that revocations compare.
-                self._draining_logins[mux_session] = session.identity
+            self._draining_logins[mux_session] = session.identity
             for tunnel in list(mux_session.tunnels.values()):
                 self.close(tunnel)
         else:

@@ -150,7 +150,15 @@ class RemoteCarriers:
     def _describe(self, session: Session) -> SessionDescription:
         identity = session.identity
         return SessionDescription(
-            self._requests.node, session.id, identity.realm, session.user, session.device, identity.token_id
+            self._requests.node,
+            session.id,
+            identity.realm,
+            session.user,
+            session.device,
+            identity.token_id,
+            subject=identity.subject,
+            issued_at=identity.issued_at,
+            authenticated_at=identity.authenticated_at,
         )
 
     def _release(self, session: Session) -> None:

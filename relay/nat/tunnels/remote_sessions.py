@@ -38,7 +38,10 @@ REQUEST_TIMEOUT_S: Final = 30.0
 
 
 class SessionDescription(msgspec.Struct, frozen=True):
-    """Identifies a session to the home of its carrier."""
+    """Identifies a session to the home of its carrier.
+
+    The optional fields are those of ``Identity`` that a user's revocation is compared with. Version 0.8 omits them.
+    """
 
     process: NodeId
     id: str
@@ -46,6 +49,9 @@ class SessionDescription(msgspec.Struct, frozen=True):
     user: str
     device: str
     token_id: str
+    subject: str | None = None
+    issued_at: float | None = None
+    authenticated_at: float | None = None
 
 
 class SessionMessage(msgspec.Struct, frozen=True):
@@ -58,7 +64,7 @@ class SessionMessage(msgspec.Struct, frozen=True):
 
 
 class RemoteSession:
-    """Has the attributes of a ``Session`` that a carrier needs. Its ``identity`` selects a quota only."""
+    """Has the attributes of a ``Session`` that a carrier needs. Its ``identity`` is for quotas and revocations only."""
 
     def __init__(self, description: SessionDescription, requests: PeerRequests) -> None:
         self.id = description.id
@@ -72,7 +78,16 @@ class RemoteSession:
     def update_identity(self, description: SessionDescription) -> None:
         """Follow the session to its current token."""
         permissions = permissions_for(Permit(), self.user)
-        self.identity = Identity(self.user, description.realm, permissions, "remote", token_id=description.token_id)
+        self.identity = Identity(
+            self.user,
+            description.realm,
+            permissions,
+            "remote",
+            token_id=description.token_id,
+            subject=description.subject,
+            issued_at=description.issued_at,
+            authenticated_at=description.authenticated_at,
+        )
 
     def push(self, name: str, body: bytes) -> None:
         """Send a notice to the client."""

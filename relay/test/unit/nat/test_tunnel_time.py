@@ -18,6 +18,8 @@ from relay.core.permissions import Permissions
 from relay.nat.tunnels.metered_stream import INBOUND, MeteredStream
 from relay.nat.tunnels.quotas import DAY_S
 from relay.nat.tunnels.registry import REPLACED_AWAY_S, TunnelRegistry
+from relay.nat.tunnels.remote_carriers import RemoteCarriers
+from relay.nat.tunnels.remote_sessions import RemoteSession
 from relay.node.nat.tunnels import udp
 from relay.test.support.fixtures.tunnel_ends import MuxEnd, RecordingSink
 from relay.util.timer_wheel import TimerWheel
@@ -69,6 +71,7 @@ class OutageTests(SynchronousTestCase):
         self.tunnel = self.mux_session.tunnels[1]
 
     def check_not_revoked(self, identity: Identity) -> None:
+        self.checked_identity = identity
         if self.is_revoked:
             raise errors.Unauthenticated("the token was revoked")
 
@@ -131,6 +134,25 @@ class OutageTests(SynchronousTestCase):
         self.is_revoked = True
         self.run_for(STEP_S)
         self.assertEqual((self.tunnel.streams, self.is_connected), (0, False))
+
+    def test_revocation_on_a_draining_node_applies_to_a_session_in_another_process(self) -> None:
+        self.open_tunnel()
+        self.open_stream()
+        identity = attrs.evolve(self.session.identity, subject="owner", issued_at=5.0, authenticated_at=7.0)
+        session: Any = SimpleNamespace(id="s", user="ann", device="", identity=identity)
+        requests: Any = SimpleNamespace(node=2, register=lambda *arguments: None)
+        remote = RemoteSession(RemoteCarriers(self.registry, requests, 0)._describe(session), requests)
+        self.registry.lease(remote, self.ticket)
+        self.registry.is_stopping = lambda: True
+        self.registry.session_ended(remote, "")
+        self.run_for(1)
+        self.assertEqual(self.tunnel.streams, 1)
+
+        self.is_revoked = True
+        self.run_for(STEP_S)
+        self.assertEqual(self.tunnel.streams, 0)
+        checked = self.checked_identity
+        self.assertEqual((checked.owner, checked.issued_at, checked.authenticated_at), ("owner", 5.0, 7.0))
 
     def test_stream_of_a_replaced_client_continues_while_it_is_connected(self) -> None:
         self.open_tunnel()
