@@ -30,7 +30,13 @@ END_OF_CERTIFICATE: Final = b"-----END CERTIFICATE-----"
 
 
 class CertificateRefused(Exception):
-    """The server's certificate is not trusted, or is for another name."""
+    """The server's certificate is not trusted, or is for another name.
+
+    Attributes:
+        is_first_handshake: Whether no data can have been sent. With TLS 1.2, a server can renegotiate later.
+    """
+
+    is_first_handshake = False
 
 
 class TlsContext:
@@ -111,6 +117,7 @@ class _VerifyingCreator:
                 reason = self._describe_mismatch(certificate.to_cryptography())
             if reason:
                 error = CertificateRefused(f"certificate verify failed: the certificate of {self._name} {reason}")
+                error.is_first_handshake = connection.get_finished() is None
                 tlsProtocol.failVerification(Failure(error))
             return not reason
 

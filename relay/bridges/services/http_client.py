@@ -14,6 +14,7 @@ from twisted.internet.error import ConnectError, ConnectingCancelledError, DNSLo
 from relay import errors
 from relay.bridges.registries.http_client import RegistryHttpClient
 from relay.bridges.services.provider import InstanceUnreachable
+from relay.util.client_tls import CertificateRefused
 from relay.util.http_fetch import FetchFailed
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -52,6 +53,9 @@ class HttpServiceClient:
         except FetchFailed as error:
             if isinstance(error.__cause__, ConnectError | DNSLookupError):
                 raise InstanceUnreachable(str(error)) from None
+            for failure in getattr(error.__cause__, "reasons", ()):  # Twisted wraps the reason for a lost connection.
+                if isinstance(failure.value, CertificateRefused) and failure.value.is_first_handshake:
+                    raise InstanceUnreachable(str(failure.value)) from None
             if isinstance(error.__cause__, ConnectingCancelledError):
                 raise errors.ProviderLost("the service did not accept the connection in time") from None
             raise errors.ProviderLost("the service has not answered") from None
