@@ -198,7 +198,7 @@ async def _look_up(keys: KeyValueClient, rooms: list[RoomKey]) -> list[Summary]:
         if owner is not None:
             checkpoint = _read_checkpoint(keys, room)
             is_finished = _decode_stamp(owner.value).is_finished
-            summaries.append(Summary(room, checkpoint.saved_at, checkpoint.sessions, is_finished))
+            summaries.append(Summary(room, checkpoint.saved_at, checkpoint.sessions, is_finished, checkpoint.drain_s))
     return summaries
 
 

@@ -44,6 +44,7 @@ class RoomService(NodeService):
 
     Attributes:
         overdue: The matches for which a restart has already waited in vain.
+        is_draining: Whether a stop is waiting for rooms to migrate, finish or close.
     """
 
     def __init__(self, node: NodeServices) -> None:
@@ -68,6 +69,7 @@ class RoomService(NodeService):
         for room_type in classes.by_pattern.values():
             self._type_warnings += misspelt_room_method_warnings(room_type.room_class)
         self.overdue: set[object] = set()
+        self.is_draining = False
         self._stop_deadline = node.stop_deadline
         self._is_standalone = not has_other_nodes(node.config)
         self.manager = RoomManager(
@@ -118,6 +120,13 @@ class RoomService(NodeService):
         self.manager.hang_watch.stop()
 
     async def _drain(self) -> None:
+        self.is_draining = True
+        try:
+            await self._migrate_or_close_rooms()
+        finally:
+            self.is_draining = False
+
+    async def _migrate_or_close_rooms(self) -> None:
         checkpoints = self.manager.checkpoints
         if checkpoints is not None:
             checkpoints.release_all()

@@ -2,7 +2,8 @@
 
 It carries messages and file descriptors over a socket pair that closes when either process exits. Worker 0 sends
 ``configure``, ``drain`` and ``reopen``. The secondary worker sends ``up``, or ``failed`` with an error text.
-It sends ``draining`` if the ``close_timeout_s`` of an in-process client may prolong its drain.
+It sends ``draining`` if the ``close_timeout_s`` of an in-process client may prolong its drain, and repeats
+``draining rooms`` for as long as it waits for its rooms.
 
 A ``configure`` message comes with file descriptors. The first is a file that holds the configuration, and the rest are
 the sockets of the listeners named in the message.

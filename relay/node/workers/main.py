@@ -95,11 +95,21 @@ class WorkerProcess:
         parts.privilegedStartService()  # type: ignore[no-untyped-call]  # twisted's is untyped
         parts.startService()  # type: ignore[no-untyped-call]  # as above
 
-        ticker = LoopingCall(lambda: parts.tick(reactor.seconds()))
+        ticker = LoopingCall(self._tick)
         ticker.clock = reactor
         ticker.start(TICK_S, now=False).addErrback(lambda failure: log.failure("the worker's tick failed", failure))
         reactor.addSystemEventTrigger("before", "shutdown", self._stop_services)
         reactor.callWhenRunning(self._finish_startup)
+
+    def _tick(self) -> None:
+        services = self.services
+        services.tick(self._reactor.seconds())
+        if self._draining and services.config.rooms.classes:
+            from relay.node.rooms import RoomService  # Lazy: many nodes have no rooms.
+
+            # Each room's migration has a time limit, but their sum has none. A hung worker stops sending this.
+            if services.has_service(RoomService) and services[RoomService].is_draining:
+                self._channel.send(ControlMessage("draining rooms"))
 
     def _finish_startup(self) -> None:
         for number in (signal.SIGTERM, signal.SIGINT):

@@ -35,7 +35,8 @@ RESTART_S_MAX: Final = 10.0
 DRAIN_S: Final = 15.0
 HANDED_OVER_S: Final = 5.0
 """Without ``timing.stop_max_s``, a worker counts as hung, and is killed, if it is still draining both ``DRAIN_S`` after
-worker 0 has drained and ``HANDED_OVER_S`` after ``timing.handover_max_s``. ``_extra_drain_s`` extends both."""
+worker 0 has drained and ``HANDED_OVER_S`` after ``timing.handover_max_s``. ``_extra_drain_s`` extends both.
+The limit begins again whenever a worker reports that it is waiting for its rooms."""
 LONE_EXIT_S: Final = 5.0
 """How long a worker that has stopped by itself may take to exit, and thereby delay its replacement."""
 POLL_S: Final = 0.02
@@ -54,6 +55,7 @@ class Worker:
 
     def __init__(self, number: int, supervisor: WorkerSupervisor) -> None:
         self.number = number
+        self.rooms_reported_at_s = -math.inf
         self.close_timeout_s = 0.0
         self.up = False
         self.process: subprocess.Popen[bytes] | None = None
@@ -154,6 +156,8 @@ class Worker:
             self._supervisor.worker_started()
         elif message.what == "draining":
             self.close_timeout_s = message.close_timeout_s
+        elif message.what == "draining rooms":
+            self.rooms_reported_at_s = self._supervisor.reactor.seconds()
         elif message.what == "stopping":
             self._progress = Progress.STOPPING
         elif message.what == "stopped":
@@ -265,6 +269,8 @@ class WorkerSupervisor(NodeService):
             await deadline.wait_while("", lambda: bool(self._behind(Progress.STOPPING)), timeout_s)
         if not deadline.is_set:  # The workers' reports may have arrived only during the first wait.
             await deadline.wait_while("", lambda: bool(self._behind(Progress.STOPPING)), self._extra_drain_s())
+        if not deadline.is_set:
+            await deadline.wait_while("", self._is_delayed_by_rooms, math.inf)
         if not deadline.is_set:  # A second signal may have ended that wait.
             for worker in self._behind(Progress.STOPPING):
                 assert worker.process is not None
@@ -278,6 +284,12 @@ class WorkerSupervisor(NodeService):
         """Wait for the workers to stop their services, within the current step."""
         deadline = self._node.stop_deadline
         await deadline.wait_while("the other workers", lambda: bool(self._behind(Progress.STOPPED)), math.inf)
+
+    def _is_delayed_by_rooms(self) -> bool:
+        """Return whether a worker still has time to drain its clients, which it does only after its rooms."""
+        limit_s = max(DRAIN_S, self.config.timing.handover_max_s + HANDED_OVER_S) + self._extra_drain_s()
+        now = self.reactor.seconds()
+        return any(now < worker.rooms_reported_at_s + limit_s for worker in self._behind(Progress.STOPPING))
 
     def _extra_drain_s(self) -> float:
         """Return how much longer a healthy worker may drain than with the default settings."""

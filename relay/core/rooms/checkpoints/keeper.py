@@ -90,6 +90,7 @@ class CheckpointKeeper:
     def release_all(self) -> None:
         """Begin to release every room, because the node is stopping."""
         self._is_stopping = True
+        self.lookups.drain_s = float(self._environment.hub.config.rooms.drain_s)
         for ownership in self._ownerships.values():
             self._release_for_stop(ownership)
         held = list(self.set_aside.held)
@@ -98,6 +99,7 @@ class CheckpointKeeper:
 
     def _release_for_stop(self, ownership: Ownership) -> None:
         ownership.gives_up_at = self._clock.seconds() + STOP_RETRIES_S
+        ownership.runner.standing.drain_s = self.lookups.drain_s
         ownership.release()
 
     def has_rooms(self) -> bool:

@@ -35,6 +35,7 @@ class RoomLookups:
 
     def __init__(self, hub: Hub, classes: RoomTypes, store: StoreClient) -> None:
         self.is_store_reachable = True
+        self.drain_s = 0.0  # During a stop, rooms stay paused while the node waits this long for other matches.
         self._hub = hub
         self._room_types = classes
         self._store = store
@@ -82,7 +83,7 @@ class RoomLookups:
 
     def may_return(self, realm: str, room: str, session: str, silent_s: float) -> bool:
         """Return whether a session should keep waiting for a silent room. Ask again after each ``refresh``."""
-        if silent_s > RESUMABLE_S or not self._room_types.is_checkpointed(room):
+        if silent_s > RESUMABLE_S + self.drain_s or not self._room_types.is_checkpointed(room):
             return False
         self._silent_rooms.add((realm, room))
         sessions = self._sessions_by_room.get((realm, room))
@@ -107,4 +108,4 @@ class RoomLookups:
         self._sessions_by_room = found
 
     def _is_recent(self, summary: Summary) -> bool:
-        return self._hub.unix_time() - summary.saved_at <= RESUMABLE_S
+        return self._hub.unix_time() - summary.saved_at <= RESUMABLE_S + summary.drain_s

@@ -13,7 +13,7 @@ SILENT_S: Final = 5.0
 OWNED_S: Final = 0.9 * SILENT_S
 """How long a confirmed owner may play. The margin allows for clocks that run at different rates."""
 RESUMABLE_S: Final = 600.0
-"""A match whose checkpoint is older than this is closed instead of resumed."""
+"""A match whose checkpoint is older than this, plus its ``drain_s``, is closed instead of resumed."""
 HOST_ID_BYTES: Final = 12
 FORMAT: Final = 1
 
@@ -36,6 +36,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
             negative if an operator has forgiven some of those rollbacks.
         needs_start_after: Only a process that has started after this Unix time may resume the room.
         is_last_attempt: Whether the room was closed while it was held, and is deleted if it fails again.
+        drain_s: How long the stopping node that saved it may wait for other matches. The room expires that much later.
     """
 
     format: int
@@ -50,6 +51,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
     recent_crashes: int = 0
     needs_start_after: float = 0.0
     is_last_attempt: bool = False
+    drain_s: float = 0.0
 
     def __repr__(self) -> str:
         return f"<Checkpoint of {len(self.room)} bytes>"  # It contains the keys of the seats.
@@ -130,6 +132,7 @@ class Summary(msgspec.Struct, frozen=True):
     saved_at: float
     sessions: list[str]
     is_finished: bool
+    drain_s: float = 0.0
 
 
 StoreRequest = Heartbeat | Claim | Write | Lookup | SeatLookup

@@ -46,6 +46,7 @@ class Standing:
         owned_until: The ``lease_time`` at which another host might claim the room.
         saved_until: The ``lease_time`` at which its checkpoint is overdue.
         is_leaving: Whether it is being released, or has been lost. This is never undone.
+        drain_s: How long the node may wait for other matches, once it is stopping.
         unaware: The IDs of the members that have confirmed no state since the latest rollback.
         recent_crashes: The crashes in a row that preceded ``resumed_at``, which is a time of the reactor.
         hung_at: When a callback last failed after blocking the process.
@@ -56,6 +57,7 @@ class Standing:
     owned_until: float = -math.inf
     saved_until: float = -math.inf
     is_leaving: bool = False
+    drain_s: float = 0.0
     rollbacks: int = 0
     unaware: set[str] = attrs.Factory(set)
     recent_crashes: int = 0
@@ -123,6 +125,7 @@ class CheckpointedRunner(RoomRunner):
             interruption=self.interruption if self.closing else None,
             users=list_returnable_users(self),
             recent_crashes=self.standing.count_crashes(self.environment.hub.clock.seconds()),
+            drain_s=self.standing.drain_s,
         )
 
     def restore(self, claimed: Claimed) -> None:
@@ -153,7 +156,7 @@ class CheckpointedRunner(RoomRunner):
             self.close(checkpoint.interruption)
         elif claimed.stamp.is_finished:
             self.close("unsaved")
-        elif age_s > RESUMABLE_S:
+        elif age_s > RESUMABLE_S + checkpoint.drain_s:
             self.close("expired")
 
     # --- playing ------------------------------------------------------------------------------------------------------

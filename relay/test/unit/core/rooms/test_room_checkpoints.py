@@ -372,6 +372,37 @@ class CrashTests(CheckpointCase):
         self.assertEqual((self.stored(), len(self.stored(HOSTS))), ([], 2))
 
 
+class LongDrainTests(CheckpointCase):
+    DRAIN_S = 1800
+
+    def setUp(self):
+        super().setUp()
+        self.ann.ask("kept")
+        hub = self.home.core.hub
+        rooms = msgspec.structs.replace(hub.config.rooms, drain_s=self.DRAIN_S)
+        hub.config = msgspec.structs.replace(hub.config, rooms=rooms)
+        self.spare.draining = True
+        self.home.rooms.checkpoints.release_all()
+        self.wait(0.1)
+
+    def resume_after(self, seconds):
+        self.age_checkpoints(seconds)
+        self.spare.draining = False
+        self.wait(RECOVERY_S)
+
+    def test_drain_does_not_count_towards_expiry(self):
+        self.resume_after(self.DRAIN_S + RESUMABLE_S - 60)
+        self.assertEqual((self.results, self.homes()), ([], [self.spare.links.node_id]))
+
+    def test_room_still_expires_after_the_drain(self):
+        self.resume_after(self.DRAIN_S + RESUMABLE_S)
+        self.assertEqual(self.results, [("expired", ["kept"])])
+
+    def test_members_keep_waiting_during_the_drain(self):
+        lookups = self.home.rooms.checkpoints.lookups
+        self.assertTrue(lookups.may_return("default", ROOM, "session", silent_s=self.DRAIN_S))
+
+
 class FencingTests(CheckpointCase):
     def test_host_without_the_store_pauses_before_another_takes_over(self):
         self.cut.add(self.home.links.node_id)
