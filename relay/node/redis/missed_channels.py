@@ -140,9 +140,12 @@ class MissedChannels:
         has_only_missed = bool(page.publications) and page.publications[0].offset == page.first
         is_full = 0 < history.messages_max <= page.last - page.first + 1
         if page.trimmed_ms >= subscribed_ms or (has_only_missed and is_full):
-            self._report_to_pattern_subscribers(
-                session for session in self._sessions_of(key) if name not in session.subscriptions
-            )
+            for session in self._sessions_of(key):
+                if name in session.subscriptions:
+                    # Its protocol may not show offsets, so the operator is told.
+                    session.report_loss(Gone(MISSED), name, may_discard=False)
+                else:
+                    self._report_to_pattern_subscribers([session])
 
     def report_abandoned_search(self) -> None:
         """Report a loss to all subscribers of the patterns that were being searched for."""

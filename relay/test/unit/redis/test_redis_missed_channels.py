@@ -1,8 +1,16 @@
-"""Tests that a stored session is told when publications that it missed in a Redis outage cannot be fetched."""
+"""Tests who is told when publications that were missed in a Redis outage cannot be fetched."""
 
+from types import SimpleNamespace
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config import ChannelRule, Config
+from relay.config.history import ChannelHistory
 from relay.node.redis.missed_channels import MissedChannels
 from relay.test.support.clusters.stored_session_case import StoredSessionCase
 from relay.test.support.fixtures.mqtt import CONNACK
+from relay.test.support.fixtures.queue import QueueCore
+from relay.wire import kinds
 
 SESSION_PRESENT = (CONNACK, 1, 0)
 NEW_SESSION = (CONNACK, 0, 0)
@@ -28,3 +36,32 @@ class PurgedChannelTests(StoredSessionCase):
         self.subscribe_and_disconnect("ann", node=1)
         MissedChannels(self.all.cores[1].hub, catalog=None, subscriber=None)._report_purged(("default", "t"))
         self.assertEqual(self.connected(1, "ann", clean=False).welcome, SESSION_PRESENT)
+
+
+class SubscriberByNameTests(SynchronousTestCase):
+    """The operator is told of the loss, and the session continues with what is left."""
+
+    def setUp(self):
+        core = QueueCore(config=Config(channels=(ChannelRule(pattern="t", history=ChannelHistory()),)))
+        core.connect("ann").send(kinds.SUBSCRIBE, "t")
+        (self.session,) = core.hub.sessions.values()
+        self.losses = []
+        core.hub.on_refused = lambda session, message, error: self.losses.append((error.label, message.name))
+        self.missed = MissedChannels(core.hub, catalog=None, subscriber=None)
+
+    def check_first_page(self, trimmed_after_ms):
+        trimmed_ms = self.session.subscriptions["t"].since + trimmed_after_ms
+        page = SimpleNamespace(publications=[], first=3, last=2, trimmed_ms=trimmed_ms)
+        self.missed.check_first_page(("default", "t"), page)
+
+    def test_loss_in_a_known_channel_is_reported(self):
+        self.missed.report_trimmed(("default", "t"))
+        self.assertEqual((self.losses, self.session.ended), ([("gone", "t")], False))
+
+    def test_loss_before_the_first_event_is_reported(self):
+        self.check_first_page(trimmed_after_ms=1)
+        self.assertEqual((self.losses, self.session.ended), ([("gone", "t")], False))
+
+    def test_trimming_of_earlier_publications_is_no_loss(self):
+        self.check_first_page(trimmed_after_ms=-1)
+        self.assertEqual(self.losses, [])
