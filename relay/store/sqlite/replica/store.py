@@ -30,7 +30,7 @@ import os
 import sqlite3
 import threading
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from itertools import chain
+from itertools import chain, pairwise
 from typing import Final
 
 import msgspec
@@ -61,6 +61,8 @@ DAMAGED_SUFFIX: Final = ".damaged"
 """The suffix added to the name of a file that cannot be opened. The file is kept until another node sends a copy."""
 DIVERGED_SUFFIX: Final = ".diverged"
 """The suffix of the last file that was replaced after a divergence. It may hold data that no other node has."""
+OLDER_DIVERGED_MAX: Final = 2
+"""How many earlier diverged files are kept as well. They are numbered from 1, newest first."""
 REBUILDING: Final = "this node's copy of the data is damaged and is being rebuilt; try again, or use another node"
 NAMES_MAX: Final = 10_000_000
 """The maximum number of channels, and also of queues, in one Raft group.
@@ -92,16 +94,33 @@ def options_for(options: Store) -> Store:
     )
 
 
+def _move_database(source: str, target: str) -> None:
+    """Rename a closed database and its write-ahead log, replacing any database at ``target``."""
+    remove_database(target)
+    for suffix in ("-wal", ""):
+        with contextlib.suppress(FileNotFoundError):
+            os.replace(source + suffix, target + suffix)
+    remove_database(source)
+
+
 class ReplicaFile(StoreFile):
     """A replica's database file, which may safely be rolled back or lost."""
 
     def set_aside(self, new_suffix: str) -> None:
         """Rename the closed file, so that ``open`` creates an empty one."""
-        remove_database(self.path + new_suffix)
-        for suffix in ("-wal", ""):
-            with contextlib.suppress(FileNotFoundError):
-                os.replace(self.path + suffix, self.path + new_suffix + suffix)
-        remove_database(self.path)
+        _move_database(self.path, self.path + new_suffix)
+
+    def set_aside_diverged(self) -> None:
+        """Set the closed file aside, and renumber the earlier diverged files. If no name is free, delete the oldest."""
+        newest = self.path + DIVERGED_SUFFIX
+        paths = [self.path, newest, *(f"{newest}.{number}" for number in range(1, OLDER_DIVERGED_MAX + 1))]
+        moves = []
+        for source, target in pairwise(paths):
+            if not os.path.exists(source):
+                break
+            moves.append((source, target))
+        for source, target in reversed(moves):
+            _move_database(source, target)
 
     def _mark_in_use(self, connection: sqlite3.Connection) -> None:
         execute = connection.execute
@@ -560,7 +579,7 @@ class SqliteReplica(SqliteStore):
             while self._connections:
                 self._connections.pop().close()
             if self.diverged:
-                self._file.set_aside(DIVERGED_SUFFIX)
+                self._file.set_aside_diverged()
                 log.warn("the diverged file is kept as {path}", path=self.path + DIVERGED_SUFFIX)
 
             stopping = self.writer.stopping

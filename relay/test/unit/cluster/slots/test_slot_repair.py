@@ -234,6 +234,14 @@ class RepairTests(SynchronousTestCase):
         self.fork_and_rebuild()
         self.assertIn(b"lost", Path(f"{self.path}.diverged").read_bytes())
 
+    def test_the_two_previous_forked_files_are_kept_with_their_logs(self):
+        earlier = {"": b"third", "-wal": b"log", ".1": b"second", ".2": b"first", ".2-wal": b"first log"}
+        for suffix, content in earlier.items():
+            Path(f"{self.path}.diverged{suffix}").write_bytes(content)
+        self.fork_and_rebuild()
+        kept = {path.suffix: path.read_bytes() for path in self.path.parent.glob(f"{self.path.name}.diverged.*")}
+        self.assertEqual(kept, {".1": b"third", ".1-wal": b"log", ".2": b"second"})
+
     def test_a_log_that_forked_below_the_commit_index_is_replaced(self):
         cluster = self.cluster
         self.fork_and_rebuild()
