@@ -217,6 +217,9 @@ class IRealmObserver(Protocol):
         If ``prefix`` is not empty, the subscription or registration covers only the names that start with it.
         """
 
+    def set_migrating(self, session: Session, is_migrating: bool) -> None:
+        """Set whether the next changes to the session's interests only move them between nodes."""
+
 
 class ChannelPatterns(PatternTable[Channel]):
     """The subscribed patterns of a realm.

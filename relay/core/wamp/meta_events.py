@@ -78,6 +78,7 @@ class MetaEventPublisher:
         self._subscribers: dict[str, dict[Session, bool]] = {topic: {} for topic in TOPICS}
         """Each topic's subscribers, and whether their subscription has been confirmed."""
         self._waiting: list[tuple[str, str, bytes, Change]] = []
+        self._migrating: set[Session] = set()
         self._feeds = FeedServer(hub, self._update_observer)
         self._readers: dict[str, FeedReader] = {}
         self._is_review_scheduled = False
@@ -199,6 +200,13 @@ class MetaEventPublisher:
         self._feeds.add(session.realm.name, change)
         self._queue_session_event(session.realm.name, change)
 
+    def set_migrating(self, session: Session, is_migrating: bool) -> None:
+        """Set whether the next changes to the session's interests only move them between nodes."""
+        if is_migrating:
+            self._migrating.add(session)
+        else:
+            self._migrating.discard(session)
+
     def interest(self, session: Session, target: Channel | Procedure, prefix: str, started: bool) -> None:
         """Emit the events for a subscription or registration that is added or removed."""
         kind: Kind = "subscription" if isinstance(target, Channel) else "registration"
@@ -213,6 +221,7 @@ class MetaEventPublisher:
             prefix=prefix,
             is_only_member=is_only_member,
             summary=summarize_object(meta_object) if is_only_member and started else None,
+            is_migration=session in self._migrating,
         )
         realm = session.realm.name
         self._feeds.add(realm, change)
@@ -234,7 +243,9 @@ class MetaEventPublisher:
         if is_only_member and change.summary is not None:
             arguments = msgspec.json.encode([change.session, object_details(change.summary, ESCAPED)])
             self._queue_event(realm, topic_prefix + object_event, arguments, change)
-        self._queue_event(realm, topic_prefix + member_event, ids, change)
+        # A migrating session is in both processes for a while, so it normally creates and deletes nothing either.
+        if not change.is_migration:
+            self._queue_event(realm, topic_prefix + member_event, ids, change)
         if is_only_member and not change.has_started:
             self._queue_event(realm, topic_prefix + object_event, ids, change)
 

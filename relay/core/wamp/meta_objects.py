@@ -84,6 +84,7 @@ class ObjectChange(msgspec.Struct, frozen=True, tag="object"):
     Attributes:
         is_only_member: Whether the object has no other members.
         summary: The object, if the session is its first member.
+        is_migration: Whether the session only moves between processes, and remains a member.
     """
 
     session: int
@@ -94,6 +95,7 @@ class ObjectChange(msgspec.Struct, frozen=True, tag="object"):
     prefix: str
     is_only_member: bool
     summary: ObjectSummary | None
+    is_migration: bool = False
 
 
 Change = SessionChange | ObjectChange

@@ -37,6 +37,7 @@ from relay.core.sessions.migration.markers import Markers
 from relay.core.sessions.migration.pending_calls import LINGER_S, PreviousNode
 from relay.core.sessions.migration.tables import (
     announce_failed_arrival,
+    moving_interests,
     remove_departing,
     show_in_presence,
     start_resume_window,
@@ -194,7 +195,8 @@ class IncomingMigration:
 
         try:
             session = self._session = self._origin.session = self._create_session(initial_state)
-            _restore_interests(self._migrations.router, session, initial_state)
+            with moving_interests(self._migrations, session):
+                _restore_interests(self._migrations.router, session, initial_state)
         except errors.RelayError as error:
             log.warn("session {id} cannot move here: {error}", id=initial_state.id, error=str(error))
             error.temporary = False
@@ -442,7 +444,11 @@ class IncomingMigration:
             session.migration = None
             self._migrations.router.procedures.fail_calls_to(session)
             announce_failed_arrival(self._migrations, session)
-            remove_departing(self._migrations, session)
+            if self._final_state is None:  # As far as this node knows, the old one still has the session.
+                with moving_interests(self._migrations, session):
+                    remove_departing(self._migrations, session)
+            else:
+                remove_departing(self._migrations, session)
             session.ended = True
         self._origin.release()
         self._migrations.arrivals.end(self._ticket)

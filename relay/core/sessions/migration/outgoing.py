@@ -23,7 +23,7 @@ from relay.core.sessions.identity_record import IdentityRecord
 from relay.core.sessions.migration import messages, positions, presence
 from relay.core.sessions.migration.markers import Markers
 from relay.core.sessions.migration.pending_calls import LINGER_S
-from relay.core.sessions.migration.tables import remove_departing, start_resume_window
+from relay.core.sessions.migration.tables import moving_interests, remove_departing, start_resume_window
 from relay.core.sessions.session import Session, buffered_bytes
 from relay.dialects.base import PersistentSessionState
 from relay.util.node_ids import NodeMask
@@ -313,7 +313,8 @@ class OutgoingMigration:
         session.possibly_sent = session.sent  # its pending calls may now be executed on the new node
         self._missed = []
         self._until_s = migrations.hub.clock.seconds() + LINGER_S
-        remove_departing(migrations, session)
+        with moving_interests(migrations, session):
+            remove_departing(migrations, session)
         session.persistent = stored
         migrations.departed.setdefault(session.id, {})[self.name] = self
 

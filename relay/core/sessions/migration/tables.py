@@ -5,6 +5,8 @@ Clients receive no join or leave events for the migration.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from relay.core.channels.presence import member_of
@@ -15,6 +17,20 @@ from relay.wire import kinds
 if TYPE_CHECKING:
     from relay.core.sessions.migration.manager import MigrationManager
     from relay.core.sessions.session import Session
+
+
+@contextmanager
+def moving_interests(migrations: MigrationManager, session: Session) -> Iterator[None]:
+    """Keep WAMP's meta events from reporting that the session adds or removes subscriptions and registrations."""
+    observer = migrations.hub.realm_observer
+    if observer is None:
+        yield
+        return
+    observer.set_migrating(session, True)
+    try:
+        yield
+    finally:
+        observer.set_migrating(session, False)
 
 
 def show_in_presence(migrations: MigrationManager, session: Session) -> None:

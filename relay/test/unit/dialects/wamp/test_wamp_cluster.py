@@ -11,10 +11,13 @@ from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.config.auth import EVERYTHING, Permit
 from relay.core.auth.grant import permit_from_lists
 from relay.core.permissions import Permissions
+from relay.core.sessions.migration.incoming import IncomingMigration
 from relay.core.wamp import meta_directory, meta_feeds
 from relay.core.wamp.meta_events import TOPICS
 from relay.dialects.wamp.uris import wamp_id_of
+from relay.errors import Unavailable
 from relay.test.support.clusters.message_cluster import MessageCluster
+from relay.test.support.clusters.migration import MigratingClient
 from relay.test.support.fixtures.wamp import ERROR, REGISTER, REGISTERED, SUBSCRIBE, WampNode
 from relay.test.support.samples.wamp_codes import INVOCATION, UNREGISTERED
 from relay.wire import kinds
@@ -251,6 +254,32 @@ class EventTests(ClusterCase):
         self.assertEqual(self.events_of(self.ann, kinds.UNSUBSCRIBE), ["on_unsubscribe"])
         self.assertEqual(self.events_of(self.bob, kinds.UNSUBSCRIBE), ["on_unsubscribe"])
         self.assertEqual(self.events_of(self.monitor, kinds.UNSUBSCRIBE), ["on_unsubscribe", "on_delete"])
+
+    def watch_migrating_subscriber(self):
+        carol = MigratingClient(self.cluster, 2, "carol")
+        self.request(carol.client, kinds.SUBSCRIBE, "room")
+        self.watch()
+        return carol
+
+    def test_migration_is_not_reported(self):
+        carol = self.watch_migrating_subscriber()
+        self.events_of(carol.client, kinds.REGISTER)
+        for node in (3, 1, 2):
+            self.assertTrue(carol.migrate_to(node).resumed)
+            self.assertEqual(self.events(), [])
+
+    def test_migrated_session_remains_a_member(self):
+        carol = self.watch_migrating_subscriber()
+        carol.migrate_to(3)
+        self.assertEqual(self.events_of(self.ann, kinds.SUBSCRIBE), ["on_subscribe"])
+        self.assertEqual(self.events_of(self.ann, kinds.UNSUBSCRIBE), ["on_unsubscribe"])
+        self.assertEqual(self.events_of(carol.client, kinds.UNSUBSCRIBE), ["on_unsubscribe", "on_delete"])
+
+    def test_session_lost_in_migration_unsubscribes(self):
+        carol = self.watch_migrating_subscriber()
+        self.patch(IncomingMigration, "_arrive", lambda move, *_: move.fail(Unavailable("lost", temporary=False)))
+        self.assertFalse(carol.migrate_to(3).resumed)
+        self.assertCountEqual(self.events(), ["on_unsubscribe", "on_delete", "on_join"])
 
     def test_earlier_members_count(self):
         self.patch(meta_feeds, "BATCH_OBJECTS", 1)
