@@ -69,6 +69,7 @@ class Subscription:
         id: The member ID shown in presence, usually the session ID.
         since: When the subscription started, in Unix milliseconds.
         prefixes: For a pattern, the name prefixes that the client wants. The client does the filtering.
+        is_requested: Whether the client itself has subscribed, without a prefix. The server may have done so too.
         recovery: The replay of missed events, while one is in progress.
         seen_offset: The history offset of the last event that the client already has. Live events up to this offset are
             not sent again. It is reset to 0 when a later live event arrives.
@@ -82,6 +83,7 @@ class Subscription:
         "encoded_member",
         "epoch",
         "id",
+        "is_requested",
         "options",
         "prefixes",
         "recovery",
@@ -97,6 +99,7 @@ class Subscription:
         self.since = since
         self.encoded_member = b""
         self.prefixes: tuple[str, ...] = ALL_PREFIXES
+        self.is_requested = False
         self.recovery: RecoveryState | None = None
         self.seen_offset = 0
         self.epoch = ""

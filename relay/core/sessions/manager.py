@@ -679,8 +679,12 @@ class SessionManager:
         new_channels = self.server_subscriptions(session)
         for name in new_channels.keys() & (previous.subscription_expiries or {}).keys():
             self._router.channels.grants.move_limit(session, name, (identity.subscription_expiries or {}).get(name))
+        if changes_user or self.role_changes.needs_approval(previous, identity):
+            # No authorizer is asked about these channels, so the new user or role must not inherit the requests.
+            for name in (old_channels.keys() | new_channels.keys()) & session.subscriptions.keys():
+                session.subscriptions[name].is_requested = False
         for name in old_channels.keys() - new_channels.keys():
-            self._router.channels.leave(session, name)
+            self.rights.end_automatic_subscription(session, name)
         if session.persistent is not None:
             session.persistent.mark_core_changed()
         self.wills.changed(session)

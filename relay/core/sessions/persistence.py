@@ -110,6 +110,8 @@ class PersistedState(msgspec.Struct, array_like=True):
             represent every JSON value.
         restricted_wills: Like ``wills``, each with its audience, which a frame cannot hold. They are apart so that
             version 0.8, which does not read them, cannot publish them to everybody.
+        unrequested: The subscriptions without ``Subscription.is_requested``, which are usually few. It is None in a
+            record of version 0.8 or earlier.
     """
 
     permit: Permit
@@ -122,6 +124,7 @@ class PersistedState(msgspec.Struct, array_like=True):
     reasons: dict[str, GrantRecord] | None = None
     infos: dict[str, bytes] = {}
     restricted_wills: tuple[tuple[float, float, bytes, Audience], ...] = ()
+    unrequested: tuple[str, ...] | None = None
 
     def decode_wills(self) -> Iterator[tuple[float, float, Message]]:
         """Yield all wills as ``Wills.dump`` returned them."""
@@ -514,6 +517,7 @@ class PersistentSession:
             grants=dump_tokens(session),
             reasons=dump_reasons(session),
             infos=infos,
+            unrequested=tuple(name for name in subscriptions if not session.subscriptions[name].is_requested),
         )
         return msgspec.msgpack.encode(state)
 
@@ -890,10 +894,12 @@ class SessionPersistence:
                 will_records.append(stored)
             elif stored.dialect == _REDO_RECORD and self.replicated is None:
                 redo_records.append(stored)
-            elif self.replicated is None and self._has_expired_with_wills(stored):
+            elif not self.has_expired_with_wills(stored):
+                self.restore(stored)
+            elif self.replicated is None:
                 will_records.append(stored)
             else:
-                self.restore(stored)
+                self.replicated.adopt(stored)
         self._forget_restored_messages()
         for record in redo_records:
             self._redo_log.replay(record)
@@ -902,8 +908,8 @@ class SessionPersistence:
         if self.replicated is None:
             self._sessions.local_wills.load(store, will_records, has_other_nodes=has_other_nodes)
 
-    def _has_expired_with_wills(self, record: StoredSession) -> bool:
-        """Return whether a session expired while the node was down, and has wills that are still to be published."""
+    def has_expired_with_wills(self, record: StoredSession) -> bool:
+        """Return whether a session expired while its node was down, and has wills that are still to be published."""
         if not record.ends_ms or record.ends_ms > self._hub.unix_time() * 1000:
             return False
         try:
@@ -970,6 +976,7 @@ class SessionPersistence:
         """Give a restored session its subscriptions, wills and positions. The caller must review its permissions."""
         for name in state.subscriptions:
             self._router.channels.join(session, name, state.options_of(name))
+            session.subscriptions[name].is_requested = state.unrequested is not None and name not in state.unrequested
         for name, token in state.grants.items():
             self._router.channels.grants.set(session, name, SubscriptionGrant.of(token.identity(), name))
         for name in state.groups:

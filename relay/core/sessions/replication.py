@@ -419,7 +419,7 @@ class ReplicatedSessions:
 
         session = (
             self._create_placeholder(found)
-            if found.dialect == WILLS_ONLY
+            if found.dialect == WILLS_ONLY or self._sessions.persistence.has_expired_with_wills(found)
             else self._sessions.persistence.restore(found)
         )
         if session is not None:
@@ -438,7 +438,9 @@ class ReplicatedSessions:
     def _create_placeholder(self, record: StoredSession) -> Session:
         """Create a non-resumable placeholder session that publishes the wills when they are due."""
         session = create_placeholder(self._sessions, record)
-        self._wills[session] = record.number, record.parts[CORE_PART]
+        # The record of an expired session counts as up to date, because rewriting it would drop its expiry.
+        state = record.parts[CORE_PART] if record.dialect == WILLS_ONLY else encode_wills(self._sessions, session)
+        self._wills[session] = record.number, state
         return session
 
     def lost(self, number: int) -> None:

@@ -206,6 +206,18 @@ class SessionRights:
             if session.persistent is not None:
                 session.persistent.rewrite()  # Otherwise a restart would bring the events back.
 
+    def end_automatic_subscription(self, session: Session, name: str) -> None:
+        """End a subscription that the server made, unless the client has requested it too. Call ``recheck`` next."""
+        subscription = session.subscriptions.get(name)
+        if subscription is None or not subscription.is_requested:
+            self._router.channels.leave(session, name)
+        elif self._hub.authorizer is not None:
+            # Until now, the subscription was exempt from changes to the role's rules.
+            for prefix in subscription.prefixes:
+                refusal = self._hub.authorizer.refusal_by_rules(session, subscription_request(name), prefix)
+                if refusal is not None:
+                    self.end_subscription(session, name, prefix, refusal)
+
     def end_registration(self, session: Session, key: str, error: errors.Denied) -> None:
         """End a registration, if the session still has it, and notify the client."""
         registration = session.registrations.get(key)

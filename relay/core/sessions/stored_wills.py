@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from relay.core.sessions.persistence import CORE_PART, PersistedState, credential_of, decode_core_state
+from relay.core.sessions.persistence import CORE_PART, WILLS_ONLY, PersistedState, credential_of, decode_core_state
 from relay.interfaces.records import StoredSession
 from relay.wire import kinds
 
@@ -59,7 +59,9 @@ def create_placeholder(sessions: SessionManager, record: StoredSession) -> Sessi
     """Create a non-resumable session that publishes the wills in ``record`` when they are due."""
     state = decode_core_state(record.parts[CORE_PART])
     wills = list(state.decode_wills())
-    session = sessions.restore(state.identity(record), record.device, None, 0, deque(), state.away_s)
+    # Any other record is that of a persistent session which has expired, and that ends the delay of its wills.
+    lifetime_s = state.away_s if record.dialect == WILLS_ONLY else 0.0
+    session = sessions.restore(state.identity(record), record.device, None, 0, deque(), lifetime_s)
     session.holds_only_wills = True
     now_s = session.hub.unix_time()
     waiting = [(due_at or now_s + delay_s, will) for delay_s, due_at, will in wills]

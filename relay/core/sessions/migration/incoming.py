@@ -465,6 +465,7 @@ def _restore_interests(router: Router, session: Session, initial_state: messages
         subscription = session.subscriptions[record.name]
         subscription.since = record.since
         subscription.id = record.id
+        subscription.is_requested = record.is_requested
         if record.token is not None:
             router.channels.grants.set(session, record.name, SubscriptionGrant.of(record.token.identity(), record.name))
         elif record.ends_at is not None:

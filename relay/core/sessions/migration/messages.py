@@ -102,6 +102,7 @@ class SubscriptionRecord(msgspec.Struct, frozen=True):
         ends_at: The expiry of the subscription's token in Unix seconds. Older nodes use this field instead of
             ``token``.
         token: The identity in the subscription's token, or None if it was made without a token.
+        is_requested: See ``Subscription``. A node of version 0.8 or earlier does not send it.
     """
 
     name: str
@@ -110,6 +111,7 @@ class SubscriptionRecord(msgspec.Struct, frozen=True):
     id: str
     ends_at: float | None
     token: IdentityRecord | None = None
+    is_requested: bool = False
 
 
 class RegistrationRecord(msgspec.Struct, frozen=True):

@@ -447,4 +447,6 @@ def _export_services(session: Session) -> dict[str, bytes]:
 def _subscription_record(session: Session, name: str, token: IdentityRecord | None) -> messages.SubscriptionRecord:
     subscription = session.subscriptions[name]
     ends_at = None if token is None else token.said["expires_at"]
-    return messages.SubscriptionRecord(name, subscription.options, subscription.since, subscription.id, ends_at, token)
+    return messages.SubscriptionRecord(
+        name, subscription.options, subscription.since, subscription.id, ends_at, token, subscription.is_requested
+    )

@@ -6,8 +6,9 @@ from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.cluster.routing.peers import AFTER_PAUSE_S
 from relay.core.sessions.held_wills import POLL_S, POLLS_MAX, STORE_S_MAX
 from relay.core.sessions.replication import ReplicatedSessions
+from relay.dialects.mqtt import codec
 from relay.test.support.clusters.stored_session_case import StoredSessionCase
-from relay.test.support.fixtures.mqtt import publish, subscribe
+from relay.test.support.fixtures.mqtt import V5, publish, subscribe
 
 WILL = ("status", b"offline", 1, False)
 
@@ -52,6 +53,17 @@ class HeldWillTests(StoredSessionCase):
         self.all.partition(1)
         self.all.run(3)
         self.lose_after_a_takeover(ann)
+        self.assertEqual(self.published_within(), [])
+
+    def test_will_of_a_session_that_expired_before_its_adoption_is_published_once(self):
+        lifetimes = {"properties": {codec.SESSION_EXPIRY: 100}, "will_properties": {codec.WILL_DELAY: 1000}}
+        self.connected(1, "ann", level=V5, will=WILL, **lifetimes).lose()
+        self.all.run(0.2)
+        self.all.kill(1)
+        for core in self.all.cores.values():
+            core.set_clock(200)
+        self.assertEqual((self.published_within(5), self.holders("ann")), ([b"offline"], []))
+        self.assertEqual(self.connected(3, "ann", clean=False).welcome[1:], (0, 0))
         self.assertEqual(self.published_within(), [])
 
     def test_birth_under_a_new_client_id_discards_the_will(self):

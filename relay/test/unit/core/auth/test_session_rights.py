@@ -342,6 +342,32 @@ class ReloadTests(RightsCase):
         self.assertEqual(again.peer.closed, kinds.UNAUTHORIZED)
 
 
+class RemovedAutomaticSubscriptionTests(RightsCase):
+    def setUp(self):
+        super().setUp()
+        self.guest = self.core.connect(token=token("ann", WIDE, subscriptions=["secret.a"]))
+
+    def subscriptions_after(self, kind, credential):
+        self.succeeds(self.guest, kind, body={"token": credential})
+        return list(self.guest.connection.session.subscriptions)
+
+    def test_ends_if_the_client_has_not_subscribed(self):
+        self.assertEqual(self.subscriptions_after(kinds.REFRESH, token("ann", WIDE)), [])
+
+    def test_own_subscription_stays(self):
+        self.succeeds(self.guest, kinds.SUBSCRIBE, "secret.a")
+        self.assertEqual(self.subscriptions_after(kinds.REFRESH, token("ann", WIDE)), ["secret.a"])
+
+    def test_own_subscription_ends_with_an_error_without_the_permission(self):
+        self.succeeds(self.guest, kinds.SUBSCRIBE, "secret.a")
+        self.assertEqual(self.subscriptions_after(kinds.REFRESH, token("ann", {})), [])
+        self.assertEqual(self.ended(self.guest), {(kinds.UNSUBSCRIBE, "secret.a")})
+
+    def test_another_user_does_not_inherit_it(self):
+        self.succeeds(self.guest, kinds.SUBSCRIBE, "secret.a")
+        self.assertEqual(self.subscriptions_after(kinds.BIND, token("eve", WIDE)), [])
+
+
 class StoredSessionTests(SynchronousTestCase):
     def setUp(self):
         self.disk = FakeSessionStore()
@@ -368,6 +394,13 @@ class StoredSessionTests(SynchronousTestCase):
     def publish(self):
         self.node.core.connect(token=token("boss", ALL)).send(kinds.PUBLISH, "secret.m", b"news")
         self.mqtt.turn()
+
+    def test_own_subscription_outlasts_an_automatic_one_after_a_restart(self):
+        self.store(token("dev", WIDE, subscriptions=["secret.m", "secret.n"]))
+        self.start()
+        self.device(token("dev", WIDE))
+        (session,) = self.node.core.hub.sessions.values()
+        self.assertEqual(list(session.subscriptions), ["secret.m"])
 
     def test_revocation_after_a_restart(self):
         self.store(token("dev", jti="one"))
@@ -441,6 +474,12 @@ class MigrationTests(SynchronousTestCase):
         client.client.send(kinds.SUBSCRIBE, "secret.a", body)
         self.cluster.settle(0.2)
         return client
+
+    def test_own_subscription_outlasts_an_automatic_one_on_the_new_node(self):
+        client = self.traveller(token("ann", WIDE, subscriptions=["secret.a", "secret.b"]))
+        self.assertTrue(client.migrate_to(2).resumed)
+        client.client.send(kinds.REFRESH, body={"token": token("ann", WIDE)})
+        self.assertEqual(list(client.client.connection.session.subscriptions), ["secret.a"])
 
     def test_new_node_applies_its_own_configuration(self):
         client = self.traveller(token("ann"))
