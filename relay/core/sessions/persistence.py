@@ -974,9 +974,10 @@ class SessionPersistence:
 
     def _restore_contents(self, session: Session, record: StoredSession, state: PersistedState, ends_ms: int) -> None:
         """Give a restored session its subscriptions, wills and positions. The caller must review its permissions."""
+        unrequested = set(state.subscriptions if state.unrequested is None else state.unrequested)
         for name in state.subscriptions:
             self._router.channels.join(session, name, state.options_of(name))
-            session.subscriptions[name].is_requested = state.unrequested is not None and name not in state.unrequested
+            session.subscriptions[name].is_requested = name not in unrequested
         for name, token in state.grants.items():
             self._router.channels.grants.set(session, name, SubscriptionGrant.of(token.identity(), name))
         for name in state.groups:
