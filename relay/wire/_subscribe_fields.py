@@ -13,3 +13,5 @@ WHEN_ACKNOWLEDGED: Final = 145
 
 The subscription's last values wait for it.
 """
+AFTER_LOGIN: Final = 152
+"""A generator of requests that depend on the login's result. The message, a pong, only keeps their place in line."""

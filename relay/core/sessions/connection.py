@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Container
+from collections.abc import Container, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, ClassVar, Final
 
@@ -31,6 +31,7 @@ from relay.interfaces import IConnection, IPeer
 from relay.util.scheduler import Job
 from relay.util.timer_wheel import TimerEntry
 from relay.wire import kinds
+from relay.wire._subscribe_fields import AFTER_LOGIN
 from relay.wire.contracts import LOGOUT
 from relay.wire.handshake import Goodbye, Hello, Login, read, write
 from relay.wire.message import Message, is_loose
@@ -424,7 +425,9 @@ class Connection(TimerEntry):
         assert session is not None
         kind = message.kind
 
-        if kind in (kinds.PING, kinds.PONG):
+        if message.fields and AFTER_LOGIN in message.fields:
+            self._receive_postponed(session, message.fields[AFTER_LOGIN])
+        elif kind in (kinds.PING, kinds.PONG):
             received = message.get(kinds.RECEIVED)
             if received is not None and not session.acknowledge(received):
                 self.close(kinds.PROTOCOL, f"the client reports {received} received frames; {session.sent} were sent")
@@ -452,6 +455,16 @@ class Connection(TimerEntry):
         elif message.seq:
             reason = message.get(kinds.REFUSE) or f"kind {kind} is unknown"
             self._admission.hub.send_error(session, message, errors.Unsupported(reason))
+
+    def _receive_postponed(self, session: Session, requests: Iterable[Message]) -> None:
+        """Handle the requests that the protocol adapter could not build before the login had finished."""
+        self._admission.metrics.frames_in[kinds.PONG] -= 1  # The client did not send their placeholder.
+        for request in requests:
+            self._check_early_size(session, request)
+            self._admission.router.sequencer.end_turn_if_over(session)
+            self.receive(request)
+            if self.state == CLOSED:
+                return
 
     def apply_rate_limits(self) -> None:
         """Apply the configured rate limits."""

@@ -54,9 +54,10 @@ from relay.dialects.mqtt.packets import (
 from relay.dialects.mqtt.payload import EncodedPublish
 from relay.dialects.mqtt.requests import SubscribeHandler
 from relay.dialects.mqtt.session_state import MqttSessionState
-from relay.dialects.mqtt.topics import RESPONSE_PREFIX
+from relay.dialects.mqtt.topics import RESPONSE_PREFIX, SHARE
 from relay.errors import Denied, RelayError, RemoteProtocolError, Unauthenticated
 from relay.wire import kinds
+from relay.wire._subscribe_fields import AFTER_LOGIN
 from relay.wire.handshake import Goodbye, Welcome, write
 from relay.wire.handshake import read as read_body
 from relay.wire.message import Message
@@ -158,6 +159,8 @@ class MqttProtocol(DialectProtocol, BirthReporter):
                     if first_byte != CONNECT:
                         raise MqttProtocolError(None, "CONNECT expected")
                     yield self._handle_connect(read(first_byte, body, 0))
+                    if not self._negotiated.connect.clean:
+                        yield from self._after_login(self._requests.restore_system_topics())
                     continue
 
                 packet = read(first_byte, body, self.level)
@@ -229,6 +232,23 @@ class MqttProtocol(DialectProtocol, BirthReporter):
             text = describe_excess("will", len(packet.will.payload), bytes_max, PAYLOAD_LIMIT)
             raise MqttProtocolError(codes.TOO_LARGE, text)
         self.framer.skip_payloads(bytes_max, has_properties=packet.level == V5)
+
+    def _after_login(self, requests: Iterator[Message]) -> Iterable[Message]:
+        """Postpone the generator ``requests`` until the client's identity and its earlier session are known."""
+        if self.identity is None:
+            return (Message(kinds.PONG, fields={AFTER_LOGIN: requests}),)
+        return requests
+
+    def _handle_subscribe(self, packet: Subscribe) -> Iterable[Message]:
+        def requests() -> Iterator[Message]:
+            yield from self._requests.subscribe(packet, self.identity)
+
+        if any(request.no_local and request.filter.startswith(SHARE) for request in packet.requests):
+            return requests()  # This is a protocol error, which only ``receive`` can report.
+        return self._after_login(requests())
+
+    def _handle_unsubscribe(self, packet: Unsubscribe) -> Iterable[Message]:
+        return self._after_login(self._requests.unsubscribe(packet))
 
     def _handle_ack(self, packet: Ack) -> Iterable[Message]:
         if packet.kind == PUBREL:
@@ -423,8 +443,8 @@ class MqttProtocol(DialectProtocol, BirthReporter):
 _HANDLERS: Final[dict[type, Callable[[MqttProtocol, Any], Iterable[Message]]]] = {
     Ack: MqttProtocol._handle_ack,
     Ping: MqttProtocol._handle_ping,
-    Subscribe: lambda mqtt, packet: mqtt._requests.subscribe(packet, mqtt.identity),
-    Unsubscribe: lambda mqtt, packet: mqtt._requests.unsubscribe(packet),
+    Subscribe: MqttProtocol._handle_subscribe,
+    Unsubscribe: MqttProtocol._handle_unsubscribe,
     Disconnect: MqttProtocol._handle_disconnect,
     Connect: MqttProtocol._reject_second_connect,
     Auth: MqttProtocol._handle_auth,

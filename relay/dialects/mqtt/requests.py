@@ -19,7 +19,7 @@ from relay.dialects.mqtt.codes import MqttProtocolError
 from relay.dialects.mqtt.connect import TOKEN
 from relay.dialects.mqtt.packets import AUTH, SUBACK, UNSUBACK, V5, Subscribe, SubscriptionRequest, Unsubscribe
 from relay.dialects.mqtt.subscriptions import MqttSubscription
-from relay.dialects.mqtt.topics import HIDDEN, RESERVED_PREFIX, RESPONSE_PREFIX, TopicFilter, filter_of
+from relay.dialects.mqtt.topics import HIDDEN, RESERVED_PREFIX, RESPONSE_PREFIX, SYSTEM, TopicFilter, filter_of
 from relay.errors import BadName, Denied, LimitExceeded, RelayError, Unavailable
 from relay.wire import kinds
 from relay.wire._subscribe_fields import WHEN_ACKNOWLEDGED
@@ -156,6 +156,12 @@ class SubscribeHandler:
                 yield message
             else:
                 self._count_response(ack)  # Its filter has already failed, so the request is not made.
+
+    def restore_system_topics(self) -> Iterator[Message]:
+        """Yield the request that renews a loaded session's ``$SYS`` subscription. The core checks it like any other."""
+        if self.session_state.lacks_system_topics:
+            self.session_state.lacks_system_topics = False
+            yield Message(kinds.SUBSCRIBE, SYSTEM)
 
     def abandon_acks(self) -> None:
         """Release the retained messages that wait for a SUBACK, because the connection has been lost."""

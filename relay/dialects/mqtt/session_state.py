@@ -18,7 +18,7 @@ from relay.dialects.mqtt.packets import SubscriptionRequest
 from relay.dialects.mqtt.payload import EncodedPublish
 from relay.dialects.mqtt.publish_keys import PublishKeys
 from relay.dialects.mqtt.subscriptions import MqttSubscription, Subscriptions
-from relay.dialects.mqtt.topics import filter_of
+from relay.dialects.mqtt.topics import SYSTEM, filter_of
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -61,6 +61,7 @@ class MqttSessionState:
     __slots__ = (
         "decided_until",
         "inbound_qos2",
+        "lacks_system_topics",
         "last_request_seq",
         "outbound_qos2",
         "publish_keys",
@@ -80,6 +81,8 @@ class MqttSessionState:
         self.decided_until = 0
         self.response_prefix = ""
         self.shared: dict[int, Message] = {}
+        self.lacks_system_topics = False
+        """Whether ``$SYS`` filters were loaded, whose subscription the core neither stores nor migrates."""
 
     @property
     def received(self) -> int:
@@ -126,6 +129,7 @@ class MqttSessionState:
         The connection may have recorded subscriptions and incoming QoS 2 packets before the session was found.
         """
         self.subscriptions.join(other.subscriptions)
+        self.last_request_seq = max(self.last_request_seq, other.last_request_seq)  # Its requests are still pending.
         self.inbound_qos2.update(other.inbound_qos2)
         self.response_prefix = self.response_prefix or other.response_prefix
 
@@ -192,6 +196,8 @@ def load_session_state(parts: Mapping[str, bytes]) -> MqttSessionState:
     for request, subscription_id in _decode_subscriptions(parts[SUBSCRIPTIONS]):
         topic_filter = filter_of(request.filter).narrowed_to(narrowed.get(request.filter, ()))
         session_state.subscriptions.add(MqttSubscription(topic_filter, request, subscription_id))
+        if SYSTEM in topic_filter.core_names:
+            session_state.lacks_system_topics = True
     session_state.subscriptions.dumped = {name: parts[name] for name in (SUBSCRIPTIONS, NARROWED) if name in parts}
     session_state.decided_until = session_state.window.seen
 
