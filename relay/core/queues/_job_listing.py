@@ -166,7 +166,8 @@ def refunds_of(item: QueueItem) -> int:
 
 def _split_stored_error(item: QueueItem) -> tuple[int, str]:
     _mark, text = split_mark(item.last_error)
-    return split_refunds(text)
+    refunds, _stops, last_error = split_refunds(text)
+    return refunds, last_error
 
 
 def _senders_metadata(item: QueueItem) -> dict[str, str]:

@@ -85,7 +85,6 @@ class Queue:
         "rule",
         "settling",
         "shares",
-        "shutdowns",
         "survey_cursor",
         "takeover",
         "term",
@@ -138,8 +137,6 @@ class Queue:
         self.putting_bytes = 0
         self.settling = 0
         self.shares: SenderShares | None = None
-        self.shutdowns: dict[int, int] | None = None
-        """How many consumers' stops have cut each job short. The window would forget that with its last consumer."""
         self.consumers: dict[Consumer, None] | None = None
         self.window: QueueWindow | None = None
         self.withheld: set[int] | None = None
@@ -489,7 +486,6 @@ class Queue:
     def on_purged(self) -> None:
         """Reset the window and counts after all waiting messages were purged or have expired."""
         self.shares = None
-        self.shutdowns = None
         self.overdue_scan = None
         window = self.window
         if window is not None:

@@ -2,6 +2,8 @@
 
 A *refund* is a delivery that a stop or the loss of a node has cut short. It uses none of ``deliveries_max``, so the
 store's count omits it. The next handler must still be told that it took place, also after a restart.
+
+The prefix also says how many of the refunds were for *stops* of consumers, because a job gets only a few of those.
 """
 
 from __future__ import annotations
@@ -10,18 +12,20 @@ import re
 from typing import Final
 
 PREFIX: Final = "$cut short: "
-_PREFIXED_ERROR: Final = re.compile(re.escape(PREFIX) + r"([0-9]{1,9}); (.*)", re.DOTALL)
+_PREFIXED_ERROR: Final = re.compile(re.escape(PREFIX) + r"([0-9]{1,9})(?:, stops: ([0-9]{1,9}))?; (.*)", re.DOTALL)
 
 
-def add_refunds(refunds: int, last_error: str) -> str:
-    """Return a job's last error with its number of refunds."""
+def add_refunds(refunds: int, stops: int, last_error: str) -> str:
+    """Return a job's last error with its numbers of refunds and stops."""
+    if stops:
+        return f"{PREFIX}{refunds}, stops: {stops}; {last_error}"
     if refunds:
         return f"{PREFIX}{refunds}; {last_error}"
     # An error can quote a sender's text, which must not pass for the prefix.
     return repr(last_error) if last_error.startswith(PREFIX) else last_error
 
 
-def split_refunds(text: str) -> tuple[int, str]:
-    """Return a job's number of refunds, and its real last error."""
+def split_refunds(text: str) -> tuple[int, int, str]:
+    """Return a job's numbers of refunds and stops, and its real last error."""
     match = _PREFIXED_ERROR.fullmatch(text)
-    return (0, text) if match is None else (int(match[1]), match[2])
+    return (0, 0, text) if match is None else (int(match[1]), int(match[2] or 0), match[3])

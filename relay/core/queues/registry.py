@@ -91,6 +91,7 @@ class QueueRegistry:
     def __init__(self, hub: Hub, publish: Publish) -> None:
         self._hub = hub
         self.clock = hub.clock
+        self.clock_watch = hub.clock_watch
         self._suspends = SuspendCounter()
         self.wheel = hub.wheel
         self.metrics = hub.metrics

@@ -155,7 +155,14 @@ class QueueSessions:
     # --- session lifecycle --------------------------------------------------------------------------------------------
 
     def away(self, session: Session) -> None:
-        """Do nothing: consumers check for themselves whether their session is disconnected."""
+        """Handle a disconnection. Deliveries stop without this, because consumers check their session's connection."""
+        self._dismiss_after_freeze(session)
+
+    def _dismiss_after_freeze(self, session: Session) -> None:
+        """Spare the jobs of a client that has given up on this process while it was frozen."""
+        for consumer in self.sessions.get(session, _NO_CONSUMERS).values():
+            if self._registry.settlement_handler.is_excused_by_freeze(consumer):
+                consumer.is_dismissed = True
 
     def resumed(self, session: Session) -> None:
         """Restart the leases of a resumed session."""
@@ -191,6 +198,7 @@ class QueueSessions:
 
     def ended(self, session: Session) -> None:
         """Remove an ended session's consumers, and requeue their messages."""
+        self._dismiss_after_freeze(session)
         for consumer in self.sessions.pop(session, {}).values():
             consumer.queue.leave(consumer, "its consumer has left")
 

@@ -17,21 +17,19 @@ from typing import TYPE_CHECKING, Final
 
 from relay import errors
 from relay.core.queues.cluster.claims import reassign
+from relay.core.queues.consumers import Consumer, SessionConsumer
 from relay.core.queues.tracking.reports import confirm_cancellation, finish_job
 from relay.core.queues.window import CANCELLED_MARK, DELAYED, LEASED, READY, RETRYING, SETTLING, WindowEntry
 from relay.interfaces.records import ACKED, DEAD, RETRY, QueueSettlement
 from relay.util.backoff import backoff_s
-from relay.util.bounded_table import BoundedTable
+from relay.util.clock_watch import WAKING_S
 
 if TYPE_CHECKING:
-    from relay.core.queues.consumers import Consumer
     from relay.core.queues.registry import QueueRegistry
 
 REASON_CHARS_MAX: Final = 500
 FREE_SHUTDOWNS_MAX: Final = 10
 """How often a consumer's stop may cut one job short before that counts as a failure."""
-SHUTDOWN_JOBS_MAX: Final = 10_000
-"""For how many jobs a queue keeps that count."""
 
 Done = Callable[[errors.RelayError | None], None]
 
@@ -115,16 +113,15 @@ class SettlementHandler:
             self.release(consumer, number, 0.0, done, is_refund=True)
             return
 
-        counts = queue.shutdowns or BoundedTable(SHUTDOWN_JOBS_MAX)
-        count = counts.get(number, 0)
-        if count >= FREE_SHUTDOWNS_MAX:
+        entry = consumer.held.get(number)
+        if entry is not None and entry.stops >= FREE_SHUTDOWNS_MAX:
             reason = f"more than {FREE_SHUTDOWNS_MAX} consumers were stopped while they ran it"
             self.nack(consumer, number, 0.0, False, reason, done)
             return
 
+        if entry is not None and entry.consumer is consumer:
+            entry.stops += 1  # The release stores this count.
         self.release(consumer, number, 0.0, done, is_refund=True)
-        counts[number] = count + 1
-        queue.shutdowns = counts
 
     def extend(self, consumer: Consumer, number: int) -> bool:
         """Restart a message's lease. Return False if the consumer no longer holds it.
@@ -141,6 +138,7 @@ class SettlementHandler:
             consumer.hold(entry)
         elif entry.state != LEASED:
             return False
+        entry.was_expiry_postponed = False
         self._registry.wheel.add(entry, consumer.lease_s)
         return True
 
@@ -202,6 +200,11 @@ class SettlementHandler:
                 # Keep the lease while the session may still resume. The message is requeued if the session ends.
                 registry.wheel.add(entry, consumer.lease_s)
                 return
+            elif not entry.was_expiry_postponed and self.is_excused_by_freeze(consumer):
+                # Its ack or renewal may still be unread. Wait only once, or repeated freezes would hide a real hang.
+                entry.was_expiry_postponed = True
+                registry.wheel.add(entry, min(consumer.lease_s, WAKING_S))
+                return
             else:
                 consumer.end_lease(entry)
                 self.retry(entry, None, "its lease expired")
@@ -217,6 +220,15 @@ class SettlementHandler:
             else:
                 finish_job(entry, "cancelled", None)
         queue.run()
+
+    def is_excused_by_freeze(self, consumer: Consumer) -> bool:
+        """Return whether a freeze of this standalone node may be why a consumer is late or has left.
+
+        A consumer inside the process is never excused, because its job may have caused the freeze. For shared queues,
+        ``QueueProxy`` decides.
+        """
+        is_outside = isinstance(consumer, SessionConsumer) and not consumer.is_in_process
+        return is_outside and self._registry.holders is None and self._registry.clock_watch.was_just_frozen()
 
     def take_back(self, entry: WindowEntry, consumer: Consumer, reason: str) -> None:
         """Requeue the message of a consumer that is gone. That counts as a failure, unless its node is the cause."""
@@ -260,6 +272,7 @@ class SettlementHandler:
         """
         queue = entry.queue
         rule = queue.rule
+        entry.was_expiry_postponed = False
         if queue.unsent:
             queue.unsent.pop(entry, None)
         if entry.is_cancelled:
@@ -289,7 +302,7 @@ class SettlementHandler:
         # A reason can quote a sender's text, which must not pass for a cancellation.
         last_error = repr(reason) if reason == CANCELLED_MARK else reason[:REASON_CHARS_MAX]
         entry.last_error = last_error or entry.last_error
-        if last_error or entry.refunds or entry.crash_mark is not None:
+        if last_error or entry.refunds or entry.stops or entry.crash_mark is not None:
             last_error = entry.stored_error(entry.crash_mark)
         settlement = QueueSettlement(
             queue.realm, queue.name, entry.number, RETRY, entry.deliveries, entry.due_ms, last_error
@@ -345,8 +358,6 @@ class SettlementHandler:
                     queue.bytes = max(0, queue.bytes - entry.size)
                     if queue.shares is not None:
                         queue.shares.release(entry.number)
-                if queue.shutdowns:
-                    queue.shutdowns.pop(entry.number, None)
                 if settlement.reason == CANCELLED_MARK and settlement.action == ACKED and error is None:
                     confirm_cancellation(entry)
             else:

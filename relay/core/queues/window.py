@@ -91,6 +91,8 @@ class WindowEntry(TimerEntry):
         "refunds",
         "size",
         "state",
+        "stops",
+        "was_expiry_postponed",
     )
 
     def __init__(
@@ -114,6 +116,8 @@ class WindowEntry(TimerEntry):
         self.priority = priority
         self.deliveries = deliveries
         self.refunds = 0
+        self.stops = 0
+        self.was_expiry_postponed = False
         self.key = key
         self.frame = frame
         self.size = len(frame) + OVERHEAD_BYTES
@@ -142,7 +146,7 @@ class WindowEntry(TimerEntry):
         if item.last_error:
             entry.is_cancelled = item.last_error == CANCELLED_MARK
             entry.crash_mark, text = split_mark(item.last_error)
-            entry.refunds, entry.last_error = split_refunds(text)
+            entry.refunds, entry.stops, entry.last_error = split_refunds(text)
         return entry
 
     @property
@@ -152,7 +156,7 @@ class WindowEntry(TimerEntry):
 
     def stored_error(self, mark: CrashMark | None) -> str:
         """Return the text to store as the last error, with the refunds and a crash mark."""
-        return add_mark(mark, add_refunds(self.refunds, self.last_error))
+        return add_mark(mark, add_refunds(self.refunds, self.stops, self.last_error))
 
     def __lt__(self, other: WindowEntry) -> bool:
         return self.number < other.number

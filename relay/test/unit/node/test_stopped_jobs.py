@@ -210,7 +210,6 @@ class RepeatedStopTests(StoppedJobCase):
         self.patch(settlement, "FREE_SHUTDOWNS_MAX", 2)
         self.start_node()
         self.wait(self.connect().enqueue("jobs"))
-        [self.queue] = self.service.parts[AdmissionService].admission.router.queues.registry.queues.values()
 
     def stop_a_worker(self, interrupts=False):
         """Return the number of dead letters afterwards."""
@@ -226,7 +225,6 @@ class RepeatedStopTests(StoppedJobCase):
 
     def test_job_that_outlasts_too_many_stops_fails(self):
         self.assertEqual([self.stop_a_worker() for _ in range(3)], [0, 0, 1])
-        self.assertFalse(self.queue.shutdowns)
 
     def test_handler_sees_the_deliveries_that_stops_cut_short(self):
         self.stop_a_worker()
@@ -246,8 +244,35 @@ class RepeatedStopTests(StoppedJobCase):
         self.stop()
         self.assertEqual(self.hub.metrics.queue_dead, 0)
 
-    def test_number_of_remembered_jobs_is_bounded(self):
-        self.patch(settlement, "SHUTDOWN_JOBS_MAX", 1)
-        self.wait(self.connect().enqueue("jobs"))
+    def test_count_survives_when_the_queue_is_loaded_from_the_store_again(self):
         self.stop_a_worker()
-        self.assertEqual(len(self.queue.shutdowns), 1)
+        self.stop_a_worker()
+        registry = self.service.parts[AdmissionService].admission.router.queues.registry
+        registry.queues.clear()
+        registry.store.states(registry.take_over)
+        self.pass_time(0.1)
+        self.assertEqual(self.stop_a_worker(), 1)
+
+
+class FrozenNodeTests(StoppedJobCase):
+    def setUp(self):
+        super().setUp()
+        self.start_node()
+        self.hub.clock_watch.detects_freezes = True
+        self.pass_time(0.5)
+
+    def freeze(self):
+        self.clock.advance(3)
+        self.settle()
+
+    def test_worker_can_acknowledge_after_the_freeze(self):
+        self.begin_job(self.connect_outside(), self.work, lease_s=2)
+        self.freeze()
+        self.pool.callback(None)
+        self.pass_time(0.1)
+        self.assertEqual((self.hub.metrics.queue_acked, self.hub.metrics.queue_dead), (1, 0))
+
+    def test_job_of_a_plugin_is_not_spared(self):
+        self.begin_job(self.connect(), None, lease_s=2)
+        self.freeze()
+        self.assertEqual(self.hub.metrics.queue_dead, 1)

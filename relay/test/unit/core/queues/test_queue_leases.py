@@ -75,3 +75,43 @@ class RenewalTests(SynchronousTestCase):
 class SharedLeases(RenewalTests):
     def make_core(self, **rule_options):
         return as_cluster_node(super().make_core(**rule_options))
+
+
+class FrozenNodeTests(SynchronousTestCase):
+    def setUp(self):
+        self.core = QueueCore(msgspec.structs.replace(JOBS, deliveries_max=1))
+        self.core.hub.clock_watch.detects_freezes = True
+        self.core.hub.clock_watch.start()
+        self.worker = self.core.worker()
+        self.core.put(self.core.connect("ann"))
+        self.run_normally(1)
+        self.core.clock.advance(11)
+
+    def run_normally(self, seconds):
+        for _ in range(seconds):
+            self.core.pass_time(1)
+
+    def assert_outcome(self, returned, dead):
+        self.run_normally(1)
+        metrics = self.core.hub.metrics
+        self.assertEqual((metrics.queue_returned, metrics.queue_dead), (returned, dead))
+
+    def test_disconnection_is_not_counted(self):
+        self.worker.disconnect()
+        self.run_normally(6)
+        self.assert_outcome(returned=1, dead=0)
+
+    def test_end_of_the_session_is_not_counted(self):
+        self.worker.send(kinds.GOODBYE, "", seq=0)
+        self.assert_outcome(returned=1, dead=0)
+
+    def test_leaving_long_after_the_freeze_is_counted(self):
+        self.worker.send(kinds.RENEW, "jobs", offset=1)
+        self.run_normally(6)
+        self.worker.send(kinds.GOODBYE, "", seq=0)
+        self.assert_outcome(returned=0, dead=1)
+
+    def test_repeated_freezes_do_not_hide_a_hanging_consumer(self):
+        self.run_normally(1)
+        self.core.clock.advance(6)
+        self.assert_outcome(returned=0, dead=1)

@@ -253,7 +253,7 @@ class RefundTests(TrackedCase):
     def test_reason_of_a_failure_cannot_pass_for_the_count(self):
         self.worker = self.core.worker()
         self.job = self.track()
-        self.report(kinds.NACK, self.job, reason=add_refunds(7, ""))
+        self.report(kinds.NACK, self.job, reason=add_refunds(7, 0, ""))
         self.restart()
         self.assertEqual(self.shown(), ("retrying", 1))
 
