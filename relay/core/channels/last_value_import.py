@@ -42,17 +42,23 @@ class LastValueImport:
 
     def start(self) -> None:
         """Start the import. Call this once the table has the cluster's stored values."""
-        now_ms = int(self._hub.unix_time() * 1000)
-        for value in self._values:
-            key = value.realm, value.channel
-            if self._table.get(*key) is not None:
-                continue
-            self._table.load_value(value, now_ms)
-            entry = self._table.get(*key)
-            if entry is not None:
-                self._change_numbers[key] = entry.number
+        self._values = [value for value in self._values if self._add_to_table(value)]
         if self._values:
             self._hub.clock.callLater(ATTEMPT_INTERVAL_S, self._write)
+
+    def _add_to_table(self, value: LastValue) -> bool:
+        """Offer a value to the table. Return False if it must stay in the local store, as when the table is full."""
+        key = value.realm, value.channel
+        if self._table.get(*key) is not None:
+            return True
+
+        now_ms = int(self._hub.unix_time() * 1000)
+        self._table.load_value(value, now_ms)
+        entry = self._table.get(*key)
+        if entry is None:
+            return 0 < value.expires_ms <= now_ms  # Only an expired value may be deleted.
+        self._change_numbers[key] = entry.number
+        return True
 
     def committed(self, values: Sequence[LastValue]) -> None:
         """Note that these values have reached the cluster's log, so that their channels need no import any more."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from msgspec import structs
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
@@ -203,6 +204,15 @@ class CatchUpTests(SynchronousTestCase):
         self.core.clock.advance(1)
         self.disk.complete_writes()
         self.assertEqual(list(self.disk.values), [("default", "b")])
+
+    def test_local_value_that_does_not_fit_is_kept_for_the_next_start(self):
+        config = self.core.hub.config
+        self.core.hub.config = structs.replace(config, last_values=structs.replace(config.last_values, values_max=1))
+        before = self.start_import()
+        self.disk.complete_writes()
+        before.complete_writes()
+        self.assertEqual(list(before.values), [("default", "b")])
+        self.assertEqual(list(self.importer.problems()), [])
 
     def test_refused_local_value_is_kept_for_the_next_start(self):
         before = self.start_import()
