@@ -62,7 +62,8 @@ class SmuxSession:
             alive_every: The number of sweeps between keepalives.
             silent_max: The session is aborted after this many sweeps without input.
         """
-        self.silent_sweeps = 0 if self.mux.heard else self.silent_sweeps + 1
+        # A paused session cannot read the peer's keepalives. KCP's idle timeout still detects a peer that is gone.
+        self.silent_sweeps = 0 if self.mux.heard or self._is_full() else self.silent_sweeps + 1
         self.mux.heard = False
         if self.silent_sweeps >= silent_max:
             self.transport.abortConnection()
@@ -81,10 +82,13 @@ class SmuxSession:
     def update_backpressure(self) -> None:
         """Pause or resume reading the session according to how much its streams have buffered."""
         if self.transport is not None:
-            if self.mux.held_bytes > SMUX_BUFFERED_BYTES_MAX:
+            if self._is_full():
                 self.transport.pauseProducing()
             else:
                 self.transport.resumeProducing()
+
+    def _is_full(self) -> bool:
+        return self.mux.held_bytes > SMUX_BUFFERED_BYTES_MAX
 
     # --- IProtocol ------------------------------------------------------------------------------------------------
 

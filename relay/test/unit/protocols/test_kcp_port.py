@@ -14,6 +14,7 @@ from relay.config import Limits, Slow, Timing
 from relay.config.kcp import Kcp
 from relay.errors import ConfigError
 from relay.protocols.datagram.sockets import datagram_address
+from relay.protocols.kcp import smux as smux_sessions
 from relay.protocols.kcp.endpoint import cipher_for, options_of
 from relay.test.support.fixtures.kcp import HOME, KEY, Client, KcpHarness
 from relay.test.support.fixtures.listener import binary_stream, json_lines, publication
@@ -372,6 +373,19 @@ class SmuxTests(SynchronousTestCase):
         self.assertIn(smux._HEADER.pack(1, smux.NOP, 0, 0), client.got)
         world.pass_time(20)
         self.assertEqual(len(world.port.sessions), 0)
+
+    def test_session_that_relay_pauses_is_not_silent(self):
+        self.patch(smux_sessions, "SMUX_BUFFERED_BYTES_MAX", 1)
+        world = KcpHarness(on_receive=None, idle_timeout_s=1000)
+        client, mux = self.open_streams(world, 1)
+        world.gate.connections[0].peer.pause("test")
+        mux.send(3, encode_stream(publication("kept")))
+        self.exchange(client, mux)
+        for _ in range(9):
+            mux.keep_alive()
+            self.exchange(client, mux)
+            world.pass_time(5)
+        self.assertEqual(len(world.port.sessions), 1)
 
     def test_paused_stream_does_not_block_others(self):
         world = KcpHarness(on_receive=None)
