@@ -22,7 +22,8 @@ UNIX: Final = "unix:"
 TUNNEL: Final = "tunnel:"
 PROCEDURE: Final = "procedure:"
 MAJULA_NODE: Final = "majula://"
-CONNECT_S_MAX: Final = 30
+CONNECT_S_MAX: Final = 86_400
+"""The dialer's time limit. It is long, since requests and health checks cancel an attempt after their own limits."""
 
 
 class Connector(Protocol):
@@ -71,12 +72,11 @@ class DynamicBackend:
 class SocketConnector:
     """A ``Connector`` for ``HOST:PORT`` and ``unix:PATH``. Host names are resolved for each connection."""
 
-    def __init__(self, reactor: IReactor, address: str) -> None:
-        # The caller cancels an attempt after ``proxy.connect_s``.
+    def __init__(self, reactor: IReactor, address: str, timeout_s: float = CONNECT_S_MAX) -> None:
         if address.startswith(UNIX):
-            server = ServerAddress(path=address.removeprefix(UNIX), timeout_s=CONNECT_S_MAX)
+            server = ServerAddress(path=address.removeprefix(UNIX), timeout_s=timeout_s)
         else:
-            server = ServerAddress(*host_and_port(address), timeout_s=CONNECT_S_MAX)
+            server = ServerAddress(*host_and_port(address), timeout_s=timeout_s)
         self._endpoint = dialer_for(reactor, server)
 
     def open(self, protocol: IProtocol, client: HttpPeer) -> Deferred[Any]:

@@ -226,7 +226,7 @@ class HAProxy(ExternalProxyDriver):
     async def _query(self, command: str) -> str:
         exchange = RuntimeCommand(command)
         try:
-            await SocketConnector(self._reactor, UNIX + self._socket).open(exchange, HttpPeer())
+            await SocketConnector(self._reactor, UNIX + self._socket, PROGRAM_TIMEOUT_S).open(exchange, HttpPeer())
             return await exchange.answer.addTimeout(PROGRAM_TIMEOUT_S, self._reactor)
         except (ConnectError, TimeoutError) as error:
             raise DriverFailed(f"its socket does not answer: {error}") from None

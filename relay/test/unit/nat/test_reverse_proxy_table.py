@@ -7,6 +7,8 @@ from collections import Counter
 from pathlib import Path
 
 import msgspec
+from twisted.internet.protocol import Protocol
+from twisted.internet.testing import MemoryReactorClock
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
@@ -14,10 +16,19 @@ from relay.config import Config
 from relay.config.loader.own_paths import private_paths
 from relay.config.proxy import Acme, Pool, Route, Table
 from relay.config.proxy import Proxy as Options
+from relay.http.message import HttpPeer
 from relay.nat.proxy import validation as tables
-from relay.nat.proxy.connectors import DynamicBackend
+from relay.nat.proxy.connectors import DynamicBackend, SocketConnector
 from relay.nat.proxy.versions import BY_FILE, TableHistory
 from relay.test.support.fixtures.reverse_proxy import OK, A, B, C, ProxyCase, status
+
+
+class SocketConnectorTests(SynchronousTestCase):
+    def test_leaves_the_time_limit_to_its_caller(self):
+        reactor = MemoryReactorClock()
+        SocketConnector(reactor, "127.0.0.1:1").open(Protocol(), HttpPeer())
+        [(_, _, _, timeout_s, _)] = reactor.tcpClients
+        self.assertGreater(timeout_s, 3600)
 
 
 class RouteTests(ProxyCase):
