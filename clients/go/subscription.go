@@ -299,8 +299,8 @@ func (s *Subscription) Next(ctx context.Context) (*Message, error) {
 // Start returns the position after which the subscription's events start, if the channel has a history.
 func (s *Subscription) Start() Position { return s.start }
 
-// Recovered reports whether the server had all the publications that [Since], [Last] or [SinceTime] asked for. If
-// not, the subscription starts with new events.
+// Recovered reports whether the server had all the publications that [Since] or [SinceTime] asked for. If not, the
+// subscription starts with new events. With [Last], it is true even if the history has fewer publications than that.
 func (s *Subscription) Recovered() bool { return s.recovered }
 
 // Dropped returns the number of messages that did not fit into the subscription's buffer.
