@@ -165,6 +165,22 @@ class StreamOpener:
             raise RemoteProtocolError("secure channel: an unknown control record")
 
 
+class RekeySchedule:
+    """Tells a sender that has no timer when to change its key. The first period starts at the first ``advance``."""
+
+    __slots__ = ("_due_at",)
+
+    def __init__(self) -> None:
+        self._due_at: float | None = None
+
+    def advance(self, now_s: float) -> bool:
+        """Return whether the key must be changed now, and if so, start the next period."""
+        is_due = self._due_at is not None and now_s >= self._due_at
+        if is_due or self._due_at is None:
+            self._due_at = now_s + REKEY_S
+        return is_due
+
+
 class DatagramSealer:
     """Encrypts datagrams in one direction."""
 

@@ -19,7 +19,7 @@ from relay.client.direct.sequencing import BinaryEncoding, Line
 from relay.errors import RemoteProtocolError
 from relay.wire.kcp._paced_stream import PacedStream
 from relay.wire.secure import AES_256_GCM
-from relay.wire.secure_records import OVERHEAD_BYTES, DatagramOpener, DatagramSealer
+from relay.wire.secure_records import OVERHEAD_BYTES, DatagramOpener, DatagramSealer, RekeySchedule
 
 MARK: Final = b"\xd3"
 """The first byte of each datagram. No STUN message starts with it."""
@@ -47,6 +47,7 @@ class SecureKcpLink:
         self.ended = False
         self._sealer = DatagramSealer(AES_256_GCM, sending)
         self._opener = DatagramOpener(AES_256_GCM, receiving)
+        self._rekey_schedule = RekeySchedule()
         self.send = send
         self._buffered_bytes_max = held_bytes_max
         self._stream = PacedStream(DATAGRAM_BYTES - len(MARK) - OVERHEAD_BYTES)
@@ -81,6 +82,10 @@ class SecureKcpLink:
 
     def take(self, payload: bytes, now: int) -> list[Line]:
         """Process a decrypted payload and return the records that it completes. Raises ``RemoteProtocolError``."""
+        # Keepalives arrive here, so an idle link changes its key too.
+        if self._rekey_schedule.advance(now / 1000):
+            self._sealer.rekey()
+
         if len(payload) == 1:
             if payload == ASK:
                 self.say(YES)

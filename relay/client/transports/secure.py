@@ -8,6 +8,7 @@ and encrypts its output.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 
 from relay.client.options import SecureChannel
@@ -17,7 +18,7 @@ from relay.errors import RelayError, RemoteProtocolError
 from relay.util.cycles import weak_proxy
 from relay.wire.message import Message
 from relay.wire.secure import MESSAGE_BYTES_MAX, PREFACE, ClientHandshake, fingerprint
-from relay.wire.secure_records import StreamOpener, StreamSealer
+from relay.wire.secure_records import RekeySchedule, StreamOpener, StreamSealer
 
 LENGTH_BYTES = 2
 
@@ -26,7 +27,12 @@ class SecureFraming:
     """Wraps the framing ``stream`` in the secure channel. ``random_bytes`` must be cryptographically secure."""
 
     def __init__(
-        self, stream: StreamFraming, address: Address, options: SecureChannel, random_bytes: Callable[[int], bytes]
+        self,
+        stream: StreamFraming,
+        address: Address,
+        options: SecureChannel,
+        random_bytes: Callable[[int], bytes],
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.ready = False
         self.output = b""
@@ -39,6 +45,8 @@ class SecureFraming:
         self._handshake = ClientHandshake(random_bytes(32), lambda key: owner.is_trusted(key), options.private)
         self._sealer: StreamSealer | None = None
         self._opener: StreamOpener | None = None
+        self._clock = clock
+        self._rekey_schedule = RekeySchedule()
         hello = self._handshake.hello
         self.opening = PREFACE + len(hello).to_bytes(LENGTH_BYTES) + hello
 
@@ -48,9 +56,11 @@ class SecureFraming:
         return self._failed or self._stream.failed
 
     def encode(self, message: Message) -> bytes:
-        """Encode ``message`` as an encrypted record."""
+        """Encode ``message`` as an encrypted record, after a key change if one is due."""
         assert self._sealer is not None
-        return self._sealer.seal(self._stream.encode(message))
+        frame = self._stream.encode(message)  # This comes first, so that an error cannot lose the key change's record.
+        key_change = self._sealer.rekey() if self._rekey_schedule.advance(self._clock()) else b""
+        return key_change + self._sealer.seal(frame)
 
     def receive(self, data: bytes) -> list[Message]:
         """Return the messages that ``data`` completes. An error sets ``failed``."""
@@ -89,6 +99,7 @@ class SecureFraming:
         self._sealer = StreamSealer(keys.suite, keys.sending)
         self._opener = StreamOpener(keys.suite, keys.receiving)
         self.output = len(finish).to_bytes(LENGTH_BYTES) + finish + self._sealer.seal(self._stream.opening)
+        self._rekey_schedule.advance(self._clock())
         self.ready = True
         return self._buffered[response_end:]
 

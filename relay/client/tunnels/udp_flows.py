@@ -197,6 +197,7 @@ class UdpFlows:
             return
 
         self._last_received_at = time.monotonic()
+        self._direct_path.rekey_if_due(self._last_received_at)
         is_path_confirmed = data == b"\x01"
         if not is_path_confirmed:
             self._probe()

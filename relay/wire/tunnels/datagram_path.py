@@ -24,7 +24,7 @@ from struct import Struct
 from typing import Final
 
 from relay.wire.secure import KEY_BYTES, SUITES
-from relay.wire.secure_records import DatagramOpener, DatagramSealer
+from relay.wire.secure_records import DatagramOpener, DatagramSealer, RekeySchedule
 
 MARK_BYTES: Final = 8
 SECRET_BYTES: Final = MARK_BYTES + 2 * KEY_BYTES
@@ -58,8 +58,18 @@ class DatagramPath:
         node_key = secret[MARK_BYTES + KEY_BYTES :]
         self._sealer = DatagramSealer(_SUITE, node_key if at_node else client_key)
         self._opener = DatagramOpener(_SUITE, client_key if at_node else node_key)
+        self._rekey_schedule = RekeySchedule()
         self._number = 0
         self._incomplete: dict[int, dict[int, bytes]] = {}
+
+    def rekey_if_due(self, now_s: float) -> None:
+        """Change the sending key if it is an hour old.
+
+        Call this only when a probe shows that the other end receives packets. An end that missed two changes during
+        an outage could never decrypt again.
+        """
+        if self._rekey_schedule.advance(now_s):
+            self._sealer.rekey()
 
     def pack(self, flow: int, data: bytes) -> list[bytes]:
         """Split and encrypt a datagram, and return the packets to send."""

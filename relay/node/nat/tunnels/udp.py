@@ -181,6 +181,8 @@ class UdpIngress(TimerEntry, Ingress):
         is_confirmed = data == b"\x01"
         path.address = address
         path.until = now + SILENCE_S if is_confirmed else -inf
+        if is_confirmed:
+            path.codec.rekey_if_due(now)
         self._send(path.codec.pack(PROBE, data[:1]), address)
 
     def _open_flow(self, address: Address) -> Flow | None:

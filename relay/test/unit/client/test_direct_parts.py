@@ -99,6 +99,14 @@ class LinkTests(SynchronousTestCase):
             back,
         )
 
+    def test_key_changes_hourly(self):
+        one, other, there, _ = self.ends(10**6)
+        for minutes in (0, 59, 60, 61, 120):
+            one.take(b"?", minutes * 60_000)
+        epochs = [datagram[1] for datagram in there]
+        self.assertEqual(epochs, [0, 0, 1, 1, 2])
+        self.assertEqual([other.open(datagram) for datagram in there], [b"!"] * 5)
+
     def test_lines_survive_packet_loss(self):
         one, other, there, back = self.ends(10**6)
         draw = random.Random(1)

@@ -351,6 +351,14 @@ class DatagramPathTests(SynchronousTestCase):
             self.assertLessEqual(max(map(len, packets)), 1232)
             self.assertEqual(list(filter(None, map(self.client.unpack, reversed(packets)))), [(7, data)])
 
+    def test_key_changes_once_after_hours_without_contact(self) -> None:
+        self.client.rekey_if_due(0)
+        self.client.rekey_if_due(5 * 3600)
+        [packet] = self.client.pack(7, b"data")
+        epoch = packet[datagram_path.MARK_BYTES]
+        self.assertEqual(epoch, 1)
+        self.assertEqual(self.node.unpack(packet), (7, b"data"))
+
     def test_a_lost_one_holds_up_none(self) -> None:
         """A lost packet does not delay later datagrams. Only the newest incomplete ones are kept."""
         incomplete = [self.node.pack(1, bytes(2000)) for _ in range(datagram_path.PARTIAL_MAX + 1)]

@@ -7,13 +7,18 @@ import os
 import stat
 from base64 import b64encode
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from twisted.internet.error import ConnectionLost
+from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.client.options import SecureChannel
+from relay.client.transports.secure import SecureFraming
+from relay.client.transports.stream import StreamFraming
 from relay.config import Listener, Secure, Timing
 from relay.config.auth import Auth, KeyUser, Permit
 from relay.core.auth.grant import Declined
@@ -25,7 +30,7 @@ from relay.test.support.fixtures.core import FakePeer
 from relay.test.support.fixtures.listener import ListenerHarness, binary_stream, echo, publication
 from relay.wire.binary import encode_stream
 from relay.wire.handshake import Hello
-from relay.wire.secure import MESSAGE_BYTES_MAX, PREFACE, ClientHandshake, public_identity
+from relay.wire.secure import MESSAGE_BYTES_MAX, PREFACE, ClientHandshake, fingerprint, public_identity
 from relay.wire.secure_records import REKEY_S, StreamOpener, StreamSealer
 
 NODE_KEY = bytes(range(32))
@@ -73,6 +78,26 @@ class ChannelTests(SynchronousTestCase):
             client = Client(secure_listener(), step=step)
             client.send(binary_stream(publication()), step)
             self.assertEqual(client.receive(), encode_stream(publication()))
+
+    def test_python_client_changes_its_key_hourly(self):
+        listener = secure_listener()
+        transport = listener.connect()
+        clock = Clock()
+        address = SimpleNamespace(key=fingerprint(public_identity(NODE_KEY)))
+        framing = SecureFraming(StreamFraming("binary", 1000), address, SecureChannel(), os.urandom, clock.seconds)
+        transport.feed(framing.opening)
+        framing.receive(transport.take())
+        transport.feed(framing.output)
+
+        key_changes = []
+        for seconds in (REKEY_S - 1, 1, 1, REKEY_S):
+            clock.advance(seconds)
+            before = framing._sealer._keys
+            transport.feed(framing.encode(publication()))
+            key_changes.append(framing._sealer._keys is not before)
+        listener.turn()
+        self.assertEqual(key_changes, [False, True, False, True])
+        self.assertEqual(len(framing.receive(transport.take())), 4)
 
     def test_peer_has_transport_label_and_key(self):
         listener = secure_listener()
