@@ -15,7 +15,7 @@ from relay.core.authorization import subscription_request
 from relay.core.http_hooks.endpoint import HttpEndpoint
 from relay.core.permissions import intersect
 from relay.dialects.payloads import is_json, require_json, text_or_raw
-from relay.wire import kinds, names
+from relay.wire import kinds
 from relay.wire._http_hooks import DisconnectRequested, HookFormat, HookRequest, HookResponse
 from relay.wire.bodies import decode_body, encode_body
 
@@ -92,8 +92,6 @@ async def request_approval(
 
     if session.user != identity.user:
         raise errors.Denied(f"the session changed its user while the application decided about {channel}; try again")
-    if response.expires_in_s is not None and name.startswith(names.GROUP_PREFIX):
-        raise errors.Unsupported(f"access to {channel} expires, so subscribe to it without a group")
     if response.info is None:
         return response
     return msgspec.structs.replace(response, info=hook.format.member_info(identity.info, response.info))

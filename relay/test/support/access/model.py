@@ -456,8 +456,6 @@ class Model:
 
     def may_share(self, session, name):
         """Return whether the session may join a shared subscription, for which its other subscriptions do not count."""
-        if self._needs_approval(session, name) and "expires_in_s" in self.policy.approval:
-            return False
         return self.may_read(replace(session, subscriptions={}), "last_values", name)
 
     def receives(self, session, channel):

@@ -107,6 +107,12 @@ class SubscribeTests(HookCase):
         self.core.pass_time(3)
         self.assertEqual([message.name for message in self.ann.receive(kinds.UNSUBSCRIBE)], ["room.1"])
 
+    def test_approval_of_a_shared_subscription_expires(self):
+        self.ann.send(kinds.SUBSCRIBE, "$group.g.room.1")
+        self.node.respond(expires_in_s=2)
+        self.core.pass_time(3)
+        self.assertEqual([message.name for message in self.ann.receive(kinds.UNSUBSCRIBE)], ["$group.g.room.1"])
+
     def test_approval_ends_when_the_user_changes(self):
         self.subscribe()
         self.ann.send(kinds.BIND, "", {"token": sign({"sub": "bob"})})

@@ -119,6 +119,23 @@ class RecordedReasonTests(RestartCase):
         self.log_in()
         self.assert_continues_with("private/1")
 
+    def test_end_time_of_a_shared_subscription_survives(self):
+        self.store_session("$share/g/private/1", expires_in_s=100)
+        self.restart(at=98)
+        self.log_in()
+        self.publish("private/1")
+        self.core.pass_time(3)
+        self.publish("private/1")
+        self.assert_continues_with("private/1")
+
+    def test_shared_subscription_expires_while_the_node_is_down(self):
+        self.store_session("$share/g/private/1", expires_in_s=100)
+        self.store_session("$share/g/private/2", expires_in_s=200)
+        self.restart(at=101)
+        self.publish("private/1", "private/2")
+        self.log_in()
+        self.assert_continues_with("private/2")
+
     def test_shortened_approval_survives(self):
         self.store_session("private/1", expires_in_s=100)
         (session,) = self.core.hub.sessions.values()
@@ -365,6 +382,15 @@ class MigrationTests(RaceTestCase):
 
     def test_approval_keeps_its_end_time(self):
         self.subscribe(expires_in_s=3)
+        self.assertTrue(self.ann.migrate_to(2).resumed)
+        self.publish(b"before")
+        self.all.settle(4)
+        self.publish(b"after")
+        self.assertEqual(self.ann.bodies(), [b"before"])
+
+    def test_shared_subscription_keeps_its_end_time(self):
+        self.ann.client.send(kinds.SUBSCRIBE, "$group.g.private.1")
+        self.answer(1, expires_in_s=3)
         self.assertTrue(self.ann.migrate_to(2).resumed)
         self.publish(b"before")
         self.all.settle(4)
