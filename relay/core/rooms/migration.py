@@ -147,7 +147,8 @@ def restore_room(runner: RoomRunner, transfer: PrepareMigration, is_checkpoint: 
             room.restore(saved)
         except Exception as error:
             summary = f"a room of the class {type(room).__name__} cannot be restored"
-            runner.environment.problems.report(summary, f"{runner.name}: {_describe_failure(error)}")
+            detail = f"{runner.name}: {_describe_failure(error)}"
+            runner.environment.problems.report(summary, detail, room=(runner.realm, runner.name))
             raise
 
     runner.call("restore", function=restore)

@@ -10,22 +10,39 @@ from relay.interfaces.problems import Problem
 
 SHOWN_S: Final = 300.0
 DETAIL_CHARACTERS_MAX: Final = 500
+ROOMS_PER_KIND_MAX: Final = 100
 
 
 class RoomProblems:
-    """Keeps the latest failure of each kind for a limited time."""
+    """Keeps the latest failures of each kind for a limited time. A room is identified by its realm and name."""
 
     def __init__(self, clock: IReactorTime) -> None:
         self._clock = clock
-        self._latest: dict[str, tuple[Problem, float]] = {}
+        self._by_summary: dict[str, dict[tuple[str, str] | None, tuple[Problem, float]]] = {}
 
-    def report(self, summary: str, detail: str, shown_s: float = SHOWN_S) -> None:
+    def report(self, summary: str, detail: str, shown_s: float = SHOWN_S, room: tuple[str, str] | None = None) -> None:
         """Record a failure. ``summary`` identifies its kind and is public, so only ``detail`` may quote a state."""
         line = " ".join(detail.split())[:DETAIL_CHARACTERS_MAX]
         problem = Problem("application", f"{summary}: {line}", public_message=summary)
-        self._latest[summary] = problem, self._clock.seconds() + shown_s
+        failures = self._by_summary.setdefault(summary, {})
+        failures.pop(room, None)  # The latest failure must come last.
+        failures[room] = problem, self._clock.seconds() + shown_s
+        if len(failures) > ROOMS_PER_KIND_MAX:
+            del failures[next(iter(failures))]
+
+    def has_recent_failure(self, room: tuple[str, str]) -> bool:
+        """Return whether a failure that was reported for ``room`` has neither expired nor been withdrawn."""
+        now = self._clock.seconds()
+        reports = (failures[room] for failures in self._by_summary.values() if room in failures)
+        return any(now < expires_at for _problem, expires_at in reports)
+
+    def withdraw(self, room: tuple[str, str]) -> None:
+        """Forget the failures that were reported for ``room``."""
+        for failures in self._by_summary.values():
+            failures.pop(room, None)
 
     def current(self) -> list[Problem]:
-        """Return the problems that have occurred recently."""
+        """Return the latest problem of each kind that has occurred recently."""
         now = self._clock.seconds()
-        return [problem for problem, expires_at in self._latest.values() if now < expires_at]
+        latest = (next(reversed(failures.values())) for failures in self._by_summary.values() if failures)
+        return [problem for problem, expires_at in latest if now < expires_at]

@@ -240,6 +240,7 @@ class CheckpointKeeper:
         self._recover_orphans(survey.orphans | (survey.owned - stored.keys() - held.keys()))
         expire = partial(self.set_aside.release_to_close, interruption="expired")
         await self._release_held(self.set_aside.list_expired(), expire)
+        await self.set_aside.withdraw_problems_of_deleted_rooms()
 
     # --- recovery -----------------------------------------------------------------------------------------------------
 
@@ -348,6 +349,7 @@ class CheckpointKeeper:
                 await self._store.give_back(room, claimed, "release")
                 raise paused_error(room[1])
             await self.set_aside.delete(room, claimed, "which an operator has closed, and which cannot be restored")
+            self._environment.problems.withdraw(room)
 
     async def _recover_at_once(self, room: RoomKey) -> None:
         if self._host().has_capacity():

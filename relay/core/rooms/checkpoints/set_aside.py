@@ -13,7 +13,8 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.core.rooms.checkpoints import crashes
-from relay.core.rooms.checkpoints.requests import Checkpoint, Claimed, RoomKey, Survey
+from relay.core.rooms.checkpoints.lookups import LOOKUP_ROOMS_MAX
+from relay.core.rooms.checkpoints.requests import Checkpoint, Claimed, Lookup, RoomKey, Survey
 from relay.core.rooms.checkpoints.store_client import StoreClient
 from relay.core.rooms.messages import PrepareMigration
 from relay.interfaces.problems import Problem
@@ -168,13 +169,26 @@ class SetAsideRooms:
 
         count = sum(now < failed.retry_at + RESTORE_AGAIN_S for failed in self._failed_restores.values())
         self._problems.report(
-            "a checkpoint waits for a release that can restore it", f"{room[1]} ({count} in all): {reason}"
+            "a checkpoint waits for a release that can restore it", f"{room[1]} ({count} in all): {reason}", room=room
         )
         if reported_s < UNRESTORABLE_S_MAX and not claimed.checkpoint.is_last_attempt:
             self._unrestorable.add(room)
             await self._store.give_back(room, claimed, "release")
         else:
             await self.delete(room, claimed, f"which cannot be restored: {reason}")
+
+    async def withdraw_problems_of_deleted_rooms(self) -> None:
+        """Stop reporting the unrestorable rooms that another host has deleted. Store failures are not raised."""
+        taken = self._failed_restores.keys() - self._unrestorable
+        rooms = sorted(filter(self._problems.has_recent_failure, taken))[:LOOKUP_ROOMS_MAX]
+        if not rooms:
+            return
+        try:
+            summaries = await self._store.request(Lookup(rooms))
+        except errors.RelayError:
+            return  # The next heartbeat tries again.
+        for room in set(rooms) - {summary.room for summary in summaries}:
+            self._problems.withdraw(room)
 
     def has_failed_to_restore(self, room: RoomKey, claimed: Claimed) -> bool:
         """Return whether the failure concerned this checkpoint, and not an earlier one of the same name."""

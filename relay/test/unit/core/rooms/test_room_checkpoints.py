@@ -1046,6 +1046,22 @@ class UnrestorableRoomTests(SetAsideCase):
         reply = self.successResultOf(self.operate(self.home, "room.reload", room=ROOM))
         self.assertIn("cannot be restored", reply.problems[0])
 
+    def test_close_ends_its_problems_on_every_host(self):
+        self.spare.rooms._room_types.by_pattern["game.*"] = RoomType(IncompatibleMatch)
+        self.spare.draining = False
+        self.wait(2)
+        self.flushLoggedErrors(msgspec.ValidationError)
+        self.assertIn(ROOM, self.problems(self.spare))
+        self.close()
+        self.wait(2)
+        self.assertEqual((self.problems(self.home), self.problems(self.spare)), ("", ""))
+
+    def test_close_keeps_the_same_problem_of_another_room(self):
+        for name in ("game.other", ROOM):
+            self.home.rooms.problems.report("broken", name, room=("default", name))
+        self.close()
+        self.assertEqual(self.problems(self.home), "broken: game.other")
+
     def test_close_deletes_it(self):
         self.close()
         self.assertEqual(self.stored(), [])
