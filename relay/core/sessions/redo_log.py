@@ -139,8 +139,9 @@ class RedoLog:
         assert event.fields is not None
         if publication.retained:
             event.fields[kinds.KEPT] = True
-        receivers = select_receivers(realm, event, None, None)
-        if event.flags & kinds.NO_ECHO:
+        no_echo = bool(event.flags & kinds.NO_ECHO)
+        receivers = select_receivers(realm, event, None, None, skip_publisher=no_echo)
+        if no_echo:
             receivers = [session for session in receivers if not is_from(event, session)]
         hub.deliver_accepted(event, receivers, None, None)
         self._groups.deliver_to_stored_groups(realm_name, event, group_names)

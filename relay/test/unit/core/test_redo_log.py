@@ -19,6 +19,7 @@ from relay.store.sqlite.tools.records import StoreRecords
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.mqtt import CONFIG, MqttNode, publish, subscribe
 from relay.wire import kinds
+from relay.wire.handshake import SubscribeOptions
 from relay.wire.message import Message
 
 PUBREC = 0x50
@@ -193,6 +194,22 @@ class SingleProcessTests(SynchronousTestCase):
         eve = self.connect_with_mqtt_5("eve")
         _, *packets = eve.receive()
         self.assertEqual([packet.payload for packet in packets], [b"1", b"2"])
+
+    def test_replay_does_not_delay_a_no_echo_event_for_its_publisher(self):
+        self.connect("eve").send_raw(subscribe(1, "disk/t", options=2))
+        self.settle()
+        session = list(self.core.hub.sessions.values())[-1]
+        self.core.router.channels.join(session, "disk.t", SubscribeOptions(max_rate=1.0, latest=True))
+        self.settle()
+        self.core.router.route(session, Message(kinds.PUBLISH, "disk.t", b"echoed"))
+        self.core.router.route(session, Message(kinds.PUBLISH, "disk.t", b"own", flags=kinds.NO_ECHO))
+        self.commit()
+        self.crash()
+        eve = self.connect("eve")
+        self.core.pass_time(3)
+        self.settle()
+        _, *packets = eve.receive()
+        self.assertEqual([packet.payload for packet in packets], [b"echoed"])
 
     def leave_stored_group(self):
         for name in ("carl", "dora"):
