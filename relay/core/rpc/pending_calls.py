@@ -86,10 +86,13 @@ class PendingCall(TimerEntry):
             self.forward_chunk(message)
         except errors.RelayError as error:
             if is_expected:
-                # The stream must not continue with a gap, and the provider may have acted on its earlier chunks.
-                self.abandon()
-                error.outcome = "unknown"
+                self.abandon_stream(error)
             raise
+
+    def abandon_stream(self, error: errors.RelayError) -> None:
+        """End a streamed call at a rejected chunk, so that it has no gap. Send ``error`` to the caller afterwards."""
+        self.abandon()
+        error.outcome = "unknown"  # The provider may have acted on the earlier chunks.
 
     def expire(self) -> None:
         """Fail the call and cancel it at the provider, because its deadline has passed."""

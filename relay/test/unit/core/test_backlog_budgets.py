@@ -1,8 +1,10 @@
 """One user's pushes and calls do not overflow the send queue of a slow client, or shut other users out of it."""
 
 from msgspec import structs
+from twisted.internet.defer import Deferred, fail
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay import errors
 from relay.config import Config, PushRule, Slow
 from relay.config.auth import EVERYTHING
 from relay.core.budgets import backlogs
@@ -117,6 +119,41 @@ class SameNodeTests(SynchronousTestCase):
         self.cluster.settle()
         self.assertEqual([message.kind for message in self.peer.inbox], [kinds.PULL, kinds.CANCEL])
         self.assertEqual([error.get(kinds.OUTCOME) for error in self.eve.receive(kinds.ERROR)], ["unknown"])
+
+    def assert_hook_ends_streamed_call(self, before_message):
+        for module in (procedures, remote_calls):
+            self.patch(module, "check_supported", lambda provider, request: None)  # Only WAMP's callees take streams.
+        self.eve.send(kinds.PULL, "slow", b"x", seq=7, flags=kinds.MORE)
+        self.cluster.cores[self.senders_node].hub.hooks.before_message = before_message
+        self.eve.send(kinds.PULL, "slow", b"x", seq=7, flags=kinds.MORE)
+        self.cluster.settle()
+        self.assertEqual([message.kind for message in self.peer.inbox], [kinds.PULL, kinds.CANCEL])
+        self.assertEqual([error.get(kinds.OUTCOME) for error in self.eve.receive(kinds.ERROR)], ["unknown"])
+
+    def test_streamed_call_ends_at_a_part_that_a_hook_refuses(self):
+        def refuse(session, message):
+            raise errors.Denied()
+
+        self.assert_hook_ends_streamed_call(refuse)
+
+    def test_streamed_call_ends_at_a_part_that_an_asynchronous_hook_refuses(self):
+        self.assert_hook_ends_streamed_call(lambda session, message: fail(errors.Denied()))
+
+    def test_streamed_call_ends_at_a_part_that_a_hook_makes_too_large(self):
+        body = b"x" * (CONFIG.limits.frame_bytes_max + 1)
+        self.assert_hook_ends_streamed_call(lambda session, message: structs.replace(message, body=body))
+
+    def test_parts_held_behind_a_refused_one_start_no_new_call(self):
+        for module in (procedures, remote_calls):
+            self.patch(module, "check_supported", lambda provider, request: None)  # Only WAMP's callees take streams.
+        verdict = Deferred()
+        hooks = self.cluster.cores[self.senders_node].hub.hooks
+        hooks.before_message = lambda session, message: verdict if message.body == b"bad" else message
+        for body, flags in ((b"first", kinds.MORE), (b"bad", kinds.MORE), (b"last", 0)):
+            self.eve.send(kinds.PULL, "slow", body, seq=7, flags=flags)
+        verdict.errback(errors.Denied())
+        self.cluster.settle()
+        self.assertEqual([message.kind for message in self.peer.inbox], [kinds.PULL, kinds.CANCEL])
 
     def test_sessions_share_the_allowance(self):
         self.flood(self.eve)
