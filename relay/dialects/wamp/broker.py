@@ -45,7 +45,7 @@ class Broker:
 
     The core acknowledges a publication after delivering it, but WAMP expects the acknowledgement first. So if a client
     is about to receive its own publication as an EVENT, the broker sends PUBLISHED first, without waiting for the
-    core's reply.
+    core's reply. If that reply waits for a store, PUBLISHED waits too, and the EVENT comes first.
 
     If a client has no pattern subscriptions, its EVENT messages are identical to those of other clients. They are then
     encoded once and shared (``DialectProtocol.ready``).
@@ -182,10 +182,14 @@ class Broker:
 
         If the channel has a history, the publication ID is derived from the publication's position in that history.
         """
+        self.cancel_early_ack(publication)
+        self.wamp.write_message(codes.PUBLISHED, request, history_id_of(reply) or publication)
+
+    def cancel_early_ack(self, publication: int) -> None:
+        """Ensure that the client's own EVENT does not cause PUBLISHED."""
         self._unanswered.pop(publication, None)
         if self._unshared and not self._unanswered:
             self._share_all()
-        self.wamp.write_message(codes.PUBLISHED, request, history_id_of(reply) or publication)
 
     def event(self, encoded: EncodedMessage, key: str | None, flags: int) -> None:
         """Send an EVENT for each subscription that matches."""

@@ -277,6 +277,10 @@ class WampProtocol(DialectProtocol, OversizeHandler):
     def can_receive(self, message: Message) -> bool:
         return self.dealer.provides(message.name)
 
+    def wait_for_reply(self, message_id: bytes) -> None:
+        """Acknowledge this publication only when the core replies. Implements ``AcknowledgesOnEcho``."""
+        self.broker.cancel_early_ack(int.from_bytes(message_id))
+
     def _send_welcome(self, welcome: Welcome) -> None:
         """Send WELCOME for a new or resumed session."""
         self.state = OPEN

@@ -79,6 +79,10 @@ class WampSessionState:
         """Return whether the client can be sent a direct message or a call when it resumes."""
         return self.dealer.provides(message.name)
 
+    def wait_for_reply(self, message_id: bytes) -> None:
+        """Acknowledge this publication only when the core replies. Implements ``AcknowledgesOnEcho``."""
+        self.broker.cancel_early_ack(int.from_bytes(message_id))
+
     def resumed(self) -> None:
         """Prepare for the core to replay the session frames, starting with the oldest that no pong has confirmed."""
         self.position = self._received
