@@ -74,7 +74,7 @@ class PendingRequest(msgspec.Struct, frozen=True):
         name: The channel or pattern.
         ack: The acknowledgement that the request contributes to.
         code_index: The index of its reason code in that acknowledgement.
-        subscription: The subscription that this request helps to decide, or None if a failure affects none.
+        subscription: The subscription that this request helps to decide, or None if it unsubscribes.
     """
 
     name: str
@@ -83,6 +83,8 @@ class PendingRequest(msgspec.Struct, frozen=True):
     subscription: MqttSubscription | None = None
     wants_retained: bool = False
     """Whether to send retained messages."""
+    is_optional: bool = False
+    """Whether only a temporary error affects the filter, as with ``a`` in ``a/#``."""
 
 
 class SubscribeHandler:
@@ -173,7 +175,8 @@ class SubscribeHandler:
 
         A topic filter can map to two patterns. For example, ``a/#`` maps to ``a.**`` and ``a``. Only the first pattern
         decides whether the subscription succeeds, so ``a/#`` is accepted even if access to ``a`` is denied. A filter
-        that was narrowed to the client's permissions has no main pattern, and is accepted if any succeeds.
+        that was narrowed to the client's permissions has no main pattern, and is accepted if any succeeds. A temporary
+        error is reported for every pattern, so that the client tries again.
         """
         for index, request in enumerate(packet.requests):
             try:
@@ -201,8 +204,9 @@ class SubscribeHandler:
             deciding_names = topic_filter.core_names if topic_filter.narrowed else topic_filter.core_names[:1]
             ack.undecided[index] = len(deciding_names)
             for name in topic_filter.core_names:
-                decided = subscription if name in deciding_names else None
-                yield PendingRequest(name, ack, index, decided, wants_retained)
+                yield PendingRequest(
+                    name, ack, index, subscription, wants_retained, is_optional=name not in deciding_names
+                )
 
     def unsubscribe(self, packet: Unsubscribe) -> Iterator[Message]:
         """Yield the requests for an UNSUBSCRIBE packet."""
@@ -251,9 +255,13 @@ class SubscribeHandler:
         ack = pending.ack
         index = pending.code_index
         is_unavailable = reply.get(kinds.ERROR_CODE) == Unavailable.code
+        if pending.is_optional and not is_unavailable:
+            return False
         if index not in ack.undecided:
             if is_unavailable and ack.codes[index] < REFUSED:
-                # The filter was accepted for another pattern, so this is the only way to report the failure.
+                # The filter was accepted for another pattern, which cannot be taken back. SUBACK must fail as well,
+                # or a client that resumes its session would see no reason to subscribe again.
+                ack.codes[index] = codes.OF_ERRORS.get(Unavailable.code, codes.UNSPECIFIED)
                 self.output.disconnect(kinds.UNAVAILABLE, f"{pending.name} is unavailable; subscribe again")
             return False
 

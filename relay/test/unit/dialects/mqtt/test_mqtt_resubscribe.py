@@ -4,14 +4,25 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.dialects.mqtt.codec import SESSION_EXPIRY
 from relay.test.support.fixtures.authorizer import AUTHORIZED, Authorizer
-from relay.test.support.fixtures.channel_access import ChannelAccessCase
+from relay.test.support.fixtures.channel_access import HOOK, ChannelAccessCase
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.credentials import token
-from relay.test.support.fixtures.mqtt import CONNACK, SUBACK, UNSUBACK, V5, MqttNode, Published, subscribe, unsubscribe
+from relay.test.support.fixtures.mqtt import (
+    CONNACK,
+    DISCONNECT,
+    SUBACK,
+    UNSUBACK,
+    V5,
+    MqttNode,
+    Published,
+    subscribe,
+    unsubscribe,
+)
 from relay.wire import kinds
 
 TOPIC = "private/1"
 NO_SUBSCRIPTION = 0x11
+UNSPECIFIED_ERROR = 0x80
 
 
 class ResubscribeTests(ChannelAccessCase):
@@ -93,6 +104,25 @@ class ParentLevelTests(SynchronousTestCase):
 
     def test_refused_parent_level_does_not_fail_the_filter(self):
         self.assertEqual(self.authorizer.answer(False), [("home", "subscribe", {})])
+        self.assertEqual(self.client.receive(), [(SUBACK, 1, 1)])
+
+
+class ParentLevelHookTests(ChannelAccessCase):
+    """Ann subscribes to ``home/#``, and a hook decides on ``home``."""
+
+    def setUp(self):
+        self.start(http_hooks=[{**HOOK, "names": ["home"]}])
+        self.client = MqttNode(core=self.core).connected(level=V5, password=token("ann").encode())
+        self.client.send_raw(subscribe(1, "home/#", options=1, level=V5))
+        self.core.store()
+
+    def test_temporary_error_fails_the_filter_and_closes_the_connection(self):
+        self.node.respond(503)
+        suback, disconnect = self.client.receive()
+        self.assertEqual((suback, disconnect[0]), ((SUBACK, 1, UNSPECIFIED_ERROR), DISCONNECT))
+
+    def test_refusal_does_not_fail_the_filter(self):
+        self.node.respond(403)
         self.assertEqual(self.client.receive(), [(SUBACK, 1, 1)])
 
 
