@@ -24,7 +24,7 @@ from itertools import count
 from typing import TYPE_CHECKING, Final, NamedTuple
 from zlib import crc32
 
-from twisted.internet.defer import Deferred, DeferredLock
+from twisted.internet.defer import Deferred, DeferredLock, DeferredQueue
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -311,17 +311,84 @@ class JobEnds:
             )
 
     async def purge(self, realm: str, queue: str) -> int:
-        """Delete all records of a queue, and return their number. Raises ``RelayError``."""
-        purged: Deferred[int | errors.RelayError] = Deferred()
-        self._registry.store.purge(realm, end_log_of(realm, queue), False, purged.callback)
-        outcome = await purged
-        self.recent.clear()
-        if isinstance(outcome, errors.RelayError):
-            raise outcome
+        """Delete a queue's records, except those that lead to moved jobs which it still has.
+
+        Returns the number of deleted records. Raises ``RelayError``.
+        """
+        name = end_log_of(realm, queue)
+        records = await self._select_for_purge(realm, queue)
+        try:
+            if records is None:
+                deleted = await self._delete_log(realm, name)
+            else:
+                deleted = await self._delete_records(realm, name, records)
+        finally:
+            self.recent.clear()
 
         self._drop_index((realm, queue))
         self.refusals.forget(realm, queue)
+        return deleted
+
+    async def _select_for_purge(self, realm: str, queue: str) -> Sequence[int] | None:
+        """Return the numbers of the records to delete, or None if the whole log can be deleted."""
+        records = array("q")
+        keeps_any = False
+        after = 0
+        while True:
+            items = await read_items(self._registry.store, realm, end_log_of(realm, queue), after, PAGE_RECORDS)
+            for item in items:
+                if await self._leads_to_job(realm, queue, item):
+                    keeps_any = True
+                else:
+                    records.append(item.number)
+            if is_end(items, PAGE_RECORDS):
+                return records if keeps_any else None
+            after = items[-1].number
+            await deferLater(self._registry.clock, 0)  # A memory store would give other clients no turn.
+
+    async def _leads_to_job(self, realm: str, name: str, record: QueueItem) -> bool:
+        """Return whether a record has the new number of a job that waits, runs or is a dead letter."""
+        try:
+            number = JobEnd.decode(record.frame).moved_to
+        except errors.RemoteProtocolError:
+            return False  # No handle can use a damaged record.
+        if not number:
+            return False
+
+        queue = self._registry.find(realm, name)
+        if queue is not None and queue.find_entry(number) is not None:
+            return True
+        # The job can become a dead letter, or be requeued, between two reads.
+        for is_dead in (False, True, False):
+            if await read_item(self._registry.store, realm, name, number, is_dead) is not None:
+                return True
+        return False
+
+    async def _delete_log(self, realm: str, name: str) -> int:
+        purged: Deferred[int | errors.RelayError] = Deferred()
+        self._registry.store.purge(realm, name, False, purged.callback)
+        outcome = await purged
+        if isinstance(outcome, errors.RelayError):
+            raise outcome
         return outcome
+
+    async def _delete_records(self, realm: str, name: str, records: Sequence[int]) -> int:
+        deleted = 0
+        for start in range(0, len(records), PAGE_RECORDS):
+            batch = [QueueSettlement(realm, name, record, ACKED) for record in records[start : start + PAGE_RECORDS]]
+            # A store may report a batch in several parts.
+            parts: DeferredQueue[Sequence[QueueSettlement]] = DeferredQueue()
+            self._registry.store.settle(batch, parts.put)
+            missing = len(batch)
+            while missing:
+                missing -= len(await parts.get())
+
+            for settlement in batch:
+                if settlement.error is None:
+                    deleted += 1
+                elif not isinstance(settlement.error, errors.NotFound):
+                    raise settlement.error
+        return deleted
 
     async def find(self, realm: str, queue: str, number: int, digest: str) -> JobEnd | None:
         """Return the end of the job with this number and handle, or None, and delete its overruled records.

@@ -15,6 +15,7 @@ from relay.config.queues import QueueLimits
 from relay.core.authorization import access_requests_of
 from relay.core.queues.refunds import add_refunds
 from relay.core.queues.tracking import ends, recent_ends, refusals, results
+from relay.core.queues.tracking.labels import handle_digest_of
 from relay.core.queues.window import CANCELLED_MARK
 from relay.node.deployment import choose_deployment
 from relay.redis.state.keyspace import partition_of
@@ -447,6 +448,40 @@ class FullLogTests(TrackedCase):
     def test_client_cannot_purge_results(self):
         self.follower.send(kinds.QUEUE_KIND, "jobs", {"op": "purge_results"})
         self.assertEqual(self.answers(), [errors.BadBody.label])
+
+
+class PurgeAfterMoveTests(TrackedCase):
+    """A running job has had the number 100 before a move."""
+
+    def setUp(self):
+        super().setUp()
+        self.patch(ends, "PAGE_RECORDS", 2)
+        self.job = self.start_job()
+        self.old_handle = self.job._replace(offset=100)
+        digest = handle_digest_of("jobs", self.queue.find_entry(self.job.offset).frame)
+        forwarding = ends.JobEnd(100, digest, "gone", 0, moved_to=self.job.offset)
+        self.core.queues.registry.job_ends.record(self.queue, forwarding, 0)
+        self.finish_work()
+
+    def test_running_job_keeps_its_handle(self):
+        self.execute("queue.forget")
+        self.assertEqual(self.state(self.old_handle), "running")
+
+    def test_dead_letter_keeps_its_handle(self):
+        self.report(kinds.NACK, self.job, dead=True)
+        self.execute("queue.forget")
+        self.assertEqual(self.state(self.old_handle), "dead")
+
+    def test_results_of_other_jobs_are_deleted(self):
+        others = [self.track() for _ in range(3)]
+        for job in others:
+            self.report(kinds.ACK, job, result=1)
+        self.assertEqual(self.execute("queue.forget").messages, 3)
+        self.assertEqual([self.state(job) for job in others], ["gone"] * 3)
+
+    def test_finished_job_loses_both_records(self):
+        self.report(kinds.ACK, self.job, result=1)
+        self.assertEqual(self.execute("queue.forget").messages, 2)
 
 
 class FullStoreTests(TrackedCase):
