@@ -34,7 +34,7 @@ from relay.core.channels.presence_counts import UserCounter
 from relay.core.channels.presence_grace import AbsentMember, PresenceGrace
 from relay.core.channels.presence_handover import AbsenceHandover
 from relay.core.channels.user_presence import UserPresenceTracker
-from relay.core.internode.outbound import count_unsure, reports_shared_events
+from relay.core.internode.outbound import reports_shared_events
 from relay.core.lifecycle_events import LifecycleEvent, with_current_trace
 from relay.core.sessions.pacing import when_ready
 from relay.wire import kinds
@@ -88,14 +88,12 @@ class Presence:
         options = read(message, PresenceOptions)
 
         def answer(others: RemoteMembers, unanswered: int) -> None:
-            unsure = count_unsure(self._hub, unanswered)
-
             def send() -> None:
                 self.batcher.catch_up(session, name)
                 members = self.members(session.realm, name, not options.count_only, others())
 
                 def reply(body: object) -> None:
-                    session.send(with_unanswered(unsure, write(kinds.REPLY, body, message.seq)), ahead=True)
+                    session.send(with_unanswered(unanswered, write(kinds.REPLY, body, message.seq)), ahead=True)
 
                 if message.get(kinds.BEYOND) and len(members.members) < members.count:
                     self._add_user_count(session.realm, name, members, reply)

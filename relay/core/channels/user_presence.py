@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Final
 
 from relay import errors
 from relay.core.authorization import USER_CHANNEL_PREFIX, authorize
-from relay.core.internode.outbound import count_unsure
 from relay.core.internode.peers import Hosts
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.wire import kinds
@@ -81,8 +80,6 @@ class UserPresenceTracker:
         lookups[lookup] = None
 
         def on_remote_presence(others: Callable[[], Sequence[UserPresence]], unanswered: int) -> None:
-            unsure = count_unsure(self._hub, unanswered)
-
             def on_local_presence(local: UserPresence | errors.RelayError) -> None:
                 change = lookups.pop(lookup)
                 if not lookups:
@@ -100,8 +97,8 @@ class UserPresenceTracker:
                     status = change
 
                 reply = write(kinds.REPLY, status, message.seq)
-                if unsure:
-                    reply.fields = {kinds.UNSURE: unsure}
+                if unanswered:
+                    reply.fields = {kinds.UNSURE: unanswered}
                 session.send(reply)
 
             self.find(realm, user, on_local_presence)

@@ -8,9 +8,8 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from relay.core.internode.outbound import NOT_CONNECTED, count_unsure, make_reply_callback
+from relay.core.internode.outbound import NOT_CONNECTED, make_reply_callback
 from relay.errors import NoReceiver
-from relay.interfaces.links import LinkRoute
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -18,7 +17,7 @@ if TYPE_CHECKING:
     from relay.core.fastpath.route_cache import CachedRoute
     from relay.core.rpc.procedures import ProcedureRouter
     from relay.core.sessions.session import Session
-    from relay.interfaces.links import CallRoute
+    from relay.interfaces.links import CallRoute, LinkRoute
     from relay.wire.internode import DeliveryTally
     from relay.wire.message import Fields
 
@@ -31,8 +30,6 @@ UNDECIDED: Final = 2
 """Nothing was chosen, and the call must take the slow path."""
 
 _NO_FIELDS: Final = Message(kinds.PULL)
-_SLOW_PATH: Final = LinkRoute(op=0, realm=b"", target=b"", nodes=0, bytes_max=0, send=lambda records, count: None)
-"""A route without room for any frame, which the C code therefore leaves to Python."""
 
 
 def locate(
@@ -73,15 +70,8 @@ def link_route(session: Session, route: CachedRoute, user: str) -> LinkRoute | N
     assert remote_nodes is not None
     if route.action == "push":
         on_absent = None if user in session.realm.users else partial(_reject_push, session, route.name)
-        remote = remote_nodes.push_route(session.realm.name, user, on_absent)
-    else:
-        remote = remote_nodes.event_route(session.realm.name, route.name)
-
-    if remote is None and count_unsure(session.hub):
-        # The C code would acknowledge without ``unsure``. That suits only MQTT, which has no such field.
-        is_dialect = session.peer is not None and session.peer.machine is not None
-        return None if is_dialect else _SLOW_PATH
-    return remote
+        return remote_nodes.push_route(session.realm.name, user, on_absent)
+    return remote_nodes.event_route(session.realm.name, route.name)
 
 
 def _reject_push(session: Session, name: str) -> None:
@@ -113,20 +103,18 @@ def await_counts(
     locally_addressed = addressed if is_push else None
 
     def run_counted(part: slice, tally: DeliveryTally) -> None:
-        unsure = tally.unsure if no_count else count_unsure(session.hub, tally.unsure)
         replies = []
         for seq, reached in requests[part]:
             if tally.error is None and (tally.reached or tally.unsure):
                 fields = {kinds.REACHED: reached + tally.reached}
                 if is_push:
                     fields[kinds.ADDRESSED] = addressed + tally.addressed
-                if unsure:
-                    fields[kinds.UNSURE] = unsure
+                if tally.unsure:
+                    fields[kinds.UNSURE] = tally.unsure
                 replies.append(Message(kinds.REPLY, seq=seq, fields=fields))
             else:
                 request = Message(kind, route.name, flags=kinds.NO_COUNT if no_count else 0, seq=seq)
-                extra_fields: Fields | None = {kinds.UNSURE: unsure} if unsure else None
-                make_reply_callback(session, request, locally_addressed, reached, extra_fields)(tally)
+                make_reply_callback(session, request, locally_addressed, reached)(tally)
         if len(replies) == 1:
             session.send(replies[0])
         elif replies:

@@ -109,39 +109,6 @@ class CountTests(ReachabilityTestCase):
         self.assertEqual(reachability.count_unreachable(), 0)
 
 
-class ClientReplyTests(ReachabilityTestCase):
-    def setUp(self):
-        super().setUp()
-        self.cluster.partition(2)
-
-    def ask(self, kind, name="", **options):
-        seq = self.ann.send(kind, name, **options)
-        self.cluster.settle(0.2)
-        return self.ann.reply_to(seq)
-
-    def test_publication_is_marked(self):
-        self.assertEqual(self.ask(kinds.PUBLISH, "news").fields, {kinds.REACHED: 1, kinds.UNSURE: 1})
-
-    def test_push_to_a_user_is_marked(self):
-        self.assertEqual(self.ask(kinds.PUSH, "note", user="ann").get(kinds.UNSURE), 1)
-
-    def test_member_list_is_marked(self):
-        self.assertEqual(self.ask(kinds.PRESENCE, "news").get(kinds.UNSURE), 1)
-
-    def test_status_of_a_user_is_marked(self):
-        self.assertEqual(self.ask(kinds.PRESENCE, user="bob").get(kinds.UNSURE), 1)
-
-    def test_unreachable_node_does_not_count_as_a_hand_over(self):
-        self.assertEqual(self.ask(kinds.PUBLISH, "news", flags=kinds.NO_COUNT).fields, {kinds.REACHED: 1})
-
-    def test_push_to_an_unreachable_user_fails(self):
-        self.assertEqual(self.ask(kinds.PUSH, "note", user="bob").get(kinds.ERROR_CODE), errors.NoReceiver.code)
-
-    def test_forgotten_node_is_not_reported(self):
-        self.cluster.settle(FORGET_S + 2)
-        self.assertEqual(self.ask(kinds.PUBLISH, "news").fields, {kinds.REACHED: 1})
-
-
 class ApiTests(ReachabilityTestCase):
     def execute(self, operation, needs_all_nodes=False, **fields):
         dispatcher = AdminDispatcher(self.core.clock)

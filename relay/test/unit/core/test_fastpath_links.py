@@ -250,13 +250,6 @@ class PublicationTests(LinksCase):
         self.assertEqual(self.ann_sends(Message(kinds.PUBLISH, "empty", seq=5)), 0)
         self.assertEqual([message.get(kinds.REACHED) for message in self.ann.take()], [0])
 
-    def test_node_that_was_already_unreachable_is_reported_as_unsure(self) -> None:
-        for node in self.nodes.values():
-            self.patch(node.cluster.cores[1].hub, "reachability", mock.Mock(count_unreachable=lambda: 1))
-        for request in (PUSH, PUSH_TO_EVE, Message(kinds.PUBLISH, "empty"), Message(kinds.PUBLISH, "room")):
-            self.ann_sends(msgspec.structs.replace(request, seq=5))
-            self.assertEqual([reply.get(kinds.UNSURE) for reply in self.ann.take()], [1], request)
-
     def test_lost_node_is_reported_as_unsure(self) -> None:
         self.twins.both(lambda side: self.nodes[side].cluster.transports[1].held.add(2))
         self.assertEqual(self.ann_sends(Message(kinds.PUBLISH, "room", seq=5)), 0)
