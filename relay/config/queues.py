@@ -156,6 +156,13 @@ class QueueLimits(Section, frozen=True, kw_only=True):
             "false: it acts on the node that receives it"
         ),
     ] = False
+    deliveries_include_restarts: Annotated[
+        bool,
+        Meta(
+            description="a job's `deliveries` includes one to an outside consumer that the stop of a single node cut "
+            "short; false: the next delivery repeats its number"
+        ),
+    ] = False
     early_max: Annotated[
         Count,
         Meta(

@@ -59,6 +59,7 @@ def is_relevant(config: Config, path: Path, has_plugins: bool) -> bool:
         "log.extra_fields": has_application,
         "log.journal_priorities": not config.log.file,
         "majula.*": "majula" in protocols,
+        "queue_limits.deliveries_include_restarts": is_alone and (has_calls or bool(config.queues)),
         "queue_limits.require_node_to_cancel": not is_alone and not shares_store,
         "queue_limits.*": has_calls or bool(config.queues),
         "rooms.*": has_rooms,

@@ -102,6 +102,7 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
         "stored_sessions.discard_after_gap": False,
         "stored_sessions.require_replication": True,
         "store.keep_memberships": True,
+        "queue_limits.deliveries_include_restarts": True,
         "queue_limits.require_node_to_cancel": True,
         "listeners.*.mqtt.payload_bytes_max": "auto",
         "standby_listeners.*.mqtt.payload_bytes_max": "auto",
