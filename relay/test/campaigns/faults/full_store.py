@@ -13,6 +13,7 @@ import jwt
 from relay.client.aio import Client, connect
 from relay.errors import Full
 from relay.test.campaigns.faults.clients import LOOK_S, PATIENT, patiently
+from relay.test.campaigns.faults.raft_cluster import RaftCluster
 from relay.test.campaigns.faults.scene import Scene
 from relay.test.campaigns.faults.settings import JWT_SECRET, SMALL_QUEUE, SMALL_QUEUE_BYTES
 from relay.test.campaigns.faults.workload import POLL_S
@@ -79,7 +80,8 @@ async def _pause_for_results(scene: Scene, client: Client) -> None:
     # The held result is lost with the nodes, so its job must run again.
     await _crash_and_start(scene)
     await scene.wait(has_run_again, "the job of a held result does not run again after a crash", look_s=POLL_S)
-    if "raft" in scene.deployment.parts and (await patiently(partial(client.job_status, held))).state == "done":
+    is_cluster = isinstance(scene.deployment, RaftCluster)
+    if is_cluster and (await patiently(partial(client.job_status, held))).state == "done":
         # A replica that has just started learns the size of the results only when it stores one more.
         finished.append(held)
         held = await _enqueue_unless_full(client, SMALL_QUEUE)
