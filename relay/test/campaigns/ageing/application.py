@@ -14,7 +14,7 @@ from relay.app import run_in_thread, singleton, use_asyncio
 from relay.interfaces import IRelayPlugin
 from relay.rooms import Room
 from relay.test.campaigns.ageing.activities import JOB_OPTIONS, run_job
-from relay.test.campaigns.ageing.caches import shrink_caches
+from relay.test.campaigns.ageing.caches import lower_bounds, shrink_caches
 from relay.test.campaigns.ageing.census import serve_censuses
 
 log = logging.getLogger("shop")
@@ -105,6 +105,9 @@ class Shop:
 @use_asyncio
 class ShopPlugin:
     name = "shop"
+
+    def __init__(self):
+        lower_bounds()
 
     def routes(self):
         return [Shop(self)]

@@ -33,15 +33,19 @@ CACHED_FUNCTIONS = (
 )
 
 
+def lower_bounds():
+    """Lower the ``BOUNDS``. Call this before the node's services exist, because a ``BoundedTable`` copies its bound."""
+    for path in BOUNDS:
+        module, name = _locate(path)
+        setattr(module, name, min(getattr(module, name), ENTRIES_MAX))
+
+
 def shrink_caches():
-    """Make each of this process's large caches small."""
+    """Make this process's other large caches small."""
     from relay.node.local_keys import command_log, store  # The clients' processes import this module too.
 
     command_log.SNAPSHOT_LOG_BYTES = min(command_log.SNAPSHOT_LOG_BYTES, KEY_LOG_BYTES_MAX)
     store.ClusterKeys = functools.partial(store.ClusterKeys, **KEY_LIMITS)
-    for path in BOUNDS:
-        module, name = _locate(path)
-        setattr(module, name, min(getattr(module, name), ENTRIES_MAX))
     for path in CACHED_FUNCTIONS:
         module, name = _locate(path)
         setattr(module, name, functools.lru_cache(ENTRIES_MAX)(getattr(module, name).__wrapped__))
