@@ -7,6 +7,7 @@ from typing import Final
 from twisted.internet.interfaces import IReactorTime
 
 from relay.interfaces.problems import Problem
+from relay.util.bounded_table import BoundedTable
 
 SHOWN_S: Final = 300.0
 DETAIL_CHARACTERS_MAX: Final = 500
@@ -18,17 +19,14 @@ class RoomProblems:
 
     def __init__(self, clock: IReactorTime) -> None:
         self._clock = clock
-        self._by_summary: dict[str, dict[tuple[str, str] | None, tuple[Problem, float]]] = {}
+        self._by_summary: dict[str, BoundedTable[tuple[str, str] | None, tuple[Problem, float]]] = {}
 
     def report(self, summary: str, detail: str, shown_s: float = SHOWN_S, room: tuple[str, str] | None = None) -> None:
         """Record a failure. ``summary`` identifies its kind and is public, so only ``detail`` may quote a state."""
         line = " ".join(detail.split())[:DETAIL_CHARACTERS_MAX]
         problem = Problem("application", f"{summary}: {line}", public_message=summary)
-        failures = self._by_summary.setdefault(summary, {})
-        failures.pop(room, None)  # The latest failure must come last.
-        failures[room] = problem, self._clock.seconds() + shown_s
-        if len(failures) > ROOMS_PER_KIND_MAX:
-            del failures[next(iter(failures))]
+        failures = self._by_summary.setdefault(summary, BoundedTable(ROOMS_PER_KIND_MAX))
+        failures.put_newest(room, (problem, self._clock.seconds() + shown_s))
 
     def has_recent_failure(self, room: tuple[str, str]) -> bool:
         """Return whether a failure that was reported for ``room`` has neither expired nor been withdrawn."""
