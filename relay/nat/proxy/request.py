@@ -34,9 +34,11 @@ from relay.http.response_writer import LAST_CHUNK, ResponseWriter, encode_chunk,
 from relay.http.site import render_plain_error
 from relay.nat.proxy import headers
 from relay.nat.proxy.backend import Backend, BackendConnection
+from relay.nat.proxy.connectors import TUNNEL
 from relay.nat.proxy.headers import BadBackendResponse, RequestHeaders, ResponseHeaders, cookie_of
 from relay.nat.proxy.pool import Pool
 from relay.nat.proxy.rewriting import HostRewriter
+from relay.nat.proxy.routes import host_of
 from relay.nat.proxy.splice import Splice
 from relay.util.coroutines import start_coroutine
 
@@ -51,6 +53,11 @@ NO_BACKEND: Final = HttpError(
     HTTPStatus.SERVICE_UNAVAILABLE, "no backend can take this request now", [(b"Retry-After", b"1")]
 )
 NO_ANSWER: Final = HttpError(HTTPStatus.BAD_GATEWAY, "the backend cannot be reached, or gave no valid answer")
+DRAINING: Final = HttpError(
+    HTTPStatus.SERVICE_UNAVAILABLE,
+    "the node is draining and is closing its tunnels; try again",
+    [(b"Retry-After", b"1")],
+)
 ADDRESS_DENIED: Final = HttpError(HTTPStatus.FORBIDDEN, "this address may not use this tunnel")
 BACKEND_TIMEOUT: Final = HttpError(HTTPStatus.GATEWAY_TIMEOUT, "the backend did not answer in time")
 
@@ -522,6 +529,13 @@ class RequestForwarder:
         else:
             self._refuse(refusal)
 
+    def _can_move_with_tunnel(self) -> bool:
+        """Return whether the request is for a draining node's tunnel, and can safely be repeated on another node."""
+        may_have_had_effect = self._upstream is not None and self._head.method not in IDEMPOTENT
+        if may_have_had_effect or not self._pool.name.startswith(TUNNEL):
+            return False
+        return self._proxy.has_withdrawn_route(host_of(self._request_headers.host))
+
     def _refuse(self, refused: HttpError) -> None:
         connection = self._connection
         if self._response_started:
@@ -529,11 +543,14 @@ class RequestForwarder:
             connection.abort()  # signals to the client that the response is truncated
             return
 
+        if refused in (NO_ANSWER, NO_BACKEND) and self._can_move_with_tunnel():
+            refused = DRAINING
         self._status = refused.status
         self._pool.response_counts[refused.status // 100] += 1
         self._release_backend(reusable=False)
 
-        keep_alive = self._can_keep_alive()
+        # Only a new connection can reach the node on which a tunnel reopens.
+        keep_alive = self._can_keep_alive() and refused is not DRAINING
         response = render_plain_error(refused)
         assert isinstance(response.body, bytes)
         if not keep_alive:

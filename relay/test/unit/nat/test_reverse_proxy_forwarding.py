@@ -8,7 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from relay import errors
+from relay.config.proxy import Route
 from relay.http.framing import ChunkedFraming
+from relay.nat.proxy.connectors import DynamicBackend
 from relay.nat.proxy.procedure_backend import ProcedureConnector
 from relay.nat.proxy.splice import CLOSE_S
 from relay.test.support.fixtures.reverse_proxy import OK, A, B, ProxyCase, RemoteEnd, status
@@ -323,6 +325,44 @@ class AgainTests(ProxyCase):
         self.assertEqual([connection.disconnecting for connection in wires], [False, True])
         self.wait(4.5)
         self.assertTrue(wires[0].disconnecting)
+
+
+class DrainingTests(ProxyCase):
+    """A node that drains closes its tunnels, which can catch a request that already has a route."""
+
+    def setUp(self):
+        super().setUp()
+        self.proxy.has_withdrawn_route = lambda host: True
+        self.route = Route(host="demo.example", pool="tunnel:demo")
+        self.proxy.add_dynamic_route("demo", [DynamicBackend("client", self.place(B))], self.route)
+
+    def interrupted_request(self, method="GET", host="demo.example"):
+        client = self.get(host=host, method=method)
+        self.backend_request()[1].end()
+        return client
+
+    def assert_sent_elsewhere(self, client):
+        self.assertRegex(client.take(), rb"(?s)\AHTTP/1.1 503 .*Connection: close")
+        self.assertTrue(client.disconnecting)
+
+    def test_interrupted_idempotent_request_is_sent_elsewhere(self):
+        self.assert_sent_elsewhere(self.interrupted_request())
+
+    def test_request_that_was_not_forwarded_is_sent_elsewhere(self):
+        self.places[B].mode = "refuses"
+        self.assert_sent_elsewhere(self.get(host="demo.example", method="POST"))
+        self.proxy.add_dynamic_route("demo", [], self.route)
+        self.assert_sent_elsewhere(self.get(host="demo.example", method="POST"))
+
+    def test_request_that_may_have_had_an_effect_gets_502(self):
+        self.assertEqual(status(self.interrupted_request("POST")), 502)
+
+    def test_backend_that_is_no_tunnel_gives_502(self):
+        self.assertEqual(status(self.interrupted_request(host="other.example")), 502)
+
+    def test_node_that_is_not_draining_gives_502(self):
+        self.proxy.has_withdrawn_route = lambda host: False
+        self.assertEqual(status(self.interrupted_request()), 502)
 
 
 class UpgradeTests(ProxyCase):
