@@ -7,13 +7,14 @@ import functools
 import importlib
 
 ENTRIES_MAX = 200
+RARE_ENTRIES_MAX = 40
+"""The bound of the caches that gain less than one entry in each round, and would still be filling after the warm-up."""
 KEY_LIMITS = {"history_events_max": 100}
 """A setting in a cluster and on Redis, but fixed on a single node."""
 KEY_LOG_BYTES_MAX = 64 << 10
 """SQLite caches the pages of a single node's key log, which grows until it is replaced by a snapshot."""
 BOUNDS = (
     "relay.bridges.lifecycle.tracker.CLOSED_IDS_MAX",
-    "relay.client.queue_leases.DONE_MAX",
     "relay.cluster.kv.watch_history._TRIM",
     "relay.cluster.routing.codec.CACHED_ORIGINS_MAX",
     "relay.cluster.routing.interest.CHANGES_MIN",
@@ -42,10 +43,15 @@ def lower_bounds():
 
 def shrink_caches():
     """Make this process's other large caches small."""
-    from relay.node.local_keys import command_log, store  # The clients' processes import this module too.
+    # The clients' processes import this module too.
+    from relay.client import queue_leases
+    from relay.http import head
+    from relay.node.local_keys import command_log, store
 
     command_log.SNAPSHOT_LOG_BYTES = min(command_log.SNAPSHOT_LOG_BYTES, KEY_LOG_BYTES_MAX)
     store.ClusterKeys = functools.partial(store.ClusterKeys, **KEY_LIMITS)
+    queue_leases.DONE_MAX = min(queue_leases.DONE_MAX, RARE_ENTRIES_MAX)
+    head._read_cached = functools.lru_cache(RARE_ENTRIES_MAX)(head._read_cached.__wrapped__)
     for path in CACHED_FUNCTIONS:
         module, name = _locate(path)
         setattr(module, name, functools.lru_cache(ENTRIES_MAX)(getattr(module, name).__wrapped__))
