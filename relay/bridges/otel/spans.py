@@ -40,6 +40,7 @@ from opentelemetry.trace import (
 from zope.interface import implementer
 
 from relay.config.tracing import Tracing
+from relay.core.auth.dynamic import is_authenticator
 from relay.core.observers import CURRENT_TRACE, MessageObserver, call_in_trace
 from relay.errors import RelayError
 from relay.interfaces import ILocalProvider, IResponder
@@ -76,16 +77,20 @@ class MessageSpan:
         last_step_at_ns: The time at which the latest child span ended, as Unix time in nanoseconds.
         started_at: When the span started, in whole seconds as counted by ``SpanRecorder.tick``. Used for the timeout.
         request_key: The session and ``seq`` of the request, if it expects a response.
+        has_credentials: Whether the message calls an authenticator.
     """
 
-    __slots__ = ("context", "last_step_at_ns", "request_key", "span", "started_at")
+    __slots__ = ("context", "has_credentials", "last_step_at_ns", "request_key", "span", "started_at")
 
-    def __init__(self, span: Span, last: int, started_at: int, request_key: tuple[Session, int] | None) -> None:
+    def __init__(
+        self, span: Span, last: int, started_at: int, request_key: tuple[Session, int] | None, has_credentials: bool
+    ) -> None:
         self.span = span
         self.context = set_span_in_context(span, Context())
         self.started_at = started_at
         self.last_step_at_ns = last
         self.request_key = request_key
+        self.has_credentials = has_credentials
 
 
 class SpanRecorder(MessageObserver):
@@ -214,7 +219,7 @@ class SpanRecorder(MessageObserver):
         message.fields = {**fields, kinds.TRACEPARENT: traceparent}
         CURRENT_TRACE.set(traceparent)
         request_key = (session, message.seq) if message.seq else None
-        self._open_spans[traceparent] = MessageSpan(span, now, self._second, request_key)
+        self._open_spans[traceparent] = MessageSpan(span, now, self._second, request_key, self.has_credentials(message))
         if message.seq:
             self._pending[session, message.seq] = traceparent
         else:
@@ -252,6 +257,10 @@ class SpanRecorder(MessageObserver):
             self._record_step(message.fields, "deliver", {"relay.session": session.id, "enduser.id": session.user})
 
     # --- others ---------------------------------------------------------------------------------------------------
+
+    def has_credentials(self, message: Message) -> bool:
+        """Return whether a message calls an authenticator. Spans omit its error's text, which may quote a password."""
+        return is_authenticator(self._hub.config.auth.procedures, message.name)
 
     def start_span(self, name: str, fields: Fields, kind: SpanKind, attributes: Attributes) -> tuple[Span, str] | None:
         """Start a span in the trace that the message's ``fields`` refer to. The caller must end the span.
@@ -360,7 +369,8 @@ class SpanRecorder(MessageObserver):
             span.set_attribute(
                 "error.type", response.get(kinds.ERROR_NAME, "") or str(response.get(kinds.ERROR_CODE, 0))
             )
-            span.set_status(_error_status(response.body.decode("utf-8", "replace")))
+            text = "" if self._open_spans[traceparent].has_credentials else response.body.decode("utf-8", "replace")
+            span.set_status(_error_status(text))
         elif response.fields is not None and kinds.OFFSET in response.fields and kinds.EPOCH not in response.fields:
             # An offset without an epoch comes from a queue. A history would have called ``stored``.
             self._record_step(
@@ -438,7 +448,8 @@ class TracedProvider:
             self.provider.pull(session, message, answer)
         else:
             span, traced_message = started
-            self._spans.call_in_span(span, self.provider.pull, session, traced_message, TracedResponder(answer, span))
+            responder = TracedResponder(answer, span, self._spans.has_credentials(message))
+            self._spans.call_in_span(span, self.provider.pull, session, traced_message, responder)
 
     def push(self, session: Session, message: Message) -> None:
         """Handle a one-way message in a span."""
@@ -451,7 +462,7 @@ class TracedProvider:
         try:
             self._spans.call_in_span(span, self.provider.push, session, traced_message)
         except RelayError as error:
-            _record_error(span, error)
+            _record_error(span, error, self._spans.has_credentials(message))
             raise
         finally:
             span.end()
@@ -471,11 +482,12 @@ class TracedProvider:
 class TracedResponder:
     """Wraps an ``IResponder`` to end the call's span when the call completes."""
 
-    __slots__ = ("_responder", "_span")
+    __slots__ = ("_has_credentials", "_responder", "_span")
 
-    def __init__(self, responder: Any, span: Span) -> None:
+    def __init__(self, responder: Any, span: Span, has_credentials: bool) -> None:
         self._responder = responder
         self._span = span
+        self._has_credentials = has_credentials
 
     @property
     def done(self) -> bool:
@@ -501,14 +513,14 @@ class TracedResponder:
     def fail(self, error: RelayError) -> None:
         """Fail the call and record the error on the span."""
         if self._span.is_recording():
-            _record_error(self._span, error)
+            _record_error(self._span, error, self._has_credentials)
             self._span.end()
         self._responder.fail(error)
 
 
-def _record_error(span: Span, error: RelayError) -> None:
+def _record_error(span: Span, error: RelayError, has_credentials: bool) -> None:
     span.set_attribute("error.type", error.label)
-    span.set_status(_error_status(str(error)))
+    span.set_status(_error_status("" if has_credentials else str(error)))
 
 
 def _error_status(text: str) -> Status:

@@ -9,13 +9,15 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.app import Application, Context
 from relay.bridges.otel.spans import ERROR_CHARACTERS_MAX, RESPONSE_TIMEOUT_S, SpanRecorder
-from relay.config import Handlers
+from relay.config import Config, Handlers
+from relay.config.auth import Auth, Procedures
 from relay.config.tracing import Tracing
 from relay.core.lifecycle_events import with_current_trace
 from relay.core.observers import CURRENT_TRACE
 from relay.errors import ApplicationError
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.api import ApiCase
+from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.queue import QueueCore
 from relay.test.support.fixtures.spans import CALLER, NOT_SAMPLED, SAMPLED, TRACE, InMemoryCollector, id_of, parent_of
 from relay.wire import kinds
@@ -74,6 +76,29 @@ class QueueTests(SynchronousTestCase):
         (message,) = bob.receive(kinds.PUSH)
         self.assertEqual(message.get(kinds.TRACEPARENT), f"00-{TRACE}-{accepted}-01")
         self.assertEqual(memory.take()["deliver"][1], accepted)
+
+
+class Accounts:
+    def check(self, password: str) -> None:
+        raise ApplicationError(f"{password} is wrong")
+
+
+class AuthenticatorTests(SynchronousTestCase):
+    def test_error_text_is_omitted(self):
+        core = Core(Config(auth=Auth(procedures=Procedures(authenticator="accounts.check"))))
+        application = Application(core.node, Handlers(), core.clock, core.hub.metrics)
+        application.add(Accounts())
+        core.hub.add_local_providers(application.providers())
+        memory: Any = InMemoryCollector()
+        spans = SpanRecorder(Tracing(url="http://127.0.0.1:1/", one_in=1), memory, core.hub, lambda: 0.0)
+        spans.install()
+        self.addCleanup(spans.uninstall)
+
+        core.connect("ann").send(kinds.PULL, "accounts.check", "hunter2")
+        failed = [span for span in memory.exporter.get_finished_spans() if not span.status.is_ok]
+        self.assertEqual(
+            {span.name: span.status.description for span in failed}, {"accept call": "", "handler accounts.check": ""}
+        )
 
 
 class SpanTests(ApiCase):
