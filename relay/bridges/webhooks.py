@@ -267,7 +267,10 @@ class WebhookSender:
     def _failed(self, batch: OutboxBatch, reason: str, refused: bool, retry_after_s: float = 0.0) -> None:
         """Record a failed attempt. ``retry_after_s`` is the receiver's ``Retry-After`` delay."""
         self._counts.failed += 1
-        self._refusals += 1
+        # On a quiet webhook, no success comes between the retries of a bad event. They have their own backoff.
+        is_rejected_retry = refused and len(batch.entries) == 1 and batch.failures > 0
+        if not is_rejected_retry:
+            self._refusals += 1
         self.error = reason
         self.error_at = self._dispatcher.unix_time()
 

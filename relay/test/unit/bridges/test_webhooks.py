@@ -311,6 +311,18 @@ class TellingTests(SynchronousTestCase):
         self.agent.answer(200)
         self.assertEqual(self.sent_events()[-1], [("joined", "bad")])
 
+    def test_retries_of_one_bad_event_do_not_delay_other_events(self):
+        (hook,) = self.start_webhooks(webhook(events=("user_online",)))
+        self.core.connect("bad")
+        self.turn()
+        for _ in range(2 * REFUSALS_MAX):
+            hook.retry_now()
+            self.agent.answer(400)
+
+        self.core.connect("ann")
+        self.turn()
+        self.assertEqual(self.sent_events()[-1], [("user_online", "ann")])
+
     def test_undelivered_events_are_sent_after_restart(self):
         self.start_webhooks(webhook())
         self.core.connect("ann")
