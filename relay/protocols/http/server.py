@@ -92,6 +92,11 @@ def _is_routed(listener_context: ListenerContext, head: bytes) -> bool:
     return path.decode("latin-1") not in listener_context.websockets.selector.paths
 
 
+def _offered_subprotocols(request: Request) -> list[str]:
+    offered = request.all(b"sec-websocket-protocol").decode("latin-1")
+    return [name.strip() for name in offered.split(",")]
+
+
 class ListenerHttpPeer(HttpPeer, frozen=True, kw_only=True):
     """An HTTP client, together with the listener's information about its connection."""
 
@@ -226,8 +231,16 @@ class HttpServer:
 
         route = self._site.find(request)
         if is_upgrade:
+            is_path_free = route is NOT_FOUND_ROUTE or request.path == "/"
+            if is_path_free and self._serves_subprotocol(request):
+                return self._upgrade
             self._report_unserved_upgrade(request, route)
         return route
+
+    def _serves_subprotocol(self, request: Request) -> bool:
+        """Return whether the request offers a subprotocol that is served on its path, as MQTT's is on any."""
+        websockets = self._listener_context.websockets
+        return websockets is not None and websockets.selector.serves(request.path, _offered_subprotocols(request))
 
     def _report_unserved_upgrade(self, request: Request, route: Route) -> None:
         context = self._listener_context
@@ -235,9 +248,7 @@ class HttpServer:
         if has_upgrade_routes and route is not NOT_FOUND_ROUTE:
             return
 
-        offered = request.all(b"sec-websocket-protocol").decode("latin-1")
-        subprotocols = [name.strip() for name in offered.split(",")]
-        report_upgrade(context, request.caller.address, request.path, subprotocols)
+        report_upgrade(context, request.caller.address, request.path, _offered_subprotocols(request))
 
     def _count_rejection(self) -> None:
         self._listener_context.refused += 1

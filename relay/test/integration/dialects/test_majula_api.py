@@ -22,6 +22,7 @@ from relay.config.api import Api
 from relay.config.auth import Anonymous, Auth, Permit
 from relay.core.rpc.system_access import SystemProcedureGuard
 from relay.test.support.fakes_raft import FakeCluster
+from relay.test.support.fixtures.listener import request_head
 from relay.test.support.fixtures.majula_web import KEYS, WebCase
 from relay.test.support.servers.node_process import WAIT_S, NodeProcess
 from relay.test.support.strategies import runs
@@ -35,6 +36,28 @@ RPC = "/majula/rpc/c1?target_node=node1&provider=calc&fun=add"
 def rpc(fun: str, provider: str = "init", node: str = "node1", **args: object) -> dict[str, object]:
     """Return the message for a call."""
     return {"method": "RPC", "fun": fun, "invokeid": 3, "args": {"_target_node": node, "_provider": provider, **args}}
+
+
+class SharedListenerTests(WebCase):
+    protocols = ("majula", "mqtt", "http", "websocket")
+
+    def upgrade_to_mqtt(self, path: str, **headers: str) -> bytes:
+        transport = self.door.connect()
+        transport.feed(request_head(path, "mqtt", {"Host": "localhost", **headers}))
+        return self.receive_bytes(transport)
+
+    def test_mqtt_is_served_on_unused_paths(self) -> None:
+        for path in ("/", "/devices"):
+            self.assertIn(b"Sec-WebSocket-Protocol: mqtt\r\n", self.upgrade_to_mqtt(path))
+
+    def test_origin_is_checked_on_unused_paths(self) -> None:
+        self.assertIn(b"HTTP/1.1 403 ", self.upgrade_to_mqtt("/devices", Origin="https://other.example"))
+
+    def test_majula_keeps_its_own_paths(self) -> None:
+        self.assertIn(b"HTTP/1.1 401 ", self.upgrade_to_mqtt("/majula/ws/ann"))
+
+    def test_unused_path_needs_the_subprotocol(self) -> None:
+        self.assertEqual(self.answer(self.upgrade("/devices")).status, 404)
 
 
 class RequestTests(WebCase):
