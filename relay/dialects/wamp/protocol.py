@@ -373,6 +373,8 @@ class WampProtocol(DialectProtocol, OversizeHandler):
         """Discard the state of a request that has failed in the core, and send ERROR."""
         if request_type is m.Call:
             self.dealer.calls.pop(request, None)
+        elif request_type is m.Publish:
+            self.broker.cancel_early_ack(detail)
         elif request_type is m.Subscribe:
             self.broker.topics.remove_pending(detail)
         elif request_type is m.Register:

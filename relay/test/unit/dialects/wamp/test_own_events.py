@@ -48,6 +48,16 @@ class OwnEventTests(SynchronousTestCase):
         self.disk.complete_writes()
         self.assertEqual(client.receive(), [[PUBLISHED, 2, event[2]]])
 
+    def test_refused_publication_does_not_stop_the_sharing_of_events(self):
+        def refuse(session, message):
+            raise Full()
+
+        self.core.hub.hooks.before_publish = refuse
+        client = publish_to_self(self.core, "a")
+        self.assertEqual(received_codes(client), [ERROR])
+        (session,) = self.core.hub.sessions.values()
+        self.assertIn("a", session.peer.machine.ready)
+
     def test_full_store_is_reported(self):
         client = publish_to_self(self.core, "a", retain=True)
         client.receive()
