@@ -139,7 +139,7 @@ class FrameSequencer:
         if backlog.is_postponed and len(backlog.waiting) >= frames_max:
             self._handle_next(session, backlog)  # Taking turns must not cost a frame.
         if len(backlog.waiting) >= frames_max:
-            self._hub.send_error(
+            self._hub.refuse_frame(
                 session,
                 message,
                 errors.RateExceeded("too many frames are waiting for a store (limits.held_frames_max)"),

@@ -134,6 +134,8 @@ class ProcedureRouter:
             self.name_chunk(session, message)  # for the after_message hook
             session.outgoing_calls[message.seq].continue_stream(message)
             return
+        if fields is not None and kinds.BEYOND in fields:
+            return  # This is a later part of a streamed call that has ended.
 
         limits = hub.config.limits
         if len(session.outgoing_calls) >= limits.pending_pulls_max:

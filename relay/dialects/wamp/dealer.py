@@ -142,7 +142,9 @@ class Dealer:
             return NOTHING
 
         body, codec, original = self.wamp.serializer.body(message.args, message.kwargs, options.enc_algo is not None)
-        fields: Fields | None = None if options.ordinary else {kinds.METADATA: self._metadata(options)}
+        fields: Fields = {kinds.BEYOND: True}  # The call may still end while this part waits for a hook or a store.
+        if not options.ordinary:
+            fields[kinds.METADATA] = self._metadata(options)
         if original:
             fields = self.wamp.with_original(fields, original)
         return (Message(kinds.PULL, name, body, codec, kinds.MORE if options.progress else 0, seq, fields),)

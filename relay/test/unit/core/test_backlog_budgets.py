@@ -155,6 +155,20 @@ class SameNodeTests(SynchronousTestCase):
         self.cluster.settle()
         self.assertEqual([message.kind for message in self.peer.inbox], [kinds.PULL, kinds.CANCEL])
 
+    def test_streamed_call_ends_at_a_part_that_cannot_be_held(self):
+        for module in (procedures, remote_calls):
+            self.patch(module, "check_supported", lambda provider, request: None)  # Only WAMP's callees take streams.
+        verdict = Deferred()
+        hub = self.cluster.cores[self.senders_node].hub
+        hub.config = structs.replace(hub.config, limits=structs.replace(hub.config.limits, held_frames_max=1))
+        hub.hooks.before_message = lambda session, message: verdict if message.body == b"slow" else message
+        for body in (b"first", b"slow", b"held", b"refused"):
+            self.eve.send(kinds.PULL, "slow", body, seq=7, flags=kinds.MORE)
+        verdict.callback(None)
+        self.cluster.settle()
+        self.assertEqual([message.kind for message in self.peer.inbox], [kinds.PULL, kinds.CANCEL])
+        self.assertEqual([error.get(kinds.OUTCOME) for error in self.eve.receive(kinds.ERROR)], ["unknown"])
+
     def test_sessions_share_the_allowance(self):
         self.flood(self.eve)
         self.assertIn("user_budget", self.push(self.connect("eve")))

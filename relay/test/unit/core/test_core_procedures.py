@@ -45,6 +45,22 @@ class CallTests(SynchronousTestCase):
         self.assertEqual(self.core.hub.metrics.orphan_replies, 1)
         self.assertEqual(len(self.ann.receive()), 1)
 
+    def test_unsupported_reply_fails_only_its_own_call(self):
+        seq = self.ann.send(kinds.PULL, "add")
+        pull = receive_call(self.bob)
+        self.bob.connection.receive(Message(kinds.REPLY, seq=pull.seq, fields={kinds.REFUSE: "unknown field"}))
+        self.assertEqual([error.seq for error in self.bob.receive(kinds.ERROR)], [0])
+        self.assertEqual(self.ann.reply_to(seq).get(kinds.ERROR_CODE), errors.ProviderLost.code)
+
+    def test_reply_that_a_hook_refuses_fails_no_request_of_the_provider(self):
+        def refuse(session, message):
+            raise errors.Denied()
+
+        self.ann.send(kinds.PULL, "add")
+        self.core.hub.hooks.before_message = refuse
+        self.bob.send(kinds.REPLY, seq=receive_call(self.bob).seq)
+        self.assertEqual([error.seq for error in self.bob.receive(kinds.ERROR)], [0])
+
     def test_progressive_replies_arrive_in_order(self):
         seq = self.ann.send(kinds.PULL, "add")
         pull = receive_call(self.bob)

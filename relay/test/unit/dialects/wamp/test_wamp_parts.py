@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.fixtures.wamp import WampNode
@@ -60,6 +61,16 @@ class ProgressiveCallTests(SynchronousTestCase):
         self.caller.send(CALL, 8, {"progress": True}, "p")
         self.caller.send(CANCEL, ERROR, {})
         self.assertEqual([message[0] for message in self.callee.receive()], [INVOCATION, INTERRUPT])
+
+    def test_part_that_is_held_until_its_call_has_ended_is_dropped(self):
+        verdict = Deferred()
+        self.caller.send(CALL, 7, {"progress": True}, "p")
+        hooks = self.node.core.hub.hooks
+        hooks.before_message = lambda session, message: verdict if message.kind == kinds.PULL else message
+        self.caller.send(CALL, 7, {}, "p")
+        self.callee.send(ERROR, INVOCATION, self.callee.receive()[0][1], {}, "com.enough")
+        verdict.callback(None)
+        self.assertEqual(self.callee.receive(), [])
 
     def test_unsupporting_callee_gets_no_parts(self) -> None:
         plain = self.node.client()
