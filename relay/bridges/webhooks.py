@@ -117,6 +117,8 @@ class WebhookSender:
         self._sending: set[Deferred[None]] = set()
         self._running = False
         self._refusals = 0
+        self._rejected_retries = 0
+        """How often a single event was rejected again since the last success. These are not among the ``_refusals``."""
         self._pause_count = 0
         """The number of times that sending has been paused since the receiver went down, or 0 while it is up."""
         self._pause_timer: TimerCall | None = None
@@ -172,6 +174,14 @@ class WebhookSender:
     def pause_remaining_s(self) -> float:
         """The seconds left in the current pause, or 0."""
         return 0.0 if self._pause_timer is None else max(0.0, self._paused_until - self._dispatcher.clock.seconds())
+
+    @property
+    def is_down(self) -> bool:
+        """Whether sending is paused, or the receiver keeps rejecting the few events that are waiting."""
+        if self.pause_remaining_s:
+            return True
+        rejections = self._refusals + self._rejected_retries
+        return rejections >= REFUSALS_MAX and bool(self.outbox.rejected_batches)
 
     def retry_now(self) -> None:
         """Retry pending events now, skipping any remaining backoff."""
@@ -255,7 +265,7 @@ class WebhookSender:
         if span is not None:
             span.finish(status)
         if 200 <= status <= 299:
-            self._refusals = self._pause_count = 0
+            self._refusals = self._rejected_retries = self._pause_count = 0
             self.delivered_at = dispatcher.unix_time()
             self.outbox.delivered(batch)
         elif status in UNAVAILABLE:
@@ -269,7 +279,9 @@ class WebhookSender:
         self._counts.failed += 1
         # On a quiet webhook, no success comes between the retries of a bad event. They have their own backoff.
         is_rejected_retry = refused and len(batch.entries) == 1 and batch.failures > 0
-        if not is_rejected_retry:
+        if is_rejected_retry:
+            self._rejected_retries += 1
+        else:
             self._refusals += 1
         self.error = reason
         self.error_at = self._dispatcher.unix_time()

@@ -124,7 +124,7 @@ def _describe(webhook: WebhookSender) -> WebhookShown:
         realm=config.realm,
         events=config.events,
         channels=config.channels,
-        state="down" if pause_s else "up",
+        state="down" if webhook.is_down else "up",
         waiting=counts.waiting,
         delivered=counts.delivered,
         failures=counts.failed,

@@ -323,6 +323,21 @@ class TellingTests(SynchronousTestCase):
         self.turn()
         self.assertEqual(self.sent_events()[-1], [("user_online", "ann")])
 
+    def test_quiet_receiver_is_down_while_it_rejects_everything(self):
+        (hook,) = self.start_webhooks(webhook(events=("user_online",)))
+        self.core.connect("bad")
+        self.turn()
+        for _ in range(REFUSALS_MAX):
+            self.assertFalse(hook.is_down)
+            hook.retry_now()
+            self.agent.answer(401)
+        self.assertTrue(hook.is_down)
+
+        self.core.connect("ann")
+        self.turn()
+        self.agent.answer(200)
+        self.assertFalse(hook.is_down)
+
     def test_undelivered_events_are_sent_after_restart(self):
         self.start_webhooks(webhook())
         self.core.connect("ann")
