@@ -74,7 +74,7 @@ class PendingRequest(msgspec.Struct, frozen=True):
         name: The channel or pattern.
         ack: The acknowledgement that the request contributes to.
         code_index: The index of its reason code in that acknowledgement.
-        subscription: The subscription that this request helps to decide, or None if it unsubscribes.
+        subscription: The subscription that this request helps to decide, or None if a failure affects none.
     """
 
     name: str
@@ -83,8 +83,6 @@ class PendingRequest(msgspec.Struct, frozen=True):
     subscription: MqttSubscription | None = None
     wants_retained: bool = False
     """Whether to send retained messages."""
-    is_optional: bool = False
-    """Whether only a temporary error affects the filter, as with ``a`` in ``a/#``."""
 
 
 class SubscribeHandler:
@@ -175,8 +173,7 @@ class SubscribeHandler:
 
         A topic filter can map to two patterns. For example, ``a/#`` maps to ``a.**`` and ``a``. Only the first pattern
         decides whether the subscription succeeds, so ``a/#`` is accepted even if access to ``a`` is denied. A filter
-        that was narrowed to the client's permissions has no main pattern, and is accepted if any succeeds. A temporary
-        error is reported for every pattern, so that the client tries again.
+        that was narrowed to the client's permissions has no main pattern, and is accepted if any succeeds.
         """
         for index, request in enumerate(packet.requests):
             try:
@@ -204,9 +201,8 @@ class SubscribeHandler:
             deciding_names = topic_filter.core_names if topic_filter.narrowed else topic_filter.core_names[:1]
             ack.undecided[index] = len(deciding_names)
             for name in topic_filter.core_names:
-                yield PendingRequest(
-                    name, ack, index, subscription, wants_retained, is_optional=name not in deciding_names
-                )
+                decided = subscription if name in deciding_names else None
+                yield PendingRequest(name, ack, index, decided, wants_retained)
 
     def unsubscribe(self, packet: Unsubscribe) -> Iterator[Message]:
         """Yield the requests for an UNSUBSCRIBE packet."""
@@ -255,8 +251,6 @@ class SubscribeHandler:
         ack = pending.ack
         index = pending.code_index
         is_unavailable = reply.get(kinds.ERROR_CODE) == Unavailable.code
-        if pending.is_optional and not is_unavailable:
-            return False
         if index not in ack.undecided:
             if is_unavailable and ack.codes[index] < REFUSED:
                 # The filter was accepted for another pattern, which cannot be taken back. SUBACK must fail as well,

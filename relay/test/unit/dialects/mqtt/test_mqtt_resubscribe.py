@@ -116,14 +116,27 @@ class ParentLevelHookTests(ChannelAccessCase):
         self.client.send_raw(subscribe(1, "home/#", options=1, level=V5))
         self.core.store()
 
-    def test_temporary_error_fails_the_filter_and_closes_the_connection(self):
-        self.node.respond(503)
-        suback, disconnect = self.client.receive()
-        self.assertEqual((suback, disconnect[0]), ((SUBACK, 1, UNSPECIFIED_ERROR), DISCONNECT))
+    def test_error_does_not_fail_the_filter(self):
+        """A back end may always answer 404 for ``home``, and its devices still need the topics below that."""
+        self.node.respond(404)
+        self.assertEqual(self.client.receive(), [(SUBACK, 1, 1)])
 
     def test_refusal_does_not_fail_the_filter(self):
         self.node.respond(403)
         self.assertEqual(self.client.receive(), [(SUBACK, 1, 1)])
+
+
+class UnavailablePartTests(ChannelAccessCase):
+    def test_temporary_error_for_a_part_fails_the_filter_and_closes_the_connection(self):
+        self.start(http_hooks=[{**HOOK, "names": ["home.b"]}])
+        credential = token("ann", permissions={"subscribe": ["home.a", "home.b"]})
+        client = MqttNode(core=self.core).connected(level=V5, password=credential.encode())
+        client.send_raw(subscribe(1, "home/+", options=1, level=V5))
+        self.core.store()
+
+        self.node.respond(503)
+        suback, disconnect = client.receive()
+        self.assertEqual((suback, disconnect[0]), ((SUBACK, 1, UNSPECIFIED_ERROR), DISCONNECT))
 
 
 class RetainedOrderTests(ChannelAccessCase):
