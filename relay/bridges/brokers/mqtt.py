@@ -143,10 +143,10 @@ class _Connection:
         broker = self._params.broker
         if broker.username:
             client.username_pw_set(broker.username, str(broker.password))
-        # paho tries a name's addresses in turn, and the whole attempt ends after ``timeout_s``. Half of that leaves
-        # time for a second address. Every other round allows all of it, so that a slow broker is reached too.
+        # paho tries a name's addresses in turn, and the whole attempt ends after ``timeout_s``. The first round allows
+        # all of that, for a slow broker. Every other round allows half, which leaves time for a second address.
         round_number = self._params.attempt // len(broker.servers)
-        client.connect_timeout = broker.timeout_s if round_number % 2 else broker.timeout_s / 2
+        client.connect_timeout = broker.timeout_s / 2 if round_number % 2 else broker.timeout_s
         try:
             await self._thread.call(partial(self._connect_in_thread, session, session is None))
         except (OSError, ValueError) as error:

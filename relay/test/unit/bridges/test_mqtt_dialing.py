@@ -31,7 +31,7 @@ class AddressTimeoutTests(SynchronousTestCase):
         return timeouts
 
     def test_silent_address_leaves_time_for_the_next(self):
-        self.assertEqual(self.timeouts_of(0, 1, 4), [5, 5, 5])
+        self.assertEqual(self.timeouts_of(2, 3), [5, 5])
 
-    def test_slow_server_gets_the_whole_time_on_its_next_attempt(self):
-        self.assertEqual(self.timeouts_of(2, 3), [10, 10])
+    def test_slow_server_gets_the_whole_time_on_its_first_attempt(self):
+        self.assertEqual(self.timeouts_of(0, 1, 4), [10, 10, 10])
