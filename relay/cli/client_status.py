@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from relay.admin.schema.status import ClusterStatus
-from relay.cli.attention import AttentionCheck, find_concerns, own_troubles, with_node_names
+from relay.cli.attention import NEEDS_KEY, AttentionCheck, find_concerns, own_troubles, with_node_names
 from relay.cli.exit_codes import FAILED, exit_status, show_error
 from relay.cli.proxied_http import ProxiedHandler
 from relay.cli.terminal import echo, echo_json
@@ -166,7 +166,8 @@ def show_status(url: str, timeout_s: float, as_json: bool, token: str = "", prox
         echo(f"{base_url} is {_describe_state(is_healthy, is_ready, state if is_healthy else health_text)}")
         _print_problems(problems, concerns, check, status or ClusterStatus())
         if check.failure:
-            echo(f"relay: other nodes, queues and bridges were not checked: {check.failure}", err=True)
+            refusal = "the token was refused; " if token.strip() and check.failure == NEEDS_KEY else ""
+            echo(f"relay: other nodes, queues and bridges were not checked: {refusal}{check.failure}", err=True)
         _print_metrics(metrics, metrics_status)
 
     if not metrics and metrics_status == 200:

@@ -32,7 +32,7 @@ from relay.node.checks.declarations import declaration_warnings
 from relay.node.checks.hook_names import misspelt_hook_warnings, misspelt_room_method_warnings
 from relay.node.checks.missing_access import omitted_permission_warnings
 from relay.node.checks.plugin_settings import located_settings_problems
-from relay.node.checks.preflight import check_ports, unwritable_directories
+from relay.node.checks.preflight import IN_USE, check_ports, unwritable_directories
 from relay.node.checks.rooms import check_checkpoints
 from relay.node.checks.singletons import singleton_problems
 from relay.node.checks.warnings import notes
@@ -104,7 +104,8 @@ def examine(
             return [f"{file}: {message}" for message in str(error).splitlines()], []
     warnings += directory_warnings
     if not for_reload:
-        warnings += check_ports(config)
+        hint = " (that program may be this site's own node, in which case you can ignore this)"
+        warnings += [message + hint if IN_USE in message else message for message in check_ports(config)]
     if not connect:
         return [], warnings
 

@@ -24,6 +24,7 @@ from relay.util import platforms
 
 TRIES_MAX: Final = 100
 """How many ports to try when looking for a free one to suggest."""
+IN_USE: Final = "in use by another program"
 
 
 def with_port_overrides(config: Config, ports: Iterable[str]) -> Config:
@@ -119,7 +120,7 @@ def check_ports(config: Config, own_ports: Container[str] = ()) -> Iterator[str]
             suggestion = f"to use free ones, add {' '.join(suggested_options)}"
         else:
             suggestion = "there is no free one nearby"
-        yield f"{subject} in use by another program; {suggestion}"
+        yield f"{subject} {IN_USE}; {suggestion}"
     yield from other_errors
 
 

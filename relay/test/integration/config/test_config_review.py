@@ -138,6 +138,7 @@ class AllAtOnceTests(ReviewCase):
             messages, notes = examine(path, {})
         self.assertEqual(messages, [])
         self.assertIn(f"port {port} is in use by another program; to use free ones, add --port ", " ".join(notes))
+        self.assertIn("may be this site's own node", " ".join(notes))
 
 
 class PortTests(ConfigCase):

@@ -47,6 +47,12 @@ class StatusMetricsTests(SynchronousTestCase):
         done = CliRunner().invoke(cli, ["status", "--url", "http://node:8080"])
         self.assertEqual(done.stdout.split(), ["http://node:8080", "is", "ready", "sessions", "0"])
         self.assertIn("pass an API key", done.stderr)
+        self.assertNotIn("refused", done.stderr)
+
+    def test_refused_token_is_reported_as_refused(self):
+        self.patch(client_status, "_get", lambda url, *_: (401 if "/api/" in url else 200, "relay_sessions 0", url))
+        done = CliRunner().invoke(cli, ["status", "--url", "http://node:8080", "--token", "bad"])
+        self.assertIn("were not checked: the token was refused; ", done.stderr)
 
 
 class ClusterProblemTests(SynchronousTestCase):
