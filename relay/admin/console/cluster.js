@@ -10,7 +10,7 @@ import { bytes, count, duration, several } from "./format.js";
 import { nodeLabel, nodeName, rememberNames } from "./nodes.js";
 import { Polled } from "./reader.js";
 import { table } from "./table.js";
-import { topology } from "./topology.js";
+import { isNodeMissing, topology } from "./topology.js";
 
 const ALONE = "This node is standalone. To connect several nodes, add a cluster, mesh, bus or redis section to the configuration. The command relay init --nodes 3 writes an example.";
 
@@ -30,7 +30,9 @@ export class Cluster extends Polled {
     if (this.closed) return;
     rememberNames(views);
     const up = found.nodes.filter((each) => each.up).length;
-    update(this.under, found.by === "alone" ? ALONE : `${found.name && `${found.name} · `}${count(up)} of ${several(found.nodes.length, "node")} up${BY[found.by] ?? ""}`);
+    const isListIncomplete = up === found.nodes.length && isNodeMissing(views);
+    const tally = isListIncomplete ? `${several(up, "node")} up and at least 1 missing` : `${count(up)} of ${several(found.nodes.length, "node")} up`;
+    update(this.under, found.by === "alone" ? ALONE : `${found.name && `${found.name} · `}${tally}${BY[found.by] ?? ""}`);
     update(this.body, found.by !== "alone" && topology(found, views), health(found, views), found.by !== "alone" && this.#links(found), perNode(views), found.groups.length > 0 && this.#groups(found, views), found.by === "cluster" && state(found));
   }
 

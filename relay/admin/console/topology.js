@@ -20,6 +20,9 @@ const MARGIN = { x: 70, y: 58 };
 /** @type {Record<string, string>} */
 const ROLES = { voter: "voter", learner: "non-voting", member: "non-voting" };
 
+/** On Redis, a silent node soon drops out of all lists, and only a problem remains. @param {readonly View[]} views */
+export const isNodeMissing = (views) => views.some(({ health }) => health.problems.some(({ kind }) => kind === "missing-node"));
+
 /** @param {ClusterShown} found @param {readonly View[]} views */
 export function topology(found, views) {
   const ids = [...new Set([...found.nodes, ...views].map(({ node }) => node))].sort((one, two) => Number(one) - Number(two));
@@ -40,7 +43,7 @@ export function topology(found, views) {
   const viewBox = `${-width / 2} ${top} ${width} ${height}`;
   return h("figure", { class: "card topology", "data-id": "topology" },
     svg("svg", { viewBox, width, height, role: "img", "aria-labelledby": "topology-text" }, ...edges.map(drawEdge), ...vertices.map(drawVertex)),
-    h("figcaption", { id: "topology-text" }, h("h2", {}, "Nodes and links"), ...summarize(vertices, edges, found.by)));
+    h("figcaption", { id: "topology-text" }, h("h2", {}, "Nodes and links"), ...summarize(vertices, edges, found.by, views)));
 }
 
 /**
@@ -92,8 +95,8 @@ function drawVertex({ id, role, state, x, y, isAbove }) {
     svg("text", { y: labelY + 15, class: "role" }, role));
 }
 
-/** Say in words what the drawing shows. @param {Vertex[]} vertices @param {Edge[]} edges @param {string} by */
-function summarize(vertices, edges, by) {
+/** Say in words what the drawing shows. @param {Vertex[]} vertices @param {Edge[]} edges @param {string} by @param {readonly View[]} views */
+function summarize(vertices, edges, by, views) {
   const leader = vertices.find(({ state }) => state === "leader");
   const faults = [
     ...vertices.filter(({ state }) => state === "dead").map(({ id }) => `${nodeLabel(id)} is unreachable.`),
@@ -101,6 +104,7 @@ function summarize(vertices, edges, by) {
       .map(({ from, to }) => `The link between ${nodeLabel(from.id)} and ${nodeLabel(to.id)} is broken.`),
   ];
   if (by === "cluster" && !leader) faults.unshift("There is no leader.");
+  if (!faults.length && isNodeMissing(views)) faults.push("At least one node has gone silent, and is not shown.");
   return [
     leader && h("p", {}, `${nodeLabel(leader.id)} is the leader.`),
     ...faults.map((fault) => h("p", { class: "bad" }, fault)),
