@@ -12,6 +12,8 @@ from relay.test.support.polling import wait_until
 from relay.test.support.requirements import require
 from relay.test.support.servers.browsers import DESKTOP, PHONE, Tab
 from relay.test.support.servers.cluster_processes import ClusterProcesses
+from relay.test.support.servers.node_process import NodeProcess
+from relay.test.support.servers.redis_process import RedisProcess
 from relay.test.tools.console_world import CONFIG, Talker, operate, sign_in
 
 
@@ -101,3 +103,24 @@ class ClusterConsoleTests(SynchronousTestCase):
         tab.driver.execute_script("document.querySelector('[data-part=links] button:enabled').click()")
         tab.wait(lambda: bool(tab.texts("dialog code")))
         self.assertRegex(tab.texts("dialog code")[0], r"^relay cluster remove --node [12] --force$")
+
+
+class RedisConsoleTests(SynchronousTestCase):
+    def test_silent_node_is_reported_after_it_has_left_the_lists(self):
+        require("chromium", "npm")
+        redis = RedisProcess()
+        self.addCleanup(redis.close)
+        redis.start()
+        survivor, lost = [NodeProcess(CONFIG | {"redis": {"address": redis.address}}) for _ in range(2)]
+        for node in (survivor, lost):
+            self.addCleanup(node.close)
+            node.start()
+        tab = Tab()
+        self.addCleanup(tab.close)
+        sign_in(tab, survivor, "cluster")
+        tab.wait(lambda: "2 of 2 nodes up" in "".join(tab.texts(".head .under")))
+
+        lost.signal(signal.SIGKILL)
+        wait_until(lambda: len(tab.texts("[data-part=links] .who")) == 1, interval_s=0.2)
+        tab.wait(lambda: "1 node up and at least 1 missing" in "".join(tab.texts(".head .under")))
+        tab.wait(lambda: "has gone silent" in "".join(tab.texts(".topology p")))
