@@ -149,6 +149,8 @@ class NewSite(Nodes):
             settings["handlers"]["plugins"].append(PLUGIN)
             settings["channels"].append(DURABLE_ROOMS)
             del settings["user_budget"]["frame_bytes_max"]  # The other limits must hold for large messages too.
+            # The service reads nothing. Only a user's messages may end its session, and not a slow machine.
+            settings = merged(settings, {"slow": {"stalled_s_max": 3600}, "timing": {"heartbeat_s": 3600}})
             if not has_budget:
                 del settings["user_budget"], settings["limits"]
             node.config = merged(merged(node.config, settings), LOWERED_LIMITS)
