@@ -83,6 +83,7 @@ class ProcessEnding:
         self._missed_checks = 0
         self._services_stopped_s: float | None = None
         self._are_threads_overdue = False
+        self._earliest_exit_s = -math.inf
         self._is_finishing = False
         self._leaving = threading.Lock()
         self.is_stop_requested = False
@@ -232,6 +233,7 @@ class ProcessEnding:
             exit_s = threads_s + EXIT_S_MAX
         # Services that stop late leave both steps their minimum.
         threads_s = max(min(threads_s, exit_s - EXIT_S_MIN), THREADS_S_MIN - waited_s)
+        exit_s = max(exit_s, self._earliest_exit_s - self._reactor.seconds())
         return threads_s, max(exit_s, threads_s + EXIT_S_MIN)
 
     def _check(self) -> None:
@@ -277,6 +279,8 @@ class ProcessEnding:
         self._are_threads_overdue = True
         self._log_stacks("threads or child processes have not ended in time, so the process ends without them")
         _kill_multiprocessing_children()
+        # Logging the stacks reads source files, which must not use up the time of the ``atexit`` handlers.
+        self._earliest_exit_s = self._reactor.seconds() + EXIT_S_MIN
         self._watchdog.interrupt_main_thread(self._finish)
 
     def _have_threads_ended_in_time(self) -> bool:

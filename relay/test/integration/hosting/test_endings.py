@@ -202,6 +202,16 @@ class FailedStartTests(UnfinishedWork, EndingCase):
         self.assert_stores_were_closed()
 
 
+class SlowReportTests(EndingCase):
+    def test_report_of_unfinished_threads_takes_no_time_from_atexit_handlers(self):
+        self.start("Busy", "SlowReport", stop_max_s=SHORT_DEADLINE_S)
+        self.wait_for("started")
+        self.node.signal()
+        self.wait_for_exit(0)
+        self.assertIn("Thread reporter:", self.node.log)
+        self.assertEqual(self.count("atexit"), 1)  # This handler runs after the slow one.
+
+
 class WithoutDeadlineTests(EndingCase):
     def test_threads_are_left_behind_in_the_end(self):
         self.start("Busy", "ShortLimits", stop_max_s=None)
