@@ -38,8 +38,6 @@ if TYPE_CHECKING:
 READS_MAX: Final = 16
 """The number of channels that are read at once for one session."""
 RETRY_S: Final = 0.25
-OVERLAP_MS: Final = 10_000
-"""How long before a session's last event to start reading if its offset is no longer valid. Nodes' clocks differ."""
 GIVE_UP_S: Final = 30.0
 """How long a history may be unreadable before the session continues without the missing publications."""
 
@@ -49,6 +47,7 @@ class _Gap:
 
     Attributes:
         offset: The last offset that the session has received. If None, reading starts at the time ``since_ms``.
+        since_ms: A time that is later than that of every publication that the session has received.
         live: The live events that have not been added to the session.
         newest: The most recent live event, even if it was left out of ``live`` because the buffer was full.
     """
@@ -62,6 +61,9 @@ class _Gap:
         self.since_ms = since_ms
         self.live: deque[Message] = deque()
         self.newest: Message | None = None
+
+
+_PageHandler = Callable[[_Gap, HistoryResult], None]
 
 
 class GapFill:
@@ -81,7 +83,7 @@ class GapFill:
         self._give_up_at_s = self._hub.clock.seconds() + GIVE_UP_S
 
         gaps = {
-            channel: _Gap(channel, position.epoch, position.offset, position.at_ms - OVERLAP_MS)
+            channel: _Gap(channel, position.epoch, position.offset, position.at_ms + 1)
             for channel, position in positions
         }
         for name, since_ms in sorted(positions.start_times(), key=lambda name_and_time: name_and_time[1]):
@@ -140,9 +142,6 @@ class GapFill:
             self._hub.clock.callLater(0, self._read, self._unread.pop())
 
     def _read(self, gap: _Gap) -> None:
-        if self._session.ended:
-            return
-
         limits = self._hub.config.history
         query = HistoryQuery(
             self._session.realm.name,
@@ -152,6 +151,11 @@ class GapFill:
             limit=limits.page_messages_max,
             bytes_max=limits.page_bytes_max,
         )
+        self._request_page(gap, query, self._on_page)
+
+    def _request_page(self, gap: _Gap, query: HistoryQuery, handle: _PageHandler) -> None:
+        if self._session.ended:
+            return
 
         try:
             policy = self._histories.policy_for(gap.channel)
@@ -162,29 +166,42 @@ class GapFill:
             self._retry_or_give_up(gap, error)
         else:
             confirm_page = self._hub.stores.history(policy.options.kind).confirm_page
-            queue_page = partial(self._queue_page, gap)
+            queue_page = partial(self._queue_page, gap, handle)
             store.read(query, partial(confirm_page, (query.realm, query.channel), queue_page))
 
-    def _queue_page(self, gap: _Gap, page: HistoryResult) -> None:
+    def _queue_page(self, gap: _Gap, handle: _PageHandler, page: HistoryResult) -> None:
         """Handle a page after the live events that the store has reported before it."""
         size = sum(len(publication.frame) for publication in page.publications)
-        self._hub.fan_out.run(partial(self._on_page, gap, page), size)
+        self._hub.fan_out.run(partial(self._check_page, gap, handle, page), size)
 
-    def _on_page(self, gap: _Gap, page: HistoryResult) -> None:
+    def _check_page(self, gap: _Gap, handle: _PageHandler, page: HistoryResult) -> None:
         if self._session.ended:
             return
-        if page.error is not None:
+        if page.error is None:
+            handle(gap, page)
+        else:
             self._retry_or_give_up(gap, page.error)
-            return
+
+    def _change_epoch(self, gap: _Gap, newer: HistoryResult) -> None:
+        """Continue in a new epoch. ``newer`` has the first publication since ``gap.since_ms``, if there is one.
+
+        If the history was purged, everything in the new one was missed. A new Redis primary changes only the end of the
+        epoch. It keeps the history, but may have lost the latest publications and reused their offsets. A publication
+        with a reused offset is recognized by its later time, which all nodes take from Redis.
+        """
+        assert gap.offset is not None
+        has_new_primary = newer.epoch.partition(".")[0] == gap.epoch.partition(".")[0]
+        last_older_offset = newer.publications[0].offset - 1 if newer.publications else newer.last
+        gap.offset = min(gap.offset, last_older_offset) if has_new_primary else 0
+        gap.epoch = newer.epoch
+        if gap.newest is not None and gap.newest.get(kinds.EPOCH) != newer.epoch:
+            gap.newest = None
+        self._read(gap)
+
+    def _on_page(self, gap: _Gap, page: HistoryResult) -> None:
         if gap.offset and page.epoch != gap.epoch:
-            # If the history was purged, everything in the new one was missed. A new Redis primary changes only the end
-            # of the epoch. It keeps the history, but may have reused the latest offsets.
-            has_new_primary = page.epoch.partition(".")[0] == gap.epoch.partition(".")[0]
-            gap.epoch = page.epoch
-            gap.offset = None if has_new_primary else 0
-            if gap.newest is not None and gap.newest.get(kinds.EPOCH) != page.epoch:
-                gap.newest = None
-            self._read(gap)
+            query = HistoryQuery(self._session.realm.name, gap.channel, since_ms=gap.since_ms, limit=1)
+            self._request_page(gap, query, self._change_epoch)
             return
 
         gap.epoch = page.epoch
@@ -197,6 +214,7 @@ class GapFill:
 
         now_ms = int(self._hub.unix_time() * 1000)
         for publication in page.publications:
+            gap.since_ms = max(gap.since_ms, publication.at_ms + 1)
             if publication.at_ms >= imported_ms:
                 self._buffer_event(event_of(publication, page.epoch, now_ms))
         # An empty page means that any remaining publications have expired.
@@ -221,6 +239,7 @@ class GapFill:
             event = self._pop_live_event(gap)
             if event.get(kinds.OFFSET) == offset + 1 and gap.epoch in ("", event.get(kinds.EPOCH)):
                 gap.epoch = event.get(kinds.EPOCH)
+                gap.since_ms = int(self._hub.unix_time() * 1000) + 1
                 offset += 1
                 self._buffer_event(event)
         return offset

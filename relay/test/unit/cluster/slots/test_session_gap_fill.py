@@ -355,6 +355,56 @@ class GapFillTests(Qos2Case):
         self.assertEqual(len(self.bob.receive()), 1, "the same payload with a released ID is a new message")
 
 
+class NewPrimaryTests(Qos2Case):
+    """Ann's stored position has another suffix in its epoch than the history, as after a failover of Redis."""
+
+    topic = "disk/a"
+
+    def setUp(self):
+        super().setUp()
+        for node in self.all.cores:
+            self.all.share_histories(node)
+
+    def receive_two_and_fail_over(self, topic_filter, lost_count=0):
+        """Kill Ann's node, with her position ``lost_count`` publications beyond the history's end."""
+        self.listen(topic_filter)
+        self.send(b"1", b"2")
+        self.receive(self.exchange(self.ann))
+
+        (session,) = [session for session in self.all.cores[1].hub.sessions.values() if session.device == "ann"]
+        ((channel, position),) = session.persistent.positions
+        fields = {kinds.EPOCH: f"{position.epoch}.former", kinds.OFFSET: position.offset + lost_count}
+        session.persistent.positions.received(Message(kinds.EVENT, channel, fields=fields))
+        session.persistent.mark_changed()
+        self.all.run(0.2)
+        self.all.kill(1)
+
+    def test_surviving_publications_are_not_repeated(self):
+        self.receive_two_and_fail_over("disk/a")
+        self.send(b"3")
+        self.reconnect()
+        self.assertEqual(self.delivered, [b"1", b"2", b"3"])
+
+    def test_surviving_publications_are_not_repeated_to_a_wildcard(self):
+        self.receive_two_and_fail_over("disk/#")
+        self.send(b"3")
+        self.reconnect()
+        self.assertEqual(self.delivered, [b"1", b"2", b"3"])
+
+    def test_offsets_that_were_reused_before_the_takeover_are_delivered(self):
+        self.receive_two_and_fail_over("disk/a", lost_count=2)
+        self.send(b"3", b"4", b"5")
+        self.reconnect()
+        self.assertEqual(self.delivered, [b"1", b"2", b"3", b"4", b"5"])
+
+    def test_offsets_that_are_reused_after_the_takeover_are_delivered(self):
+        self.receive_two_and_fail_over("disk/a", lost_count=2)
+        self.reconnect()
+        self.send(b"3")
+        self.receive(self.exchange(self.ann))
+        self.assertEqual(self.delivered, [b"1", b"2", b"3"])
+
+
 class ImportTests(Qos2Case):
     """Ann's session comes from a standalone node, whose history the running cluster then imports under new offsets."""
 
