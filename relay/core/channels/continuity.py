@@ -26,6 +26,7 @@ from relay.core.channels.event_filters import update_selective
 if TYPE_CHECKING:
     from relay.core.realm import Channel, Position, Subscription
     from relay.core.sessions.session import Session
+    from relay.interfaces.records import HistoryResult
 
 OnGap = Callable[["Session", "Subscription", "Position"], object]
 
@@ -34,6 +35,22 @@ def follows(position: Position, epoch: str, offset: int) -> bool:
     """Return whether a publication comes directly after ``position``. An empty history has the epoch ""."""
     last_epoch, last_offset = position
     return offset == last_offset + 1 and last_epoch in (epoch, "")
+
+
+def offset_in_new_epoch(position: Position, newer: HistoryResult) -> int:
+    """Return the offset after which a subscriber at ``position`` continues in the epoch of ``newer``.
+
+    If the history was purged, everything in the new one was missed. A new Redis primary changes only the end of the
+    epoch. It keeps the history, but may have lost the latest publications and reused their offsets. A publication
+    with a reused offset is recognized by its later time, which all nodes take from Redis.
+
+    Args:
+        newer: A page with the first publication that is later than all that the subscriber has received, if any.
+    """
+    epoch, offset = position
+    has_new_primary = newer.epoch.partition(".")[0] == epoch.partition(".")[0]
+    last_older_offset = newer.publications[0].offset - 1 if newer.publications else newer.last
+    return min(offset, last_older_offset) if has_new_primary else 0
 
 
 def position_of(subscription: Subscription) -> Position | None:

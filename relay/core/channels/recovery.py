@@ -32,7 +32,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from relay import errors
-from relay.core.channels.continuity import continue_from, follows
+from relay.core.channels.continuity import continue_from, follows, offset_in_new_epoch
 from relay.core.channels.event_filters import has_tags, is_from, update_selective
 from relay.core.channels.histories import event_of, is_own
 from relay.core.channels.replay_cache import MEMBERS_MIN, Block, ReplayCache, split_into_blocks
@@ -126,6 +126,7 @@ class Recovery:
         "_first_live_offset",
         "_histories",
         "_hub",
+        "_last_event_ms",
         "_live_events",
         "_offset",
         "_policy",
@@ -167,6 +168,7 @@ class Recovery:
         self._extra_reply_fields = answer
         self._offset = 0
         self._epoch = ""
+        self._last_event_ms = 0  # when the last replayed event was published
         # None while not buffering (before a read, or after an overflow). The events are then read from the history.
         self._live_events: list[tuple[int, Message]] | None = None
         self.live_bytes = 0
@@ -254,6 +256,11 @@ class Recovery:
     @property
     def _name(self) -> str:
         return self._subscription.channel.name
+
+    @property
+    def _has_redis_epoch(self) -> bool:
+        """Whether the epoch ends with the ID of a Redis primary, and so can change although the history survives."""
+        return "." in self._epoch
 
     # --- reading --------------------------------------------------------------------------------------------------
 
@@ -397,9 +404,27 @@ class Recovery:
             self._read_slots.release()
             self._read_slots.acquire_for(self._session, self._read_next_page)
 
+    def _position_time_ms(self) -> int:
+        """Return the time of the client's position, or 0 if it is unknown."""
+        if self._last_event_ms:
+            return self._last_event_ms
+        stored = self._session.persistent
+        if stored is None or stored.positions is None:
+            return 0
+        return stored.positions.received_ms(self._name, self._epoch)
+
+    def _change_epoch(self, newer: HistoryResult) -> None:
+        """Continue in a new epoch. ``newer`` has the first publication after the position's time, if there is one."""
+        self._offset = offset_in_new_epoch((self._epoch, self._offset), newer)
+        self._epoch = newer.epoch if self._offset else ""
+        self._hub.clock.callLater(0, self._read_next_page)
+
     def _send_page(self, page: HistoryResult) -> None:
         if page.epoch != self._epoch and (self._epoch or self._offset):
-            if self.filling:  # the client learns of the loss from the epoch of the next event
+            position_ms = self._position_time_ms()
+            if self.filling and self._has_redis_epoch and position_ms:
+                self._read(self._build_query(since_ms=position_ms + 1, limit=1), self._change_epoch)
+            elif self.filling:  # the client learns of the loss from the epoch of the next event
                 self._epoch = ""
                 self._offset = 0
                 self._hub.clock.callLater(0, self._read_next_page)
@@ -427,6 +452,7 @@ class Recovery:
 
         if missed:
             self._offset = missed[-1].offset
+            self._last_event_ms = missed[-1].at_ms
         elif not page.publications:
             self._offset = page.last  # An empty page means that the remaining publications have expired.
         if self._offset >= page.last:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 
 from relay import errors
 from relay.core.authorization import pattern_reaches
-from relay.core.channels.continuity import continue_from
+from relay.core.channels.continuity import continue_from, offset_in_new_epoch
 from relay.core.channels.event_filters import is_from
 from relay.core.channels.histories import event_of
 from relay.core.channels.pattern_gaps import can_match
@@ -183,16 +183,9 @@ class GapFill:
             self._retry_or_give_up(gap, page.error)
 
     def _change_epoch(self, gap: _Gap, newer: HistoryResult) -> None:
-        """Continue in a new epoch. ``newer`` has the first publication since ``gap.since_ms``, if there is one.
-
-        If the history was purged, everything in the new one was missed. A new Redis primary changes only the end of the
-        epoch. It keeps the history, but may have lost the latest publications and reused their offsets. A publication
-        with a reused offset is recognized by its later time, which all nodes take from Redis.
-        """
+        """Continue in a new epoch. ``newer`` has the first publication since ``gap.since_ms``, if there is one."""
         assert gap.offset is not None
-        has_new_primary = newer.epoch.partition(".")[0] == gap.epoch.partition(".")[0]
-        last_older_offset = newer.publications[0].offset - 1 if newer.publications else newer.last
-        gap.offset = min(gap.offset, last_older_offset) if has_new_primary else 0
+        gap.offset = offset_in_new_epoch((gap.epoch, gap.offset), newer)
         gap.epoch = newer.epoch
         if gap.newest is not None and gap.newest.get(kinds.EPOCH) != newer.epoch:
             gap.newest = None

@@ -62,7 +62,7 @@ class ChannelPositions:
             publications. The cluster may import those under new offsets, so only their time tells them from a gap.
     """
 
-    __slots__ = ("_buckets", "_encoded", "_evicted_ms", "_session", "_since_ms", "imported_ms")
+    __slots__ = ("_before_load_ms", "_buckets", "_encoded", "_evicted_ms", "_session", "_since_ms", "imported_ms")
 
     def __init__(self, session: Session) -> None:
         self.imported_ms = 0
@@ -74,6 +74,8 @@ class ChannelPositions:
         """When each subscription that can match a durable channel began."""
         self._evicted_ms = 0
         """The latest ``at_ms`` of an evicted position."""
+        self._before_load_ms: dict[str, int] = {}
+        """The previous ``at_ms``, or 0, of each position that ``load`` has renewed because of a buffered message."""
 
     def __iter__(self) -> Iterator[tuple[str, Position]]:
         for bucket in self._buckets.values():
@@ -93,6 +95,16 @@ class ChannelPositions:
     def last_change_ms(self) -> int:
         """Return when the session last received a publication or subscribed. Its node was still running then."""
         return max([*self._since_ms.values(), *(position.at_ms for _, position in self)], default=0)
+
+    def received_ms(self, channel: str, epoch: str) -> int:
+        """Return when the session reached its position in ``channel``, or 0 if it has none in that ``epoch``.
+
+        Its arrival on this node does not count, because a new Redis primary may have reused offsets before then.
+        """
+        position = self._buckets.get(_part_of(channel), {}).get(channel)
+        if position is None or position.epoch != epoch:
+            return 0
+        return self._before_load_ms.get(channel, position.at_ms)
 
     def received(self, event: Message) -> None:
         """Advance the position in the event's channel, if the channel is durable and ``_is_in_order`` is true."""
@@ -154,7 +166,10 @@ class ChannelPositions:
                 self._buckets[part] = _decode_bucket(value)
 
         if not (stored and PART in parts):
-            for message in self._session.unacked or ():
+            buffered = self._session.unacked or ()
+            times_ms = {channel: position.at_ms for channel, position in self}
+            self._before_load_ms = {channel: times_ms.get(channel, 0) for channel in last_events(buffered)}
+            for message in buffered:
                 self.received(message)
         self.subscriptions_changed()
 

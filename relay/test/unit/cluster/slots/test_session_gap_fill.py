@@ -405,6 +405,62 @@ class NewPrimaryTests(Qos2Case):
         self.assertEqual(self.delivered, [b"1", b"2", b"3"])
 
 
+class NewPrimaryMigrationTests(Qos2Case):
+    """Ann's session leaves a node that has received nothing since a failover of Redis."""
+
+    topic = "disk/a"
+
+    def setUp(self):
+        super().setUp()
+        for node in self.all.cores:
+            self.all.share_histories(node)
+        self.listen("disk/a")
+        self.send(b"1", b"2")
+        self.receive(self.exchange(self.ann))
+
+    def fail_over(self, offset):
+        """Leave Ann at ``offset`` of the former primary, and stop her node's live events."""
+        hub = self.all.cores[1].hub
+        (session,) = [session for session in hub.sessions.values() if session.device == "ann"]
+        ((channel, position),) = session.persistent.positions
+        fields = {kinds.EPOCH: f"{position.epoch}.former", kinds.OFFSET: offset}
+        session.persistent.positions.received(Message(kinds.EVENT, channel, fields=fields))
+        for event in positions.last_events(session.unacked).values():
+            event.fields.update(fields)
+        session.subscriptions[channel].epoch = fields[kinds.EPOCH]
+        session.subscriptions[channel].seen_offset = offset
+
+        self.all.slots.nodes[1].on_delivered.clear()
+        hub.migrations.set_catch_up(lambda then: then(False))
+        self.all.run(0.2)
+
+    def migrate(self):
+        self.reconnect()
+        self.all.run(1)
+        self.receive(self.exchange(self.ann))
+
+    def test_surviving_publications_are_not_repeated(self):
+        self.fail_over(offset=2)
+        self.send(b"3")
+        self.migrate()
+        self.assertEqual(self.delivered, [b"1", b"2", b"3"])
+
+    def test_reused_offsets_are_delivered(self):
+        self.fail_over(offset=4)
+        self.send(b"3", b"4", b"5")
+        self.migrate()
+        self.assertEqual(self.delivered, [b"1", b"2", b"3", b"4", b"5"])
+
+    def test_reused_offsets_are_delivered_after_an_unacknowledged_event(self):
+        self.ann.lose()
+        self.send(b"3")
+        self.all.run(0.2)
+        self.fail_over(offset=4)
+        self.send(b"4", b"5")
+        self.migrate()
+        self.assertEqual(self.delivered, [b"1", b"2", b"3", b"4", b"5"])
+
+
 class ImportTests(Qos2Case):
     """Ann's session comes from a standalone node, whose history the running cluster then imports under new offsets."""
 
