@@ -34,7 +34,7 @@ CONSOLE: Final = tuple(
 CLIENT_CORE: Final = tuple(
     sorted(file.name for file in (_PACKAGE / "client/browser").iterdir() if file.name.startswith("relay-core-"))
 )
-"""The internal modules that relay.js imports."""
+"""The modules that relay.js is made of. They are served because the files of 1.0.0rc1 import them."""
 STATIC: Final[dict[str, tuple[str, str]]] = {
     "": ("admin/static/index.html", "text/html; charset=utf-8"),
     "relay.js": ("client/browser/relay.js", "text/javascript; charset=utf-8"),
@@ -64,7 +64,7 @@ STATIC: Final[dict[str, tuple[str, str]]] = {
 REPLACEABLE: Final = ("relay-jobs.js", "relay-jobs.d.ts")
 """The paths that yield to a file in ``http.files``. List each new path here, since applications may already use it.
 
-``CLIENT_CORE`` is left out, because relay.js works only with the modules of its own version.
+``CLIENT_CORE`` is left out, because only relay's own files import those modules.
 """
 
 # The groups of files in ``STATIC``. Each is named after its directory, and can be disabled per listener.

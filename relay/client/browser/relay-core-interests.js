@@ -8,7 +8,7 @@
 // - If the session is lost, a first join moves to the new one, in its place among the program's other requests.
 //   An interest that the node has accepted before joins again, and a leave has nothing left to do.
 
-import { ErrorCode, SessionLost } from "./relay-core-errors.js";
+import { ErrorCode } from "./relay-core-errors.js";
 import { TIMER_MS_MAX, startTimeout } from "./relay-core-requests.js";
 import { errorOf } from "./relay-form.js";
 
@@ -22,6 +22,11 @@ export class InterestTable extends Map {
     this.kind = kind;
     this.leaveKind = leaveKind;
     this.leaving = new Map(); // The interests that have ended, until the node responds to their leaves.
+  }
+
+  /** The base class of the table's entries, for add-on modules. They cannot import it, since it is inside relay.js. */
+  get Interest() {
+    return Interest;
   }
 
   restore() {
@@ -98,7 +103,7 @@ export class Interest {
     return request;
   }
 
-  /** Ends the interest, and resolves when the node no longer holds it. */
+  /** Ends the interest, and resolves when the node no longer holds it, or the client is closed. */
   async leave() {
     const { name, table } = this;
     this.end();
@@ -110,8 +115,8 @@ export class Interest {
     try {
       await this.client._request({ kind: table.leaveKind, name }, options);
     } catch (error) {
-      const isGone = error instanceof SessionLost || error.code === ErrorCode.NOT_FOUND;
-      if (!isGone) throw error;
+      const isGone = [ErrorCode.CONNECTION_CLOSED, ErrorCode.NOT_FOUND].includes(error.code);
+      if (!isGone && this.client.state !== "closed") throw error;
     }
   }
 

@@ -14,7 +14,7 @@ import { matches } from "./relay-form.js";
 const PAGE = 1000;
 const FILLS_MAX = 4;
 const TRIES_MAX = 5;
-const RETRY_MS = 1000;
+const FILL_RETRY_MS = 1000;
 const SESSIONS_MAX = 16;
 
 const unborn = (track) => track.offset === 0 && track.epoch.startsWith("-");
@@ -263,7 +263,7 @@ export class Positions {
   _failed(track, number, error) {
     track.tries += 1;
     if (error.temporary && track.tries < TRIES_MAX && this.client.state !== "closed") {
-      setTimeout(() => track.number === number && this._fill(track), RETRY_MS * track.tries);
+      setTimeout(() => track.number === number && this._fill(track), FILL_RETRY_MS * track.tries);
     } else {
       this._lost(track, track.epoch, track.offset);
     }

@@ -10,7 +10,6 @@
 // restores its consumers and receives those messages again. See relay-queues.d.ts for the API and docs/reference/protocol.md
 // section 9 for the protocol.
 
-import { Interest } from "./relay-core-interests.js";
 import { RequestError, bodyOf, describeThrown, encodeMessage, fieldsOf, incoming, resultOf } from "./relay-form.js";
 
 const CREDITS = 8;
@@ -276,7 +275,8 @@ class Delivery {
   }
 }
 
-class Consumer extends Interest {
+/** Returns the class of consumers. Its base class belongs to the client, which passes it in. */
+const defineConsumer = (Interest) => class Consumer extends Interest {
   constructor(table, queue, handler, options, running) {
     super(table, queue, { credits: options.credits, lease_ms: options.leaseMs });
     this.running = running;
@@ -471,13 +471,14 @@ class Consumer extends Interest {
       return { kind: "nack", body: { dead: true, reason: describeThrown(error).slice(0, REASON_MAX) } };
     }
   }
-}
+};
 
 /** The work queue API. Create one instance per client. */
 export class Queues {
   constructor(client) {
     this.client = client;
     this.consumers = client._consumers; // queue -> Consumer
+    this._Consumer = defineConsumer(client._consumers.Interest);
     this._waitingCount = 0; // The jobs that are being labelled, or are waiting behind one that is.
     this._lastTurn = Promise.resolve();
     this._running = new Set(); // The deliveries whose handlers are running, also for consumers that have stopped.
@@ -532,7 +533,7 @@ export class Queues {
       throw new RequestError(`this client is already consuming queue ${queue}`, 36, false, "not_done");
     }
     const options = { credits, leaseMs, explicit, timeLimitMs, track, cancellable };
-    const consumer = new Consumer(table, queue, handler, options, this._running);
+    const consumer = new this._Consumer(table, queue, handler, options, this._running);
     await consumer.establish();
     return { stop: () => consumer.stop() };
   }

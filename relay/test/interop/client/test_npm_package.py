@@ -11,7 +11,6 @@ from pathlib import Path
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.admin.site import CLIENT_CORE
 from relay.test.support.doc_samples import DOCS, SECRET, samples
 from relay.test.support.paths import JS, ROOT
 from relay.test.support.requirements import require
@@ -51,7 +50,7 @@ class PackageTests(SynchronousTestCase):
 
     def test_a_copy_of_the_channel_hooks_does_not_need_the_module_for_jobs(self):
         self.project()
-        for name in ("relay-react.js", "relay.js", "relay-form.js", "relay-positions.js", *CLIENT_CORE):
+        for name in ("relay-react.js", "relay.js", "relay-form.js", "relay-positions.js"):
             shutil.copy(npm.CLIENT / name, self.folder)
         program = 'import { useHistory } from "./relay-react.js"; console.log(typeof useHistory);'
         self.assertEqual(self.node("--input-type=module", "--eval", program), "function\n")

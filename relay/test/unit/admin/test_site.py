@@ -10,7 +10,7 @@ from prometheus_client.parser import text_string_to_metric_families as plain_tex
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.metrics import MetricsEndpoint
-from relay.admin.site import BROWSER_CLIENT, CLIENT_CORE, CONSOLE_PAGES, DEMO, STATIC, build_site
+from relay.admin.site import BROWSER_CLIENT, CONSOLE_PAGES, DEMO, STATIC, build_site
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.http import HttpConversation, ParsedResponse
 
@@ -60,7 +60,7 @@ class SiteTests(SynchronousTestCase):
         self.assertEqual(self.get("/relay.js", If_None_Match=tag).status, 200)
 
     def test_browser_client_is_small_as_it_is_served(self):
-        paths = ("relay.js", "relay-form.js", "relay-positions.js", *CLIENT_CORE)
+        paths = ("relay.js", "relay-form.js")
         size = sum(len(self.get(f"/{path}", Accept_Encoding="gzip").body) for path in paths)
         self.assertLess(size, CLIENT_BYTES_MAX)
 
@@ -81,6 +81,8 @@ class SiteTests(SynchronousTestCase):
 
     def test_released_urls_are_preserved(self):
         modules = ("relay", "relay-form", "relay-positions", "relay-queues")
+        parts = ("channels", "errors", "identity", "interests", "procedures", "requests", "sender")
+        modules += tuple(f"relay-core-{part}" for part in parts)
         paths = ("", "healthz", "readyz", "metrics", "icon.svg", "page.css", "page.js")
         for path in (*paths, "relay.d.ts", "relay-queues.d.ts", *(f"{module}.js" for module in modules)):
             self.assertEqual(self.get(f"/{path}").status, 200, path)
