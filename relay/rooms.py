@@ -34,6 +34,7 @@ class Member:
 
     Attributes:
         id: Identifies the member within the room. It survives reconnects and new sessions.
+        user: The user who took the seat. It stays the same if the session later changes its user with ``bind``.
         info: The data that the client sent when it joined.
         away: Whether the member has lost its connection, and its seat is being kept for it.
     """
@@ -247,7 +248,7 @@ def matchmaking(*, tries: int = 3, rejoin_by_user: bool = False) -> Callable[[Ro
         tries: How many rooms a join tries, from 1 to 100, before it creates one. ``admit`` raises ``Full`` to pass
             it on.
         rejoin_by_user: Whether an authenticated user who joins without a key regains their own seat, if its player
-            is away.
+            is away. In a class with checkpoints, each such user's join by pattern then reads the class's checkpoints.
     """
 
     def decorate(room_class: RoomClass) -> RoomClass:

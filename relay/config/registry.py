@@ -141,7 +141,8 @@ class Registry(Section, frozen=True, kw_only=True):
         1024
     )
     answer_bytes_max: Annotated[
-        Positive, Meta(description="largest response from the registry; `config_sources` add a margin")
+        Positive,
+        Meta(description="largest response from a registry other than ZooKeeper; `config_sources` add a margin"),
     ] = 4_194_304
     config_key: Annotated[
         str,

@@ -22,7 +22,9 @@ class Rooms(Section, frozen=True, kw_only=True):
         Positive, Meta(description="rooms on this node created by one user, or by one session without a user")
     ] = 100
     joins_waiting_max: Annotated[Positive, Meta(description="join requests queued on this node"), ADVANCED] = 1000
-    listed_max: Annotated[Positive, Meta(description="rooms in one list")] = 100
+    listed_max: Annotated[
+        Positive, Meta(description="rooms in one list, and that each node offers to matchmaking, fullest first")
+    ] = 100
     input_bytes_max: Annotated[Positive, Meta(description="largest input of a player")] = 1024
     request_bytes_max: Annotated[Positive, Meta(description="largest join request or room request from a client")] = (
         8192

@@ -129,6 +129,8 @@ class RoomService(NodeService):
     async def _migrate_or_close_rooms(self) -> None:
         checkpoints = self.manager.checkpoints
         if checkpoints is not None:
+            # These rooms pause at once, even on a single node that goes on to wait for other matches. No move is then
+            # lost if the node is killed meanwhile, and no game goes on without a player who cannot reconnect.
             checkpoints.release_all()
         if not self._is_standalone:
             moved = self.manager.move()

@@ -2,7 +2,10 @@
 
 A source forwards messages from an external broker into relay. An MQTT broker stores a source's subscriptions, and
 RabbitMQ stores its bindings, even after the source's configuration has changed. Neither protocol offers a way to list
-them, so relay keeps its own record.
+them, so relay keeps its own record. It is in the data directory, so the old ones stay if no node keeps that.
+
+A binding also stays if its source no longer has an ``exchange``. Another program may still read that queue by name, and
+unbinding it would lose their messages.
 """
 
 from __future__ import annotations

@@ -153,6 +153,7 @@ class ServiceComb:
         )
 
         path = f"/microservices/{quote(created.service_id, safe='')}/instances"
+        # By default, the server raises a shorter interval, so that it lists a dead node for at least 20 seconds.
         interval_s = math.ceil(self._section.ttl_s / (MISSED_HEARTBEATS + 1))
         instance = {
             "hostName": host_and_port(address)[0][:HOST_NAME_MAX],

@@ -17,6 +17,9 @@ A *host* is one run of one process. It writes a heartbeat every second, and is *
 
 The store's own leases would not do for the first rule, because any client of the keys can revoke them.
 
+A finished match leaves no record. A host that hangs while it creates a room, and wakes after another host has run the
+match, may therefore create an empty room with the same name, which closes as ``abandoned``.
+
 ``requests`` defines what is stored, and ``relay.node.room_checkpoints`` stores it. ``store_client`` sends the requests.
 ``runner`` pauses a room, ``ownership`` saves and finishes it, ``keeper`` sends the heartbeats and recovers orphans, and
 ``lookups`` tells a room that is being recovered from one that is gone. ``crashes`` limits how often a room is
