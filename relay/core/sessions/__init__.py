@@ -27,7 +27,10 @@ stored_wills                the wills that another process publishes if this one
 births                      the restored wills that a restarted program has outdated
 held_wills                  the wills that may have become outdated while this process was paused
 will_confirmations          acknowledging a will only once it is stored
-persistence, replication    sessions that survive a restart or a node failure
+persistence                 sessions that survive a restart or a node failure
+local_sessions              keeping them in the node's own store
+replication                 keeping them in a cluster's store or in Redis, and adopting those of failed nodes
+replicated_session          what one such session stores for the node that adopts it
 change_batch                collecting their changes for one atomic write
 positions, gap_fill         their position in each durable channel, and delivering what they missed
 redo_log                    delivering what they missed if a node with its own store crashes

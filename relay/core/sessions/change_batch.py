@@ -12,9 +12,18 @@ if TYPE_CHECKING:
 
 
 class ChangeBatch:
-    """Holds one change for each session. A session that changes again before the write can be collected again."""
+    """Holds one change for each session. A session that changes again before the write can be collected again.
 
-    def __init__(self, encode: Callable[[Message], bytes]) -> None:
+    Attributes:
+        number: The batch's place in the order of this process's batches, from 1.
+        uncollected: The sessions that have changed since they were last collected.
+        callbacks: The functions to call once the write has succeeded or failed.
+    """
+
+    def __init__(self, number: int, encode: Callable[[Message], bytes]) -> None:
+        self.number = number
+        self.uncollected: dict[PersistentSession, None] = {}
+        self.callbacks: list[Callable[[], object]] = []
         self.changes: dict[PersistentSession, SessionChange] = {}
         self._encode = encode
         self._frames: dict[int, bytes] = {}

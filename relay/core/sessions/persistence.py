@@ -15,7 +15,10 @@ frames, which the client cannot see, so it normally causes no write. It still wa
 
 If the write fails, the output is released anyway and the session continues in memory, but publishers get an error (see
 ``local_writes``). In a cluster, another node could restore the session from the outdated stored copy. The client is
-then disconnected (see ``ReplicatedSessions.on_batch_written``).
+then disconnected (see ``ReplicatedSessions._on_batch_written``).
+
+This module has what all stores share. The node chooses a ``SessionBackend`` for the rest when it starts:
+``local_sessions`` for its own store, or ``replication`` for that of a cluster or Redis.
 
 A session is persisted only if its protocol state can be stored (``relay.dialects.base.PersistentSessionState``), and if
 it would be kept for at least ``stored_sessions.away_s_min`` seconds after its client disconnects.
@@ -25,6 +28,7 @@ from __future__ import annotations
 
 import math
 import sqlite3
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
@@ -41,10 +45,8 @@ from relay.core.overload import OverloadAction
 from relay.core.sessions.change_batch import ChangeBatch
 from relay.core.sessions.grant_records import GrantRecord, dump_reasons, dump_tokens
 from relay.core.sessions.identity_record import IdentityRecord
-from relay.core.sessions.local_writes import LocalSessionWrites
 from relay.core.sessions.positions import ChannelPositions, is_durable
 from relay.core.sessions.record_repair import extract_infos
-from relay.core.sessions.redo_log import RedoLog, RedoStore
 from relay.core.sessions.restored_messages import RestoredMessages
 from relay.core.sessions.send_buffer import LIMIT_EXEMPT
 from relay.core.sessions.session import buffered_bytes, trim_resume_buffer
@@ -53,9 +55,8 @@ from relay.core.sessions.undelivered import FILLER
 from relay.dialects.base import DialectProtocol, PersistentSessionState
 from relay.dialects.registry import SPECS_BY_NAME
 from relay.errors import RelayError
-from relay.interfaces.records import _GENERATION_PART, _REDO_RECORD, SessionChange, StoredSession
+from relay.interfaces.records import SessionChange, StoredSession
 from relay.util.log_throttle import LogThrottle, suppressed_suffix
-from relay.util.scheduler import Job
 from relay.wire import kinds
 from relay.wire.audience import Audience
 from relay.wire.binary import decode_frame, encode_frame
@@ -74,10 +75,6 @@ if TYPE_CHECKING:
 
 log = Logger(namespace="relay.core.stored_sessions")
 
-COLLECTED_AT_ONCE_MAX: Final = 500
-"""If more sessions than this have changed, their changes are collected over several reactor iterations."""
-COLLECTION_PASSES_MAX: Final = 3
-"""Limits the delay of a batch whose sessions keep changing while they are being collected."""
 FOREVER_S: Final = 366 * 24 * 3600
 """The expiry interval stored for sessions that never expire."""
 SHARING_S: Final = 30.0
@@ -88,10 +85,6 @@ CORE_PART: Final = "core"
 
 A session is stored as several named parts. The others hold the protocol adapter's state and the channel positions.
 """
-INCOMPLETE_PART: Final = "incomplete"
-"""The name of a part that is present only if messages for the session were dropped."""
-ADOPTABLE_PART: Final = "adoptable"
-"""The name of a part that is sent in a migration, and never stored, if the cluster has a copy of the session."""
 WILLS_ONLY: Final = ""
 """The protocol name that marks a stored record which contains only wills, rather than a whole session."""
 
@@ -181,6 +174,27 @@ class StreamingSessionStore(Protocol):
         """Yield the sessions that ``take`` would return."""
 
 
+class SessionBackend(Protocol):
+    """Does what differs between a node's own store and a replicated one."""
+
+    @property
+    def is_replying(self) -> bool:
+        """Whether it is sending replies that have already waited for their batch, and must not wait for another."""
+
+    def create_persistent(self, session: Session, dialect: str, number: int) -> PersistentSession:
+        """Create the object that tracks the changes of ``session``."""
+
+    def on_batch_opened(self, batch: ChangeBatch) -> None:
+        """Arrange for ``SessionPersistence.submit`` to be called, no earlier than the end of this reactor iteration."""
+
+    def write(self, batch: ChangeBatch) -> None:
+        """Give a batch to the store.
+
+        When the store answers, call these methods of ``SessionPersistence`` in order: ``record_failure`` if the write
+        has failed, then ``mark_finished`` and ``release_output``.
+        """
+
+
 _HOLD: Final = (math.inf, ())
 """Marks a hold among the frames of a ``WriteBarrier``. It waits for a batch that never comes."""
 _PING: Final = ()
@@ -257,22 +271,21 @@ class WriteBarrier:
             self._is_releasing = False
 
 
-class PersistentSession:
-    """Tracks the unsaved changes of one persistent session.
+class PersistentSession(ABC):
+    """Tracks the unsaved changes of one persistent session. Each ``SessionBackend`` has a subclass.
+
+    The attributes from ``positions`` onwards keep their initial values unless the store is replicated.
 
     Attributes:
         written: The number of the last frame that has been dealt with, either by storing it or by skipping it.
         away_s: How long the session waits for its client.
-        positions: The last offset that the session received in each durable channel. It is None outside a cluster,
-            where the offsets are not needed.
+        positions: The last offset that the session received in each durable channel, or None if it is not needed.
         cursor: The session's place in the session journal, or None if it does not read the journal.
         is_incomplete: Whether it has missed messages, and its client's next login is to start a new session.
         adoptable: Whether the cluster may have stored a copy of the session. If this node fails, another node can adopt
             the session by restoring that copy.
         adopted: Whether this node adopted the session from a node that was unreachable.
-        generation: The value of ``_GENERATION_PART``, or 0 if the session has never changed hands.
         is_replacing_copy: Whether the session has migrated here, and the cluster still has its old node's copy.
-        reunions_at_write: ``ReplicatedSessions.reunion_count`` when its latest successful write began.
     """
 
     __slots__ = (
@@ -285,13 +298,11 @@ class PersistentSession:
         "cursor",
         "dialect",
         "ends_ms",
-        "generation",
         "is_in_store",
         "is_incomplete",
         "is_replacing_copy",
         "number",
         "positions",
-        "reunions_at_write",
         "session",
         "written",
     )
@@ -308,11 +319,9 @@ class PersistentSession:
         self.number = number
         self.session = session
         self.written = session.sent
-        self.positions = None if owner.replicated is None else ChannelPositions(session)
+        self.positions: ChannelPositions | None = None
         self.adoptable = self.adopted = False
         self.is_replacing_copy = False
-        self.generation = 0
-        self.reunions_at_write = 0
         self.cursor: JournalCursor | None = None
         self.is_incomplete = False
 
@@ -323,8 +332,7 @@ class PersistentSession:
         self.is_in_store = True
         self._parts = record.parts
         self._has_core_changes = False
-        self._owner.list_subscriptions(self.session)
-        self.load_positions(record.parts, stored=True)
+        self._load_stored_parts(record.parts)
         if not record.ends_ms:
             self.mark_core_changed()
 
@@ -351,20 +359,10 @@ class PersistentSession:
         is_transient = getattr(session.protocol_state, "is_transient", None)  # The method is optional.
         if session.peer is None or is_transient is None or not is_transient(message, session.sent + 1):
             return True
+        return self._transient_needs_write(message)
 
-        replicated = self._owner.replicated
-        if message.kind != kinds.EVENT:
-            return replicated is not None  # The write stops a node that is cut off from acknowledging publications.
-
-        is_reliable = not message.flags & kinds.UNRELIABLE
-        if message.fields is not None and kinds.OFFSET in message.fields and is_durable(session, message.name):
-            # The redo log or a gap fill would repeat a reliable event. A stored position must also follow unreliable
-            # ones, or it would drop out of the history, which counts as a loss.
-            return is_reliable or replicated is not None
-        # An adopted copy of the session queues reliable events, and would deliver them a second time.
-        if not is_reliable or replicated is None:
-            return False
-        return self.reunions_at_write != replicated.reunion_count or replicated.may_have_lost_sessions()
+    def _is_from_durable_history(self, event: Message) -> bool:
+        return event.fields is not None and kinds.OFFSET in event.fields and is_durable(self.session, event.name)
 
     def _append(self, message: Message) -> None:
         """Append a frame to the resume buffer, and trim the buffer if it is over its limit."""
@@ -412,44 +410,31 @@ class PersistentSession:
         A client can be told only by a new session at its next login, which costs it the remaining messages. So
         ``may_discard`` is true only for the causes that ``stored_sessions.discard_after_gap`` is documented to cover.
         """
-        settings = self.session.hub.config.stored_sessions
-        if may_discard and settings.discard_after_gap and self._owner.replicated is not None:
-            self.is_incomplete = True
-            self.mark_changed()
-        else:
-            self._owner.warn_of_gap(self.session, error)
+        self._owner.warn_of_gap(self.session, error)
 
-    def load_positions(self, parts: Mapping[str, bytes], *, stored: bool) -> None:
-        """Load the result of ``dump_positions``. ``stored`` is true if it comes from the store."""
-        if self.positions is not None:
-            self.positions.load(parts, stored=stored)
-            self.is_incomplete = INCOMPLETE_PART in parts
-            self.generation = int(parts.get(_GENERATION_PART, 0))
-            self._owner.journal.update_cursor(self.session, parts)
+    @abstractmethod
+    def _transient_needs_write(self, message: Message) -> bool:
+        """Answer ``_needs_write`` for a transient frame."""
 
-    def dump_positions(self) -> Mapping[str, bytes]:
-        """Serialize the session's positions in durable channels and in the journal, as named parts."""
-        if self.positions is None:
-            return {}
-        if self._has_core_changes:
-            self.positions.subscriptions_changed()
-            self._owner.journal.update_cursor(self.session, parts={})
+    @abstractmethod
+    def _load_stored_parts(self, parts: Mapping[str, bytes]) -> None:
+        """Finish restoring the session, which already has its subscriptions."""
 
-        parts = dict(self.positions.dump())
-        if self.cursor is not None:
-            parts |= self.cursor.dump()
-        if self.is_incomplete:
-            parts[INCOMPLETE_PART] = b"1"
-        if self.generation:
-            parts[_GENERATION_PART] = b"%d" % self.generation
-        return parts
+    @abstractmethod
+    def _dump_parts(self) -> Mapping[str, bytes]:
+        """Prepare for a write, and return the parts to store besides those of the core and the protocol adapter."""
 
+    @abstractmethod
     def dump_for_migration(self) -> Mapping[str, bytes]:
-        """Return the parts that ``SessionPersistence.take_over`` needs on the session's next node."""
-        parts = dict(self.dump_positions())
-        if self.adoptable:
-            parts[ADOPTABLE_PART] = b"1"
-        return parts
+        """Return the parts that ``load_from_migration`` needs on the session's next node."""
+
+    @abstractmethod
+    def load_from_migration(self, parts: Mapping[str, bytes]) -> None:
+        """Load the result of ``dump_for_migration``."""
+
+    @abstractmethod
+    def stop_tracking(self) -> None:
+        """Leave the node's tables of stored subscriptions, because the session has ended or has left the node."""
 
     def collect_changes(self, encode: Callable[[Message], bytes]) -> SessionChange:
         """Return the changes since the last call. ``encode`` returns the frame to store for a message."""
@@ -461,10 +446,9 @@ class PersistentSession:
 
         session.release_acknowledged()
         protocol_state = cast(PersistentSessionState, session.protocol_state)  # ``isinstance`` is slow for a protocol.
-        parts = {**protocol_state.dump(), **self.dump_positions()}
+        parts = {**protocol_state.dump(), **self._dump_parts()}
         if self._has_core_changes:
             parts[CORE_PART] = self._encode_core_state()
-            self._owner.list_subscriptions(session)  # The reply to a new subscription waits for this batch.
         else:
             parts[CORE_PART] = self._parts[CORE_PART]
         self._has_core_changes = False
@@ -526,30 +510,31 @@ class SessionPersistence:
     """Writes a node's persistent sessions to the store in batches, and restores them.
 
     Attributes:
+        batch: The batch that takes new changes, or None if there have been none since the last ``submit``.
         last_stored_batch: The number of the last batch that was stored.
     """
+
+    _backend: SessionBackend
+    """Set together with ``_store``. Until then, no session is persistent."""
 
     def __init__(self, hub: Hub, sessions: SessionManager, router: Router, wills: Wills) -> None:
         self._hub = hub
         self._sessions = sessions
         self._router = router
+        self.channels = router.channels
         self.groups = router.channels.shared_subscriptions
         self.histories = router.histories
         self.journal = router.channels.journal
         self.wills = wills
         self._store: ISessionStore | None = None
-        self._changed: dict[PersistentSession, None] = {}
-        self._batch: ChangeBatch | None = None
+        self.batch: ChangeBatch | None = None
         self._barriers: dict[int, dict[WriteBarrier, DialectProtocol]] = {}
         """For each batch that is open or being written, in order, the barriers that wait for it."""
-        self._after_write: list[Callable[[], object]] = []
         self.replicated: ReplicatedSessions | None = None
-        """Set if the store is shared by a cluster."""
+        """The backend if it is replicated, for the logins and migrations that must consult other nodes."""
         self.will_observers: list[Callable[[Session], object]] = []
         """Functions that copy the wills of a non-persistent session to another process."""
-        self._local_writes = LocalSessionWrites(hub, sessions)
-        self._redo_log = RedoLog(hub, self.groups, self.allocate_number, self._open_batch)
-        self._batch_number = 1
+        self._last_opened_batch = 0
         self._number = 0
         self._count = 0
         self._log_throttle = LogThrottle(hub.clock, 60.0)
@@ -603,7 +588,7 @@ class SessionPersistence:
                     )
                 return
             self._count += 1
-            stored = session.persistent = PersistentSession(self, session, peer.dialect, self.allocate_number())
+            stored = session.persistent = self._backend.create_persistent(session, peer.dialect, self.allocate_number())
 
         machine.line.session = session
         stored.away_s = min(away_s, FOREVER_S)
@@ -662,12 +647,10 @@ class SessionPersistence:
             return
 
         self._count += 1
-        stored = session.persistent = PersistentSession(self, session, dialect, self.allocate_number())
+        stored = session.persistent = self._backend.create_persistent(session, dialect, self.allocate_number())
         stored.away_s = min(away_s, FOREVER_S)
         stored.ends_ms = int((self._hub.unix_time() + stored.away_s) * 1000)
-        stored.load_positions(parts, stored=False)
-        if self.replicated is not None and ADOPTABLE_PART in parts:
-            self.replicated.start_replacing_copy(stored)
+        stored.load_from_migration(parts)
         stored.mark_core_changed()
 
     def will_changed(self, session: Session) -> None:
@@ -707,11 +690,6 @@ class SessionPersistence:
         output.hold(output.gate or WriteBarrier(self))
         self.wills.confirmations.add(session, output.end_hold)
 
-    def list_subscriptions(self, session: Session) -> None:
-        """Make publishers wait for the store if ``session`` subscribes to their channel."""
-        if self.replicated is None and session.persistent is not None:
-            self._local_writes.set_subscriptions(session, self._router.channels.names_of(session))
-
     def allocate_number(self) -> int:
         """Allocate an unused session number."""
         self._number += 1
@@ -721,8 +699,7 @@ class SessionPersistence:
         """Schedule the removal of an ended session from the store."""
         if session.persistent is not None:
             self._count -= 1
-            self._local_writes.set_subscriptions(session, ())
-            self.journal.close_cursor(session)
+            session.persistent.stop_tracking()
             session.persistent.write_then(session.persistent.unlink_from_session)
 
     def spill(self, session: Session) -> None:
@@ -746,32 +723,32 @@ class SessionPersistence:
 
     def add_to_batch(self, stored: PersistentSession) -> None:
         """Add a session to the next batch and hold back its output."""
-        if self._batch is None:
-            self._open_batch()
-        self._changed[stored] = None
+        batch = self.batch or self.open_batch()
+        batch.uncollected[stored] = None
         if stored.session.peer is not None:
-            self._hold_output(stored.session, self._batch_number)
+            self._hold_output(stored.session, batch.number)
 
-    def _open_batch(self) -> None:
-        if self._batch is None:
-            self._batch = ChangeBatch(self.encode_for_storage)
-            self._barriers[self._batch_number] = {}
-            self._hub.flusher.at_turn_end(self._submit_in_slices)
-            if self._store is not None:
-                self._local_writes.on_batch_opened(self._batch_number)
-                self._hub.on_sent += (self._hold_reply,)
-                if self._hub.migrations is not None:
-                    self._hub.migrations.source.when_stored = self._after_write.append
+    def open_batch(self) -> ChangeBatch:
+        """Return the open batch, after starting one if there is none."""
+        if self.batch is None:
+            self._last_opened_batch += 1
+            batch = self.batch = ChangeBatch(self._last_opened_batch, self.encode_for_storage)
+            self._barriers[batch.number] = {}
+            self._backend.on_batch_opened(batch)
+            self._hub.on_sent += (self._hold_reply,)
+            if self._hub.migrations is not None:
+                self._hub.migrations.source.when_stored = batch.callbacks.append
+        return self.batch
 
     def write_then(self, stored: PersistentSession, then: Callable[[], object]) -> None:
         """Write a session even if it has not changed, and call ``then`` once that has succeeded or failed."""
         self.add_to_batch(stored)
-        self._after_write.append(then)
+        self.open_batch().callbacks.append(then)
 
     def _hold_reply(self, session: Session, message: Message) -> None:
         """Hold back a reply until the changes made in this reactor iteration are stored."""
-        if message.seq and session.persistent is None and not self._local_writes.is_replying:
-            self._hold_output(session, self._batch_number)
+        if message.seq and session.persistent is None and not self._backend.is_replying:
+            self._hold_output(session, self._last_opened_batch)
 
     def hold_for_pending_writes(self, session: Session) -> None:
         """Hold back a session's further output until all changes so far are stored, without writing that session."""
@@ -788,81 +765,39 @@ class SessionPersistence:
         output.gate.awaited_batch = batch_number
         self._barriers[batch_number][output.gate] = peer.machine
 
-    def _submit_in_slices(self) -> None:
-        # A replicated batch is never delayed, because other nodes may claim its sessions meanwhile.
-        if self._batch is not None and len(self._changed) > COLLECTED_AT_ONCE_MAX and self.replicated is None:
-            self._hub.scheduler.run(self._collect_and_submit(self._batch))
-        else:
-            self._submit_between_deliveries()
-
-    def _collect_and_submit(self, batch: ChangeBatch) -> Job:
-        """Collect most changes ahead of ``submit``. The batch stays open, so it is still a snapshot of one moment."""
-        try:
-            for _ in range(COLLECTION_PASSES_MAX * len(self._changed)):
-                if self._batch is not batch or not self._changed:
-                    break
-                stored = self._changed.popitem()[0]
-                batch.collect(stored)
-                yield
-        except Exception:  # noqa: BLE001 - logged; a batch that stayed open would block all later writes
-            log.failure("collecting the changes of a stored session failed")
-        self._submit_between_deliveries()
-
-    def _submit_between_deliveries(self) -> None:
-        """Submit when no redo record is partly delivered, because a crash would then repeat that part."""
-        if self._redo_log.queued_count:
-            self._hub.fan_out.run(self.submit)
-        else:
-            self.submit()
-
     def submit(self) -> None:
         """Write the changes made in this reactor iteration. This is also called at shutdown."""
-        batch = self._batch
-        if self._store is None or batch is None:
+        batch = self.batch
+        if batch is None:
             return
 
+        self.batch = None
         self._hub.on_sent = tuple(observer for observer in self._hub.on_sent if observer != self._hold_reply)
-        uncollected = self._changed
-        callbacks = self._after_write
-        self._batch = None
-        self._changed = {}
-        self._after_write = []
         if self._hub.migrations is not None:
             self._hub.migrations.source.when_stored = None
 
-        batch_number = self._batch_number
-        self._batch_number += 1
-        for stored in uncollected:
+        for stored in batch.uncollected:
             batch.collect(stored)
-        changed = dict.fromkeys(batch.changes)
-        redo_numbers = sorted(self._redo_log.delivered)
-        reunion_count = 0 if self.replicated is None else self.replicated.reunion_count
+        self._backend.write(batch)
 
-        def done(error: RelayError | None) -> None:
-            if error is None:
-                self._redo_log.delivered.difference_update(redo_numbers)
-                for stored in changed:
-                    stored.reunions_at_write = reunion_count
-            else:
-                for stored in changed:
-                    stored.is_in_store = False  # rewrite the whole session on its next change
-                if self._log_throttle.check("store") is not None:
-                    log.warn("sessions could not be stored and exist only in memory: {error}", error=error)
-            if self.replicated is None:
-                # This comes first, so that its replies cannot overtake the output that the barriers hold.
-                self._local_writes.on_batch_written(batch_number, batch.changes, error)
-            # An overloaded store rejects a batch before it has finished the earlier ones.
-            self.last_stored_batch = max(self.last_stored_batch, batch_number)
-            if self.replicated is not None:
-                self.replicated.on_batch_written(changed, error)
+    def record_failure(self, batch: ChangeBatch, error: RelayError) -> None:
+        """Log a failed write, and have each of its sessions rewritten as a whole on its next change."""
+        for stored in batch.changes:
+            stored.is_in_store = False
+        if self._log_throttle.check("store") is not None:
+            log.warn("sessions could not be stored and exist only in memory: {error}", error=error)
 
-            for barrier, adapter in self._barriers.pop(batch_number).items():
-                barrier.release(adapter.line)
-            for callback in callbacks:
-                callback()
+    def mark_finished(self, batch: ChangeBatch) -> None:
+        """Stop new output from waiting for ``batch``. Output that is already held back stays so."""
+        # An overloaded store rejects a batch before it has finished the earlier ones.
+        self.last_stored_batch = max(self.last_stored_batch, batch.number)
 
-        deletions = [SessionChange(number, ended=True) for number in redo_numbers]
-        self._store.change([*deletions, *batch.changes.values()], done)
+    def release_output(self, batch: ChangeBatch) -> None:
+        """Send the output that has waited for a finished batch, and call the batch's callbacks."""
+        for barrier, adapter in self._barriers.pop(batch.number).items():
+            barrier.release(adapter.line)
+        for callback in batch.callbacks:
+            callback()
 
     def encode_for_storage(self, message: Message) -> bytes:
         """Encode ``message`` for storage.
@@ -880,33 +815,21 @@ class SessionPersistence:
 
     # --- start-up -------------------------------------------------------------------------------------------------
 
-    def load(self, store: ISessionStore, first: int = 0, *, has_other_nodes: bool = False) -> None:
-        """Restore the sessions in ``store`` and use it from now on. New sessions get numbers above ``first``."""
+    def use_store(self, store: ISessionStore, backend: SessionBackend, first: int = 0) -> None:
+        """Persist sessions from now on. New sessions get numbers above ``first``."""
         self._store = store
-        self._hub.stored_subscriptions.writes = self._local_writes
+        self._backend = backend
         self._number = first
+
+    def take_records(self) -> Iterator[StoredSession]:
+        """Yield the records that the previous run has left in the store, and reserve their numbers."""
+        store = self._store
+        assert store is not None
         records = store.take_one_by_one() if isinstance(store, StreamingSessionStore) else store.take()
-        will_records = []
-        redo_records = []
-        for stored in records:
-            self._number = max(self._number, stored.number)
-            if stored.dialect == WILLS_ONLY and self.replicated is None:
-                will_records.append(stored)
-            elif stored.dialect == _REDO_RECORD and self.replicated is None:
-                redo_records.append(stored)
-            elif not self.has_expired_with_wills(stored):
-                self.restore(stored)
-            elif self.replicated is None:
-                will_records.append(stored)
-            else:
-                self.replicated.adopt(stored)
+        for record in records:
+            self._number = max(self._number, record.number)
+            yield record
         self._forget_restored_messages()
-        for record in redo_records:
-            self._redo_log.replay(record)
-        if isinstance(store, RedoStore):
-            store.plan_redo = self._redo_log.plan
-        if self.replicated is None:
-            self._sessions.local_wills.load(store, will_records, has_other_nodes=has_other_nodes)
 
     def has_expired_with_wills(self, record: StoredSession) -> bool:
         """Return whether a session expired while its node was down, and has wills that are still to be published."""
@@ -987,7 +910,7 @@ class SessionPersistence:
             self.wills.restore(session, delay_s, due_at, will)
 
         self._count += 1
-        session.persistent = PersistentSession(self, session, record.dialect, record.number)
+        session.persistent = self._backend.create_persistent(session, record.dialect, record.number)
         if self._hub.migrations is not None:
             self._hub.migrations.announce_persistent(session, record.dialect)
         session.persistent.load_record(record, state.away_s, ends_ms)

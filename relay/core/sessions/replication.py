@@ -30,7 +30,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
@@ -42,6 +42,7 @@ from relay.core.sessions.gap_fill import GapFill
 from relay.core.sessions.migration.lookup import FETCH_S
 from relay.core.sessions.migration.messages import TakeoverRequest, device_session_name
 from relay.core.sessions.persistence import CORE_PART, WILLS_ONLY, PersistentSession
+from relay.core.sessions.replicated_session import ReplicatedPersistentSession
 from relay.core.sessions.stored_wills import create_placeholder, encode_wills
 from relay.errors import RelayError, Unavailable, Unsupported
 from relay.interfaces.problems import Problem
@@ -52,6 +53,7 @@ from relay.wire.internode import SESSION, Target
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
+    from relay.core.sessions.change_batch import ChangeBatch
     from relay.core.sessions.manager import SessionManager
     from relay.core.sessions.session import Session
 
@@ -71,7 +73,9 @@ LookupCallback = Callable[[RelayError | None], object]
 
 @implementer(ISessionHolder)
 class ReplicatedSessions:
-    """Replicates this node's sessions to the cluster's store and adopts those of failed nodes."""
+    """The ``SessionBackend`` for a cluster's store or Redis. It also adopts the sessions of failed nodes."""
+
+    is_replying = False  # The session journal protects publications, so no publisher waits here.
 
     def __init__(self, hub: Hub, sessions: SessionManager, store: ISharedSessions) -> None:
         self._hub = hub
@@ -95,7 +99,14 @@ class ReplicatedSessions:
 
     def start(self) -> None:
         """Restore the sessions that this node had stored locally, and write them to the cluster."""
-        self._sessions.persistence.load(self._store, self._store.first)
+        persistence = self._sessions.persistence
+        persistence.use_store(self._store, self, self._store.first)
+        for record in persistence.take_records():
+            if persistence.has_expired_with_wills(record):
+                self.adopt(record)
+            else:
+                persistence.restore(record)
+
         for session in self._hub.sessions.values():
             if session.persistent is not None:
                 assert session.persistent.positions is not None
@@ -124,7 +135,32 @@ class ReplicatedSessions:
 
     # --- changes ----------------------------------------------------------------------------------------------------
 
-    def on_batch_written(self, batch: Collection[PersistentSession], error: RelayError | None) -> None:
+    def create_persistent(self, session: Session, dialect: str, number: int) -> PersistentSession:
+        """Create the object that tracks the changes of ``session``."""
+        return ReplicatedPersistentSession(self._sessions.persistence, session, dialect, number, self)
+
+    def on_batch_opened(self, batch: ChangeBatch) -> None:
+        """Submit the batch at the end of this reactor iteration. In any delay, other nodes could claim its sessions."""
+        self._hub.flusher.at_turn_end(self._sessions.persistence.submit)
+
+    def write(self, batch: ChangeBatch) -> None:
+        """Write a batch, and disconnect the clients whose output must not be released if that fails."""
+        persistence = self._sessions.persistence
+        reunion_count = self.reunion_count
+
+        def done(error: RelayError | None) -> None:
+            if error is None:
+                for stored in batch.changes:
+                    cast(ReplicatedPersistentSession, stored).reunions_at_write = reunion_count
+            else:
+                persistence.record_failure(batch, error)
+            persistence.mark_finished(batch)
+            self._on_batch_written(batch.changes, error)
+            persistence.release_output(batch)
+
+        self._store.change(list(batch.changes.values()), done)
+
+    def _on_batch_written(self, batch: Collection[PersistentSession], error: RelayError | None) -> None:
         """Record the result of writing a batch, and schedule a retry if it failed.
 
         If the cluster is unreachable, another node may adopt the stored copy of a session. If the client received
@@ -277,7 +313,7 @@ class ReplicatedSessions:
         self._store.change(batch, lambda error: None)  # It changes nothing, so there is nothing to retry.
         return self.when_stored()
 
-    def start_replacing_copy(self, stored: PersistentSession) -> None:
+    def start_replacing_copy(self, stored: ReplicatedPersistentSession) -> None:
         """Prepare the first write of a session that has migrated here. The store may answer it with ``lost``."""
         stored.adoptable = True
         stored.is_replacing_copy = True
@@ -427,7 +463,7 @@ class ReplicatedSessions:
             self._sessions_by_number[found.number] = session
             review = partial(self._sessions.rights.review, session)
             stored = session.persistent
-            if review() and stored is not None and stored.positions is not None:
+            if review() and isinstance(stored, ReplicatedPersistentSession):
                 stored.adoptable = stored.adopted = True
                 # The time makes this outrank an earlier adoption whose node was cut off before its first write.
                 now_ms = int(self._hub.unix_time() * 1000)

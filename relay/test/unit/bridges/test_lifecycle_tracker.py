@@ -16,6 +16,7 @@ from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.config.bridges import Bridge, Sink
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.core.lifecycle_subjects import SubjectFinder
+from relay.core.sessions.local_sessions import LocalSessions
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fakes_app import FakeAgent
 from relay.test.support.fixtures.mqtt import MqttNode
@@ -70,7 +71,7 @@ class CounterpartTests(SynchronousTestCase):
         tracker = self.create_tracker(core.hub, finder, dispatcher)
         core.hub.on_lifecycle_event = tracker.report
         if session_store is not None:  # A real node also restores its sessions before it starts its webhooks.
-            core.sessions.persistence.load(session_store)
+            LocalSessions(core.hub, core.sessions, session_store).start()
         dispatcher.startService()
         tracker.start()
         self.cluster.join(node)
@@ -143,7 +144,8 @@ class CounterpartTests(SynchronousTestCase):
         self.start_node(2, session_store)
         self.connect_device(2)
         self.kill(2)
-        self.cluster.cores[1].sessions.persistence.load(session_store)
+        core = self.cluster.cores[1]
+        LocalSessions(core.hub, core.sessions, session_store).start()
         self.connect_device(1)
         self.assert_restored_session_is_paired(1)
 

@@ -12,6 +12,7 @@ from relay import errors
 from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.config import Config, Limits
 from relay.core.sessions import births, local_wills
+from relay.core.sessions.local_sessions import LocalSessions
 from relay.core.sessions.persistence import CORE_PART
 from relay.dialects.mqtt import codec
 from relay.node.workers.wills import WillKeeper, WillSender
@@ -356,7 +357,8 @@ class SeveralNodesTests(WillTestCase):
         during_downtime()
         self.cluster.settle(1)
         self.store = copy.deepcopy(self.store)
-        self.cluster.cores[1].sessions.persistence.load(self.store, has_other_nodes=True)
+        core = self.cluster.cores[1]
+        LocalSessions(core.hub, core.sessions, self.store).start(has_other_nodes=True)
         self.node = MqttNode(core=self.cluster.cores[1])
         self.subscribe()
 

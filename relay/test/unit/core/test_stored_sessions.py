@@ -12,8 +12,9 @@ from zope.interface.verify import verifyObject
 from relay import errors
 from relay.config import Config, StoredSessions
 from relay.config import Limits as CoreLimits
-from relay.core.sessions import persistence
+from relay.core.sessions import local_sessions
 from relay.core.sessions.change_batch import ChangeBatch
+from relay.core.sessions.local_sessions import LocalSessions
 from relay.dialects import registry
 from relay.dialects.inflight import InflightWindow
 from relay.interfaces import ISessionStore
@@ -63,7 +64,7 @@ class Node:
         self.core = Core(Config(stored_sessions=StoredSessions(**options)), clock=clock)
         self.core.wall_offset_s = at
         self.disk = disk
-        self.core.sessions.persistence.load(disk)
+        LocalSessions(self.core.hub, self.core.sessions, disk).start()
         self.door = ListenerHarness("patient")
         self.door.listener_context.gate = self.core.gate
 
@@ -447,7 +448,7 @@ class LargeBatcheTests(SynchronousTestCase):
             collect(batch, stored)
 
         self.patch(ChangeBatch, "collect", collect_slowly)
-        self.patch(persistence, "COLLECTED_AT_ONCE_MAX", 1)
+        self.patch(local_sessions, "COLLECTED_AT_ONCE_MAX", 1)
         self.broadcast(b"first")
 
     def broadcast(self, body):

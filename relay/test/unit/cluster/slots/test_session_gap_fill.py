@@ -5,7 +5,7 @@ from __future__ import annotations
 from relay.core.channels import recent_channels
 from relay.core.sessions import positions
 from relay.core.sessions.migration.messages import TakeoverRequest
-from relay.core.sessions.persistence import PersistentSession
+from relay.core.sessions.replicated_session import ReplicatedPersistentSession
 from relay.dialects.mqtt import session_state
 from relay.interfaces.backup_records import HistoryRecord, PublicationRow
 from relay.interfaces.records import StoredSession
@@ -103,7 +103,7 @@ class GapFillTests(Qos2Case):
         self.send(b"1")
         self.all.run(0.2)
         (session,) = [session for session in self.all.cores[1].hub.sessions.values() if session.persistent is not None]
-        parts = positions.rebase_positions(session.persistent.dump_positions(), lambda channel, epoch: ("new", 1))
+        parts = positions.rebase_positions(session.persistent.dump_for_migration(), lambda channel, epoch: ("new", 1))
         session.persistent.load_record(StoredSession(1, "mqtt", "", "", "", 1, parts, []), 60, 1)
         self.assertEqual([position[:2] for _, position in session.persistent.positions], [("new", 1)])
 
@@ -304,7 +304,7 @@ class GapFillTests(Qos2Case):
         """Earlier versions store neither positions nor keys. Their sessions load, and are complete from then on."""
         dump = session_state.MqttSessionState.dump
         patches = [
-            self.patch(PersistentSession, "dump_positions", lambda self: {}),
+            self.patch(ReplicatedPersistentSession, "_dump_parts", lambda self: {}),
             self.patch(
                 session_state.MqttSessionState,
                 "dump",
