@@ -18,23 +18,27 @@ type Member struct {
 	Session, User, Device, Role string
 	Info                        json.RawMessage
 	Since                       time.Time
+	// Unverified reports that Info is hidden from Centrifuge clients, because the member chose it.
+	Unverified bool
 }
 
 // memberBody is a member as the protocol encodes it.
 type memberBody struct {
-	ID      string          `json:"id"`
-	Session string          `json:"session"`
-	User    string          `json:"user"`
-	Device  string          `json:"device"`
-	Role    string          `json:"role"`
-	Info    json.RawMessage `json:"info"`
-	Since   int64           `json:"since"`
+	ID         string          `json:"id"`
+	Session    string          `json:"session"`
+	User       string          `json:"user"`
+	Device     string          `json:"device"`
+	Role       string          `json:"role"`
+	Info       json.RawMessage `json:"info"`
+	Since      int64           `json:"since"`
+	Unverified bool            `json:"unverified"`
 }
 
 func newMembers(bodies ...memberBody) (members []Member) {
 	for _, b := range bodies {
 		id := cmp.Or(b.ID, b.Session)
-		members = append(members, Member{id, b.Session, b.User, b.Device, b.Role, b.Info, fromUnixMilli(b.Since)})
+		since := fromUnixMilli(b.Since)
+		members = append(members, Member{id, b.Session, b.User, b.Device, b.Role, b.Info, since, b.Unverified})
 	}
 	return members
 }

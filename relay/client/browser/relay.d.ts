@@ -118,7 +118,8 @@ export interface Member<Info = Value> {
   role?: string;
   info?: Info;
   since?: number;
-  /** Identifies the member in presence events and lists. It is absent if it equals `session`. */
+  unverified?: boolean;
+  /** Identifies the member in presence events and lists. If absent, use `session`. */
   id?: string;
 }
 
