@@ -55,7 +55,7 @@ CACHED_MEMBERS_MIN = 50
 MEMBER_OVERHEAD_BYTES = 100
 NO_PRESENCE_RULE = ChannelRule(pattern="**", presence=False)
 """The rule for relay's built-in ``$`` channels, which have no presence."""
-MOVED: Final = Target(WATCHERS, text="moved")
+MOVED: Final = Target.for_migrated_member()
 
 
 class Presence:

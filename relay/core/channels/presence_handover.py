@@ -131,7 +131,7 @@ class AbsenceHandover:
 
         event = write(kinds.JOINED, absence.member, 0, absence.channel)
         event.sender = absence.sender
-        target = Target(internode.ABSENT_MEMBER, deadline_ms=remaining_ms, node=node)
+        target = Target.for_absent_member(remaining_ms, node)
         answered: Deferred[DeliveryTally] = Deferred()
         if not self._peers.send_message(absence.sender.realm, target, event, None, answered.callback):
             answered.callback(DeliveryTally())

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-import msgspec
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
@@ -65,8 +64,8 @@ The local connection counts as newer only if it opened more than this many secon
 """
 SESSION_TARGETS: Final = frozenset((internode.USER, internode.SESSION, internode.ALL))
 """Kinds of target that address sessions directly."""
-NEXT_HOP_TEXT: Final = {"": "passed once", "passed once": "passed twice", "passed twice": "passed"}
-"""Maps the ``Target.text`` of a message to its value after one more hop. The text counts the hops in words.
+NEXT_HOPS: Final = {"": "passed once", "passed once": "passed twice", "passed twice": "passed"}
+"""Maps the ``Target.hops`` of a message to its value after one more hop.
 
 A message is forwarded when its receiver has just migrated. The limit of three hops prevents nodes with stale
 directories from forwarding it forever.
@@ -157,7 +156,7 @@ class LocalNode:
         return int(has_connected_receiver(local_realm.users.get(target.name, ()), message)), 0
 
     def _publish_to_audience(self, realm: str, target: Target, message: Message) -> Outcome:
-        if target.text:
+        if target.journal_entry:
             return self._deliver_journal_copy(realm, target, message)
         reached = self.publish(realm, message)
         return reached, reached
@@ -166,7 +165,8 @@ class LocalNode:
         if self._fences.is_late(message):
             return 0, 0
         is_retained = target.what == internode.KEPT
-        reached = self._router.channels.deliver_journal_copy(realm, message, target.text, is_retained=is_retained)
+        channels = self._router.channels
+        reached = channels.deliver_journal_copy(realm, message, target.journal_entry, is_retained=is_retained)
         return reached, reached
 
     def _publish_to_group(self, realm: str, target: Target, message: Message) -> Outcome:
@@ -176,7 +176,7 @@ class LocalNode:
         return self._forward(realm, target, message, node_masks[0]) or (0, 0)
 
     def _store_and_publish(self, realm: str, target: Target, message: Message) -> Outcome:
-        if target.text:
+        if target.journal_entry:
             return self._deliver_journal_copy(realm, target, message)
         history = self._hub.channel_rule(message.name).history
         if history is not None and not self._hub.stores.history(history.kind).accepts_forwarded:
@@ -206,7 +206,7 @@ class LocalNode:
 
     def _notify_room(self, realm: str, target: Target, message: Message) -> Outcome:
         origin_mask = self.source.node
-        if target.move != internode.ROOM_EVENT_COPIES:  # A migrating session selects one copy by its source.
+        if not target.event_copies:  # A migrating session selects one copy by its source.
             self.source.node = 0
         if self._hub.rooms is not None:
             self._hub.rooms.told(origin_mask, realm, target, message)
@@ -241,7 +241,7 @@ class LocalNode:
         return (0, 0) if sent is None else sent.addCallback(lambda _: 0)
 
     def _adopt_absent_member(self, realm: str, target: Target, message: Message) -> Outcome:
-        announced = self._router.presence.handover.adopt(message, target.deadline_ms / 1000)
+        announced = self._router.presence.handover.adopt(message, target.grace_ms / 1000)
         return (0, 0) if announced is None else announced.addCallback(lambda _: 1)
 
     def _yield_device(self, realm: str, target: Target, message: Message) -> Outcome:
@@ -326,7 +326,7 @@ class LocalNode:
         Returns:
             A Deferred for the number of sessions reached, or None if there is no node or the hop limit is reached.
         """
-        if not node_mask or target.text not in NEXT_HOP_TEXT:
+        if not node_mask or target.hops not in NEXT_HOPS:
             return None
         reached: Deferred[int] = Deferred()
 
@@ -338,7 +338,7 @@ class LocalNode:
             else:
                 reached.callback(tally.reached)
 
-        next_target = msgspec.structs.replace(target, node=node_mask, text=NEXT_HOP_TEXT[target.text])
+        next_target = target.forwarded_to(node_mask, NEXT_HOPS[target.hops])
         return (
             reached if self.migrations.remote_nodes.send_message(realm, next_target, message, None, counted) else None
         )

@@ -187,9 +187,9 @@ class RoomManager:
     def told(self, node: NodeMask, realm: str, target: Target, message: Message) -> None:
         """Dispatch a one-way message to the host (for a room) or the gateway (for a session)."""
         if message.name in FOR_ROOMS:
-            self.host.receive(realm, target.name, target.text, message)
+            self.host.receive(realm, target.name, target.session_id, message)
         else:
-            self.gateway.receive(node, realm, target.name, target.text, message)
+            self.gateway.receive(node, realm, target.name, target.session_id, message)
 
     def asked(self, realm: str, message: Message, reply: Callable[[Message], object]) -> None:
         """Handle an encoded request from another node."""

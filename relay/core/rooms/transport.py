@@ -115,14 +115,14 @@ class RoomTransport:
         """Address an event to both nodes of a session that may be migrating, because events are never repeated."""
         remote_nodes = self._hub.remote_nodes
         assert remote_nodes is not None
-        session_target = Target(internode.SESSION, target.text)
+        session_target = Target(internode.SESSION, target.session_id)
         node_mask = target.node
         while other_node := remote_nodes.find_known(realm, session_target, excluded=node_mask):
             node_mask |= other_node
 
         if node_mask == target.node or not remote_nodes.all_support(internode.ROOM_EVENT_COPIES):
             return target
-        return msgspec.structs.replace(target, node=node_mask, move=internode.ROOM_EVENT_COPIES)
+        return target.copied_to(node_mask)
 
     def send(self, node: NodeMask, realm: str, target: Target, message: Message, sender: Session | None = None) -> None:
         """Send a one-way message to ``node``. It is lost if the link fails."""
