@@ -4,22 +4,23 @@ Each operation is declared exactly once. ``relay.admin.dispatcher`` runs it, and
 declaration. This module imports neither the dispatcher nor the front ends, so documentation and clients can be
 generated without a node.
 
-==================  ==================================================================================================
-attribute           meaning
-==================  ==================================================================================================
-``name``            dot-separated words ending in the action: ``session.list`` becomes the procedure
-                    ``$admin.session.list`` and the command ``relay session list``
-``about``           a one-sentence summary for help and documentation
-``request``         the request struct, whose fields become options and parameters; unknown fields are rejected
-``reply``           the reply struct; later versions may add fields
-``permission``      the role that a caller needs; ``read`` also marks the operation as read-only
-``only_reads``      the operation is read-only although it needs a higher role, because it shows secrets
-``repeatable``      the operation is idempotent, so it is safe to retry when the outcome is unknown
-``follows``         the operation streams replies: server-sent events over HTTP, progressive replies for clients
-==================  ==================================================================================================
-
-If an operation ``has_secret_errors``, its errors can quote stored data or the masked part of its request, and the log
-shows only their kind.
+=====================  ===============================================================================================
+attribute              meaning
+=====================  ===============================================================================================
+``name``               dot-separated words ending in the action: ``session.list`` becomes the procedure
+                       ``$admin.session.list`` and the command ``relay session list``
+``about``              a one-sentence summary for help and documentation
+``request``            the request struct, whose fields become options and parameters; unknown fields are rejected
+``reply``              the reply struct; later versions may add fields
+``permission``         the role that a caller needs; ``read`` also marks the operation as read-only
+``is_idempotent``      the operation is safe to retry when the outcome is unknown
+``is_streaming``       the operation streams replies: server-sent events over HTTP, progressive replies for clients
+``nodes``              which nodes run the operation (see ``Nodes`` in ``relay.admin.schema.base``)
+``pages``              how a list is sorted and paginated, so that the pages of several nodes can be merged
+``only_reads``         the operation is read-only although it needs a higher role, because it shows secrets
+``has_secret_errors``  its errors can quote stored data or the masked part of its request, so the log shows only
+                       their kind
+=====================  ===============================================================================================
 
 Every field has a Protocol Buffers number, which must never change or be reused.
 """
