@@ -122,6 +122,10 @@ class InflightWindow(Generic[T]):
         """Return whether ``number`` belongs to an unacknowledged frame."""
         return number in self._positions
 
+    def find_number(self, position: int) -> int | None:
+        """Return the packet number of a session frame, 0 if it has not been sent yet, or None if it is finished."""
+        return 0 if position > self._seen else self._unacked_numbers.get(position)
+
     @property
     def is_next_a_replay(self) -> bool:
         """Whether the next frame is a replay of one that is still unacknowledged."""

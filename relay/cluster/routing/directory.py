@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from relay.cluster.routing.interest import (
     CHANNEL,
+    DISCONNECTED,
     HERE,
     KEYS_PER_STEP,
     OCCUPIED,
@@ -98,6 +99,7 @@ class RealmDirectory:
     """
 
     __slots__ = (
+        "disconnected_groups",
         "occupied",
         "provider_patterns",
         "providers",
@@ -114,6 +116,8 @@ class RealmDirectory:
 
         Each value is a pair: the subscription's name, and the bit of one node on which it has subscribers.
         """
+        self.disconnected_groups: ShardedBitmaskDict[str] = ShardedBitmaskDict()
+        """For a shared subscription, the nodes on which all of its members are disconnected."""
         self.watchers = NameIndex()
         self.occupied: ShardedBitmaskDict[str] = ShardedBitmaskDict()
         self.users: ShardedBitmaskDict[str] = ShardedBitmaskDict()
@@ -237,6 +241,8 @@ class InterestDirectory:
         elif name.startswith(GROUP_PREFIX):
             if changed_flags & HERE:
                 self._update_shared_subscription(realm_directory, name, bit, bool(flags & HERE))
+            if changed_flags & DISCONNECTED:
+                _set_bit(realm_directory.disconnected_groups, name, bit, bool(flags & DISCONNECTED))
         else:
             if changed_flags & HERE:
                 realm_directory.subscribers.set(name, bit, bool(flags & HERE))

@@ -170,10 +170,11 @@ class LocalNode:
         return reached, reached
 
     def _publish_to_group(self, realm: str, target: Target, message: Message) -> Outcome:
-        if self._router.channels.shared_subscriptions.deliver_from_remote(realm, target.name, message):
+        groups = self._router.channels.shared_subscriptions
+        if groups.deliver_from_remote(realm, target.name, message):
             return 1, 1
-        node_masks = self.migrations.remote_nodes.find_shared_subscriptions(realm, message.name).get(target.name, (0,))
-        return self._forward(realm, target, message, node_masks[0]) or (0, 0)
+        node_mask = groups.choose_remote_node(realm, target.name, message)
+        return self._forward(realm, target, message, node_mask) or (0, 0)
 
     def _store_and_publish(self, realm: str, target: Target, message: Message) -> Outcome:
         if target.journal_entry:

@@ -280,6 +280,7 @@ class SessionManager:
     def _attach(self, session: Session, connection: Connection) -> None:
         connection.attach(session)
         session.peer = connection.peer
+        self._router.channels.shared_subscriptions.on_peer_changed(session)
         self._hub.budgets.assign(session)
         self._hub.budgets.limit_frames(session)
         session.http_headers = forwarded_headers_of(connection.peer)
@@ -419,6 +420,7 @@ class SessionManager:
         self._router.channels.shared_subscriptions.on_connection_lost(session, peer)
         self.connections.pop(session, None)
         session.peer = None
+        self._router.channels.shared_subscriptions.on_peer_changed(session)
         unsent = peer.unsent()
         session.possibly_sent = session.sent - unsent
 

@@ -13,6 +13,8 @@ import math
 from collections import deque
 from typing import Final
 
+import msgspec
+
 from relay.wire import kinds
 from relay.wire.message import Message, place_of
 
@@ -62,4 +64,18 @@ def _is_stale(message: Message, now: float, newer: set[str]) -> bool:
         if key in newer:
             return True
         newer.add(key)  # even an expired message supersedes older ones
-    return bool(fields.get(kinds.WORTH_UNTIL, math.inf) <= now)
+    return has_expired(message, now)
+
+
+def has_expired(message: Message, now: float) -> bool:
+    """Return whether a buffered message has outlived its ``ttl_ms``."""
+    return bool(message.get(kinds.WORTH_UNTIL, math.inf) <= now)
+
+
+def with_remaining_ttl(message: Message, now: float) -> Message:
+    """Return a buffered message with what is left of its ``ttl_ms``, which another node will count from its arrival."""
+    until_s = message.get(kinds.WORTH_UNTIL)
+    if until_s is None:
+        return message
+    fields = {**(message.fields or {}), kinds.TTL_MS: max(1, int((until_s - now) * 1000))}
+    return msgspec.structs.replace(message, fields=fields)

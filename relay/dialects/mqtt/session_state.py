@@ -116,6 +116,14 @@ class MqttSessionState:
         options = self.subscriptions.options_for_event(message)
         return options is not None and not options.qos
 
+    def is_undelivered(self, position: int) -> bool:
+        """Return whether another member of a shared subscription may be given the session frame at ``position``.
+
+        A QoS 2 delivery that has already begun stays with this client.
+        """
+        packet_id = self.window.find_number(position)
+        return packet_id is not None and packet_id not in self.outbound_qos2
+
     def record_finished_event(self, event: Message) -> bool:
         """Record an event that is sent with QoS 0, or not at all. See ``InflightWindow.record_unnumbered``."""
         is_new = self.window.record_unnumbered()

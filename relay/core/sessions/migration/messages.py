@@ -14,7 +14,7 @@ import msgspec
 from relay.core.queues.migration import ConsumerRecord
 from relay.core.sessions.grant_records import GrantRecord
 from relay.core.sessions.identity_record import IdentityRecord
-from relay.core.sessions.stale_messages import PLACEHOLDER
+from relay.core.sessions.stale_messages import PLACEHOLDER, with_remaining_ttl
 from relay.wire import kinds
 from relay.wire._masked_repr import masked_repr
 from relay.wire.binary import decode_frame, encode_frame
@@ -250,11 +250,7 @@ def pack(messages: Iterable[Message], now_s: float) -> Iterator[bytes]:
     """
     chunk = bytearray()
     for message in messages:
-        until_s = message.get(kinds.WORTH_UNTIL)
-        if until_s is not None:
-            fields = {**(message.fields or {}), kinds.TTL_MS: max(1, int((until_s - now_s) * 1000))}
-            message = msgspec.structs.replace(message, fields=fields)
-        frame = b"" if message is PLACEHOLDER else encode_frame(message)
+        frame = b"" if message is PLACEHOLDER else encode_frame(with_remaining_ttl(message, now_s))
         chunk += len(frame).to_bytes(LENGTH_BYTES) + frame
         if len(chunk) >= CHUNK_BYTES:
             yield bytes(chunk)

@@ -114,6 +114,7 @@ class OutgoingMigration:
             migrations.router.queues.sessions.away(session)
         migrations.sessions.release_connection(session)
         session.peer = None
+        migrations.router.channels.shared_subscriptions.on_peer_changed(session)
         self._start_when_idle()
 
     # --- MigrationBuffer --------------------------------------------------------------------------------------------

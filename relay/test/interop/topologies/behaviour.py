@@ -76,6 +76,15 @@ async def leave_mqtt_session(endpoint, publisher):
     return user
 
 
+async def leave_mqtt_group(endpoint, topic_filter):
+    """Leave a persistent session that is a member of a shared subscription, and return its user."""
+    user = new_user()
+    device = await endpoint.mqtt_client(user, clean=False)
+    await asyncio.to_thread(device.request, mqtt.subscribe(1, topic_filter, options=1))
+    await asyncio.to_thread(device.disconnect)
+    return user
+
+
 async def assert_mqtt_session_continues(endpoint, user):
     device = await endpoint.mqtt_client(user, clean=False)
     assert device.session_present

@@ -17,6 +17,7 @@ from relay.test.interop.topologies.behaviour import (
     behaviour,
     fails_with,
     is_revoked,
+    leave_mqtt_group,
     leave_mqtt_session,
     recover,
     subscribe_through_balancer,
@@ -113,6 +114,23 @@ async def shared_subscription_delivers_once(fleet):
     await fleet.a.publish("plain.group", *range(30))
     await assert_becomes(lambda: sorted(first + second), list(range(30)))
     assert first and second
+
+
+@behaviour("messages and calls")
+async def shared_subscription_skips_a_disconnected_member(fleet):
+    await leave_mqtt_group(fleet.b, "$share/g/plain/absent")
+    values = await fleet.c.subscribe("plain.absent", group="g")
+    await fleet.a.publish("plain.absent", *range(10))
+    await assert_receives(values, list(range(10)))
+
+
+@behaviour("messages and calls")
+async def ended_session_hands_its_share_on(fleet):
+    user = await leave_mqtt_group(fleet.b, "$share/g/plain/inherited")
+    await fleet.a.publish("plain.inherited", *range(10))
+    values = await fleet.c.subscribe("plain.inherited", group="g")
+    await fleet.b.mqtt_client(user, clean=True)
+    await assert_receives(values, list(range(10)))
 
 
 @behaviour("messages and calls")
