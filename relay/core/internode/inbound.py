@@ -170,6 +170,8 @@ class LocalNode:
         return reached, reached
 
     def _publish_to_group(self, realm: str, target: Target, message: Message) -> Outcome:
+        if target.was_retained:
+            message.fields = {**(message.fields or {}), kinds.KEPT: True}
         groups = self._router.channels.shared_subscriptions
         if groups.deliver_from_remote(realm, target.name, message):
             return 1, 1

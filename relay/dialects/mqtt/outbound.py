@@ -80,7 +80,7 @@ class OutboundPublishes:
         retain = 0
         if message.flags & kinds.RETAINED:
             retain = RETAIN
-        elif options is not None and (message.fields is None or kinds.GROUP not in message.fields):
+        elif options is not None:
             if options.others and self._is_own(message):
                 options = options.own
             if options is not None and options.as_published and message.get(kinds.KEPT):

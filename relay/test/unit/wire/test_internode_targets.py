@@ -17,6 +17,7 @@ EMPTY = {
     "audience": None,
     "way": "",
     "move": "",
+    "was_retained": False,
 }
 """The elements of an encoded target, in order, with their defaults. Only append to this."""
 

@@ -11,6 +11,7 @@ from relay.wire.audience import Audience, AudienceList
 from relay.wire.message import Message
 
 GROUP = "$group.g.t"
+RETAIN_AS_PUBLISHED = 0x08
 BRIEF_S = 3
 """A session expiry that is too short for the session to be stored."""
 
@@ -138,6 +139,22 @@ class PreferenceTests(GroupCase):
         self.all.run(0.1)
         announced = self.all.messages.messages[1].interest.flags_by_key
         self.assertEqual([name for _, _, name in announced if name == GROUP], [])
+
+
+class RetainAsPublishedTests(GroupCase):
+    def retain_flags(self, node, options):
+        member = self.member(node, "ann", options=options)
+        self.exchange(self.bob, publish("t", b"1", retain=True), publish("t", b"2"))
+        return [packet.retain for packet in member.receive()]
+
+    def test_member_on_the_node_of_the_publisher(self):
+        self.assertEqual(self.retain_flags(2, RETAIN_AS_PUBLISHED), [True, False])
+
+    def test_member_on_another_node(self):
+        self.assertEqual(self.retain_flags(1, RETAIN_AS_PUBLISHED), [True, False])
+
+    def test_member_without_the_option(self):
+        self.assertEqual(self.retain_flags(1, options=0), [False, False])
 
 
 class RedeliveryTests(GroupCase):
