@@ -60,8 +60,8 @@ class ListenerSettings(Protocol):
     def clock_lag_s(self) -> float:
         """Return how far the clock of a token's issuer may be behind ``wall``."""
 
-    def warn(self, cause: str, sentence: str) -> None:
-        """Log a warning, rate-limited per ``cause``, and add it to the node's list of rejections."""
+    def warn(self, cause: str, sentence: str, *, is_recorded: bool = False) -> None:
+        """Log a warning, rate-limited per ``cause``. Unless ``is_recorded``, add it to the node's rejections too."""
 
 
 class DialectOutput(Protocol):

@@ -287,9 +287,13 @@ class ListenerContext:
         if self.on_dropped is not None:
             self.on_dropped("protocol", text, self.name, address=host, logged=True)
 
-    def warn(self, cause: str, sentence: str) -> None:
-        """Log a warning about a client's behaviour, at most once a minute for each ``cause``."""
-        if self.on_dropped is not None:
+    def warn(self, cause: str, sentence: str, *, is_recorded: bool = False) -> None:
+        """Log a warning about a client's behaviour, at most once a minute for each ``cause``.
+
+        Args:
+            is_recorded: Whether the node's list of rejections has an entry for it already.
+        """
+        if self.on_dropped is not None and not is_recorded:
             self.on_dropped("protocol", sentence, self.name, logged=True)
         suppressed = self._warning_throttle.check(cause)
         if suppressed is not None:

@@ -14,6 +14,8 @@ of failure:
     temporary, or the outcome is unknown    the connection closes without an acknowledgement, and the client resends
     permanent                               the packet is acknowledged and dropped, so that the client stops resending
 
+Only the operator can learn of the second kind, so it is logged as a warning.
+
 "The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
 
@@ -47,7 +49,7 @@ from relay.wire.names import NAME_BYTES_MAX
 
 if TYPE_CHECKING:
     from relay.config.mqtt import Mqtt
-    from relay.dialects.base import DialectOutput
+    from relay.dialects.base import DialectOutput, ListenerSettings
     from relay.dialects.mqtt.session_state import MqttSessionState
 
 QUICK_LEVELS: Final = 10
@@ -124,6 +126,7 @@ class InboundPublishes:
         "_can_use_topic_cache",
         "_options",
         "_sends_reasons",
+        "_setting",
         "_unacknowledged",
         "birth",
         "calls",
@@ -133,8 +136,15 @@ class InboundPublishes:
     )
 
     def __init__(
-        self, session_state: MqttSessionState, output: DialectOutput, level: int, options: Mqtt, reasons: bool
+        self,
+        session_state: MqttSessionState,
+        output: DialectOutput,
+        level: int,
+        setting: ListenerSettings,
+        options: Mqtt,
+        reasons: bool,
     ) -> None:
+        self._setting = setting
         self.session_state = session_state
         self.output = output
         self.level = level
@@ -356,6 +366,8 @@ class InboundPublishes:
             self._record_qos2_result(packet_id, accepted)
 
         if self.level != V5:
+            if code >= FAILURES_FROM:
+                self._warn_of_drop(code, text)
             code = SUCCESS  # MQTT 3.1.1 has no rejections, and the client would resend forever.
         ack = _encode_ack(PUBACK if qos == 1 else PUBREC, packet_id, code, text if self._sends_reasons else "")
         if next(iter(self._unacknowledged)) != seq:
@@ -371,6 +383,13 @@ class InboundPublishes:
                 return
             del self._unacknowledged[seq]
             self.output.write(next_ack)
+
+    def _warn_of_drop(self, code: int, text: str) -> None:
+        sentence = (
+            f"a publication was acknowledged and dropped, because MQTT 3 cannot report a failure: {text!r}; "
+            '"relay node rejections" shows the client, the topic and the remedy'
+        )
+        self._setting.warn(f"mqtt dropped {code}", sentence, is_recorded=True)
 
 
 def _encode_ack(kind: int, packet_id: int, code: int, text: str = "") -> bytes:

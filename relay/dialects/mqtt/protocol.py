@@ -212,7 +212,9 @@ class MqttProtocol(DialectProtocol, BirthReporter):
             self._session_state.response_prefix = f"{RESPONSE_PREFIX}{self.setting.random_bytes(ID_BYTES).hex()}/"
 
         buffer = PreConnackBuffer(self.line)
-        self._inbound = InboundPublishes(self._session_state, buffer, self.level, self._options, self._sends_reasons)
+        self._inbound = InboundPublishes(
+            self._session_state, buffer, self.level, self.setting, self._options, self._sends_reasons
+        )
         self._outbound = OutboundPublishes(self._session_state, buffer, self.level, bytes_max, self.setting.wall)
         subscriptions_max = self.setting.limits.subscriptions_max
         self._requests = SubscribeHandler(

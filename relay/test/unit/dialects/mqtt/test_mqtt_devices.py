@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hypothesis import given
 from hypothesis import strategies as st
-from twisted.logger import capturedLogs, formatEvent
+from twisted.logger import LogLevel, capturedLogs, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.monitoring.rejection_log import LOG_PERIOD_S, RejectionLog
@@ -215,6 +215,29 @@ class TraceTests(SynchronousTestCase):
         eve = self.node.core.connect("eve")
         flood = lambda: [eve.send(kinds.PUBLISH, "t", bytes(900_000)) for _ in range(12)]  # noqa: E731
         self.assert_traced(flood, "full", "session_bytes_max")
+
+    def warnings_of_publishing(self, level, topic):
+        client = self.node.connected(level=level)
+        with capturedLogs() as events:
+            for _ in range(3):
+                client.publish(topic, qos=1)
+        return [formatEvent(event) for event in events if event["log_level"] == LogLevel.warn]
+
+    def test_acknowledged_drop_is_one_warning_and_one_rejection(self):
+        (warning,) = self.warnings_of_publishing(V3, "$things")
+        self.assertIn("acknowledged and dropped", warning)
+        self.assertEqual([row.count for row in self.rejections], [3])
+
+    def test_acknowledged_drop_by_the_core_is_a_warning(self):
+        self.node.core.permit = Permit(publish=("other",))
+        (warning,) = self.warnings_of_publishing(V3, "t")
+        self.assertIn("acknowledged and dropped", warning)
+
+    def test_failure_that_the_client_is_told_of_is_no_warning(self):
+        self.assertEqual(self.warnings_of_publishing(V5, "$things"), [])
+
+    def test_publication_without_subscribers_is_no_warning(self):
+        self.assertEqual(self.warnings_of_publishing(V3, "t"), [])
 
     def test_warnings_of_other_adapters(self):
         self.assert_traced(lambda: self.node.door.listener_context.warn("x", "due: no route"), "protocol", "no route")

@@ -107,7 +107,7 @@ class ParsingTests(SynchronousTestCase):
     )
     @runs(200)
     def test_publish_shortcut_matches_general_parser(self, topic: str, payload: bytes, qos: int, level: int) -> None:
-        inbound = InboundPublishes(MqttSessionState(), NullOutput(), level, Mqtt(), True)
+        inbound = InboundPublishes(MqttSessionState(), NullOutput(), level, None, Mqtt(), True)
         data = publish(topic, payload, qos, 5, level=level)
         frames = PacketFramer()
         frames.feed(data)

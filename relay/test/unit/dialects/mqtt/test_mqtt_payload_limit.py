@@ -4,6 +4,7 @@ import tracemalloc
 import zlib
 from itertools import product
 
+from twisted.logger import LogLevel, capturedLogs, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Limits
@@ -108,6 +109,13 @@ class StreamTests(SynchronousTestCase):
         self.assertEqual(
             self.rejections, ["the payload has 201 bytes; at most 200 are allowed (mqtt.payload_bytes_max)"]
         )
+
+    def test_warning_names_the_limit_if_the_client_cannot_be_told(self):
+        self.start(V3)
+        with capturedLogs() as events:
+            self.exchange(self.reading(LIMIT + 1, qos=1))
+        (warning,) = [formatEvent(event) for event in events if event["log_level"] == LogLevel.warn]
+        self.assertIn("mqtt.payload_bytes_max", warning)
 
     def test_auto_drops_what_exceeds_the_frame_limit(self):
         self.start(limit="auto")
