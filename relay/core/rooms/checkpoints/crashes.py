@@ -12,8 +12,11 @@ import msgspec
 
 from relay.core.rooms.checkpoints.requests import Checkpoint, Claimed
 
-RECOVERIES_MAX: Final = 3
-"""How often in a row a room is resumed after a crash."""
+RECOVERIES_MAX: Final = 4
+"""How often in a row a room is resumed after a crash.
+
+A job can crash its process four times before it becomes a dead letter, and the rooms there must outlast it.
+"""
 STABLE_S: Final = 180.0
 """A room's crashes are forgotten once it has run for this long in one process."""
 

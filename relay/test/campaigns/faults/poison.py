@@ -23,8 +23,9 @@ from relay.test.campaigns.faults.scene import Scene
 from relay.test.campaigns.faults.workload import Workload
 from relay.test.support.polling import until
 
-CRASHES_MAX: Final = 4
-"""The number that the manual promises, for a job and for a match."""
+JOB_CRASHES_MAX: Final = 4
+MATCH_CRASHES_MAX: Final = 5
+"""The numbers that the manual promises."""
 HEALTHY_JOBS: Final = 10
 
 
@@ -54,11 +55,11 @@ async def run_fatal_job(scene: Scene) -> None:
         return [job for page in pages for job in page["messages"]]
 
     async def is_over() -> bool:
-        return len(_read_pids(jobs[0])) > CRASHES_MAX or not await list_jobs()
+        return len(_read_pids(jobs[0])) > JOB_CRASHES_MAX or not await list_jobs()
 
-    await until(is_over, "empty queues", timeout_s=CRASHES_MAX * WAIT_S, interval_s=1)
+    await until(is_over, "empty queues", timeout_s=JOB_CRASHES_MAX * WAIT_S, interval_s=1)
     await cancel([supervisor])
-    _check_crashes(workload, jobs[0])
+    _check_crashes(workload, jobs[0], JOB_CRASHES_MAX)
     scene.problems += [f"the healthy job {path.name} has not finished" for path in jobs if not path.exists()]
     dead_letters = await list_jobs(dead=True)
     reasons = [job["reason"] for job in dead_letters]
@@ -90,7 +91,7 @@ async def run_hanging_match(scene: Scene) -> None:
         return {row["room"]: row["set_aside"] for row in page["rooms"] if row["set_aside"]}
 
     async def is_over() -> bool:
-        return len(_read_pids(hangs)) > CRASHES_MAX or name in await list_set_aside()
+        return len(_read_pids(hangs)) > MATCH_CRASHES_MAX or name in await list_set_aside()
 
     async def has_problem() -> bool:
         nodes = scene.deployment.nodes.values()
@@ -103,14 +104,14 @@ async def run_hanging_match(scene: Scene) -> None:
                 matches.counts["reloads"] += 1
         return matches.resumed_s(closed_s) is not None and not await list_set_aside()
 
-    await until(is_over, "the match to be set aside", timeout_s=CRASHES_MAX * WAIT_S, interval_s=1)
+    await until(is_over, "the match to be set aside", timeout_s=MATCH_CRASHES_MAX * WAIT_S, interval_s=1)
     await scene.wait(has_problem, "no node reports the match as a problem", look_s=POLL_S)
     await _operate(client, "room.close", room=name)
     closed_s = time.monotonic()
     await scene.wait(results.exists, "closed() of the hanging match has not run")
     await scene.wait(resume_healthy_matches, "not every player can move", look_s=1)
     await cancel(supervisors)
-    _check_crashes(matches, hangs)
+    _check_crashes(matches, hangs, MATCH_CRASHES_MAX)
 
 
 async def _restart_ended_nodes(deployment: Deployment) -> None:
@@ -140,7 +141,7 @@ def _read_pids(path: Path) -> list[int]:
     return [int(line) for line in path.read_text().split()]
 
 
-def _check_crashes(workload: Workload, path: Path) -> None:
+def _check_crashes(workload: Workload, path: Path, crashes_max: int) -> None:
     crashes = len(_read_pids(path))
     workload.counts["ended_processes"] += crashes
-    assert 0 < crashes <= CRASHES_MAX, f"it has ended {crashes} processes"
+    assert 0 < crashes <= crashes_max, f"it has ended {crashes} processes"

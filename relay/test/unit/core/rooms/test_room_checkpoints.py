@@ -15,6 +15,7 @@ from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.raft.types import Entry
 from relay.config.auth import EVERYTHING, Permit
 from relay.core.permissions import permissions_for
+from relay.core.queues.crashes.guard import CRASHES_MAX as JOB_CRASHES_MAX
 from relay.core.rooms import runner
 from relay.core.rooms.checkpoints import ownership, set_aside
 from relay.core.rooms.checkpoints import runner as checkpointed_runner
@@ -873,8 +874,8 @@ class SetAsideCase(CheckpointCase):
 
 
 class CrashCountTests(SetAsideCase):
-    def test_room_is_recovered_three_times(self):
-        self.crash(RECOVERIES_MAX)
+    def test_room_outlasts_a_job_that_keeps_crashing_its_process(self):
+        self.crash(JOB_CRASHES_MAX + 1)
         self.assertEqual(self.listed(), {ROOM: ""})
 
     def test_orderly_restarts_do_not_count(self):
