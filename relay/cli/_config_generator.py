@@ -78,6 +78,11 @@ channels:
   - {pattern: lobby, history: {}}   # keep recent messages for later subscribers
 """
 
+_CHANNELS_OF_A_CLUSTER: Final = """\
+channels:                           # in a cluster, a history without {kind: durable} can be lost with one node
+  - {pattern: lobby, history: {kind: durable}}    # keep recent messages for later subscribers
+"""
+
 _CHAT_CHANNEL: Final = "  - {pattern: chat, history: {}}    # with {kind: durable}, they survive a restart\n"
 
 _PLUGIN: Final = """\
@@ -238,10 +243,11 @@ def budget_sections(version: int) -> str:
     return _BUDGET_AND_LIMITS if version >= 2 else _BUDGET_OF_VERSION_1
 
 
-def access_sections(secret: str, keys: ApiKeys, version: int = 0) -> str:
+def access_sections(secret: str, keys: ApiKeys, version: int = 0, *, is_cluster: bool = False) -> str:
     """Return the sections that require a login. ``secret`` is the YAML value of the secret that signs tokens."""
     auth = _AUTH.format(secret=secret, order=_AUTH_ORDER, read_only="")
-    return "\n".join([auth, _api_section(keys, version), _CHANNELS])
+    channels = _CHANNELS_OF_A_CLUSTER if is_cluster else _CHANNELS
+    return "\n".join([auth, _api_section(keys, version), channels])
 
 
 def project_sections(secret: str, keys: ApiKeys, version: int) -> str:

@@ -90,7 +90,7 @@ def init(file: str, redis_url: str | None, hosts: tuple[str, ...], node_count: i
     sections = [
         generator.header(path.name, version or 0),
         generator.node_sections(peers[0] if peers else Node(), version or 0),
-        generator.access_sections(secret, keys, version or 0),
+        generator.access_sections(secret, keys, version or 0, is_cluster=bool(peers)),
     ]
     if version:
         sections.append(generator.budget_sections(version))

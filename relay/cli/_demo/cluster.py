@@ -99,7 +99,7 @@ class Cluster:
         first = self.nodes[0]
         sections = [
             generator.node_sections(first),
-            generator.access_sections(generator.quote(self.secret), self.keys),
+            generator.access_sections(generator.quote(self.secret), self.keys, is_cluster=True),
             generator.cluster_section(first, self.nodes, generator.quote(generator.new_secret()), "demo"),
         ]
         settings = yaml.safe_load("\n".join(sections))

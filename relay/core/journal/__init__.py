@@ -31,5 +31,6 @@ When a node pauses or returns:
       ones. Live copies are not sent again.
     - If the store has lost its latest entries, the epoch changes, and positions move back to the last surviving entry.
       If Redis must confirm writes, only confirmed entries are delivered, so none that a session has can be lost.
-    - Channels with a history bypass the journal, and have only the guarantees of their history.
+    - Channels with a history bypass the journal, and have only the guarantees of their history. A node cannot tell that
+      a history's publication is also an entry, so writing both would deliver it twice to a session with a wildcard.
 """

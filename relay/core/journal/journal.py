@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -18,6 +18,7 @@ from relay.core.journal.feed import OpenFeed
 from relay.core.journal.filters import JournalFilters
 from relay.core.journal.reader import JournalReader
 from relay.core.journal.selective_reader import SelectiveReader
+from relay.core.permissions import intersect
 from relay.interfaces.records import Publication
 from relay.wire import kinds, names
 
@@ -136,12 +137,24 @@ class SessionJournal:
         patterns = set(memory_history_patterns(self._hub.config.channels)) - self._warned_patterns
         if not patterns:
             return
-        channels = (name for name in subscriptions if not names.is_pattern(name))
-        for pattern in patterns & {self._hub.channel_rule(name).pattern for name in channels}:
+        for pattern in patterns & {pattern for name in subscriptions for pattern in self._find_rule_patterns(name)}:
             self._warned_patterns.add(pattern)
             log.warn(
                 "the history of {pattern} has kind: memory, {effect}", pattern=pattern, effect=MEMORY_HISTORY_EFFECT
             )
+
+    def _find_rule_patterns(self, subscription: str) -> Iterator[str]:
+        """Yield the pattern of each channel rule that applies to some channel of a subscription."""
+        if not names.is_pattern(subscription):
+            yield self._hub.channel_rule(subscription).pattern
+            return
+        earlier_patterns: list[str] = []
+        for rule in self._hub.config.channels:
+            overlap = intersect(rule.pattern, subscription)
+            # Only the first rule that matches a channel applies to it.
+            if overlap and all(intersect(earlier, overlap) != overlap for earlier in earlier_patterns):
+                yield rule.pattern
+                earlier_patterns.append(rule.pattern)
 
     def when_subscribed(self, session: Session, name: str, callback: Callable[[], object]) -> None:
         """Call ``callback`` once a persistent session's new subscription would survive the loss of this node."""

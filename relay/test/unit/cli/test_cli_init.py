@@ -188,6 +188,10 @@ class SharedFileTests(InitCase):
             },
         )
 
+    def test_histories_are_durable(self):
+        self.init(*HOSTS)
+        self.assertEqual({rule.history.kind for rule in load(str(self.file), {}).channels}, {"durable"})
+
     def test_every_node_passes_the_check(self):
         errors = [examine(str(self.file), variables)[0] for variables in self.environments(*HOSTS)]
         self.assertEqual(errors, [[], [], []])

@@ -50,15 +50,27 @@ class JournalCase(Qos2Case):
 
 
 class MemoryHistoryTests(JournalCase):
-    def test_subscription_is_warned_of_once(self):
-        rules = tuple(ChannelRule(pattern=pattern, history=ChannelHistory()) for pattern in ("lobby.*", "unused.*"))
+    def warned_patterns(self, *filters):
+        rules = [
+            ChannelRule(pattern=pattern, history=ChannelHistory()) for pattern in ("lobby.*", "unused.*", "all.**")
+        ]
+        rules.insert(0, ChannelRule(pattern="all.plain.**"))
         hub = self.all.cores[1].hub
-        hub.reconfigure(structs.replace(hub.config, channels=rules))
+        hub.reconfigure(structs.replace(hub.config, channels=tuple(rules)))
         self.all.cores[1].router.channels.journal.warns_of_memory_histories = True
         with capturedLogs() as events:
-            self.listen("lobby/a")
-            self.listen("lobby/b")
-        self.assertEqual([event["pattern"] for event in events if "effect" in event], ["lobby.*"])
+            for topic_filter in filters:
+                self.listen(topic_filter)
+        return [event["pattern"] for event in events if "effect" in event]
+
+    def test_subscription_is_warned_of_once(self):
+        self.assertEqual(self.warned_patterns("lobby/a", "lobby/b"), ["lobby.*"])
+
+    def test_wildcard_is_warned_of(self):
+        self.assertEqual(self.warned_patterns("lobby/+"), ["lobby.*"])
+
+    def test_wildcard_within_an_earlier_rule_is_not_warned_of(self):
+        self.assertEqual(self.warned_patterns("all/plain/+"), [])
 
 
 class DeliveryTests(JournalCase):
