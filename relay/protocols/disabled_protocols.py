@@ -62,6 +62,12 @@ def report_upgrade(context: ListenerContext, host: str, path: str, subprotocols:
         context.report_disabled_protocol(host, f"{remedies[usable_names[0]]} of listener {context.name}")
 
 
+def report_stripped_upgrade(context: ListenerContext, host: str) -> None:
+    """Report a request from ``host`` that has the key of a WebSocket handshake, but no ``Upgrade`` header."""
+    text = "its WebSocket handshake has no Upgrade header; make the proxy forward Upgrade and Connection"
+    context.log_rejection("upgrade", host, text)
+
+
 def _identify_stream(data: bytes) -> str | None:
     """Return the protocol whose streams start like ``data``, ignoring those that accept any bytes."""
     if data.startswith(registry.GRPC_FIRST):

@@ -16,7 +16,7 @@ from twisted.python.failure import Failure
 from relay.dialects.registry import DialectSpec, SubprotocolSelector
 from relay.errors import RemoteProtocolError
 from relay.http.connection import HEAD_END
-from relay.protocols.disabled_protocols import report_upgrade
+from relay.protocols.disabled_protocols import report_stripped_upgrade, report_upgrade
 from relay.protocols.http.server import error_response
 from relay.protocols.listener_context import ListenerContext, PendingConnection, switch_protocol
 from relay.protocols.websocket import (
@@ -258,6 +258,8 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         headers = list(responseHeaders or ())
         if code == HTTPStatus.UPGRADE_REQUIRED:
             headers.append(("Upgrade", "websocket"))
+            if "sec-websocket-key" in self.http_headers and "upgrade" not in self.http_headers:
+                report_stripped_upgrade(self.listener_context, self.pending.host)
         self.sendData(error_response(code, reason, headers))
 
     # --- IProtocol --------------------------------------------------------------------------------------------------

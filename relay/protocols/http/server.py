@@ -23,7 +23,7 @@ from relay.http.exchange import HttpExchange
 from relay.http.head import ParsedHead
 from relay.http.message import TAKEN_OVER, Headers, HttpError, HttpPeer, Request, Response
 from relay.http.site import NOT_FOUND_ROUTE, Route, RouteFinder, rejecting_route
-from relay.protocols.disabled_protocols import report_upgrade
+from relay.protocols.disabled_protocols import report_stripped_upgrade, report_upgrade
 from relay.protocols.listener_context import ListenerContext, PendingConnection, SetupProtocol, switch_protocol
 from relay.wire import kinds
 
@@ -256,6 +256,8 @@ class HttpServer:
     async def _open_websocket(self, request: Request) -> Response:
         """Hand an upgrade request over to WebSocket, or respond with 426 Upgrade Required."""
         if b"websocket" not in request.all(b"upgrade").lower():
+            if request.all(b"sec-websocket-key"):
+                report_stripped_upgrade(self._listener_context, request.caller.address)
             text = "this path accepts WebSocket connections only"
             raise HttpError(HTTPStatus.UPGRADE_REQUIRED, text, [(b"Upgrade", b"websocket")])
 

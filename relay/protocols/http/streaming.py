@@ -26,6 +26,7 @@ from relay.http import origin
 from relay.http.message import TAKEN_OVER, Headers, HttpError, Request, Response
 from relay.http.response_writer import encode_response_head
 from relay.protocols.dialect_output import StreamOutput
+from relay.protocols.disabled_protocols import report_stripped_upgrade
 from relay.protocols.http.event_stream import EventStreamProtocol
 from relay.protocols.http.server import ListenerHttpPeer
 from relay.protocols.listener_context import PendingConnection, switch_protocol
@@ -232,6 +233,8 @@ def upgrade_to_websocket(request: Request, adapter: DialectProtocol) -> Response
         or not upgrade.is_key(key)
         or request.all(b"sec-websocket-version") != b"13"
     ):
+        if key and not request.all(b"upgrade"):
+            report_stripped_upgrade(pending_connection_of(request).listener_context, request.caller.address)
         required_headers = [(b"Upgrade", b"websocket"), (b"Sec-WebSocket-Version", b"13")]
         raise HttpError(HTTPStatus.UPGRADE_REQUIRED, "this path accepts WebSocket connections only", required_headers)
 

@@ -113,6 +113,20 @@ class DisabledProtocolTests(SynchronousTestCase):
         self.assertIn("and 2 more", self.logged_lines()[1])
         self.assertEqual([row.count for row in self.rejections], [4])
 
+    def test_handshake_whose_upgrade_a_proxy_has_removed(self):
+        for protocols, site in ((["websocket"], None), (["http", "websocket"], Site([]))):
+            self.events.clear()
+            self.listen(*protocols, site=site)
+            self.assertIn(b"HTTP/1.1 426 ", self.send(request_head(headers={"Upgrade": None, "Connection": "close"})))
+            [line] = [line for line in map(formatEvent, self.events) if "refused" in line]
+            self.assertIn("make the proxy forward Upgrade and Connection", line)
+
+    def test_plain_request_for_the_websocket_path_is_not_reported(self):
+        """A health check may send it."""
+        self.listen("http", "websocket", site=Site([]))
+        self.assertIn(b"HTTP/1.1 426 ", self.send(b"GET /ws HTTP/1.1\r\nHost: relay.example\r\n\r\n"))
+        self.assertEqual([line for line in map(formatEvent, self.events) if "refused" in line], [])
+
     def test_unknown_protocols_are_not_reported(self):
         self.listen("websocket")
         self.send(b"SSH-2.0-OpenSSH_9.6\r\n")
