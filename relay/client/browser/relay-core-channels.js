@@ -91,7 +91,11 @@ class Subscription extends Interest {
   async removeListener(listener) {
     // The remaining listeners may have relied on this one's token.
     if (!this.detach(listener, this.options.token)) return;
-    await this.withTimeout(this.listeners.size ? this.update() : this.leave());
+    try {
+      await this.withTimeout(this.listeners.size ? this.update() : this.leave());
+    } catch (error) {
+      if (this.client.state !== "closed") throw error;
+    }
   }
 
   /** Forgets a listener, and returns whether that changes what the node should send. */

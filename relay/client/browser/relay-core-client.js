@@ -50,6 +50,8 @@ const DEFAULTS = {
   rejoinTimeoutMs: 60_000,
 };
 const NEW_TOKEN = new Set([4, 13]); // The goodbye reasons for an expired or revoked token.
+const TOKEN_PENDING = "the token function has not returned";
+const PING_EVERY_FRAMES = 256; // Used only if the node does not acknowledge frames by itself.
 const NORMAL = { reason: 1, name: "normal", reconnect: false };
 // This goodbye causes the last will to be published.
 const PAGE_LEFT = { reason: 8, name: "idle", reconnect: false, text: "its page was left" };
@@ -124,6 +126,7 @@ export class Client extends EventTarget {
     this._releasesJobs = false;
     this._closingFrames = null; // () => the frames that precede a goodbye, set by relay-queues.js.
     this._tokenFailure = null; // Why the token function provided nothing for the latest handshake.
+    this._refusal = null; // Why a node last refused a login for the time being.
     this._probe = "none"; // "wanted" while traffic is expected, and "pending" once the ping has been sent.
     this._timeouts = { count: 0, latestAt: -Infinity }; // The connections that have recently timed out.
     this._uplink = { bytesPerMs: 0, sampleBytes: 0, sampleStartedAt: -Infinity };
@@ -337,15 +340,23 @@ export class Client extends EventTarget {
 
   // --- connecting ----------------------------------------------------------------------------------------------------
 
-  /** Explains why `connect` timed out. A browser reports a rejected origin just as it does a closed port. */
+  /** Explains why `connect` timed out. A browser reports every failed handshake just as it does a closed port. */
   _whyUnavailable() {
-    if (this._tokenFailure !== null) return `no token: ${this._tokenFailure}`;
     const text = `no connection in time: ${this.urls.join(", ")}`;
+    const hasTokenFailed = this._tokenFailure !== null && this._tokenFailure !== TOKEN_PENDING;
+    if (this._refusal !== null && !hasTokenFailed) return `${text}; the node refused the login: ${this._refusal}`;
+    if (this._tokenFailure !== null) return `no token: ${this._tokenFailure}`;
     if (this.handshakeError === null) return text;
+
     const cause = this.handshakeError && ` (${this.handshakeError})`;
-    const origin = globalThis.location?.origin ?? "the origin of a web page that connects";
-    const remedy = `its listener's websocket.origins allows ${origin} (the option --allow-origin adds one)`;
-    return `${text}${cause}; check that a node is running there, and that ${remedy}`;
+    const checks = [
+      "a node is running there",
+      "the URL ends with its WebSocket path, by default /ws",
+      "any proxy forwards the headers Upgrade and Connection",
+    ];
+    const origin = globalThis.location?.origin;
+    if (origin) checks.push(`the listener's websocket.origins allows ${origin} (the option --allow-origin adds one)`);
+    return `${text}${cause}; check that ${checks.join("; that ")}`;
   }
 
   _dial() {
@@ -369,7 +380,7 @@ export class Client extends EventTarget {
       if (this.welcome?.features?.includes("bind")) features.push("await_bind");
       const body = { version: "1.0", features, client: "relay.js/1", user, device, realm, password, info };
       try {
-        this._tokenFailure ??= "the token function has not returned";
+        this._tokenFailure ??= TOKEN_PENDING;
         body.token = typeof token === "function" ? await fetchToken(token, this.options) : token;
         this._tokenFailure = null;
       } catch (error) {
@@ -398,11 +409,15 @@ export class Client extends EventTarget {
         if (this.round !== round || !round.has(socket)) return undefined;
         this.socket = socket;
         this._suspectsOutage = false;
+        this.handshakeError = null;
         this._leave(round);
         return greet(socket);
       };
       socket.onerror = (event) => {
-        if (round.has(socket)) this.handshakeError = event.message ?? "";
+        if (!round.has(socket)) return;
+        this.handshakeError = event.message ?? "";
+        // Up to Node.js 22, no `close` follows a failed handshake.
+        if (this.socket === socket) this._lost({ code: 1006 });
       };
       socket.onmessage = (event) => this.socket === socket && this._frame(event.data);
       socket.onclose = (event) => this.socket === socket && this._lost(event);
@@ -571,7 +586,16 @@ export class Client extends EventTarget {
   _enqueue(frame) {
     if (this._sender.hold(frame)) return;
     this.kept.push(frame);
-    if (this.state === "open") this._send(frame);
+    if (this.state !== "open") return;
+    this._send(frame);
+    if (!this.welcome.resume_ack_bytes) this._requestAckIfDue();
+  }
+
+  /** If a session cannot be resumed, the node acknowledges frames only in a pong. Without one, `kept` would fill up. */
+  _requestAckIfDue() {
+    const interval = Math.min(PING_EVERY_FRAMES, Math.ceil(this.options.keptMax / 4));
+    const sentCount = this.reported + this.kept.length;
+    if (sentCount % interval === 0) this._report("ping");
   }
 
   _send(frame) {
@@ -751,6 +775,7 @@ export class Client extends EventTarget {
       this._learn(bye.received);
       for (const frame of this.kept) frame.sent = false;
     }
+    if (this.state === "connecting") this._refusal = bye.text || bye.name || `reason ${bye.reason}`;
     this.dispatchEvent(new CustomEvent("goodbye", { detail: bye }));
     const renews = NEW_TOKEN.has(bye.reason) && typeof this.options.token === "function";
     if (!bye.reconnect && !renews) {
@@ -841,6 +866,8 @@ export class Client extends EventTarget {
       failure = error;
     }
     const isAwaited = message.seq && generation === this._generation;
+    const isAnswer = isAwaited && failure instanceof RelayError;
+    if (failure && !isAnswer) console.error(`relay: the handler of push ${event.name} failed:`, failure);
     if (isAwaited) this._answer(message.seq, failure && errorForCaller(failure, event.name), undefined);
     else if (failure) this._complain(message, failure);
   }

@@ -2,7 +2,7 @@
 
 import { ErrorCode, refusal } from "./relay-core-errors.js";
 import { Interest, InterestTable } from "./relay-core-interests.js";
-import { bodyOf, errorForCaller, incoming, matches } from "./relay-form.js";
+import { RelayError, bodyOf, errorForCaller, incoming, matches } from "./relay-form.js";
 
 /** Compares two patterns, most specific first: by their number of literal segments, and then `*` before `**`. */
 function bySpecificity(one, other) {
@@ -79,6 +79,9 @@ export class Procedures extends InterestTable {
     try {
       result = await handler(call.value, call);
     } catch (error) {
+      // A RelayError is an answer, and a cancelled handler is expected to stop with an AbortError.
+      const isExpected = error instanceof RelayError || (controller.signal.aborted && error?.name === "AbortError");
+      if (!isExpected) console.error(`relay: the handler of procedure ${name} failed:`, error);
       failure = errorForCaller(error, name);
     }
     if (!isCurrent()) return;

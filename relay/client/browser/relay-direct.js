@@ -9,8 +9,8 @@
 
 import { Counted } from "./relay-counted.js";
 import {
-  RequestError, bodyOf, decodeMessage, encodeMessage, errorForCaller, errorFrame, errorOf, fieldsOf, incoming,
-  unsendableFrame, valueOf,
+  RelayError, RequestError, bodyOf, decodeMessage, encodeMessage, errorForCaller, errorFrame, errorOf, fieldsOf,
+  incoming, unsendableFrame, valueOf,
 } from "./relay-form.js";
 
 const BEAT_MS = 1000; // The interval between keepalive probes on the direct path.
@@ -523,6 +523,7 @@ export class Direct extends EventTarget {
       if (handler) await handler(this._event(message));
       else this.dispatchEvent(new CustomEvent("push", { detail: this._event(message) }));
     } catch (error) {
+      console.error(`relay: the handler of direct push ${message.name} failed:`, error);
       this.client._complain(message, error);
     }
   }
@@ -536,6 +537,7 @@ export class Direct extends EventTarget {
       const call = this._event(message);
       answer = { kind: "reply", seq, ...bodyOf(await handler(call.value, call)) };
     } catch (error) {
+      if (!(error instanceof RelayError)) console.error(`relay: the handler of direct call ${name} failed:`, error);
       answer = errorFrame(seq, handler ? errorForCaller(error, name) : error);
     }
     try {

@@ -407,6 +407,7 @@ const defineConsumer = (Interest) => class Consumer extends Interest {
         await this.applyVerdict(delivery, error);
         return;
       }
+      console.error(`relay: the handler of queue ${this.queue} failed on job ${delivery.offset}:`, error);
       this.client._complain({ kind: "push", name: message.name }, error);
       const body = { reason: describeThrown(error).slice(0, REASON_MAX) };
       if (!delivery.settled && !this.options.explicit) await delivery._settle({ kind: "nack", body }, false);

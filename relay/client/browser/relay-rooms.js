@@ -122,6 +122,8 @@ class Joined {
     if (this.reason) return;
     try {
       await this._callFromSeat("$room.leave", { room: this.name, member: this.member });
+    } catch (error) {
+      if (this._owner.client.state !== "closed") throw error;
     } finally {
       this._end("left");
     }

@@ -20,7 +20,8 @@ from relay.config import ChannelHistory, ChannelRule, Timing
 from relay.test.support.paths import JS, PACKAGE
 from relay.test.support.requirements import require
 from relay.test.support.servers.client_node import ClientNode
-from relay.test.support.servers.node_process import WAIT_S, NodeProcess
+from relay.test.support.servers.conda import conda_prefix
+from relay.test.support.servers.node_process import WAIT_S, NodeProcess, running
 from relay.test.tools.check_vectors import BROWSER_MODULE
 
 
@@ -63,6 +64,25 @@ class NoWebRtcTests(SynchronousTestCase):
         self.assertEqual((result.stdout.strip(), result.returncode), ("ok", 0), result.stderr)
 
 
+class BuiltInWebSocketTests(SynchronousTestCase):
+    """The WebSocket of Node.js reports failures differently from version to version."""
+
+    def assert_reconnects(self, package):
+        program = conda_prefix(package) / "bin" / "node"
+        anonymous = {"auth": {"anonymous": {"names": True}}}
+        with running(anonymous | {"user_budget": {"sessions_max": 12}}) as node:
+            for script in ("comebacks.mjs", "outages.mjs"):
+                command = [program, JS / script, BROWSER_MODULE.parent, node.websocket]
+                result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+                self.assertEqual((result.stdout.strip(), result.returncode), ("ok", 0), result.stderr)
+
+    def test_client_reconnects_on_node_22(self):
+        self.assert_reconnects("nodejs=22.22.3")
+
+    def test_client_reconnects_on_node_24(self):
+        self.assert_reconnects("nodejs=24.16.0")
+
+
 class BrowserModuleTests(TestCase):
     timeout = 60
 
@@ -99,6 +119,12 @@ class BrowserModuleTests(TestCase):
 
     async def test_finished_work_leaves_nothing_behind(self) -> None:
         await self.run_script("repetitions.mjs", channels=(ChannelRule(pattern="kept.**", history=ChannelHistory()),))
+
+    async def test_unexpected_exceptions_of_handlers_are_logged(self) -> None:
+        await self.run_script("handler_errors.mjs")
+
+    async def test_client_keeps_sending_to_a_node_without_resumption(self) -> None:
+        await self.run_script("no_resumption.mjs", timing=Timing(resume_window_s=0))
 
     async def test_heartbeats_ignore_clock_changes(self) -> None:
         await self.run_script("clock.mjs", timing=Timing(heartbeat_s=0.1, heartbeat_s_min=0.1))

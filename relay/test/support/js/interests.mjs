@@ -270,6 +270,21 @@ const checks = {
     await assert.rejects(ann.connect(), /create a new one/);
   },
 
+  async "a leave succeeds if the client closes before or after it"(ann) {
+    const leaves = [];
+    for (const name of ["before", "after"]) {
+      const shared = await ann.subscribe(`${name}.shared`, ignore, { presence: true });
+      await ann.subscribe(`${name}.shared`, ignore);
+      const subscription = await ann.subscribe(name, ignore);
+      const registration = await ann.register(name, ignore);
+      const consumer = await new Queues(ann).consume(name, ignore);
+      leaves.push([shared.unsubscribe, subscription.unsubscribe, registration.unregister, consumer.stop]);
+    }
+    const early = leaves[0].map((leave) => leave());
+    ann.close();
+    await Promise.all([...early, ...leaves[1].map((leave) => leave())]);
+  },
+
   async "closing before the welcome ends the session"(ann) {
     let hasLeft = false;
     await ann.subscribe("$user.hasty", null, { onVacated: () => (hasLeft = true) });

@@ -264,6 +264,16 @@ function connectToScript(reply) {
   return connect("ws://scripted.invalid/ws", { WebSocket: ScriptedSocket, backoffMinMs: 1 });
 }
 
+test("leaving succeeds if the client closes meanwhile", async () => {
+  const { client, room } = await joinRoom();
+  client.call = async () => {
+    client.state = "closed";
+    throw new Error("the client is closed");
+  };
+  await room.leave();
+  assert.equal(room.reason, "left");
+});
+
 test("a list says whether it is incomplete", async () => {
   for (const [metadata, expected] of [[undefined, false], [{ incomplete: "true" }, true]]) {
     const client = await connectToScript({ body: [{ room: "game.a" }], metadata });

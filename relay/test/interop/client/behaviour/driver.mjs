@@ -1,8 +1,8 @@
-// node driver.mjs MODULES: drives the JavaScript client. driver.py describes the commands.
+// node driver.mjs MODULES [earlier]: drives the JavaScript client. driver.py describes the commands.
 
 import { createInterface } from "node:readline";
 
-const [modules] = process.argv.slice(2);
+const [modules, isEarlierRelease] = process.argv.slice(2);
 const { Client, RelayError, SignedOut } = await import(`${modules}/relay.js`);
 const { Queues } = await import(`${modules}/relay-queues.js`);
 const { Rooms } = await import(`${modules}/relay-rooms.js`);
@@ -21,7 +21,7 @@ const JOB_ENDINGS = {
   renew: (job) => job.renew(),
 };
 
-/** Adds the event `close` after a failed handshake, which the standard requires and Node.js 20 leaves out. */
+/** Adds the event `close` after a failed handshake, which Node.js 20 leaves out and earlier releases wait for. */
 class StandardWebSocket extends WebSocket {
   constructor(...parameters) {
     super(...parameters);
@@ -111,7 +111,7 @@ class Application {
   async connect(request) {
     const client = new Client({
       url: request.url,
-      WebSocket: StandardWebSocket,
+      WebSocket: isEarlierRelease ? StandardWebSocket : WebSocket,
       token: this.tokenOf(request),
       device: request.device,
       connectTimeoutMs: request.timeout_ms,

@@ -25,7 +25,8 @@ def driver_command(language, sources):
         return [sys.executable, "-P", HERE / "driver.py", EVENT_LOOPS[language]]
     if language == "javascript":
         modules = (sources / "relay" / "client" / "browser").as_uri()
-        return [require("node"), "--experimental-websocket", "--no-warnings", HERE / "driver.mjs", modules]
+        command = [require("node"), "--experimental-websocket", "--no-warnings", HERE / "driver.mjs", modules]
+        return command if sources == CURRENT_SOURCES else [*command, "earlier"]
 
     program = Path(tempfile.mkdtemp(dir=scratch_directory())) / "go-driver"
     build = [require("go-1.23", "checkout"), "build", "-o", program, HERE / "driver.go"]
