@@ -7,6 +7,8 @@ aioquic does no I/O: it consumes datagrams and the time, and produces datagrams 
                          window stays a fixed distance ahead of the delivered data, and does not advance while the
                          connection is paused. A unidirectional stream carries only one frame, so its window never
                          advances.
+    Gaps                 aioquic searches all of a stream's gaps for each frame, so a peer that sends every other byte
+                         could occupy the process. More than ``GAPS_MAX`` close the connection (RFC 9000, 21.7).
     Client certificates  Requested if the server's configuration sets ``verify_mode``. The caller verifies them.
     Streams              One bidirectional stream (the session) and ``streams_max`` concurrent unidirectional ones.
     Acknowledgements     Sent at once when two or more packets arrive together (RFC 9000, 13.2.2) or a reply goes out in
@@ -26,6 +28,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
+from aioquic.buffer import Buffer
 from aioquic.quic.configuration import QuicConfiguration
 from aioquic.quic.connection import (
     CONNECTION_LIMIT_FRAME_CAPACITY,
@@ -33,8 +36,10 @@ from aioquic.quic.connection import (
     MAX_STREAM_DATA_FRAME_CAPACITY,
     Limit,
     QuicConnection,
+    QuicConnectionError,
     QuicConnectionId,
     QuicConnectionState,
+    QuicReceiveContext,
 )
 from aioquic.quic.packet import QuicErrorCode, QuicFrameType
 from aioquic.quic.packet_builder import QuicPacketBuilder
@@ -49,6 +54,8 @@ SESSION_STREAM: Final = 0
 """The client's first bidirectional stream."""
 WINDOW_BYTES: Final = 1_048_576
 """The session stream's window, enough for 20 MB/s at a 50 ms round trip. The connection's window is twice this."""
+GAPS_MAX: Final = 1024
+"""The most gaps in the data received on one stream. Losing every other full packet of a window leaves about 450."""
 PACER_GRAIN_S: Final = 0.001
 DATAGRAM_OVERHEAD_BYTES: Final = 64
 """The maximum packet overhead around a DATAGRAM payload: header, tag, frame type and length, and an ACK."""
@@ -230,6 +237,16 @@ class BoundedConnection(QuicConnection):
             # aioquic has no option for it.
             self.tls._request_client_certificate = True
 
+    def _handle_crypto_frame(self, context: QuicReceiveContext, frame_type: int, buf: Buffer) -> None:
+        _check_gaps(self._crypto_streams[context.epoch], frame_type)
+        super()._handle_crypto_frame(context, frame_type, buf)
+
+    def _get_or_create_stream(self, frame_type: int, stream_id: int) -> QuicStream:
+        # aioquic calls this for each incoming frame of a stream, before it stores the data.
+        stream = super()._get_or_create_stream(frame_type, stream_id)
+        _check_gaps(stream, frame_type)
+        return stream
+
     def _write_stream_limits(self, builder: QuicPacketBuilder, space: QuicPacketSpace, stream: QuicStream) -> None:
         if stream.stream_id != SESSION_STREAM or self.paused or stream.receiver.is_finished:
             return
@@ -271,6 +288,13 @@ class BoundedConnection(QuicConnection):
         )
         frame.push_uint_var(limit.value)
         limit.sent = limit.value
+
+
+def _check_gaps(stream: QuicStream, frame_type: int) -> None:
+    """Raise the error with which aioquic closes the connection, if the peer has left too many gaps in ``stream``."""
+    if len(stream.receiver._ranges) > GAPS_MAX:
+        reason = f"a stream has more than {GAPS_MAX} gaps; resend the missing data before sending more"
+        raise QuicConnectionError(QuicErrorCode.PROTOCOL_VIOLATION, frame_type, reason)
 
 
 def release(connection: BoundedConnection) -> None:
