@@ -21,8 +21,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import chain, islice, starmap
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+from weakref import WeakValueDictionary
 
+import attrs
 import msgspec
 
 from relay import errors
@@ -50,12 +52,32 @@ if TYPE_CHECKING:
 
 RemoteMembers = Callable[[], Sequence[Members]]
 """Returns the current members on other nodes."""
+Purpose = Literal["count", "list", "watch"]
+"""Why the other nodes were asked for a channel's members."""
 CACHED_MEMBERS_MIN = 50
 """A channel with at least this many local members keeps their encoded list entries."""
 MEMBER_OVERHEAD_BYTES = 100
 NO_PRESENCE_RULE = ChannelRule(pattern="**", presence=False)
 """The rule for relay's built-in ``$`` channels, which have no presence."""
 MOVED: Final = Target.for_migrated_member()
+
+
+class _MembersQuery(NamedTuple):
+    """The parts of a request for a channel's members that its reply needs."""
+
+    session: Session
+    name: str
+    is_listed: bool
+    seq: int
+    wants_user_count: bool
+
+
+@attrs.define
+class PeerAnswers:
+    """The members on the other nodes, and the number of nodes that have not answered."""
+
+    members: RemoteMembers = tuple
+    unanswered: int = 0
 
 
 class Presence:
@@ -70,6 +92,7 @@ class Presence:
         self.users = UserPresenceTracker(hub, seen)
         self.event_observers: list[Callable[[str, Message], object]] = []
         """Functions to call with the realm and each event for local watchers."""
+        self._waiting_answers: WeakValueDictionary[tuple[Session, str, Purpose], PeerAnswers] = WeakValueDictionary()
 
     # --- requests -------------------------------------------------------------------------------------------------
 
@@ -85,24 +108,42 @@ class Presence:
         authorize_read(session, "presence", name)
         if not self._hub.channel_rule(name).presence:
             raise errors.Unsupported(f"presence is off for {name} (presence: false in its rule)")
-        options = read(message, PresenceOptions)
+        is_listed = not read(message, PresenceOptions).count_only
 
-        def answer(others: RemoteMembers, unanswered: int) -> None:
-            def send() -> None:
-                self.batcher.catch_up(session, name)
-                members = self.members(session.realm, name, not options.count_only, others())
+        # A slow reader can have thousands of requests waiting, so they must not keep their messages.
+        query = _MembersQuery(session, name, is_listed, message.seq, bool(message.get(kinds.BEYOND)))
+        self.query_other_nodes(session.realm, name, is_listed, partial(self._queue_reply, query))
 
-                def reply(body: object) -> None:
-                    session.send(with_unanswered(unanswered, write(kinds.REPLY, body, message.seq)), ahead=True)
+    def _queue_reply(self, query: _MembersQuery, others: RemoteMembers, unanswered: int) -> None:
+        purpose: Purpose = "list" if query.is_listed else "count"
+        answers = self.share_answers(query.session, query.name, purpose, others, unanswered)
+        when_ready(query.session, partial(self._send_members, query, answers))
 
-                if message.get(kinds.BEYOND) and len(members.members) < members.count:
-                    self._add_user_count(session.realm, name, members, reply)
-                else:
-                    reply(members)
+    def share_answers(
+        self, session: Session, name: str, purpose: Purpose, others: RemoteMembers, unanswered: int
+    ) -> PeerAnswers:
+        """Return the one object through which a session's waiting requests of a kind read the peers' newest answers.
 
-            when_ready(session, send)
+        Otherwise each of them would keep its own list of the same members.
+        """
+        answers = self._waiting_answers.setdefault((session, name, purpose), PeerAnswers())
+        answers.members = others
+        answers.unanswered = unanswered
+        return answers
 
-        self.query_other_nodes(session.realm, name, not options.count_only, answer)
+    def _send_members(self, query: _MembersQuery, answers: PeerAnswers) -> None:
+        session = query.session
+        self.batcher.catch_up(session, query.name)
+        members = self.members(session.realm, query.name, query.is_listed, answers.members())
+        unanswered = answers.unanswered
+
+        def reply(body: object) -> None:
+            session.send(with_unanswered(unanswered, write(kinds.REPLY, body, query.seq)), ahead=True)
+
+        if query.wants_user_count and len(members.members) < members.count:
+            self._add_user_count(session.realm, query.name, members, reply)
+        else:
+            reply(members)
 
     def _add_user_count(self, realm: Realm, name: str, members: Members, done: Callable[[object], None]) -> None:
         """Call ``done`` with the fields of ``members`` and the number of distinct users in the whole channel."""

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import tracemalloc
 
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config, Limits, QueueRule, Slow
+from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.listener import ListenerHarness
 from relay.test.support.fixtures.mqtt import PUBACK, MqttNode, Published, ack, subscribe
@@ -160,3 +162,39 @@ class NativePacingTests(SynchronousTestCase):
         while outbox.queued_bytes:  # The connection closes after its backlog.
             outbox.resumeProducing()
         self.assertEqual(self.client.ended, "half")
+
+
+class WaitingPresenceTests(SynchronousTestCase):
+    """A client that has no capacity asks for the members of a channel, who are on another node."""
+
+    def setUp(self):
+        self.cluster = MessageCluster(2)
+        for number in range(10):
+            self.cluster.connect(2, f"user{number}").send(kinds.SUBSCRIBE, "hall", {"info": "x" * 900})
+        self.client = self.cluster.connect(1, "eve")
+        self.client.peer.queued_bytes = lambda: 1 << 30
+
+    def assert_requests_keep_little(self, kind, body):
+        count = 100
+        tracemalloc.start()
+        self.addCleanup(tracemalloc.stop)
+        for _ in range(count):
+            self.client.send(kind, "hall", body)
+            self.cluster.settle()
+        held_bytes, _ = tracemalloc.get_traced_memory()
+        tracemalloc.stop()
+        self.assertEqual(len(self.client.connection.session.paced_senders), count)
+        self.assertLess(held_bytes / count, 5000)
+
+        self.client.peer.queued_bytes = lambda: 0
+        self.cluster.settle(0.2)
+        replies = [json.loads(reply.body) for reply in self.client.receive(kinds.REPLY)]
+        self.assertEqual(len(replies), count)
+        return replies
+
+    def test_presence_requests_keep_neither_their_bodies_nor_a_list_each(self):
+        replies = self.assert_requests_keep_little(kinds.PRESENCE, {"padding": "x" * 15_000})
+        self.assertEqual({len(reply["members"]) for reply in replies}, {10})
+
+    def test_subscribe_requests_do_not_keep_their_options(self):
+        self.assert_requests_keep_little(kinds.SUBSCRIBE, {"presence": True, "token": "x" * 15_000})
