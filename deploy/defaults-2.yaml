@@ -21,3 +21,4 @@ limits:                                 # for each session, also a service's; a 
 
 history:
   page_bytes_max: 32KiB                 # one read of a history, and so one result of WAMP's get_events
+  session_live_bytes_max: 1MiB          # the events that a session's subscriptions hold back
