@@ -46,6 +46,7 @@ class Delivery(Event):
     __slots__ = (
         "_attempt",
         "_consumption",
+        "_has_failed",
         "_interruption",
         "_is_overdue",
         "generation",
@@ -66,6 +67,7 @@ class Delivery(Event):
         self.stage = WAITING
         self.since = self.until = 0.0
         self._is_overdue = False
+        self._has_failed = False
 
     @property
     def queue(self) -> str:

@@ -151,6 +151,7 @@ class LeaseTracker:
         if handshake.read(reply, ExpiredLeases).missing or delivery.generation != self._consumption.entry.generation:
             raise NotFound(f"this consumer no longer holds message {delivery.offset}")
         delivery.until = started_at + self._lease_s
+        self.track_again(delivery)
 
     async def await_redelivery(self, delivery: Delivery) -> None:
         """Wait for a round trip to the queue. If a new session has got ``delivery`` again, it has arrived by then."""
@@ -193,8 +194,16 @@ class LeaseTracker:
         for delivery in list(self.deliveries.values()):
             self._log_if_overdue(delivery, now)
             is_left = delivery.stage == UNATTENDED or (delivery.stage == YIELDED and self._consumption._ended)
-            if is_left and now >= delivery.until + self._lease_s:
+            if is_left and delivery._has_failed and now >= delivery.until:
+                self._abandon(delivery, now)
+            elif is_left and now >= delivery.until + self._lease_s:
                 self.drop(delivery, done=False)
+
+    def _abandon(self, delivery: Delivery, now: float) -> None:
+        """Free the credit of an expired job whose handler has raised. Until now, other code could have settled it."""
+        self.drop(delivery, done=False)
+        if delivery.generation == self._consumption.entry.generation and not self._consumption._ended:
+            self._driver.core.consumers.abandon(delivery.queue, delivery.offset, now)
 
     def track_again(self, delivery: Delivery) -> None:
         """Track a delivery that the application takes up, in case it has been forgotten."""

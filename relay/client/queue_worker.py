@@ -102,6 +102,7 @@ class QueueWorker:
             await result
         except self._driver.callbacks.failures as error:
             if not delivery._is_blameless(error) and not is_verdict(error):
+                delivery._has_failed = True
                 raise
             self._handle_failure(delivery, error)
         finally:
@@ -146,6 +147,7 @@ class QueueWorker:
         reason = self._driver.callbacks.note_failed_job(delivery._consumption.queue, error)
         if self._has_explicit_acks:
             self._driver.callbacks.log_error(failed, error)
+            delivery._has_failed = True
             delivery.stage = UNATTENDED
         else:
             self._driver.callbacks.log_error(f"{failed}, so its queue retries the job or makes it a dead letter", error)

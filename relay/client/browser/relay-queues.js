@@ -196,6 +196,7 @@ class Delivery {
     this._since = performance.now();
     this._until = this._since + (message.lease_ms || Infinity); // When its lease expires.
     this._isOverdue = false;
+    this._hasFailed = false; // Whether its handler has thrown.
     this._attempt = undefined;
   }
 
@@ -247,6 +248,7 @@ class Delivery {
     const reply = lost ? null : await client._request({ kind: "renew", name: this.queue, offset: this.offset });
     if (lost || reply.body?.missing) throw new RequestError("this consumer no longer holds the message", 35, false, "not_done");
     this._until = performance.now() + this._consumer.leaseMs;
+    if (this._hasFailed) this._consumer.trackAgain(this);
   }
 
   async _settle(message, wait) {
@@ -358,6 +360,20 @@ const defineConsumer = (Interest) => class Consumer extends Interest {
     if (this.done.size > DONE_MAX) this.done.delete(this.done.keys().next().value);
   }
 
+  /** Frees the credit of an expired job whose handler has thrown. Until now, other code could have settled it. */
+  freeCredit(delivery) {
+    this.held.delete(delivery.offset);
+    if (delivery._generation !== this.generation || this.hasEnded) return;
+    this.client._transmit({ kind: "nack", name: this.queue, offset: delivery.offset, body: { abandoned: true } }, true);
+  }
+
+  /** Watches a renewed job again, which uses a credit even if that had been freed. */
+  trackAgain(delivery) {
+    if (delivery.settled || this.held.has(delivery.offset)) return;
+    this.held.set(delivery.offset, delivery);
+    this.watch(this.leaseMs);
+  }
+
   rest() {
     clearTimeout(this.timer);
     this.timer = undefined;
@@ -373,6 +389,7 @@ const defineConsumer = (Interest) => class Consumer extends Interest {
       const now = performance.now();
       for (const each of this.held.values()) {
         this.logIfOverdue(each);
+        if (each._hasFailed && !each.settled && now >= each._until) this.freeCredit(each);
         // The application has left this job unsettled, and another consumer may have had it since.
         if (!each._busy && now >= each._until + leaseMs) this.held.delete(each.offset);
       }
@@ -409,6 +426,7 @@ const defineConsumer = (Interest) => class Consumer extends Interest {
       }
       console.error(`relay: the handler of queue ${this.queue} failed on job ${delivery.offset}:`, error);
       this.client._complain({ kind: "push", name: message.name }, error);
+      delivery._hasFailed = true;
       const body = { reason: describeThrown(error).slice(0, REASON_MAX) };
       if (!delivery.settled && !this.options.explicit) await delivery._settle({ kind: "nack", body }, false);
     } finally {

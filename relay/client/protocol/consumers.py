@@ -163,6 +163,12 @@ class Consumers:
             nack = build_nack(queue, offset, {"released": True})
             self._requests.ask(nack, None, now, timeout_s=float("inf"), fate="drop", forced=True, answer=_ignore)
 
+    def abandon(self, queue: str, offset: int, now: float) -> None:
+        """Free the credit of an expired message whose handler has failed. The message can still be settled."""
+        if self._requests.closed is None:
+            nack = build_nack(queue, offset, {"abandoned": True})
+            self._requests.ask(nack, None, now, timeout_s=float("inf"), fate="drop", forced=True, answer=_ignore)
+
     def renew(self, queue: str, offsets: list[int], now: float) -> None:
         """Renew the leases of ``offsets``. The server does not respond."""
         for start in range(0, len(offsets), RENEWED_MAX):

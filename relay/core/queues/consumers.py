@@ -102,6 +102,7 @@ class Consumer:
 
     def hold(self, entry: WindowEntry) -> None:
         """Record the delivery of a message."""
+        entry.is_abandoned = False
         self.held[entry.number] = entry
         self.held_bytes += entry.size
 

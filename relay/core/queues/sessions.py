@@ -51,6 +51,7 @@ class Settlement(msgspec.Struct, frozen=True):
         released: Do not count this delivery as a failed attempt. The message is redelivered immediately unless
             ``delay_ms`` is set.
         shutdown: With ``released``, the consumer is stopping and has cut the handler short.
+        abandoned: Only free the messages' credits, once their leases have expired. Earlier versions see a plain nack.
         message: With ``dead``, a text for the followers of tracked jobs. It replaces ``reason``, which is private.
         result: In an ack, the result of the tracked job in the frame's ``offset`` field.
         progress: In a renew, the progress of that job.
@@ -63,6 +64,7 @@ class Settlement(msgspec.Struct, frozen=True):
     dead: bool = False
     released: bool = False
     shutdown: bool = False
+    abandoned: bool = False
     reason: str = ""
     message: str = ""
     result: Any = None
@@ -456,6 +458,9 @@ class QueueSessions:
                     outcomes.ack(
                         consumer, number, reply.settled, result if number == message.get(kinds.OFFSET) else b""
                     )
+                elif settlement.abandoned:
+                    outcomes.abandon(consumer, number)
+                    reply.settled(None)
                 elif settlement.released and settlement.shutdown:
                     outcomes.release_for_shutdown(consumer, number, reply.settled)
                 elif settlement.released:

@@ -123,6 +123,20 @@ class SettlementHandler:
             entry.stops += 1  # The release stores this count.
         self.release(consumer, number, 0.0, done, is_refund=True)
 
+    def abandon(self, consumer: Consumer, number: int) -> None:
+        """Free the credit of a message whose handler has failed without settling it, as soon as its lease has expired.
+
+        Unlike a nack, this never ends a lease. The client's clock may be ahead, or its request may have crossed a
+        redelivery. The consumer can also still settle or renew the message, until another one has received it.
+        """
+        if number not in consumer.held:
+            return
+        entry = consumer.queue.find_entry(number)
+        if entry is not None and entry.consumer is consumer:
+            entry.is_abandoned = True
+        if consumer.held[number] is None:
+            self._drop(consumer, number)
+
     def extend(self, consumer: Consumer, number: int) -> bool:
         """Restart a message's lease. Return False if the consumer no longer holds it.
 
@@ -130,7 +144,9 @@ class SettlementHandler:
         """
         window = consumer.queue.window
         entry = window.entries.get(number) if window is not None else None
-        if entry is None or entry.consumer is not consumer or number not in consumer.held:
+        if entry is None or entry.consumer is not consumer:
+            return False
+        if number not in consumer.held and not entry.is_abandoned:
             return False
         assert window is not None
         if entry.state in (READY, RETRYING):
@@ -174,8 +190,9 @@ class SettlementHandler:
         window = consumer.queue.window
         held = self._drop(consumer, number)
         entry = window.entries.get(number) if window is not None else None
-        if not held or entry is None or entry.consumer is not consumer:
+        if entry is None or entry.consumer is not consumer or not (held or entry.is_abandoned):
             raise errors.NotFound(f"message {number} of the queue is not held here (any more)")
+        entry.is_abandoned = False
         return entry
 
     # --- timeouts and retries -----------------------------------------------------------------------------------------
@@ -207,6 +224,8 @@ class SettlementHandler:
                 return
             else:
                 consumer.end_lease(entry)
+                if entry.is_abandoned:
+                    self._drop(consumer, entry.number)
                 self.retry(entry, None, "its lease expired")
         elif entry.state in (DELAYED, RETRYING):
             now_ms = registry.now_ms()

@@ -69,7 +69,7 @@ class WindowEntry(TimerEntry):
 
     The entry also serves as a timer. Depending on ``state``, it fires when the lease expires, the delay ends or a retry
     is due. ``consumer`` is the consumer that holds the message, or that held it last. ``progress`` is what that
-    consumer has reported for a tracked job, in JSON.
+    consumer has reported for a tracked job, in JSON. ``is_abandoned`` is set by ``SettlementHandler.abandon``.
     """
 
     __slots__ = (
@@ -80,6 +80,7 @@ class WindowEntry(TimerEntry):
         "due_ms",
         "expires_ms",
         "frame",
+        "is_abandoned",
         "is_cancelled",
         "key",
         "last_error",
@@ -123,6 +124,7 @@ class WindowEntry(TimerEntry):
         self.size = len(frame) + OVERHEAD_BYTES
         self.state = OUT
         self.consumer: Consumer | None = None
+        self.is_abandoned = False
         self.is_cancelled = False
         self.crash_mark: CrashMark | None = None
         self.last_error = ""

@@ -119,6 +119,20 @@ const checks = {
     assert.ok(!frames.some(({ kind }) => kind === "nack"));
   },
 
+  async "the credit of a handler that has thrown is freed when the lease expires"(ann) {
+    const queues = new Queues(ann);
+    const jobs = [];
+    const started = performance.now();
+    await Promise.all([queues.enqueue("thrown", "bad"), queues.enqueue("thrown", "next")]);
+    await queues.consume("thrown", (job) => {
+      jobs.push(job);
+      if (job.value === "bad") throw new Error("no");
+    }, { explicit: true, credits: 1, leaseMs: 300 });
+    await until("another job arrives", () => jobs.length > 1);
+    assert.ok(performance.now() - started >= 300);
+    await jobs[0].ack();
+  },
+
   async "a listener that fails or leaves does not affect the others"(ann, bob) {
     const values = [];
     const failing = ann.subscribe("shared", null, { token: () => Promise.reject(new Error("no token")) });
