@@ -75,11 +75,14 @@ class ProviderSelector:
         providers = {} if table is None else self._usable_providers(table, name, 0)
         return unpack_policy(providers) if providers else ""
 
+    def nodes(self, realm: str, name: str) -> NodeMask:
+        """Return a bitmask of the other nodes that provide the procedure whose key is ``name``."""
+        table = self._directory.realms.get(realm)
+        return 0 if table is None else sum(self._usable_providers(table, name, 0))
+
     def has_provider_on_higher_node(self, realm: str, name: str) -> bool:
         """Return whether a node with a higher number than this node provides the procedure whose key is ``name``."""
-        table = self._directory.realms.get(realm)
-        provider_mask = 0 if table is None else sum(self._usable_providers(table, name, 0))
-        return any(peer.node > self._node for peer in self._peers.in_mask(provider_mask))
+        return any(peer.node > self._node for peer in self._peers.in_mask(self.nodes(realm, name)))
 
     def procedure_key(self, realm: str, name: str) -> str:
         """Return the procedure key (the registered name or pattern) that ``in_flight`` uses for a call to ``name``."""

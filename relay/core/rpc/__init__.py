@@ -4,7 +4,9 @@ procedures        registers providers and routes calls
 load_balancing    chooses among a procedure's providers
 sticky_routes     routes calls by label or bound key
 rival_providers   removes duplicate providers after a network partition
-takeover          replaces the providers on other nodes, for ``force_reregister``
+disconnected_providers
+                  decides when a provider yields to a new session of its user
+takeover          replaces the providers on other nodes
 pending_calls     tracks calls until they are answered
 provider_limit    reports a provider that has too many unanswered calls
 remote_calls      calls between nodes

@@ -154,6 +154,11 @@ def advertised_weight(policy: str, providers: Sequence[Registration]) -> int:
     return sum(provider.weight for provider in providers) if policy == "weighted" else len(providers)
 
 
+def is_conflict(current: str, requested: str) -> bool:
+    """Return whether ``check_policy`` would raise."""
+    return current == "single" or current not in ("", requested)
+
+
 def check_policy(name: str, current: str, requested: str) -> None:
     """Raise ``Conflict`` if a provider with the policy ``requested`` cannot join a procedure.
 

@@ -19,6 +19,7 @@ from relay.core.authorization import authorize
 from relay.core.budgets.backlogs import paused_outbox
 from relay.core.internode.outbound import CANNOT_RECEIVE, NOT_CONNECTED, able_to_receive, resolve_receivers
 from relay.core.realm import Procedure, Registration, procedure_key
+from relay.core.rpc.disconnected_providers import verified_user, yields_to
 from relay.core.rpc.load_balancing import (
     BOUND,
     POLICIES,
@@ -26,6 +27,7 @@ from relay.core.rpc.load_balancing import (
     check_policy,
     choose_provider,
     eligible_providers,
+    is_conflict,
     reachable_providers,
 )
 from relay.core.rpc.pending_calls import (
@@ -41,6 +43,7 @@ from relay.core.rpc.remote_calls import RemoteCallRouter
 from relay.core.rpc.sticky_routes import StickyRoutes
 from relay.core.rpc.system_access import check_provider
 from relay.core.sessions.pending_joins import PendingJoin
+from relay.core.sessions.rights import notify_revoked
 from relay.interfaces import ILocalProvider
 from relay.wire import kinds, names
 from relay.wire.contracts import ALL_BUSY, ALL_DECLINED
@@ -399,6 +402,10 @@ class ProcedureRouter:
         key = procedure_key(name, prefix)
         if message.get(kinds.TAKE_OVER) or _is_yielded(session.realm.procedures.get(key), options.policy):
             self.revoke_providers(session.realm, key)
+        procedure = session.realm.procedures.get(key)
+        has_local_conflict = procedure is not None and is_conflict(procedure.policy, options.policy)
+        if has_local_conflict and not self.has_remote_conflict(session.realm, key, options.policy):
+            self.displace_disconnected(session.realm, key, verified_user(session))
 
         self.add_provider(session, name, prefix, options)
         if self._hub.remote_nodes is None:
@@ -438,6 +445,24 @@ class ProcedureRouter:
                 f"at most {limits.patterns_max} registered patterns per session (limits.patterns_max)"
             )
         return options
+
+    def has_remote_conflict(self, realm: Realm, key: str, policy: str) -> bool:
+        """Return whether providers in other processes stand in the way of a registration with ``policy``."""
+        peers = self._hub.remote_nodes
+        return peers is not None and is_conflict(peers.provider_policy(realm.name, key), policy)
+
+    def displace_disconnected(self, realm: Realm, key: str, user: str) -> None:
+        """End this process's registrations of a procedure if they all yield to ``user``.
+
+        The notice waits in each session's resume buffer, so a client that returns learns of its loss.
+        """
+        procedure = realm.procedures.get(key)
+        if procedure is None or not yields_to(procedure, user):
+            return
+        error = errors.Conflict(f"another session of this user registered {procedure.name} while this one was away")
+        for provider in list(procedure.providers):
+            self.remove_provider(provider.session, key)
+            notify_revoked(provider.session, kinds.UNREGISTER, procedure.name, error, procedure.prefix)
 
     def revoke_providers(self, realm: Realm, key: str) -> None:
         """Revoke this process's registrations of a procedure, because another provider takes it over."""

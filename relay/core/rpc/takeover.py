@@ -1,4 +1,7 @@
-"""Replaces a procedure's providers on other nodes, for WAMP's ``force_reregister``."""
+"""Replaces a procedure's providers on other nodes.
+
+That happens for WAMP's ``force_reregister``, and for a user whose earlier sessions are ``disconnected_providers``.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,9 @@ from typing import TYPE_CHECKING, Final
 from twisted.internet.defer import Deferred
 
 from relay.core.realm import procedure_key
+from relay.core.rpc.disconnected_providers import verified_user, yields_to
 from relay.wire import kinds
+from relay.wire.handshake import RegisterOptions, read
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -17,6 +22,8 @@ if TYPE_CHECKING:
     from relay.wire.message import Message
 
 REVOKE_PROVIDERS: Final = "procedures.revoke_providers"
+WOULD_YIELD: Final = "procedures.would_yield"
+DISPLACE_DISCONNECTED: Final = "procedures.displace_disconnected"
 
 
 class RemoteTakeover:
@@ -29,24 +36,50 @@ class RemoteTakeover:
     def serve(self, requests: PeerRequests) -> None:
         """Answer the requests of the other processes."""
         requests.register(REVOKE_PROVIDERS, tuple[str, str], self._revoke_for_peer)
+        requests.register(WOULD_YIELD, tuple[str, str, str], self._would_yield)
+        requests.register(DISPLACE_DISCONNECTED, tuple[str, str, str], self._displace_for_peer)
 
     def is_needed(self, session: Session, message: Message) -> bool:
-        """Return whether a register request is meant to replace providers in another process."""
+        """Return whether a register request may replace providers in another process."""
         peers = self._hub.remote_nodes
         requests = self._hub.peer_requests
-        if not message.get(kinds.TAKE_OVER) or peers is None or requests is None or not requests.peers():
+        if peers is None or requests is None or not requests.peers():
             return False
-        return bool(peers.provider_policy(session.realm.name, _key_of(message)))
+        if not peers.provider_policy(session.realm.name, _key_of(message)):
+            return False
+        return bool(message.get(kinds.TAKE_OVER)) or self._may_displace(session, message)
 
     async def revoke_providers(self, session: Session, message: Message) -> None:
         """Revoke the providers in the other processes. The caller has authorized the register request.
 
-        A process that does not answer, or runs 0.4, keeps its providers. That is not an error here: the registration
-        is checked against the providers that remain, like any other.
+        A process that does not answer, or does not know the request, keeps its providers. That is not an error here:
+        the registration is checked against the providers that remain, like any other.
         """
         requests = self._hub.peer_requests
         assert requests is not None
-        await requests.call_each(requests.peers(), REVOKE_PROVIDERS, (session.realm.name, _key_of(message)), None)
+        if message.get(kinds.TAKE_OVER):
+            await requests.call_each(requests.peers(), REVOKE_PROVIDERS, (session.realm.name, _key_of(message)), None)
+        if self._may_displace(session, message):
+            await self._displace_disconnected(requests, session, _key_of(message))
+
+    def _may_displace(self, session: Session, message: Message) -> bool:
+        """Return whether only the other processes can tell if a conflicting registration succeeds."""
+        key = _key_of(message)
+        policy = read(message, RegisterOptions).policy
+        has_conflict = self._procedures.has_remote_conflict(session.realm, key, policy)
+        return has_conflict and yields_to(session.realm.procedures.get(key), verified_user(session))
+
+    async def _displace_disconnected(self, requests: PeerRequests, session: Session, key: str) -> None:
+        assert self._hub.remote_nodes is not None
+        nodes = requests.peers(self._hub.remote_nodes.provider_nodes(session.realm.name, key))
+        request = (session.realm.name, key, verified_user(session))
+
+        # If one process keeps a provider, the registration will be refused, and so must not remove the others'.
+        answers = await requests.call_each(nodes, WOULD_YIELD, request, bool)
+        if all(answer is True for answer in answers):
+            await requests.call_each(nodes, DISPLACE_DISCONNECTED, request, None)
+
+    # --- requests from other processes ------------------------------------------------------------------------------
 
     def _revoke_for_peer(self, request: tuple[str, str]) -> Deferred[None] | None:
         realm_name, key = request
@@ -54,8 +87,23 @@ class RemoteTakeover:
         if realm is None or key not in realm.procedures:
             return None
         self._procedures.revoke_providers(realm, key)
+        return self._wait_until_announced()
 
-        # The peer must see the withdrawal before the answer, or it would find the procedure still taken.
+    def _would_yield(self, request: tuple[str, str, str]) -> bool:
+        realm_name, key, user = request
+        realm = self._hub.realms.get(realm_name)
+        return realm is None or yields_to(realm.procedures.get(key), user)
+
+    def _displace_for_peer(self, request: tuple[str, str, str]) -> Deferred[None]:
+        realm_name, key, user = request
+        realm = self._hub.realms.get(realm_name)
+        if realm is not None:
+            # This decides again, because a provider may have resumed since ``_would_yield``.
+            self._procedures.displace_disconnected(realm, key, user)
+        return self._wait_until_announced()
+
+    def _wait_until_announced(self) -> Deferred[None]:
+        """Delay an answer until the peer has seen the withdrawal, or it would find the procedure still taken."""
         announced: Deferred[None] = Deferred()
         assert self._hub.remote_nodes is not None
         self._hub.remote_nodes.when_announced(lambda: announced.callback(None))

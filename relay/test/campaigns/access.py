@@ -16,6 +16,7 @@ from relay.test.support.access.keys import KeyMachine, KeyNodes
 from relay.test.support.access.machine import AccessMachine, OperatorMachine, RestartMachine
 from relay.test.support.access.memberships import MembershipMachine, MembershipNodes
 from relay.test.support.access.nodes import TOPOLOGIES, ChannelNodes
+from relay.test.support.access.providers import ProviderMachine, ProviderNodes
 from relay.test.support.access.rooms import RoomMachine, RoomNodes
 from relay.test.support.access.sites.machine import ImportedSiteMachine, SiteMachine
 from relay.test.support.access.sites.nodes import SiteNodes
@@ -44,6 +45,7 @@ def parse_arguments():
     parser.add_argument("--rooms", type=int, default=3, help="examples with game rooms and their seats")
     parser.add_argument("--tunnels", type=int, default=10, help="examples with the passwords of tunnels")
     parser.add_argument("--discovery", type=int, default=5, help="examples with lookups of services and workers")
+    parser.add_argument("--providers", type=int, default=5, help="examples with rivals for one procedure")
     parser.add_argument("--operations", type=int, default=10, help="examples of each kind of site with operators")
     parser.add_argument("--steps", type=int, default=30, help="steps in an example")
     parser.add_argument("--patience", type=float, default=TIMEOUT_S, help="seconds to wait for a delivery or a close")
@@ -75,6 +77,7 @@ def plan_runs(topology, arguments):
         plan[RoomNodes] = [(RoomMachine, arguments.rooms)]
         plan[TunnelNodes] = [(TunnelMachine, arguments.tunnels)]
         plan[DiscoveryNodes] = [(DiscoveryMachine, arguments.discovery)]
+        plan[ProviderNodes] = [(ProviderMachine, arguments.providers)]
         plan[OperatedNodes] = [(machine, arguments.operations) for machine in OPERATION_MACHINES]
         if topology == "one":
             plan[MembershipNodes] = [(MembershipMachine, arguments.memberships)]

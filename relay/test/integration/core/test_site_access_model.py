@@ -4,6 +4,7 @@ import sys
 from functools import partial
 from itertools import product
 
+from relay.test.support.access import providers
 from relay.test.support.access.comparison import run
 from relay.test.support.access.discovery import CONDITIONS, QUESTIONS, DiscoveryMachine, DiscoveryNodes, Situation
 from relay.test.support.access.guests import GuestMachine, GuestNodes
@@ -83,6 +84,16 @@ class DiscoveryModelTests(ModelCase):
             machine.list_workers_by_key(key, node=0)
         machine.list_workers_by_session("acme", "$admin.**", node=0)
         self.assert_exercised(*QUESTIONS, "effect of skip", "name of a worker's plugin")
+
+
+class ProviderModelTests(ModelCase):
+    create_nodes = staticmethod(partial(providers.ProviderNodes, "one", sys.executable))
+
+    def test_rivals(self):
+        machine = providers.ProviderMachine(self.search)
+        for lacks, protocol in product(("", *providers.CONDITIONS), providers.PROTOCOLS):
+            machine.register_rival(providers.Rivalry(lacks, protocol, provider_node=0, rival_node=0))
+        self.assert_exercised(providers.QUESTION)
 
 
 class SiteModelTests(ModelCase):

@@ -5,6 +5,7 @@ import asyncio
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
+from relay.client import connect
 from relay.test.interop.client.behaviour.harness import in_asyncio, in_clients, node, sign
 from relay.test.support.polling import until, until_response
 
@@ -222,6 +223,27 @@ class RefreshTests(SynchronousTestCase):
         await app.connect(token=sign(app.name))
         await app.run("bind", value=sign("carol"))
         await self.assert_next_session_uses_refreshed_token(app, "carol")
+
+
+class ProviderTests(SynchronousTestCase):
+    @in_clients(*ALL)
+    async def test_displaced_provider_is_told_when_it_resumes(self, app):
+        await app.connect()
+        await app.run("provide", name=app.name)
+        session = await app.run("session")
+        await app.go_offline()
+        connected = {"device": app.name, "state": "connected"}
+        await until_response(
+            lambda: app.observer.call("$admin.session.list", connected), lambda reply: not reply.value.get("sessions")
+        )
+
+        async with await connect(node().tcp, token=sign(app.name)) as restarted:
+            await restarted.register(app.name, lambda call: "restarted")
+            app.go_online()
+            # The Go client reports the error and keeps trying, instead of ending the registration.
+            await app.until(lambda: app.events["ended"] + app.events["notice"] == [errors.Conflict.code])
+            self.assertEqual(await app.run("session"), session)
+            self.assertEqual((await app.observer.call(app.name)).value, "restarted")
 
 
 class ConsumerTests(SynchronousTestCase):

@@ -136,11 +136,12 @@ class Endpoint:
 
 
 class Balancer(Endpoint):
-    """Forwards each new connection to ``target``, which a test may change."""
+    """Forwards each new connection to ``target``, which a test may change, or closes it while ``is_down``."""
 
     def __init__(self, target):
         super().__init__(target.node, target.cleanup)
         self.target = target
+        self.is_down = False
         self._writers = []
 
     async def start(self):
@@ -166,6 +167,8 @@ class Balancer(Endpoint):
     async def _forward(self, reader, writer):
         # The client learns of a refused connection when its own is closed.
         with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.CancelledError):
+            if self.is_down:
+                return
             upstream_reader, upstream_writer = await self.open_connection()
             self._writers += [writer, upstream_writer]
             await asyncio.gather(_copy(reader, upstream_writer), _copy(upstream_reader, writer))

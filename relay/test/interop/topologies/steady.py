@@ -2,12 +2,13 @@
 
 import asyncio
 import base64
+import contextlib
 
 from relay.client import ClientOptions, DirectSettings
 from relay.client.files.sending import send
 from relay.client.tunnels.forward import Forwards
 from relay.client.tunnels.options import Exposure, Forward
-from relay.errors import Conflict, NoReceiver, RelayError
+from relay.errors import Conflict, NoProvider, NoReceiver, ProviderLost, RelayError
 from relay.test.interop.topologies.behaviour import (
     SETTLE_S,
     assert_becomes,
@@ -105,6 +106,35 @@ async def calls_are_balanced(fleet):
     caller = await fleet.a.client()
     replies = [await caller.call("who") for _ in range(6)]
     assert_equal(sorted(reply.value for reply in replies), [0, 0, 0, 1, 1, 1])
+
+
+@behaviour("messages and calls")
+async def restarted_service_replaces_its_disconnected_session(fleet):
+    user = new_user()
+    procedure = f"price.{user}"
+    balancer = await Balancer(fleet.b).start()
+    endings = []
+    old = await balancer.client(user)
+    await old.register(procedure, lambda call: "old", on_end=endings.append)
+    new = await fleet.a.client(user)
+    assert await fails_with(Conflict, new.register(procedure, lambda call: "new"))
+
+    balancer.is_down = True
+    balancer.cut_connections()
+    caller = await fleet.c.client()
+    await until(lambda: fails_with(NoProvider, _call_despite_loss(caller, procedure)))
+    assert await fails_with(Conflict, caller.register(procedure, lambda call: "stranger"))
+    await new.register(procedure, lambda call: "new")
+    assert_equal((await caller.call(procedure)).value, "new")
+
+    balancer.is_down = False
+    await assert_becomes(lambda: [type(error) for error in endings], [Conflict])
+    assert old.welcome.resumed
+
+
+async def _call_despite_loss(caller, procedure):
+    with contextlib.suppress(ProviderLost):  # The call was sent before the node saw the connection close.
+        await caller.call(procedure)
 
 
 @behaviour("messages and calls")

@@ -6,8 +6,10 @@ from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.core.identity import Identity
+from relay.core.permissions import permissions_for
 from relay.test.support.fixtures.wamp import ROLES, WampClient, WampNode
-from relay.test.support.samples.wamp_codes import CALL, HELLO, INVOCATION, PUBLISH, RESULT, WELCOME, YIELD
+from relay.test.support.samples.wamp_codes import CALL, HELLO, INVOCATION, PUBLISH, RESULT, UNREGISTERED, WELCOME, YIELD
 
 
 class ResumeTests(SynchronousTestCase):
@@ -66,6 +68,18 @@ class ResumeTests(SynchronousTestCase):
         self.one.transport.lose()
         self.assertEqual(self.two.receive()[0][4], "wamp.error.canceled")
         self.assertEqual(self.reconnect().heard_first[1:], [])
+
+    def test_displaced_callee_is_told(self) -> None:
+        core = self.node.core
+        shop = Identity("shop", "default", permissions_for(core.permit, "shop"), "test", wamp_method="ticket")
+        core.identify = lambda hello, peer: shop
+        roles = {"callee": {"features": {"registration_revocation": True}}}
+        self.one = self.node.client(roles, resumable=True)
+        registration = self.one.register("p")
+        self.one.transport.lose()
+        self.node.client().register("p")
+        _, (code, _, details) = self.reconnect(roles=roles).heard_first
+        self.assertEqual((code, details["registration"]), (UNREGISTERED, registration))
 
     def test_invalid_resume_token_starts_new_session(self) -> None:
         self.one.transport.lose()

@@ -1,0 +1,130 @@
+"""The manual's rule for who may replace the only provider of a procedure, and a machine that checks it.
+
+- A disconnected provider yields to a session of the same user in the same realm that may register the procedure.
+- A guest neither yields nor displaces anybody, whatever its name.
+- A provider that resumes is told if it has lost its registration, and only then.
+"""
+
+import contextlib
+import secrets
+import time
+from typing import NamedTuple
+
+import jwt
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, rule
+
+from relay.test.support.access.clients import Login, RelayClient, WampClient
+from relay.test.support.access.comparison import Disagreement
+from relay.test.support.access.jobs import SECRET, JobNodes
+from relay.test.support.access.strategies import choice, numbers
+from relay.test.support.polling import wait_until
+from relay.test.support.samples import wamp_codes as wamp
+
+CONDITIONS = ("disconnection", "same user", "same realm", "permission", "provider's login", "rival's login", "names")
+PROTOCOLS = ("relay", "wamp")
+QUESTION = "replacement of a provider"
+
+
+class Rivalry(NamedTuple):
+    """A rival registers a provider's procedure. ``lacks`` names the one condition that is not met, if any."""
+
+    lacks: str
+    protocol: str
+    provider_node: int
+    rival_node: int
+
+
+rivalries = st.builds(
+    Rivalry, lacks=choice("", "", *CONDITIONS), protocol=choice(*PROTOCOLS), provider_node=numbers, rival_node=numbers
+)
+
+
+class ProviderNodes(JobNodes):
+    """Nodes whose guests may choose any name, and register any procedure."""
+
+    def __init__(self, topology, python):
+        super().__init__(topology, python)
+        for node in self._nodes:
+            node.config["auth"]["order"] = ["jwt", "anonymous"]
+            node.config["auth"]["anonymous"] = {"enabled": True, "names": True, "permissions": {"register": ["**"]}}
+
+
+class RelayProvider(RelayClient):
+    is_told = False
+
+    def provide(self, procedure):
+        """Return whether the registration succeeds."""
+        reply = self._request("register", procedure, {})
+        assert reply.get("error_name") in (None, "conflict", "denied"), reply
+        return reply["kind"] == "reply"
+
+    def withdraw(self, procedure):
+        """Return whether the session still had the registration."""
+        return self._request("unregister", procedure, {})["kind"] == "reply"
+
+    def _decode(self, data):
+        self.is_told |= '"kind":"unregister"' in data
+        super()._decode(data)
+
+
+class WampProvider(WampClient):
+    def provide(self, procedure):
+        """Return whether the registration succeeds."""
+        reply = self._request(wamp.REGISTER, {}, procedure)
+        assert reply[0] == wamp.REGISTERED or reply[4].endswith(("already_exists", "not_authorized")), reply
+        return reply[0] == wamp.REGISTERED
+
+
+def login_of(user, *, realm="default", is_guest=False, may_register=True, hello=()):
+    if is_guest:
+        return Login(user=user, realm=realm, hello=hello)
+    permissions = {"register": ["**"] if may_register else []}
+    claims = {"sub": user, "realm": realm, "exp": time.time() + 3600, "permissions": permissions}
+    return Login(token=jwt.encode(claims, SECRET), realm=realm, hello=hello)
+
+
+class ProviderMachine(RuleBasedStateMachine):
+    def __init__(self, search):
+        super().__init__()
+        self.search = search
+        self.nodes = search.nodes
+        self.nodes.start_once()
+
+    def compare(self, question, is_allowed, was_allowed, rivalry):
+        answer = "allowed" if was_allowed else "refused"
+        self.search.counts[question, answer] += 1
+        if was_allowed != is_allowed:
+            raise Disagreement(f"{question} was wrongly {answer}", str(rivalry))
+
+    @rule(rivalry=rivalries)
+    def register_rival(self, rivalry):
+        lacks = rivalry.lacks
+        name = f"shop{secrets.token_hex(8)}"
+        user = "" if lacks == "names" else name
+        is_provider_guest = lacks in ("provider's login", "names")
+        provider_login = login_of(user, is_guest=is_provider_guest, hello=(("device", name),))
+        rival_login = login_of(
+            "eve" if lacks == "same user" else user,
+            realm="acme" if lacks == "same realm" else "default",
+            is_guest=lacks in ("rival's login", "names"),
+            may_register=lacks != "permission",
+        )
+        provider = RelayProvider("provider")
+        rival = RelayProvider("rival") if rivalry.protocol == "relay" else WampProvider("rival")
+
+        with contextlib.ExitStack() as cleanup:
+            cleanup.callback(provider.disconnect)
+            cleanup.callback(rival.disconnect)
+            provider.log_in(self.nodes[rivalry.provider_node], provider_login)
+            assert provider.provide(name)
+            if lacks != "disconnection":
+                provider.disconnect()
+                wait_until(lambda: not self.nodes.is_connected(name), "the node to see the connection close")
+
+            rival.log_in(self.nodes[rivalry.rival_node], rival_login)
+            self.compare("registration of a rival", lacks in ("", "same realm"), rival.provide(name), rivalry)
+            if lacks != "disconnection":
+                assert provider.resume(self.nodes[rivalry.rival_node]), rivalry
+            self.compare(QUESTION, not lacks, not provider.withdraw(name), rivalry)
+            self.compare("notice to a provider", not lacks, provider.is_told, rivalry)

@@ -1,0 +1,167 @@
+"""Tests that a disconnected provider yields to a new session of its user, and to nobody else."""
+
+import attrs
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.cluster.routing.peer_rpc import PeerRpc
+from relay.config import Config, Timing
+from relay.config.auth import Permit
+from relay.core.rpc.takeover import DISPLACE_DISCONNECTED
+from relay.errors import Conflict, Denied
+from relay.test.support.clusters.message_cluster import MessageCluster
+from relay.test.support.clusters.migration import MigratingClient
+from relay.wire import kinds
+
+OLD_NODE = 4
+
+
+class ProviderCase(SynchronousTestCase):
+    """Three nodes, and a fourth that does not know the requests. The new session is on ``new_node``."""
+
+    def setUp(self):
+        self.cluster = MessageCluster(4, Config(timing=Timing(resume_window_s=30)))
+        for node, core in self.cluster.cores.items():
+            requests = PeerRpc(self.cluster.messages[node], core.hub.wheel)
+            if node != OLD_NODE:
+                core.add_collaborators(peer_requests=requests)
+                core.router.takeover.serve(requests)
+
+    def connect(self, node, user="shop", realm="default", **identity):
+        client = MigratingClient(self.cluster, node, user, realm=realm)
+        client.session = client.client.connection.session
+        client.session.identity = attrs.evolve(client.session.identity, **identity)
+        return client
+
+    def register(self, client, policy="single", wait_s=0.1):
+        """Return the code of the error, or None if the registration succeeds."""
+        seq = client.client.send(kinds.REGISTER, "price", {"policy": policy})
+        self.cluster.settle(wait_s)
+        return client.client.reply_to(seq).get(kinds.ERROR_CODE)
+
+    def provide(self, node=1, policy="single", **identity):
+        client = self.connect(node, **identity)
+        self.assertIsNone(self.register(client, policy))
+        return client
+
+    def leave_provider(self, node=1, policy="single", **identity):
+        client = self.provide(node, policy, **identity)
+        client.disconnect()
+        return client
+
+    def assert_refused(self, old, policy="single", wait_s=0.1, **identity):
+        self.assertEqual(self.register(self.connect(self.new_node, **identity), policy, wait_s), Conflict.code)
+        self.assertIn("price", old.session.registrations)
+
+
+class YieldingTestsMixin:
+    def test_restarted_service_gets_the_calls(self):
+        self.leave_provider()
+        new = self.provide(self.new_node)
+        self.cluster.connect(3, "ann").send(kinds.PULL, "price")
+        self.cluster.settle()
+        self.assertEqual(new.read()[-1].kind, kinds.PULL)
+
+    def test_provider_is_told_wherever_it_resumes(self):
+        old = self.leave_provider()
+        self.provide(self.new_node)
+        self.assertTrue(old.resume_on(3).resumed)
+        [notice] = old.read()
+        self.assertEqual((notice.kind, notice.name), (kinds.UNREGISTER, "price"))
+        self.assertEqual(notice.get(kinds.ERROR_CODE), Conflict.code)
+
+    def test_restarted_service_may_change_its_policy(self):
+        self.leave_provider(1, "round_robin")
+        self.leave_provider(3, "round_robin")
+        self.provide(self.new_node, "least_pending")
+
+    def test_provider_that_is_no_obstacle_stays(self):
+        old = self.leave_provider(policy="round_robin")
+        self.provide(self.new_node, "round_robin")
+        self.assertIn("price", old.session.registrations)
+
+    def test_connected_provider_stays(self):
+        self.assert_refused(self.provide())
+
+    def test_provider_that_was_asked_to_reconnect_stays(self):
+        old = self.leave_provider()
+        old.session.is_reconnect_expected = True
+        self.assert_refused(old)
+
+    def test_migrating_provider_stays(self):
+        old = self.leave_provider()
+        new = self.connect(self.new_node)
+        self.cluster.transports[1].held.add(3)
+        resume = {"session": old.welcome.session, "secret": old.welcome.secret, "received": old.received}
+        self.cluster.connect(3, "shop", features=["resume"], resume=resume)
+        self.assertIsNotNone(old.session.migration)
+        self.assertEqual(self.register(new), Conflict.code)
+
+    def test_other_user_is_refused(self):
+        self.assert_refused(self.leave_provider(), user="eve")
+
+    def test_namesake_in_another_realm_displaces_nobody(self):
+        old = self.leave_provider()
+        self.provide(self.new_node, realm="other")
+        self.assertIn("price", old.session.registrations)
+
+    def test_sessions_without_a_user_do_not_match(self):
+        self.assert_refused(self.leave_provider(user=""), user="")
+
+    def test_guest_with_the_same_name_is_refused(self):
+        old = self.leave_provider()
+        for guest in (
+            {"source": "anonymous:local:test"},
+            {"source": "anonymous-approved:local:test"},
+            {"wamp_method": "anonymous"},
+            {"subject": ""},
+        ):
+            self.assert_refused(old, **guest)
+
+    def test_guest_does_not_yield_to_the_user_of_that_name(self):
+        self.assert_refused(self.leave_provider(source="anonymous:local:test"))
+
+    def test_forbidden_registration_displaces_nobody(self):
+        old = self.leave_provider()
+        self.cluster.cores[self.new_node].permit = Permit()
+        self.assertEqual(self.register(self.connect(self.new_node)), Denied.code)
+        self.assertIn("price", old.session.registrations)
+
+    def test_registration_that_a_third_node_refuses_displaces_nobody(self):
+        old = self.leave_provider(1, "round_robin")
+        self.provide(3, "round_robin")
+        self.assert_refused(old)
+
+    def test_registration_that_its_own_node_refuses_displaces_nobody(self):
+        old = self.leave_provider(1, "round_robin")
+        self.provide(self.new_node, "round_robin")
+        self.assert_refused(old)
+
+
+class SameNodeTests(YieldingTestsMixin, ProviderCase):
+    new_node = 1
+
+
+class OtherNodeTests(YieldingTestsMixin, ProviderCase):
+    new_node = 2
+
+    def test_provider_on_an_old_node_stays(self):
+        self.assert_refused(self.leave_provider(OLD_NODE))
+
+    def test_provider_on_a_silent_node_stays(self):
+        old = self.leave_provider()
+        new = self.connect(self.new_node)
+        self.cluster.transports[2].held.add(1)
+        self.assertEqual(self.register(new, wait_s=2.5), Conflict.code)
+        self.cluster.transports[2].held.clear()
+        self.cluster.transports[2].carry(1)
+        self.cluster.settle(0.1)
+        self.assertIn("price", old.session.registrations)
+
+    def test_provider_that_resumes_between_the_two_requests_stays(self):
+        old = self.leave_provider()
+        old.resume_on(1)
+        requests = self.cluster.cores[2].hub.peer_requests
+        answer = requests.call(1, DISPLACE_DISCONNECTED, ("default", "price", "shop"), None)
+        self.cluster.settle(0.1)
+        self.successResultOf(answer)
+        self.assertIn("price", old.session.registrations)
