@@ -29,3 +29,7 @@ class Release6Tests(manuals.Manual6Tests, manuals.ReleaseCase):
 
 class Release7Tests(manuals.Manual7Tests, manuals.ReleaseCase):
     pass
+
+
+class Release8Tests(manuals.Manual8Tests, manuals.ReleaseCase):
+    pass

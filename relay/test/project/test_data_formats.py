@@ -382,6 +382,16 @@ class FixtureCase(SynchronousTestCase):
             room = await bob.rooms.join(self.written["room"])
             self.assertEqual(await anext(aiter(room)), {"points": 17})
 
+    async def check_restricted_last_value(self):
+        """The retained event is still shown only to the user whom its publisher chose."""
+        async with (
+            await aio.connect(self.nodes[0].tcp, user="dan", password=PASSWORD) as dan,
+            await aio.connect(self.nodes[0].tcp, user="bob", password=PASSWORD) as bob,
+        ):
+            while not await dan.last_values("salary"):  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+            self.assertFalse(await bob.last_values("salary"))
+
     async def check_membership(self):
         """The server still subscribes the user."""
         async with await aio.connect(self.nodes[0].tcp, token=token("valid", "member")) as member:
@@ -762,3 +772,41 @@ class Format8RedisStoreTests(Format7RedisStoreTests):
     async def check_state(self):
         await super().check_state()
         await self.check_checkpointed_room()
+
+
+class Format9NodeTests(Format8NodeTests):
+    """A node without a cluster, written by version 1.0.0rc1."""
+
+    archive = DATA / "format9" / "node.tar.xz"
+    record = DATA / "format9" / "written.json"
+
+    async def check_other_files(self):
+        await super().check_other_files()
+        await self.check_restricted_last_value()
+
+
+class Format9ClusterTests(Format8ClusterTests):
+    """A cluster of three nodes, written by version 1.0.0rc1."""
+
+    archive = DATA / "format9" / "cluster.tar.xz"
+    record = DATA / "format9" / "cluster.json"
+
+    async def check_other_files(self):
+        await super().check_other_files()
+        await self.check_restricted_last_value()
+
+
+class Format9RedisTests(Format3RedisTests):
+    """Histories in Redis, written by version 1.0.0rc1."""
+
+    record = DATA / "format9" / "redis.json"
+
+
+class Format9RedisStoreTests(Format8RedisStoreTests):
+    """All state in Redis, written by version 1.0.0rc1."""
+
+    record = DATA / "format9" / "redis_store.json"
+
+    async def check_state(self):
+        await super().check_state()
+        await self.check_restricted_last_value()

@@ -214,6 +214,12 @@ class Record8Tests(Record2Tests):
     record = "public8.json"
 
 
+class Record9Tests(Record2Tests):
+    """The names of version 1.0.0rc1."""
+
+    record = "public9.json"
+
+
 class RecorderTests(SynchronousTestCase):
     """What the next release's record will contain."""
 

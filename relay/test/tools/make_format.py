@@ -41,8 +41,10 @@ from relay.client import aio
 from relay.client.api import Client
 from relay.client.files.sending import send
 from relay.dialects.mqtt import codec
+from relay.dialects.wamp.codes import PUBLISH, PUBLISHED
 from relay.test.support.fixtures.mqtt import V3, V5, ack, publish, subscribe
 from relay.test.support.fixtures.mqtt_socket import PUBACK, PUBCOMP, PUBREC, PUBREL, SUBACK, MqttSocket
+from relay.test.support.fixtures.wamp_socket import WampSocket
 from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.redis_process import RedisProcess
@@ -267,6 +269,14 @@ def offline_session(subscriber_node: NodeProcess, publisher_node: NodeProcess) -
         sensor.disconnect()
 
 
+def restricted_last_value(node: NodeProcess) -> None:
+    """Retain a WAMP event that only the user dan may see."""
+    with contextlib.closing(WampSocket(node.stream, timeout_s=60)) as publisher:
+        publisher.with_ticket("ann", PASSWORD)
+        options = {"retain": True, "acknowledge": True, "eligible_authid": ["dan"]}
+        assert publisher.ask(PUBLISH, options, "salary", [17])[0] == PUBLISHED
+
+
 def token(token_id: str, user: str = "tom", issued_at: float = BEGINNING) -> str:
     """Return a token. It expires in 2286, because PyJWT reads the real clock."""
     return jwt.encode({"sub": user, "jti": token_id, "iat": issued_at, "exp": 10**10}, JWT_SECRET, "HS256")
@@ -320,6 +330,7 @@ async def first_run(first: NodeProcess, last: NodeProcess) -> Written:
     found["changed_jobs"] = await changed_jobs(first)
     found["tracked_jobs"] = await tracked_jobs(first)
     offline_session(first, last)
+    restricted_last_value(first)
     return found | await operations(first)
 
 

@@ -1,8 +1,8 @@
 """Tests of the programs and configurations that users have copied from the manuals of released versions.
 
-``data/manualN`` has the samples of version 0.N, and the file that its ``relay init`` wrote. Only ports and paths are
-replaced when they run. Each test also passes with its own release, so never edit a sample or an expectation to make a
-test pass, and never take one from today's manual.
+``data/manualN`` has the samples of the Nth release, and the file that its ``relay init`` wrote. Only ports and paths
+are replaced when they run. Each test also passes with its own release, so never edit a sample or an expectation to make
+a test pass, and never take one from today's manual.
 
 Each release has a mixin here. ``test_released_manuals`` runs the last one, and ``test_older_manuals`` the others.
 """
@@ -16,7 +16,17 @@ from pathlib import Path
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.doc_samples import with_ports
-from relay.test.support.fixtures.redis_acls import ACL_0_2, ACL_0_3, ACL_0_4, ACL_0_5, ACL_0_6, ACL_0_7, ACL_0_8, LOGIN
+from relay.test.support.fixtures.redis_acls import (
+    ACL_0_2,
+    ACL_0_3,
+    ACL_0_4,
+    ACL_0_5,
+    ACL_0_6,
+    ACL_0_7,
+    ACL_0_8,
+    ACL_1_0_RC1,
+    LOGIN,
+)
 from relay.test.support.paths import DATA, ROOT
 from relay.test.support.requirements import require
 from relay.test.support.servers import browsers
@@ -302,6 +312,7 @@ class Manual7Tests(Manual6Tests):
 class Manual8Tests(Manual7Tests):
     release = 8
     acl = ACL_0_8
+    secret_file = "jwt-eae96851"
 
     def test_generated_project_passes_its_tests(self):
         self.save_sample("chat.py")
@@ -309,5 +320,15 @@ class Manual8Tests(Manual7Tests):
         self.save_sample("project.yaml").rename(self.node.folder / "relay.yaml")
         (self.node.folder / "public").mkdir()
         (self.node.folder / "relay-secrets").mkdir()
-        (self.node.folder / "relay-secrets" / "jwt-eae96851").write_text("the secret of the generated project's tokens")
+        (self.node.folder / "relay-secrets" / self.secret_file).write_text(
+            "the secret of the generated project's tokens"
+        )
         self.output_of(sys.executable, "-m", "unittest", "test_chat")
+
+
+class Manual9Tests(Manual8Tests):
+    """Version 1.0.0rc1."""
+
+    release = 9
+    acl = ACL_1_0_RC1
+    secret_file = "jwt-ec60b6b3"
