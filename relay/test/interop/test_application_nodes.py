@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import json
 import signal
-import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -19,6 +18,7 @@ from relay.test.interop.peers import application
 from relay.test.support.fixtures.crossbar import ACTIONS, WebSocketClient, endpoint, role, rule
 from relay.test.support.polling import until, wait_until, when_available
 from relay.test.support.scenarios.workers import Values, connect_to_each_worker
+from relay.test.support.servers import forking
 from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess, inherited, merged
 from relay.test.support.servers.redis_process import RedisProcess
@@ -43,7 +43,7 @@ WITHOUT_STORE = {"plugin_settings": {"app": {"has_store": False}}}
 
 
 def run(command):
-    return subprocess.run(command, env=inherited(), capture_output=True, text=True, check=False, timeout=TIMEOUT_S)
+    return forking.run(command, env=inherited(), timeout=TIMEOUT_S)
 
 
 async def ask(client, procedure):

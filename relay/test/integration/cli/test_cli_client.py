@@ -27,7 +27,7 @@ from relay.client.protocol.connection import CannotConnect
 from relay.config.queues import PushRule
 from relay.errors import ConfigError
 from relay.test.support.polling import until_twisted
-from relay.test.support.servers.cli_process import PROGRAM, Command
+from relay.test.support.servers.cli_process import Command
 from relay.test.support.servers.client_node import ClientNode
 
 FULL = "relay: cannot write to the standard output: No space left on device"
@@ -58,7 +58,7 @@ class CommandTests(unittest.TestCase):
 
         async def stop() -> None:
             if not command.ended.called:
-                command.process.signalProcess("KILL")
+                command.process.kill()
                 await command.ended
 
         self.addCleanup(lambda: Deferred.fromCoroutine(stop()))
@@ -155,7 +155,7 @@ class CommandTests(unittest.TestCase):
             json.loads(err),
             {"error": "application", "code": 1000, "message": "ann is wrong", "temporary": False, "outcome": "unknown"},
         )
-        serve.process.signalProcess("TERM")
+        serve.process.terminate()
         self.assertEqual(await serve.ended, 0)
         self.assertIn("upper  <", serve.out.decode())
 
@@ -178,7 +178,7 @@ class CommandTests(unittest.TestCase):
         self.assertRegex(err, "^relay: deadline: (the provider did not answer|no answer) in time\n$")
         pid = int(Path(mark).read_text())  # noqa: ASYNC240 - a test may wait for a file of two bytes
         await until_twisted(reactor, lambda: not is_running(pid))
-        serve.process.signalProcess("INT")
+        serve.process.send_signal(signal.SIGINT)
         self.assertEqual(await serve.ended, 0)
 
     async def test_push_reports_recipients_or_fails(self) -> None:
@@ -255,14 +255,14 @@ class CommandTests(unittest.TestCase):
         """
         sub = self.start_command("sub", "c")
         await sub.wait_for_output(b"listening")
-        sub.process.closeStdout()
+        sub.close_stdout()
         await self.output("pub", "c", "one")
         self.assertEqual(await sub.ended, 0, sub.err)
         self.assertNotIn(b"Traceback", sub.err)
 
     async def test_unwritable_output_fails_with_one_line(self) -> None:
         """The caller of ``serve`` still gets its response."""
-        program = shlex.join([sys.executable, "-c", PROGRAM])
+        program = shlex.join([sys.executable, "-m", "relay"])
         url = self.node.url("tcp")
         serve = f"{program} serve --url {url} --count 1 up 'tr a-z A-Z' > /dev/full"
         served = getProcessOutputAndValue("/bin/sh", ["-c", serve], os.environ)
@@ -308,7 +308,7 @@ class CommandTests(unittest.TestCase):
             bob.on_pull("wait", partial(never_reply, called))
             command = self.start_command(*words)
             await (command.wait_for_output(b"listening") if words[0] == "sub" else called)
-            command.process.signalProcess(signal.SIGINT)
+            command.process.send_signal(signal.SIGINT)
             self.assertEqual(await command.ended, status)
             self.assertNotIn(b"Traceback", command.err)
             await bob.close()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 import sys
 from pathlib import Path
 
@@ -13,19 +12,16 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.auth import hash_of
 from relay.cli.exit_codes import CANNOT_CONNECT, USAGE
+from relay.test.support.servers import forking
 from relay.test.support.servers.node_process import NodeProcess
 from relay.util.ports import free_port
-
-PROGRAM = "from relay.cli.main import main; main()"
 
 
 class KeyTests(SynchronousTestCase):
     def relay(self, *words: str, status: int = 0) -> str:
         """Run a command, check its exit status, and return its output."""
         env = {**os.environ, "XDG_CONFIG_HOME": str(self.folder)}
-        ran = subprocess.run(
-            [sys.executable, "-c", PROGRAM, *words], capture_output=True, text=True, check=False, env=env
-        )
+        ran = forking.run([sys.executable, "-m", "relay", *words], env=env)
         self.assertEqual(ran.returncode, status, ran.stderr)
         return ran.stdout or ran.stderr
 

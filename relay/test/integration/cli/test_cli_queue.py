@@ -6,6 +6,7 @@ import json
 import os
 import shlex
 import shutil
+import signal
 import sys
 import tempfile
 from typing import Any
@@ -21,10 +22,6 @@ from relay.test.support.servers.cli_process import Command
 from relay.test.support.servers.client_node import ClientNode
 
 
-class QueueCommand(Command):
-    program = "import sys; from relay.cli.main import run; sys.exit(run(['queue', *sys.argv[1:]]))"
-
-
 class QueueTests(TestCase):
     timeout = 90
 
@@ -35,13 +32,13 @@ class QueueTests(TestCase):
         self.addCleanup(lambda: Deferred.fromCoroutine(self.node.stop()))
         return Deferred.fromCoroutine(self.node.start())
 
-    def start_command(self, *words: str, user: str = "", stdin: bytes = b"") -> QueueCommand:
+    def start_command(self, *words: str, user: str = "", stdin: bytes = b"") -> Command:
         more = ["--user", user] if user else []
-        command = QueueCommand(words[0], "--url", self.node.url("tcp"), *more, *words[1:], stdin=stdin)
+        command = Command("queue", words[0], "--url", self.node.url("tcp"), *more, *words[1:], stdin=stdin)
 
         async def stop() -> None:
             if not command.ended.called:
-                command.process.signalProcess("KILL")
+                command.process.kill()
                 await command.ended
 
         self.addCleanup(lambda: Deferred.fromCoroutine(stop()))
@@ -91,7 +88,7 @@ class QueueTests(TestCase):
         await work.wait_for_output(b"2 (2 deliveries)  quick.work")
         while "dead       1" not in await self.output("info", "quick.work"):
             pass
-        work.process.signalProcess("INT")
+        work.process.send_signal(signal.SIGINT)
         self.assertEqual(await work.ended, 0)
         self.assertIn("  bad  [deliveries 2; status 1, delivery 2]", await self.output("dead", "quick.work"))
         refused = await self.output("requeue", "quick.work", status=2)
@@ -106,7 +103,7 @@ class QueueTests(TestCase):
     async def test_unwritten_messages_are_not_acknowledged(self) -> None:
         """The output goes to a full disk, and then to a reader that exits after one line."""
         await self.output("put", "jobs", "--lines", stdin=b"".join(b"order %d\n" % number for number in range(20)))
-        words = [sys.executable, "-c", QueueCommand.program, "consume", "--url", self.node.url("tcp"), "jobs"]
+        words = [sys.executable, "-m", "relay", "queue", "consume", "--url", self.node.url("tcp"), "jobs"]
         for line, status, message, waiting in (
             (f"{shlex.join(words)} > /dev/full", 1, "relay: cannot write to the standard output: No space left", 20),
             (f"{shlex.join(words)} | head -1", 0, "order 0", 19),

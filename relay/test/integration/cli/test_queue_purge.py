@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import subprocess
 import sys
 
 from twisted.trial.unittest import SynchronousTestCase
@@ -10,13 +9,14 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.admin.schema.base import PAGE_MAX
 from relay.test.support.neighbours.connection import Connection, frame
 from relay.test.support.polling import TIMEOUT_S
+from relay.test.support.servers import forking
 from relay.test.support.servers.node_process import NodeProcess
 
 
 class PatternTests(SynchronousTestCase):
     def purge(self, *options):
         command = [sys.executable, "-m", "relay", "queue", "purge", "--json", "--url", self.node.tcp, *options]
-        result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=TIMEOUT_S, check=False)
+        result = forking.run(command, timeout=TIMEOUT_S)
         self.assertEqual(result.returncode, 0, result.stderr)
         return sorted(json.loads(line)["queue"] for line in result.stdout.splitlines())
 

@@ -28,6 +28,7 @@ from relay.errors import Conflict, NotFound, RelayError, Unavailable
 from relay.node.checks.cluster import check_cluster
 from relay.test.support.clusters.group_cluster import GroupCluster
 from relay.test.support.polling import until, when_available
+from relay.test.support.servers import forking
 from relay.test.support.servers.cluster_processes import CHANNELS, QUEUES, ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess
 
@@ -211,8 +212,8 @@ class NodeTests(SynchronousTestCase):
         return status
 
     def run_status_command(self, *more: str) -> subprocess.CompletedProcess[str]:
-        words = [sys.executable, "-c", "from relay.cli.main import main; main()", "cluster", "status"]
-        return subprocess.run([*words, "--url", self.first.tcp, *more], capture_output=True, text=True, check=False)
+        words = [sys.executable, "-m", "relay", "cluster", "status"]
+        return forking.run([*words, "--url", self.first.tcp, *more])
 
     def test_nodes_join_and_leave_without_trace(self):
         """One member joins with the secret, and one with a token."""

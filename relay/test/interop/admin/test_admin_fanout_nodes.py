@@ -11,7 +11,6 @@ import os
 import queue
 import signal
 import socket
-import subprocess
 import sys
 import threading
 import time
@@ -25,7 +24,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.polling import wait_until
 from relay.test.support.requirements import require
-from relay.test.support.servers import browsers
+from relay.test.support.servers import browsers, forking
 from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.tools.console_world import BOSS, CONFIG, Talker, operate, sign_in
 
@@ -84,9 +83,7 @@ class NodesTests(SynchronousTestCase):
         self.assertEqual(listing["answered"], 3)
         self.assertEqual(listing["missing"], [])
         command = [os.path.join(os.path.dirname(sys.executable), "relay"), "user", "list"]
-        text = subprocess.run(
-            [*command, "--url", self.world.nodes.url(2)], capture_output=True, text=True, check=True
-        ).stdout
+        text = forking.run([*command, "--url", self.world.nodes.url(2)], check=True).stdout
         self.assertEqual([line.split()[0] for line in text.splitlines()], ["user", *USERS.values()])
         reply = self.world.clients[3].ask(kind="pull", name="$admin.channel.list", body={"search": "room"})
         (room,) = reply["body"]["channels"]

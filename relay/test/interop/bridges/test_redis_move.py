@@ -25,6 +25,7 @@ from relay.test.support.fixtures import mqtt
 from relay.test.support.fixtures.mqtt_socket import MqttSocket
 from relay.test.support.fixtures.redis import RedisTestCase, now_ms
 from relay.test.support.polling import until
+from relay.test.support.servers import forking
 from relay.test.support.servers.node_process import NodeProcess, inherited
 from relay.test.support.servers.redis_process import RedisProcess
 from relay.wire import kinds
@@ -115,7 +116,7 @@ def moved_node():
     node.config |= {"store": {"kind": "redis"}, "redis": {"address": redis.start().address}}
     node.write_config()
     command = [sys.executable, "-m", "relay", "store", "move-to-redis", "--config", node.file, node.config["data"]]
-    subprocess.run(command, check=True, capture_output=True, timeout=120, env=inherited())
+    forking.run(command, check=True, timeout=120, env=inherited())
     publish_without_a_node(node)
     return node.start()
 

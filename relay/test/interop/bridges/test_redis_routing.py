@@ -5,7 +5,6 @@ import contextlib
 import functools
 import signal
 import socket
-import subprocess
 import sys
 
 from twisted.python.failure import Failure
@@ -18,6 +17,7 @@ from relay.test.support.fixtures import mqtt
 from relay.test.support.fixtures.mqtt_socket import MqttSocket
 from relay.test.support.polling import holds_within, until, when_available
 from relay.test.support.scenarios.workers import Values
+from relay.test.support.servers import forking
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.redis_process import linked, sharing
 
@@ -149,7 +149,7 @@ class RoutingChecks(SynchronousTestCase):
         await first.subscribe("typed", user)
         for arguments in (("publish", "typed", "1"), ("push", "note", "1", "--to", user)):
             command = sys.executable, "-m", "relay", *arguments, "--no-count", "--url", second.node.tcp
-            result = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, check=True)
+            result = await asyncio.to_thread(forking.run, command, check=True)
             self.assertIn("handed on to 1 other node", result.stdout)
 
     async def check_order_holds_across_names_and_flushed_scripts(self, first, second):

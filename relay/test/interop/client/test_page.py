@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 import sys
 from typing import Any
 
@@ -17,7 +16,7 @@ from relay.config.loader.load import load
 from relay.test.support.accessibility import violations
 from relay.test.support.paths import EXAMPLES
 from relay.test.support.requirements import require
-from relay.test.support.servers import browsers
+from relay.test.support.servers import browsers, forking
 from relay.test.support.servers.node_process import NodeProcess
 from relay.util.version import installed_version
 
@@ -137,7 +136,7 @@ class PageTests(SynchronousTestCase):
         tab = self.tab
         tab.sign_in(node.page, "ann")
         command = ["push", "--url", node.tcp, "--user", "bob", "--to", "ann", "note", "see you"]
-        result = subprocess.run([sys.executable, "-m", "relay", *command], capture_output=True, text=True, check=False)
+        result = forking.run([sys.executable, "-m", "relay", *command])
         self.assertEqual(result.returncode, 0, result.stderr)
         tab.wait(lambda: "push “note” from bob: see you" in tab.texts("#messages .note .text"))
         tab.wait(tab.one("header .console").is_displayed)

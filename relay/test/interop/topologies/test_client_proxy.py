@@ -2,7 +2,6 @@
 
 import asyncio
 import socket
-import subprocess
 import sys
 
 from twisted.internet import reactor
@@ -15,6 +14,7 @@ from relay.client.tunnels.options import Exposure
 from relay.client.tunnels.tunnels import Tunnels
 from relay.errors import ConfigError
 from relay.test.support.fixtures.tunnel import WAIT_S, Scene, asyncio_test, greeting_service, shared_node, token
+from relay.test.support.servers import forking
 from relay.test.support.servers.node_process import inherited
 from relay.test.support.servers.tinyproxy_process import TinyproxyProcess
 from relay.util.ports import free_port
@@ -115,7 +115,7 @@ class CommandTests(BehindProxy, SynchronousTestCase):
 
     def assert_exit_status(self, status, *words, **variables):
         command = [sys.executable, "-m", "relay", *words, "--timeout", str(WAIT_S)]
-        done = subprocess.run(command, env=inherited() | variables, capture_output=True, text=True, timeout=4 * WAIT_S)
+        done = forking.run(command, env=inherited() | variables, timeout=4 * WAIT_S)
         self.assertEqual(done.returncode, status, done.stdout + done.stderr)
         return done.stderr
 

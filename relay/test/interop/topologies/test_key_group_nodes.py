@@ -2,7 +2,6 @@
 
 import asyncio
 import shutil
-import subprocess
 import sys
 
 from twisted.trial.unittest import SynchronousTestCase
@@ -11,6 +10,7 @@ from relay.client.aio import connect
 from relay.errors import NoProvider
 from relay.test.support.fixtures.redis_acls import ACL_0_5, LOGIN
 from relay.test.support.polling import wait_until, when_available
+from relay.test.support.servers import forking
 from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess, running
 from relay.test.support.servers.redis_process import RedisProcess
@@ -33,7 +33,7 @@ def values(node, prefix):
 
 def relay(*arguments, stdin=""):
     command = [sys.executable, "-m", "relay", *map(str, arguments)]
-    result = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=120)
+    result = forking.run(command, input=stdin, timeout=120)
     assert result.returncode == 0, result.stderr
     return result.stdout
 

@@ -3,7 +3,6 @@
 import asyncio
 import socket
 import sqlite3
-import subprocess
 import sys
 from contextlib import closing
 
@@ -27,6 +26,7 @@ from relay.test.interop.topologies.stored_kinds import (
     Revisions,
 )
 from relay.test.support.polling import until
+from relay.test.support.servers import forking
 from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess, inherited
 from relay.test.support.servers.redis_process import RedisProcess
@@ -36,7 +36,7 @@ STEP_S = 180
 
 def run_command(*arguments):
     command = [sys.executable, "-m", "relay", *map(str, arguments)]
-    result = subprocess.run(command, capture_output=True, text=True, env=inherited(), timeout=STEP_S, check=False)
+    result = forking.run(command, env=inherited(), timeout=STEP_S)
     assert result.returncode == 0, result.stderr
 
 

@@ -1,7 +1,6 @@
 """Tests the behaviours that concern a single topology when a node starts or restarts."""
 
 import asyncio
-import subprocess
 import sys
 from functools import partial
 
@@ -13,6 +12,7 @@ from relay.errors import Denied, Unsupported
 from relay.node.local_keys.command_log import SNAPSHOT_LOG_BYTES, restore_machine
 from relay.store.key_log import KeyLogFile
 from relay.test.support.polling import wait_until
+from relay.test.support.servers import forking
 from relay.test.support.servers.node_process import NodeProcess, running
 from relay.test.support.servers.redis_process import RedisProcess, sharing
 
@@ -32,7 +32,7 @@ def call_keys(node, procedure, **body):
 
 
 def run_store_command(*arguments):
-    result = subprocess.run([sys.executable, "-m", "relay", "store", *arguments], capture_output=True, timeout=60)
+    result = forking.run([sys.executable, "-m", "relay", "store", *arguments], timeout=60)
     assert result.returncode == 0, result.stderr
 
 

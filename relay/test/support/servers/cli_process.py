@@ -1,34 +1,46 @@
-"""Runs a ``relay`` command as a child process of the reactor."""
+"""Runs a ``relay`` command while the reactor reads its output."""
 
 from __future__ import annotations
 
+import os
 import sys
-from typing import Any
+import tempfile
 
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred
-from twisted.internet.interfaces import IReactorProcess
-from twisted.internet.protocol import ProcessProtocol
+from twisted.internet.process import ProcessReader
 from twisted.python.failure import Failure
 
+from relay.test.support.servers import forking
 from relay.test.support.servers.node_process import inherited
 
-PROGRAM = "from relay.cli.main import main; main()"
+EXIT_POLL_S = 0.01
 
 
-class Command(ProcessProtocol):
+class Command:
     """A running command. ``ended`` fires with its exit status, or with the negated signal number."""
-
-    program = PROGRAM
 
     def __init__(self, *words: str, stdin: bytes = b"") -> None:
         self.out = b""
         self.err = b""
         self.ended: Deferred[int] = Deferred()
-        self._stdin = stdin
         self._waiters: list[tuple[bytes, Deferred[None]]] = []
-        arguments = [sys.executable, "-c", self.program, *words]
-        self.process: Any = IReactorProcess(reactor).spawnProcess(self, sys.executable, arguments, inherited())
+        self._readers: dict[str, ProcessReader] = {}
+        with tempfile.TemporaryFile() as file, self._open_pipe("out") as out, self._open_pipe("err") as err:
+            file.write(stdin)
+            file.seek(0)
+            command = [sys.executable, "-m", "relay", *words]
+            self.process = forking.start(command, stdin=file, stdout=out, stderr=err, env=inherited())
+
+    def _open_pipe(self, name: str):
+        """Start reading from a new pipe, and return its other end."""
+        read_end, write_end = os.pipe()
+        self._readers[name] = ProcessReader(reactor, self, name, read_end)
+        return open(write_end, "wb")
+
+    def close_stdout(self) -> None:
+        """Stop reading the command's output, as ``head`` does."""
+        self._readers["out"].loseConnection()
 
     def wait_for_output(self, text: bytes) -> Deferred[None]:
         """Return a Deferred that fires once the command has written ``text`` to either output."""
@@ -43,22 +55,25 @@ class Command(ProcessProtocol):
                 self._waiters.remove(waiter)
                 waiter[1].callback(None)
 
-    # --- ProcessProtocol ------------------------------------------------------------------------------------------
-
-    def connectionMade(self) -> None:
-        self.transport.write(self._stdin)  # type: ignore[union-attr]  # it is there now
-        self.transport.closeStdin()  # type: ignore[union-attr]  # as above
-
-    def outReceived(self, data: bytes) -> None:  # noqa: N802 - Twisted's name
-        self.out += data
-        self._notify_waiters()
-
-    def errReceived(self, data: bytes) -> None:  # noqa: N802 - Twisted's name
-        self.err += data
-        self._notify_waiters()
-
-    def processEnded(self, reason: Failure) -> None:  # noqa: N802 - Twisted's name
-        value: Any = reason.value
+    def _report_exit(self) -> None:
+        status = self.process.poll()
+        if status is None:
+            reactor.callLater(EXIT_POLL_S, self._report_exit)
+            return
         for _, deferred in self._waiters:
-            deferred.errback(AssertionError(f"ended with {value.exitCode}: {self.out!r} {self.err!r}"))
-        self.ended.callback(value.exitCode if value.signal is None else -value.signal)
+            deferred.errback(AssertionError(f"ended with {status}: {self.out!r} {self.err!r}"))
+        self.ended.callback(status)
+
+    # --- Called by ProcessReader ----------------------------------------------------------------------------------
+
+    def childDataReceived(self, name: str, data: bytes) -> None:  # noqa: N802 - Twisted's name
+        if name == "out":
+            self.out += data
+        else:
+            self.err += data
+        self._notify_waiters()
+
+    def childConnectionLost(self, name: str, reason: Failure) -> None:  # noqa: N802 - Twisted's name
+        os.close(self._readers.pop(name).fileno())
+        if not self._readers:
+            self._report_exit()

@@ -121,8 +121,8 @@ def _interpreter_command(command):
     return None
 
 
-def fork(command, stdout, stderr, cwd=None, env=None):
-    """Start ``command`` with no input and with its output in two files. Return None if it needs a real start."""
+def fork(command, stdout, stderr, cwd=None, env=None, stdin=None):
+    """Start ``command`` with these files as its standard streams. Return None if it needs a real start."""
     words = _interpreter_command(command)
     if words is None or not os.environ.get(VARIABLE) or stdout.isatty():
         return None
@@ -131,23 +131,32 @@ def fork(command, stdout, stderr, cwd=None, env=None):
     environment = {name: os.fspath(value) for name, value in (os.environ if env is None else env).items()}
     request = fork_server.Request(words, os.path.realpath(cwd or "."), environment, fork_server.describe_inheritance())
     message = json.dumps(dataclasses.asdict(request)).encode()
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection, open(os.devnull, "r+b", 0) as stdin:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection, open(os.devnull, "r+b", 0) as null:
         try:
             connection.connect(addresses[next(_turns) % len(addresses)])
-            socket.send_fds(connection, [message], [stdin.fileno(), stdout.fileno(), stderr.fileno()])
+            socket.send_fds(connection, [message], [(stdin or null).fileno(), stdout.fileno(), stderr.fileno()])
             reply = connection.recv(fork_server.MESSAGE_BYTES_MAX)
         except ConnectionError:
             return None  # The server could not import relay, and has printed why.
         return ForkedProcess(command, json.loads(reply), connection.dup()) if reply else None
 
 
-def run(command, *, cwd=None, env=None, timeout=None):
-    """Run a command with no input, like ``subprocess.run`` with ``capture_output`` and ``text``."""
-    with tempfile.TemporaryFile("a+") as stdout, tempfile.TemporaryFile("a+") as stderr:
-        process = fork(command, stdout, stderr, cwd, env)
-        if process is None:
-            options = {"cwd": cwd, "env": env, "timeout": timeout}
-            return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, **options)
+def start(command, *, stdin, stdout, stderr, cwd=None, env=None):
+    """Start ``command`` with these files as its standard streams, in a new interpreter only if it needs one."""
+    process = fork(command, stdout, stderr, cwd, env, stdin)
+    return process or subprocess.Popen(command, stdin=stdin, stdout=stdout, stderr=stderr, cwd=cwd, env=env)
+
+
+def run(command, *, input="", cwd=None, env=None, timeout=None, check=False):
+    """Run a command, like ``subprocess.run`` with ``capture_output`` and ``text``."""
+    with (
+        tempfile.TemporaryFile("w+") as stdin,
+        tempfile.TemporaryFile("a+") as stdout,
+        tempfile.TemporaryFile("a+") as stderr,
+    ):
+        stdin.write(input)
+        stdin.seek(0)
+        process = start(command, stdin=stdin, stdout=stdout, stderr=stderr, cwd=cwd, env=env)
         try:
             process.wait(timeout)
         finally:
@@ -155,4 +164,7 @@ def run(command, *, cwd=None, env=None, timeout=None):
             process.wait()
         stdout.seek(0)
         stderr.seek(0)
-        return subprocess.CompletedProcess(command, process.returncode, stdout.read(), stderr.read())
+        result = subprocess.CompletedProcess(command, process.returncode, stdout.read(), stderr.read())
+    if check:
+        result.check_returncode()
+    return result
