@@ -184,11 +184,10 @@ def plan(options, scratch):
     names, jobs = options.names, []
     if not names and os.environ.get("RELAY_SANITIZE"):
         names = EXTENSION_TESTS
-    elif not names and options.suite != "quick":
-        names = suite_modules(options.suite)
     elif not names:
-        names = suite_modules("quick")
-        jobs = [Job(name, [sys.executable, "-m", *args], scratch / name, True) for name, args in CHECKS.items()]
+        names = [name for suite in options.suites for name in suite_modules(suite)]
+        if "quick" in options.suites:
+            jobs = [Job(name, [sys.executable, "-m", *args], scratch / name, True) for name, args in CHECKS.items()]
     selected = select(names, options.cwd)
     is_suite = not options.names and not os.environ.get("RELAY_SANITIZE")
     if not is_suite and all(len(resolve(name, options.cwd)) == 1 for name in names):
@@ -224,23 +223,36 @@ def job_count(text):
     return int(text)
 
 
+def default_job_count(suites):
+    """Return more than the number of CPUs, because many tests spend their time waiting, above all the extended ones."""
+    waiting = 4 if "extended" in suites else 2
+    return min((os.cpu_count() or 1) + waiting, JOBS_DEFAULT_MAX)
+
+
 def parse_arguments(argv):
     parser = argparse.ArgumentParser(
         "bin/test", None, DESCRIPTION, EPILOG, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False
     )
-    # More than the number of CPUs, because many tests spend their time waiting.
-    jobs = os.environ.get("RELAY_TEST_JOBS") or str(min((os.cpu_count() or 1) + 2, JOBS_DEFAULT_MAX))
+    jobs = os.environ.get("RELAY_TEST_JOBS") or None
     parser.add_argument("names", nargs="*", metavar="name")
-    parser.add_argument("-j", "--jobs", type=job_count, default=jobs, help="processes at a time (default: %(default)s)")
+    parser.add_argument("-j", "--jobs", type=job_count, default=jobs, help="processes at a time")
     parser.add_argument("--record", action="store_true", help="save each module's time in tools/durations.tsv")
     parser.add_argument(
         "--real-starts", action="store_true", help="start every node in a new interpreter, not by forking"
     )
-    parser.set_defaults(suite="quick")
+    parser.set_defaults(suites=["quick"])
+    parser.add_argument(
+        "--with-extended",
+        action="store_const",
+        dest="suites",
+        const=["quick", "extended"],
+        help="also run the tests of bin/test-extended, in the same pool of processes",
+    )
     for suite in ("extended", "weekly"):
-        parser.add_argument(f"--{suite}", action="store_const", dest="suite", const=suite, help=argparse.SUPPRESS)
+        parser.add_argument(f"--{suite}", action="store_const", dest="suites", const=[suite], help=argparse.SUPPRESS)
     parser.add_argument("--cwd", default=".", help=argparse.SUPPRESS)
     options, options.trial = parser.parse_known_intermixed_args(argv)
+    options.jobs = options.jobs or default_job_count(options.suites)
     try:
         selected = select(options.names, options.cwd)
     except UnknownTestError as error:
@@ -272,7 +284,7 @@ def main():
             # Under nohup, SIGHUP is ignored and has to stay that way.
             if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
                 signal.signal(number, _interrupt)
-        server_count = 0 if options.real_starts or options.suite == "weekly" else forking.SERVER_COUNT
+        server_count = 0 if options.real_starts or "weekly" in options.suites else forking.SERVER_COUNT
         with contextlib.closing(forking.ForkServers(scratch, server_count)) as fork_servers:
             run_jobs(jobs, options.jobs, results, fork_servers)
     except Interrupted as interrupted:
@@ -291,7 +303,7 @@ def main():
     else:
         shutil.rmtree(scratch, ignore_errors=True)
     *details, totals = summary(results, skips_fail)
-    if not options.names and options.suite == "quick":
+    if not options.names and options.suites == ["quick"]:
         details += ["To test with other servers, browsers and real clusters too, run bin/test-extended.", ""]
     print(*details, totals, sep="\n")
     return 128 + stopped_by if stopped_by else int(bool(results.failed or (skips_fail and results.skipped)))
