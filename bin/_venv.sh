@@ -15,16 +15,12 @@ create_venv() {
     rm .venv/relay-unfinished
 }
 
-# Runs "pip install" in .venv, with the versions in constraints.txt.
+# Installs into .venv. The arguments must be ones that both "pip install" and "uv pip install" understand.
 # It adds pip first if that is missing, as it is from the environments that uv creates.
 install_into_venv() {
     if ! .venv/bin/python -c 'import pip' 2>/dev/null && ! .venv/bin/python -m ensurepip >/dev/null; then
         echo "$0: .venv has no pip; add it with 'uv pip install pip', or install python3-venv, and run $0 again" >&2
         return 2
     fi
-    # Unlike --constraint, these variables also pin the setuptools that builds relay. An older pip applies the first to
-    # builds too. A newer one needs the second, but refuses it if builds are not isolated.
-    local pins=("PIP_CONSTRAINT=constraints.txt ${PIP_CONSTRAINT:-}")
-    [[ -n ${PIP_NO_BUILD_ISOLATION:-} ]] || pins+=("PIP_BUILD_CONSTRAINT=constraints.txt ${PIP_BUILD_CONSTRAINT:-}")
-    env "${pins[@]}" .venv/bin/python -m pip install --quiet --disable-pip-version-check "$@"
+    .venv/bin/python bin/_install.py "$@"
 }

@@ -23,12 +23,22 @@ exit "$VENV_STATUS"
 ENSUREPIP = f"""\
 import pathlib, sysconfig
 pip = pathlib.Path(sysconfig.get_path("purelib"), "pip.py")
-pip.write_text("if __name__ == '__main__': raise SystemExit('{INSTALLING}')")
+pip.write_text("import sys\\nif 'install' in sys.argv: raise SystemExit('{INSTALLING}')")
 """
-SUCCESSFUL_PIP = """\
-import os
-if __name__ == "__main__":
-    print("installed with", os.environ["PIP_CONSTRAINT"])
+# The real pip lists the configuration. Installing uv copies the script below.
+SUCCESSFUL_PIP = f"""\
+import os, shutil, sys
+targets = [word.removeprefix("--target=") for word in sys.argv if word.startswith("--target=")]
+if "config" in sys.argv:
+    os.execv({sys.executable!r}, [{sys.executable!r}, "-Pm", "pip", *sys.argv[1:]])
+elif targets:
+    shutil.copytree("uv", f"{{targets[0]}}/bin")
+elif "install" in sys.argv:
+    print("installed with pip", os.environ["PIP_CONSTRAINT"])
+"""
+SUCCESSFUL_UV = """\
+#!/bin/sh
+echo "installed with uv from [$UV_DEFAULT_INDEX$UV_INDEX]" "$@"
 """
 
 
@@ -45,6 +55,9 @@ class ScriptTests:
         self.write("constraints.txt", "")
         self.write("python", PYTHON).chmod(0o755)
         self.write("ensurepip.py", ENSUREPIP)
+        self.write("uv/uv", SUCCESSFUL_UV).chmod(0o755)
+        self.variables = {name: value for name, value in os.environ.items() if not name.startswith("PIP_")}
+        self.variables["PIP_CONFIG_FILE"] = os.devnull
 
     def write(self, name, text):
         path = self.clone / name
@@ -55,7 +68,11 @@ class ScriptTests:
     def run_script(self, venv_status=0):
         variables = {"PYTHON": str(self.clone / "python"), "VENV_STATUS": str(venv_status), "TMPDIR": str(self.clone)}
         result = subprocess.run(
-            [self.clone / "bin" / self.script], env=os.environ | variables, capture_output=True, text=True, timeout=120
+            [self.clone / "bin" / self.script],
+            env=self.variables | variables,
+            capture_output=True,
+            text=True,
+            timeout=120,
         )
         return result.stdout + result.stderr
 
@@ -84,7 +101,23 @@ class ScriptTests:
         return self.run_script()
 
     def test_tested_versions_are_installed(self):
-        self.assertIn("installed with constraints.txt", self.install())
+        self.assertRegex(self.install(), "installed with uv .* --constraints=constraints.txt")
+
+    def test_uv_is_given_the_index_in_the_configuration_of_pip(self):
+        configuration = "[global]\nindex-url = http://127.0.0.1/all\n[install]\nindex-url = http://127.0.0.1/mirror\n"
+        self.variables["PIP_CONFIG_FILE"] = str(self.write("pip.conf", configuration))
+        self.variables["UV_INDEX"] = "http://127.0.0.1/other"
+        self.assertIn("installed with uv from [http://127.0.0.1/mirror]", self.install())
+
+    def test_pip_installs_if_uv_cannot_be_given_one_of_its_settings(self):
+        self.variables["PIP_EXTRA_INDEX_URL"] = "http://127.0.0.1/private"
+        output = self.install()
+        self.assertIn("installed with pip constraints.txt", output)
+        self.assertNotIn("installed with uv", output)
+
+    def test_pip_installs_if_uv_fails(self):
+        self.write("uv/uv", "#!/bin/sh\nexit 1\n")
+        self.assertIn("installed with pip constraints.txt", self.install())
 
     def test_unchanged_clone_is_not_installed_again(self):
         self.install()
