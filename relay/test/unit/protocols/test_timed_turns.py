@@ -277,6 +277,17 @@ class WampTests(WebSocketTests):
         return b"".join(self.frame(self.PUBLISH, 1, {}, channel, ["hi"]) for channel in channels)
 
 
+class PostponedBugTests(SlowFramesCase):
+    def test_bug_in_a_later_turn_closes_the_connection(self):
+        transport = self.listen("relay").connect()
+        transport.feed(json_lines(HELLO))
+        transport.feed(json_lines(*map(publication, CHANNELS)))
+        transport.protocol.receive = lambda message: 1 / 0
+        self.clock.advance(0)
+        self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
+        self.assertTrue(transport.protocol.peer.ended)
+
+
 class SlowReceiverTests(SlowFramesCase):
     def test_fast_path_does_not_gather_a_long_batch_for_receivers_that_python_serves(self):
         batched_receiver = self.listen("relay").connect()

@@ -122,9 +122,9 @@ class PortionSizeTests(SynchronousTestCase):
         self.core = Core()
         self.clients = [self.core.connect(f"user{number}") for number in range(100)]
         self.clients[0].send(kinds.SUBSCRIBE, "small")
-        listener = ListenerHarness("relay")
-        listener.listener_context.gate = self.core.gate
-        self.transport = listener.connect()
+        self.listener = ListenerHarness("relay")
+        self.listener.listener_context.gate = self.core.gate
+        self.transport = self.listener.connect()
         self.transport.feed(binary_stream(HELLO))
 
         self.portions = []
@@ -183,6 +183,47 @@ class PortionSizeTests(SynchronousTestCase):
         self.stall_clients(1)
         self.publish("small", BODIES)
         self.assertGreater(len(self.portions), 1)
+
+    def outdate_portion_size(self):
+        """Let the connection work out a portion size that holds 20 publications, and then make those expensive."""
+        self.patch(input_backlog, "DELIVERIES_PER_TURN", 4000)
+        self.publish("small", BODIES[:20])
+        self.stall_clients(100)
+
+    def test_portion_size_is_not_worked_out_for_every_read(self):
+        self.outdate_portion_size()
+        self.publish("small", BODIES[:20])
+        self.assertEqual(self.portions, [])
+
+    def test_portion_size_expires(self):
+        self.outdate_portion_size()
+        self.listener.clock.advance(1)
+        self.publish("small", BODIES[:20])
+        self.assertGreater(len(self.portions), 1)
+
+    def test_portion_size_is_forgotten_after_a_divided_read(self):
+        self.subscribe_all()
+        self.outdate_portion_size()
+        self.publish("large", [b""] * 400)
+        self.core.clock.advance(0)
+        self.publish("small", BODIES[:20])
+        self.assertGreater(len(self.portions), 1)
+
+    def test_expiry_of_the_portion_size_lets_no_read_overtake(self):
+        self.subscribe_all()
+        self.outdate_portion_size()
+        self.publish("large", BODIES)
+        self.listener.clock.advance(1)
+        self.publish("large", [b"last"])
+        self.core.clock.advance(0)
+        self.assertEqual([event.body for event in self.clients[1].receive(kinds.EVENT)], [*BODIES, b"last"])
+
+    def test_transport_that_would_drop_input_is_not_paused(self):
+        self.transport.drops_while_paused = True
+        self.subscribe_all()
+        self.publish("large", BODIES)
+        self.assertLess(len(self.clients[1].receive(kinds.EVENT)), len(BODIES))
+        self.assertEqual(self.transport.producerState, "producing")
 
     def test_many_deliveries_make_reads_divided_again(self):
         for client in self.clients[:10]:
