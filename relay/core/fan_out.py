@@ -1,6 +1,6 @@
 """Spreads the deliveries that other nodes and the stores cause over reactor iterations.
 
-A client that causes too many deliveries is paused (``relay.protocols.input_backlog``). A link or a store cannot be,
+A client that causes too many deliveries is paused (``relay.protocols.connection_turn``). A link or a store cannot be,
 because it also carries heartbeats, so its work waits in a queue instead. All sources share one queue, which keeps their
 work in the order of its arrival. Raft's messages never enter it.
 """

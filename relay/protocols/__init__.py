@@ -41,7 +41,8 @@ Modules:
     websocket_admission: Checks the path, origin and address of an upgrade request.
     websocket_autobahn: Uses Autobahn for the WebSockets that ``websocket`` does not handle itself.
     tunnel_websocket: Accepts a tunnel client's connection inside a WebSocket.
-    input_backlog: Ends a connection's turn once its input has caused enough work.
+    connection_turn: Ends a connection's turn once its input has caused enough work.
+    input_backlog: Holds the input that waits for a later turn.
     hang_up: Detects a closed connection whose data has not been read yet.
     socket_options: The buffer sizes and keep-alive of a listener's connections.
     peer, send_buffer, dialect_output: The object through which the core writes to a connection.

@@ -1,15 +1,6 @@
-"""Ends a connection's turn once its input has caused enough work, and handles the rest in later turns.
+"""Holds the input that waits for a connection's turn, and hands it out until a turn is used up.
 
-A turn ends between two frames when its time is up (``relay.core.turns``). Each loop that is interrupted *postpones* a
-step, which continues it. Nothing more is decoded meanwhile, so it is as if the rest of the read had arrived later.
-
-That time misses the cost of sending, which comes at the end of the iteration, and a few kilobytes of publications to a
-large channel can cause millions of deliveries. The decrypted input is therefore passed to the protocol in portions, and
-the deliveries are counted after each. A message reaches at most the sessions of its realm, so their number determines
-the size of the first portion. In a small realm, reads are never divided.
-
-If a connection's input has caused few deliveries, its next read is handled whole, and counted again. It may turn to a
-large channel at any time, so that is done only as far as the realm's largest channel allows.
+``relay.protocols.connection_turn`` explains the limits of a turn.
 """
 
 from __future__ import annotations

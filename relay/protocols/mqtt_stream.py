@@ -42,7 +42,7 @@ class MqttStreamProtocol(DialectStreamProtocol):
         """The largest packet that the fast path may handle, or 0 if the fast path cannot be used for the next read."""
 
     def dataReceived(self, data: bytes) -> None:
-        if len(data) > self.direct_bytes_max and self.receive_in_turns(data, self.dataReceived):
+        if len(data) > self.turn.direct_bytes_max and self.turn.take_input(self, data, self.dataReceived):
             return
 
         # The fast path starts at a packet boundary, so first complete the packet that the last read ended in.
@@ -50,8 +50,8 @@ class MqttStreamProtocol(DialectStreamProtocol):
             packet_end = data[: self._missing]
             data = data[self._missing :]
             self._receive_in_python(packet_end)
-            if self.is_interrupted:
-                self.postpone(self.dataReceived, data)
+            if self.turn.is_interrupted:
+                self.turn.postpone(self.dataReceived, data)
                 return
 
         if self._size_max and self.connection is not None:
@@ -63,15 +63,15 @@ class MqttStreamProtocol(DialectStreamProtocol):
             if consumed == len(data):
                 return
             data = data[consumed:]
-            if consumed and self.end_turn_if_over():
-                self.postpone(self.dataReceived, data)
+            if consumed and self.turn.end_if_over(self):
+                self.turn.postpone(self.dataReceived, data)
                 return
         self._receive_in_python(data)
 
     def _receive_in_python(self, data: bytes) -> None:
         super().dataReceived(data)
-        if self.is_interrupted:
-            self.postpone(self._copy_framer_state)
+        if self.turn.is_interrupted:
+            self.turn.postpone(self._copy_framer_state)
         else:
             self._copy_framer_state()
 

@@ -13,8 +13,7 @@ connection is closed.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from twisted.internet.interfaces import IProtocol
 from twisted.logger import Logger
@@ -28,15 +27,7 @@ from relay.core.sessions.send_buffer import CONTROL
 from relay.core.turns import LARGE_INPUT_BYTES
 from relay.dialects.relay_v1 import BinaryStream, JsonLines
 from relay.errors import FrameTooLarge, RelayError
-from relay.protocols.input_backlog import (
-    PORTION_BYTES_MIN,
-    WHOLE_READ_LIMIT,
-    InputBacklog,
-    Step,
-    count_deliveries,
-    portion_bytes_for,
-    weigh_audience,
-)
+from relay.protocols.connection_turn import ConnectionTurn
 from relay.protocols.rejection import HELP, is_typed
 from relay.wire import kinds
 from relay.wire.contracts import JSON_LINE, BoundedDialect
@@ -44,21 +35,12 @@ from relay.wire.size_limits import NODE_LIMIT
 
 if TYPE_CHECKING:
     from relay.core.fastpath.route_cache import FastPath
-    from relay.core.sessions.session import Session
-    from relay.core.turns import TurnTimer
     from relay.interfaces import IConnection
     from relay.protocols.listener_context import ListenerContext
     from relay.protocols.peer import Peer
     from relay.wire.message import Message
 
 log = Logger()
-
-_ANY_SIZE: Final = 2**30 - 1
-"""Larger than any read, and small enough for CPython's fast comparison of integers."""
-_NO_SIZE: Final = -1
-"""Smaller than any read, so that none overtakes the backlog."""
-_PORTION_VALID_S: Final = 0.5
-"""How long a connection relies on its portion size, which shrinks as its realm grows."""
 
 
 @implementer(IProtocol)
@@ -68,23 +50,18 @@ class StreamProtocol:
     Attributes:
         receive: Handles a decoded message. After the first message, this is ``IConnection.receive`` itself.
         fast_path: The C fast path. It is set after the first message, if the dialect supports it.
-        direct_bytes_max: ``dataReceived`` must offer any larger input to ``receive_in_turns``.
-        turns: The node's timer, or None if this connection takes no turns.
+        turn: Decides whether input is handled now or waits for the other connections.
     """
 
     __slots__ = (
-        "_backlog",
-        "_has_small_audiences",
-        "_is_divisible",
         "connection",
         "dialect",
-        "direct_bytes_max",
         "fast_path",
         "listener_context",
         "peer",
         "receive",
         "transport",
-        "turns",
+        "turn",
     )
 
     fast_path_dialects: tuple[type, ...] = (BinaryStream,)
@@ -98,18 +75,14 @@ class StreamProtocol:
         self.connection: IConnection | None = None
         self.receive = self._receive_first
         self.fast_path: FastPath | None = None
-        self.direct_bytes_max = _ANY_SIZE
-        self._backlog: InputBacklog | None = None
-        self._has_small_audiences = False
-        self._is_divisible = False
-        self.turns: TurnTimer | None = None
+        self.turn = ConnectionTurn()
 
     def fail(self, error: RelayError) -> None:
         """Handle a protocol violation: let the core send the close reason, then ensure that the connection closes."""
         if self.peer.ended:
             return
-        if self.is_interrupted:
-            self.postpone(self.fail, error)  # The frames before the violation are valid.
+        if self.turn.is_interrupted:
+            self.turn.postpone(self.fail, error)  # The frames before the violation are valid.
             return
         if self.connection is not None:
             self.connection.failed(error)
@@ -139,7 +112,7 @@ class StreamProtocol:
     # --- taking turns -----------------------------------------------------------------------------------------------
 
     def enable_turns(self, is_divisible: bool = True) -> None:
-        """Allow input to be handled in turns; see ``relay.protocols.input_backlog``.
+        """Allow input to be handled in turns; see ``relay.protocols.connection_turn``. Call this before any read.
 
         This is not for a client that shares a link with others, whose commands could overtake the waiting input.
 
@@ -147,84 +120,19 @@ class StreamProtocol:
             is_divisible: Whether the input may also be divided at any byte.
         """
         gate = self.listener_context.gate
-        if isinstance(gate, ConnectionAdmission):
-            self.turns = gate.hub.turns
-        self._is_divisible = is_divisible
-        if is_divisible:
-            self.direct_bytes_max = PORTION_BYTES_MIN
-
-    def end_turn_if_over(self) -> bool:
-        """Return whether the turn's time is up. If it is, the caller must ``postpone`` the rest of its work.
-
-        Ask only after handling a frame. The fast path can use up a turn on a frame that it then leaves to Python.
-        """
-        if self.turns is None or not self.turns.is_over(self.connection):
-            return False
-        session = getattr(self.connection, "session", None)
-        if session is None:
-            return False
-        if self._backlog is None:
-            self._create_backlog(session).wait()
-        self.direct_bytes_max = _NO_SIZE
-        return True
-
-    @property
-    def is_interrupted(self) -> bool:
-        """Whether an inner loop has ended the turn, so that its callers must ``postpone`` their rest too."""
-        return self.direct_bytes_max == _NO_SIZE
-
-    def postpone(self, function: Callable[..., object], *args: object) -> None:
-        """Call ``function`` in a later turn, after what this turn has already postponed."""
-        assert self._backlog is not None
-        self._backlog.postpone(partial(function, *args))
-
-    def receive_in_turns(self, data: bytes, data_received: Callable[[bytes], None]) -> bool:
-        """Pass ``data`` to ``data_received`` in portions. Return False if the caller should handle it whole instead."""
-        if self._backlog is not None:
-            self._backlog.append(data_received, data, self._is_divisible)
-            self._backlog.handle_excess(self.connection)
-            return True
-
-        session = getattr(self.connection, "session", None)
-        if session is None:
-            return False
-        hub = session.hub
-        flushes = hub.flusher.backlog
-        size = len(data)
-        audience = session.realm.largest_channel_size
-        if hub.flusher.stalled:
-            audience = weigh_audience(session, audience)
-        may_be_whole = self._has_small_audiences and size * audience <= WHOLE_READ_LIMIT
-        if may_be_whole and not (flushes.size and flushes.is_behind):
-            self.direct_bytes_max = _ANY_SIZE
-            deliveries = count_deliveries(hub, data_received, data)
-            if self._backlog is None:
-                self.direct_bytes_max = PORTION_BYTES_MIN
-            self._has_small_audiences = deliveries < size
-            return True
-
-        portion_bytes = portion_bytes_for(session)
-        if size <= portion_bytes:
-            # Working this out for every read would add several percent to the cost of a call.
-            self.direct_bytes_max = portion_bytes
-            self.after(_PORTION_VALID_S, self._forget_portion_size)
-            return False
-
-        if flushes is None:
-            return False
-
-        self._create_backlog(session).start(data_received, data)
-        return True
+        timer = gate.hub.turns if isinstance(gate, ConnectionAdmission) else None
+        self.turn.enable(timer, is_divisible)
 
     def postpone_loss(self, connection_lost: Callable[[Failure], None], reason: Failure) -> bool:
         """If frames are still waiting for their turn, call ``connection_lost`` again later, and return True.
 
         Handling them now would give a client that closes its connection a turn of any length.
         """
-        if self.turns is None or self.peer.ended:
+        timer = self.turn.timer
+        if timer is None or self.peer.ended:
             return False
         is_core_waiting = isinstance(self.connection, Connection) and self.connection.is_waiting_for_turn
-        if self._backlog is None and not is_core_waiting:
+        if not self.turn.has_backlog and not is_core_waiting:
             return False
 
         def try_again() -> bool:
@@ -232,34 +140,8 @@ class StreamProtocol:
             return False
 
         self.peer.release_transport()
-        self.turns.wait(try_again)
+        timer.wait(try_again)
         return True
-
-    def _create_backlog(self, session: Session) -> InputBacklog:
-        pausable = None if getattr(self.transport, "drops_while_paused", False) else self.peer
-        self._backlog = InputBacklog(session, pausable, self._run_step, self._remove_backlog)
-        self.direct_bytes_max = _NO_SIZE
-        return self._backlog
-
-    def _run_step(self, step: Step) -> None:
-        if self.peer.ended:
-            return
-        self.direct_bytes_max = _ANY_SIZE
-        if self.turns is not None:
-            self.turns.begin(self.connection)
-        try:
-            step()
-        except Exception:  # noqa: BLE001 - a bug must not stop the other connections' turns
-            self.close_after_bug()
-        self.direct_bytes_max = _NO_SIZE
-
-    def _forget_portion_size(self) -> None:
-        self.direct_bytes_max = min(self.direct_bytes_max, PORTION_BYTES_MIN)
-
-    def _remove_backlog(self, has_small_audiences: bool) -> None:
-        self._backlog = None
-        self._has_small_audiences = has_small_audiences
-        self.direct_bytes_max = PORTION_BYTES_MIN if self._is_divisible else _ANY_SIZE
 
     # --- DialectScheduler -------------------------------------------------------------------------------------------
 
@@ -299,10 +181,10 @@ class StreamProtocol:
         if peer.ended:
             peer.discard(data)
             return
-        if len(data) > self.direct_bytes_max and self.receive_in_turns(data, self.dataReceived):
+        if len(data) > self.turn.direct_bytes_max and self.turn.take_input(self, data, self.dataReceived):
             return
-        if len(data) > LARGE_INPUT_BYTES and self.turns is not None:
-            self.turns.begin(self.connection)
+        if len(data) > LARGE_INPUT_BYTES:
+            self.turn.start_timing(self)
 
         try:
             if self.fast_path is not None:
@@ -313,8 +195,8 @@ class StreamProtocol:
                 if consumed == len(data) or peer.ended:
                     return
                 data = data[consumed:]
-                if consumed and self.end_turn_if_over():
-                    self.postpone(self.dataReceived, data)
+                if consumed and self.turn.end_if_over(self):
+                    self.turn.postpone(self.dataReceived, data)
                     return
 
             self.receive_messages(iter(self.dialect.receive(data)), data)
@@ -324,14 +206,14 @@ class StreamProtocol:
     def receive_messages(self, messages: Iterator[Message], data: bytes) -> None:
         """Pass the messages that the dialect makes of ``data`` to the core, for as long as the turn lasts."""
         peer = self.peer
-        turns = self.turns
+        timer = self.turn.timer
         for message in messages:
             self.receive(message)
             if peer.ended:
                 return
             # This follows the message, because the dialect already counts one that it has yielded as received.
-            if turns is not None and turns.seconds() > turns.sample_at and self.end_turn_if_over():
-                self.postpone(self.receive_messages, messages, data)
+            if timer is not None and timer.seconds() > timer.sample_at and self.turn.end_if_over(self):
+                self.turn.postpone(self.receive_messages, messages, data)
                 return
         if self.dialect.failed is not None and not self._send_help_if_typed(data):
             self.fail(self.dialect.failed)

@@ -175,8 +175,8 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
         connection = self.websocket
         if connection is None or connection.peer.ended:
             return
-        if connection.is_interrupted:
-            connection.postpone(self.event, opcode, payload)
+        if connection.turn.is_interrupted:
+            connection.turn.postpone(self.event, opcode, payload)
             return
         try:
             connection.handle_events(((opcode, payload),))
@@ -186,8 +186,8 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
     def processData(self) -> bool:  # noqa: N802 - autobahn's name
         """Let Autobahn read the next part of a frame, unless the turn is over. Return whether to go on."""
         connection = self.websocket
-        if connection is not None and connection.is_interrupted:
-            connection.postpone(self.consumeData)
+        if connection is not None and connection.turn.is_interrupted:
+            connection.turn.postpone(self.consumeData)
             return False
         if connection is None or not self._is_streaming:
             return bool(super().processData())
@@ -272,8 +272,8 @@ class AutobahnProtocol(WebSocketServerProtocol):  # type: ignore[misc]  # autoba
             return
         if (
             connection is not None
-            and len(data) > connection.direct_bytes_max
-            and connection.receive_in_turns(data, self.dataReceived)
+            and len(data) > connection.turn.direct_bytes_max
+            and connection.turn.take_input(connection, data, self.dataReceived)
         ):
             return
 

@@ -162,8 +162,8 @@ class HttpStreamConnection(DialectStreamProtocol):
         """Handle data that the client sent in a request."""
         if self.connection is None or self.peer.ended:
             return
-        if self.is_interrupted:
-            self.receive_in_turns(data, self.client_sent)
+        if self.turn.is_interrupted:
+            self.turn.take_input(self, data, self.client_sent)
         else:
             super().dataReceived(data)
 

@@ -14,7 +14,7 @@ from relay.core.sessions.flush_backlog import (
     FlushBacklog,
 )
 from relay.core.sessions.send_buffer import DROPPABLE, JOIN_BYTES_MAX, Flusher, SendBuffer
-from relay.protocols import input_backlog, stream
+from relay.protocols import connection_turn, input_backlog
 from relay.reactor.read_queue import SETUP_ABANDONED_S, SETUP_STALE_S, Priority, ReadQueue
 from relay.test.support.fixtures.busy_clock import BusyClock
 from relay.test.support.fixtures.core import Core
@@ -118,7 +118,7 @@ class PortionSizeTests(SynchronousTestCase):
 
     def setUp(self):
         self.patch(input_backlog, "DELIVERIES_PER_TURN", 100)
-        self.patch(stream, "WHOLE_READ_LIMIT", 80_000)
+        self.patch(connection_turn, "WHOLE_READ_LIMIT", 80_000)
         self.core = Core()
         self.clients = [self.core.connect(f"user{number}") for number in range(100)]
         self.clients[0].send(kinds.SUBSCRIBE, "small")
