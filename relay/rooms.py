@@ -81,7 +81,7 @@ class Room:
     pattern: ClassVar[str] = ""
     """The room names that this class serves: one or two segments followed by ``*``, such as ``arena.*``."""
     seats: int = 16
-    """The maximum number of players."""
+    """The maximum number of players. Lowering it removes nobody."""
     rate: float = 20.0
     """Steps per second."""
     hold_s: float = 30.0
