@@ -212,11 +212,12 @@ class PortionSizeTests(SynchronousTestCase):
     def test_expiry_of_the_portion_size_lets_no_read_overtake(self):
         self.subscribe_all()
         self.outdate_portion_size()
-        self.publish("large", BODIES)
+        self.publish("large", BODIES * 3)
+        self.assertEqual(self.transport.producerState, "paused")
         self.listener.clock.advance(1)
         self.publish("large", [b"last"])
         self.core.clock.advance(0)
-        self.assertEqual([event.body for event in self.clients[1].receive(kinds.EVENT)], [*BODIES, b"last"])
+        self.assertEqual([event.body for event in self.clients[1].receive(kinds.EVENT)], [*BODIES * 3, b"last"])
 
     def test_transport_that_would_drop_input_is_not_paused(self):
         self.transport.drops_while_paused = True
