@@ -117,6 +117,15 @@ class SingleProcessTests(SynchronousTestCase):
         self.assertEqual(bob.receive()[1:], [(PUBREC, 2, 0), (PUBREC, 1, 0)])
         self.assertEqual(self.received_by("ann"), [b"1", b"2"])
 
+    def test_later_writes_do_not_delete_the_record_again(self):
+        self.store_in_history_only()
+        self.settle()
+        changes = []
+        self.patch(self.store.sessions, "change", lambda batch, done: changes.extend(batch))
+        self.bob.lose()
+        self.node.turn()
+        self.assertEqual([change.ended for change in changes], [False])
+
     def test_crash_after_both_writes_repeats_nothing(self):
         self.store_in_history_only()
         self.commit()

@@ -240,6 +240,14 @@ class SingleProcessTests(PublisherTests, SynchronousTestCase):
         self.ann.send(kinds.PUBLISH, "cmd", b"two")
         self.assertEqual(self.replies(), [kinds.ERROR])
 
+    def test_reply_does_not_wait_for_the_next_write_too(self):
+        publisher = self.node.connected("publisher")
+        publisher.publish("cmd", b"one", qos=1)
+        self.assertEqual(publisher.receive(), [])
+        self.ann.send(kinds.PUBLISH, "cmd", b"two")
+        self.disk.complete_writes()
+        self.assertEqual(len(publisher.receive()), 1)
+
     def test_mqtt_3_publisher_is_disconnected_on_a_full_disk(self):
         self.fill_disk()
         for clean in (True, False):
