@@ -138,7 +138,9 @@ def without_basic_credentials(request: RequestHeaders) -> RequestHeaders:
 
 def forbid_shared_caching(lines: bytes) -> bytes:
     """Return a response's status line and headers, changed so that no cache gives the response to another client."""
-    return _SHARED_CACHE_CONTROLS.sub(b"", lines) + b"Cache-Control: private\r\n"
+    status_line, _, header_lines = _SHARED_CACHE_CONTROLS.sub(b"", lines).partition(b"\r\n")
+    # This header comes before the backend's, because some caches, such as Fastly, read only the first of several.
+    return b"%b\r\nCache-Control: private\r\n%b" % (status_line, header_lines)
 
 
 class ResponseHeaders(msgspec.Struct):

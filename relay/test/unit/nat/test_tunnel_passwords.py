@@ -112,6 +112,11 @@ class CheckTests(ProtectedCase):
         self.backend_request()[1].send(OK.replace(b"\r\n", b"\r\n" + extra_headers, 1))
         return client.take()
 
+    def test_private_comes_before_the_backends_cache_control(self):
+        response = self.headers_of_response(b"Cache-Control: public, max-age=600\r\n")
+        values = [line.partition(b": ")[2] for line in response.split(b"\r\n") if line.startswith(b"Cache-Control")]
+        self.assertEqual(values, [b"private", b"public, max-age=600"])
+
     def test_headers_that_override_cache_control_are_removed(self):
         overriding = b"".join(b"%b: max-age=600\r\n" % name for name in OVERRIDING_HEADERS)
         response = self.headers_of_response(overriding + b"Cache-Control: max-age=5\r\n")
