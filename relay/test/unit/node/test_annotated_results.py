@@ -1,8 +1,11 @@
 """Tests that jobs, rooms and clients' procedures follow their return annotations, on a whole node."""
 
 import msgspec
-from pydantic import BaseModel
+from pydantic import BaseModel, field_validator
+from zope.interface import implementer
 
+from relay.errors import RelayError
+from relay.interfaces import IRelayPlugin
 from relay.rooms import Room
 from relay.test.support.fixtures.links import capture_log_lines
 from relay.test.support.typed_replies import FILTERING, VERSION_1, TypedApplication, TypedNodeCase
@@ -60,6 +63,47 @@ class Private(Shared):
 class Slow(Private):
     pattern = "slow.*"
     rate = 1
+
+
+class Card(BaseModel):
+    owner: str
+    number: str
+
+    @field_validator("number")
+    @classmethod
+    def mask(cls, number):
+        return "*" + number[-4:]
+
+
+class CardPage(msgspec.Struct):
+    card: Card
+
+
+def card_row(owner):
+    return {"owner": owner or None, "number": "4000123412349876"}
+
+
+class Cards:
+    def show(self, owner: str) -> Card:
+        return card_row(owner)
+
+    def page(self, owner: str) -> CardPage:
+        return CardPage(card_row(owner))
+
+
+@implementer(IRelayPlugin)
+class CardPlugin:
+    name = "cards"
+
+    def routes(self):
+        return [Cards()]
+
+
+class CardRoom(Room):
+    pattern = "cards.*"
+
+    def asked(self, member, name, value) -> Card:
+        return card_row(value)
 
 
 class ResultCase(TypedNodeCase):
@@ -162,3 +206,47 @@ class VersionOneTests(ResultCase):
 
     def test_job_without_models(self):
         self.assertEqual(self.run_job(show_pet).result, {"name": "rex"})
+
+
+class MaskingValidatorTests(TypedNodeCase):
+    """The row of a card without an owner does not fit its model, whose validator masks the number."""
+
+    def setUp(self):
+        self.start(CardPlugin(), defaults_version=2, rooms={"classes": [f"{__name__}:CardRoom"]})
+        self.client = self.wait(self.node.connect(user="eve"))
+
+    def assert_number_is_hidden(self, show):
+        self.assertEqual(show("ann"), {"owner": "ann", "number": "*9876"})
+        self.assertEqual(show(""), {"owner": None, "number": None})
+
+    def call(self, name, owner):
+        return self.wait(self.client.call(name, owner, codec="json")).value
+
+    def test_plugins_call_fails(self):
+        self.assertEqual(self.call("cards.show", "ann"), {"owner": "ann", "number": "*9876"})
+        error = self.assertRaises(RelayError, self.call, "cards.show", "")
+        self.assertEqual(error.label, "internal")
+        self.assertEqual(len(self.flushLoggedErrors(TypeError)), 1)
+
+    def test_plugins_call_with_a_model_in_a_struct(self):
+        self.assert_number_is_hidden(lambda owner: self.call("cards.page", owner)["card"])
+
+    def test_job(self):
+        def run(owner):
+            def show_card(job) -> Card:
+                return card_row(owner)
+
+            return self.run_job(show_card).result
+
+        self.assert_number_is_hidden(run)
+
+    def test_clients_procedure(self):
+        def show_card(request) -> Card:
+            return card_row(request.value)
+
+        self.wait(self.client.register("show", show_card))
+        self.assert_number_is_hidden(lambda owner: self.call("show", owner))
+
+    def test_rooms_reply(self):
+        room = self.wait(self.client.rooms.join_or_create("cards.*"))
+        self.assert_number_is_hidden(lambda owner: self.wait(room.ask("card", owner)))

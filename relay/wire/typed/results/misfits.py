@@ -1,6 +1,9 @@
 """Applies pydantic's serializers to the parts of a result that pydantic has refused as a whole.
 
 Any serializer may be a mask. So a value that its serializer cannot write is withheld, and never sent as it is.
+Any validator may be one too. pydantic returns nothing of what they made of a row that it refuses, and one that is run
+alone lacks the other fields on which it may depend. So whatever a validator covers in such a row is withheld.
+
 These functions run the application's code, which can raise anything. The caller has already noted the misfit for a
 warning, and must not fail, because the handler's work is done.
 """
@@ -38,6 +41,14 @@ def serialize_field(shape: RecordShape, values: dict[str, Any], name: str) -> An
     except Exception:  # noqa: BLE001 - see the module's docstring
         return None
     return output
+
+
+def is_withheld(shape: RecordShape, field: Field | None) -> bool:
+    """Return whether a row that has missed its validators loses ``field``. None stands for an undeclared key."""
+    if shape.has_validator:
+        return True
+    # A serializer can read every field, so it cannot be applied either.
+    return field is not None and (field.name in shape.validated_fields or field.name in shape.serialized_fields)
 
 
 def is_excluded(field: Field, value: Any) -> bool:

@@ -35,6 +35,12 @@ from relay.wire.typed.results.fields import (
     resolve_leniently,
     substitute,
 )
+from relay.wire.typed.results.validators import (
+    fields_with_validators,
+    has_custom_schema,
+    is_validating_metadata,
+    validates_all_fields,
+)
 from relay.wire.typed.type_hints import is_custom_class, is_typed_dict, parts_of
 
 if TYPE_CHECKING:
@@ -56,10 +62,12 @@ class Shape:
         has_secrets: Whether it has a type such as ``SecretStr``, outside any record.
         needs_check: Whether ``is_exact`` can be false.
         has_serializer: Whether a serializer of its own writes it, which may be a mask.
+        has_validator: Whether the application validates it as a whole, which may be a mask too.
     """
 
     cls: Any = None
     has_serializer = False
+    has_validator = False
 
     def __init__(self, annotation: Any, children: Sequence[Shape] = ()) -> None:
         self.annotation = annotation
@@ -90,7 +98,7 @@ class Shape:
 
     @cached_property
     def may_mask(self) -> bool:
-        """Whether it has a serializer, a secret or an ``exclude_if`` at any depth."""
+        """Whether it has a serializer, a secret, an ``exclude_if`` or a validator of rows at any depth."""
         pending: list[Shape] = [self]
         for named in named_shapes_in(self):
             if isinstance(named, AliasShape):
@@ -101,9 +109,30 @@ class Shape:
                 pending += named.field_shapes.values()
         while pending:
             shape = pending.pop()
-            if shape.has_serializer:
+            if shape.has_serializer or (shape.has_validator and shape.has_records):
                 return True
             pending += shape.children
+        return False
+
+    @cached_property
+    def encloses_validator(self) -> bool:
+        """Whether it or a part has a validator, apart from the records that are converted one by one.
+
+        A named tuple is not among those, because pydantic validates even its instances, but only within a row.
+        """
+        expanded: list[Any] = []
+        pending: list[Shape] = [self]
+        while pending:
+            shape = pending.pop()
+            if isinstance(shape, RecordShape) and not shape.is_array:
+                continue
+            if shape.has_validator:
+                return True
+            if not isinstance(shape, RecordShape | AliasShape):
+                pending += shape.children
+            elif shape.annotation not in expanded:
+                expanded.append(shape.annotation)
+                pending += shape.field_shapes.values() if isinstance(shape, RecordShape) else [shape.inner]
         return False
 
     @cached_property
@@ -138,6 +167,7 @@ class LeafShape(Shape):
         self.needs_check = self.cls not in SCALAR_TYPES and is_custom_class(self.cls)
         self._encodes_itself = belongs_to_pydantic(self.cls)
         self.has_serializer = self.has_secrets = self._encodes_itself and hasattr(self.cls, "get_secret_value")
+        self.has_validator = has_custom_schema(self.cls)
 
     def is_exact(self, value: Any) -> bool:
         return not self.needs_check or (self._encodes_itself and type(value) is self.cls)
@@ -158,6 +188,7 @@ class AnnotatedShape(Shape):
         self.metadata = annotation.__metadata__
         hooks = {type(each).__name__ for each in self.metadata if hasattr(each, "__get_pydantic_core_schema__")}
         self.has_serializer = bool(hooks & {"PlainSerializer", "WrapSerializer"})
+        self.has_validator = any(map(is_validating_metadata, self.metadata))
         self.allows_subclasses = "SerializeAsAny" in hooks
         self._has_hooks = bool(hooks)
         self.needs_check |= self._has_hooks
@@ -239,6 +270,8 @@ class AliasShape(Shape):
         self.cls = annotation if is_model_class(annotation) else None
         decorators = getattr(self.cls, "__pydantic_decorators__", None)
         self.has_serializer = bool(decorators and (decorators.model_serializers or decorators.field_serializers))
+        if self.cls is not None:
+            self.has_validator = validates_all_fields(self.cls) or bool(fields_with_validators(self.cls, ["root"]))
         parts = parts_of(self.cls or _value_of_alias(annotation))
         self.has_records = any(map(is_record_class, parts))
         self.needs_check = self.has_records or any(map(belongs_to_pydantic, parts))
@@ -287,6 +320,7 @@ class RecordShape(Shape):
         self.allows_extra = config is not None and config.get("extra") == "allow"
         decorators = getattr(cls, "__pydantic_decorators__", None)
         self.has_serializer = bool(decorators and decorators.model_serializers)
+        self.has_validator = validates_all_fields(cls)
         self._has_config = bool(config)
 
     @cached_property
@@ -318,6 +352,12 @@ class RecordShape(Shape):
         return names
 
     @cached_property
+    def validated_fields(self) -> set[str]:
+        """The names of the fields that have validators of their own."""
+        annotated = {name for name, shape in self.field_shapes.items() if shape.encloses_validator}
+        return annotated | fields_with_validators(self.record_class, self.fields)
+
+    @cached_property
     def has_dormant_decorators(self) -> bool:
         """Whether it is a plain dataclass with pydantic's decorators, which apply only within a type of pydantic's."""
         if not dataclasses.is_dataclass(self.record_class) or hasattr(self.record_class, "__pydantic_validator__"):
@@ -335,7 +375,8 @@ class RecordShape(Shape):
     def has_masks(self) -> bool:
         """Whether the class itself, apart from the types of its fields, may mask or hide a field."""
         has_conditions = any(field.excludes for field in self.fields.values())
-        return has_conditions or bool(self.serialized_fields) or self.has_dormant_decorators
+        has_field_masks = bool(self.serialized_fields or self.validated_fields)
+        return has_conditions or has_field_masks or self.has_dormant_decorators
 
     @cached_property
     def _exact_class(self) -> Any:

@@ -2,7 +2,8 @@
 
 Filtering only removes. It starts from what the value would write by itself, so a subclass that hides or masks a field
 of its base still does so. A part that does not fit its shape is filtered as far as possible, and never refused.
-With ``Mode.SERIALIZE``, it still gets its serializers, because they may mask a secret.
+With ``Mode.SERIALIZE``, it still gets its serializers, because they may mask a secret. For the same reason, a row
+loses the values that its validators would have seen.
 
 msgspec can encode values that are too deep for recursive Python functions. So each step is a generator, which yields a
 shape and a value where it would call itself, and ``Traversal.run`` keeps the stack.
@@ -165,6 +166,8 @@ class Traversal:
             self._note_form(_describe_failure(error))
         if shape.has_serializer and not isinstance(shape, RecordShape):
             return misfits.serialize_value(shape, value)
+        if shape.encloses_validator and _needs_conversion(shape, value):
+            return None
         self._open_refusals += 1
         result = yield from self._visit_parts(shape, value)
         self._open_refusals -= 1
@@ -194,10 +197,7 @@ class Traversal:
 
     def _serialize(self, shape: Shape, validator: Validator, value: Any) -> Any:
         """Have pydantic write a part that it describes."""
-        # Validating an instance would run its model validators again, which may change a room's state.
-        is_converted = not _consists_of_instances(shape, value)
-        if shape.has_secrets and not shape.has_records:
-            is_converted = not shape.is_exact(value)  # A secret is masked only once it has been converted.
+        is_converted = _needs_conversion(shape, value)
         if is_converted:
             value = validator.adapter.validate_python(value, from_attributes=True, by_name=True)
         # Outside models, relay reads bytes as msgspec writes them.
@@ -297,17 +297,26 @@ class Traversal:
         if entries is None and isinstance(value, ARRAY_TYPES):
             if not shape.is_array:
                 self.differences.misplaced += 1
+                if isinstance(value, tuple) and self._must_mask(shape):
+                    return None  # It is a database's row, and nothing says which of its columns needs the mask.
                 return (yield from _visit_each((shape, item) for item in value))
             keys = [*shape.tag, *(field.key for field in shape.fields.values())]
             entries = [_Entry(keys[index] if index < len(keys) else index, item) for index, item in enumerate(value)]
         if entries is None:
             self.differences.misfits += 1
-            return value
+            may_be_parsed = shape.has_validator and type(value) in SCALAR_TYPES  # Only a validator can accept a text.
+            return None if may_be_parsed and self._must_mask(shape) else value
 
+        misses_validators = self._misses_validators(shape, value)
+        if misses_validators and shape.has_serializer:
+            return {}
         if not shape.is_model and not self._is_serialized:
             self._note_ignored_declarations(shape)
-        written = {}
+        written: dict[Any, Any] = {}
         for key, item, field in self._match_fields(shape, entries):
+            if misses_validators and misfits.is_withheld(shape, field):
+                written[key] = None
+                continue
             is_final = field is None or (field.has_serializer and self._is_serialized)
             written[key] = item if field is None or is_final else (yield shape.field_shapes[field.name], item)
         if self._serializes and shape.nested_validator is None:
@@ -316,12 +325,18 @@ class Traversal:
             values = _values_by_name(shape, entries)
             if shape.has_serializer:
                 return misfits.serialize_record(shape, values)
-            _mask_fields(shape, values, written)
+            _mask_fields(shape, values, written, misses_validators)
         return list(written.values()) if _is_array(value) else written
 
     def _must_mask(self, shape: Shape) -> bool:
-        """Return whether ``shape`` has serializers that pydantic would have applied, had the value fitted."""
+        """Return whether ``shape`` has masks that pydantic would have applied, had the value fitted."""
         return self._open_refusals > 0 and not self._open_trials and shape.may_mask
+
+    def _misses_validators(self, shape: RecordShape, value: Any) -> bool:
+        """Return whether ``value`` is a row that the validators of ``shape`` would have seen, had it fitted."""
+        if not self._must_mask(shape) or not _needs_conversion(shape, value):
+            return False
+        return shape.has_validator or bool(shape.validated_fields)
 
     def _visit_model(self, shape: RecordShape, model: Any) -> Step:
         """Filter an instance of a model, which may be a subclass of the declared class, or unrelated to it."""
@@ -331,9 +346,10 @@ class Traversal:
 
         must_mask = self._must_mask(shape)
         is_unrelated = not isinstance(model, shape.cls)
+        misses_validators = self._misses_validators(shape, model)
         values = vars(model) | (model.model_extra or {})
         if must_mask and is_unrelated and shape.has_serializer:
-            return misfits.serialize_record(shape, values)
+            return {} if misses_validators else misfits.serialize_record(shape, values)
 
         if self._mode is Mode.WARN:
             sent = [field for field in own_shape.fields.values() if not field.is_excluded]
@@ -346,8 +362,11 @@ class Traversal:
         has_declared_types &= not own_shape.has_duck_typing
 
         entries = [_Entry(key, item, own_shape.fields_by_key.get(key)) for key, item in output.items()]
-        written = {}
+        written: dict[Any, Any] = {}
         for key, item, field in self._match_fields(shape, entries, keeps_unknown=shape.has_serializer):
+            if misses_validators and misfits.is_withheld(shape, field):
+                written[key] = None
+                continue
             written[key] = item
             if field is None or field.has_serializer:
                 continue
@@ -366,7 +385,7 @@ class Traversal:
         if self._serializes and shape.nested_validator is None:
             return (yield from self._complete(shape, None, written))
         if must_mask and is_unrelated:
-            _mask_fields(shape, values, written)
+            _mask_fields(shape, values, written, misses_validators)
         return written
 
     def _lacks_masks(self, shape: Shape, source: Field | None, value: Any) -> bool:
@@ -479,14 +498,14 @@ def _find_field(shape: RecordShape, key: Any, source: Field | None) -> Field | N
     return (source and shape.fields.get(source.name)) or shape.fields_by_key.get(key)
 
 
-def _mask_fields(shape: RecordShape, values: dict[str, Any], written: dict[Any, Any]) -> None:
+def _mask_fields(shape: RecordShape, values: dict[str, Any], written: dict[Any, Any], misses_validators: bool) -> None:
     """Apply each ``field_serializer`` and ``exclude_if`` to ``written``, given the fields' original ``values``."""
     for field in shape.fields.values():
         if field.key not in written:
             continue
         if misfits.is_excluded(field, values.get(field.name, written[field.key])):
             del written[field.key]
-        elif field.name in shape.serialized_fields:
+        elif field.name in shape.serialized_fields and not misses_validators:
             written[field.key] = misfits.serialize_field(shape, values, field.name)
 
 
@@ -513,6 +532,14 @@ def _entries_of(value: Any) -> list[_Entry] | None:
         if item is not msgspec.UNSET:
             entries.append(_Entry(key, item, field))
     return entries
+
+
+def _needs_conversion(shape: Shape, value: Any) -> bool:
+    """Return whether pydantic must validate ``value`` before it writes it."""
+    if shape.has_secrets and not shape.has_records:
+        return not shape.is_exact(value)  # A secret is masked only once it has been converted.
+    # Validating an instance would run its model validators again, which may change a room's state.
+    return not _consists_of_instances(shape, value)
 
 
 def _consists_of_instances(shape: Shape, value: Any) -> bool:
