@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import attrs
 from twisted.internet.defer import Deferred
+from twisted.logger import Logger
 
 from relay.core.http_hooks.hook import HookClient
 from relay.errors import RelayError
@@ -14,6 +15,8 @@ from relay.errors import RelayError
 if TYPE_CHECKING:
     from relay.core.sessions.manager import SessionManager
     from relay.core.sessions.session import Session
+
+log = Logger(namespace="relay.core.auth.callout")
 
 RETRY_S: Final = 3.0
 APPLICATION_SOURCES: Final = ("http:", "jwt:")
@@ -26,6 +29,7 @@ class SessionRefresher:
     def __init__(self, hook: HookClient, sessions: SessionManager) -> None:
         self._hook = hook
         self._sessions = sessions
+        self._has_warned_of_lifetime = False
 
     def refresh(self, session: Session) -> None:
         """Start asking the hook about ``session``."""
@@ -50,7 +54,19 @@ class SessionRefresher:
 
         if response.meta is not None:
             session.identity = attrs.evolve(session.identity, meta=response.meta)
+        if response.expires_in_s is None:
+            self._warn_of_missing_lifetime()
         self._sessions.tokens.extend(session, response.expires_in_s)
+
+    def _warn_of_missing_lifetime(self) -> None:
+        # In Centrifugo's formats, this is the documented way to end a session's expiry.
+        if self._has_warned_of_lifetime or self._hook.settings.format != "relay":
+            return
+        self._has_warned_of_lifetime = True
+        log.warn(
+            "http_hooks: the refresh hook has approved a session without expires_in_s, so that session never expires, "
+            "and the hook is not asked about it again; return expires_in_s, or answer 403 to let a session expire"
+        )
 
 
 def _may_extend(session: Session, expires_at: float | None) -> bool:

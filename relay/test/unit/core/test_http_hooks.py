@@ -15,6 +15,7 @@ from relay.core.http_hooks.refresh import RETRY_S
 from relay.node.checks.config import problems
 from relay.test.support.fixtures.configured_core import ConfiguredCore
 from relay.test.support.fixtures.core import FakeClient
+from relay.test.support.fixtures.links import capture_log_lines
 from relay.test.support.fixtures.token import SECRET, sign
 from relay.wire import kinds
 from relay.wire.handshake import Resume
@@ -253,6 +254,30 @@ class RefreshTests(HookCase):
         self.ann.send(kinds.REFRESH, "", {"token": sign({"sub": "ann", "exp": self.core.hub.unix_time() + 12})})
         self.core.pass_time(7)
         self.assertEqual(self.node.last_request()["user"], "ann")
+
+
+class EmptyRefreshApprovalTests(SynchronousTestCase):
+    def approve_two_sessions(self, hook_format, **response):
+        """Return the warnings about the approvals."""
+        lines = capture_log_lines(self)
+        node = ConfiguredCore(config_with_hook("refresh", format=hook_format))
+        for user in ("ann", "bob"):
+            client = node.core.connect(token=sign({"sub": user, "exp": node.core.hub.unix_time() + 12}))
+            node.core.pass_time(7)
+            node.respond(**response)
+            node.core.pass_time(7)
+            self.assertEqual(client.receive(kinds.GOODBYE), [])
+        return [line for line in lines if "never expires" in line]
+
+    def test_one_warning_names_the_remedy(self):
+        [warning] = self.approve_two_sessions("relay")
+        self.assertIn("return expires_in_s, or answer 403", warning)
+
+    def test_no_warning_with_a_lifetime(self):
+        self.assertEqual(self.approve_two_sessions("relay", expires_in_s=100), [])
+
+    def test_no_warning_in_centrifugos_format(self):
+        self.assertEqual(self.approve_two_sessions("centrifugo", result={}), [])
 
 
 class ForwardedHeaderTests(SynchronousTestCase):
