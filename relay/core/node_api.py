@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import deferLater
+from twisted.logger import Logger
 from zope.interface import implementer
 
 from relay import errors
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.manager import SessionManager
     from relay.core.sessions.session import Session
 
+log = Logger(namespace="relay.app")
 
 Operate = Callable[[str, Mapping[str, Any], str], Coroutine[Any, Any, Any]]
 """Executes an admin operation, given its name, its request and a realm."""
@@ -78,6 +80,7 @@ class NodeApi:
         self._operate = operate
         self._router = router
         self._sessions = sessions
+        self._has_warned_of_level = False
 
     def connect(self, **settings: Any) -> Deferred[Any]:
         """Open a client that is connected in process."""
@@ -87,6 +90,8 @@ class NodeApi:
         """Send a push to one session. Raises ``NoReceiver`` when it has ended."""
         if session.ended:
             raise errors.NoReceiver("the session has ended")
+        if message.fields is not None and message.fields.get(kinds.LEVEL):
+            self._warn_of_level(message)
         push = msgspec.structs.replace(self._hub.check_size(message), kind=kinds.PUSH, seq=0)
         if push.flags or (push.fields is not None and not STALENESS_FIELDS.isdisjoint(push.fields)):
             self._hub.deliver(push, (session,))
@@ -148,6 +153,8 @@ class NodeApi:
         self, realm: str, user: str, device: str, message: Message, done: Done | None
     ) -> tuple[int, int, bool]:
         """Send a push. Return the local sessions addressed and reached, and whether ``done`` will be called."""
+        if message.fields is not None and message.fields.get(kinds.LEVEL):
+            self._warn_of_level(message)
         count = not message.flags & kinds.NO_COUNT
         flags = message.flags & ~kinds.NO_COUNT
         push = msgspec.structs.replace(self._hub.check_size(message), kind=kinds.PUSH, flags=flags, seq=0)
@@ -156,6 +163,16 @@ class NodeApi:
         target = Target(internode.USER, user, device or None)
         is_forwarded = peers is not None and peers.send_message(realm, target, push, None, done, count=count)
         return len(addressed), self._hub.deliver(push, addressed), is_forwarded
+
+    def _warn_of_level(self, push: Message) -> None:
+        if self._has_warned_of_level:
+            return
+        self._has_warned_of_level = True
+        log.warn(
+            "the push {name} is not stored for an absent user, because the push methods of ctx and node ignore "
+            "`level`; to use the user's inbox, push with a client from node.connect()",
+            name=push.name,
+        )
 
     def _sessions_of(self, realm: str, user: str, device: str) -> list[Session]:
         local_realm = self._hub.realms.get(realm)
