@@ -22,6 +22,7 @@ A ``Context`` parameter is not read from the body.
 from __future__ import annotations
 
 import inspect
+import sys
 import typing
 from collections.abc import Callable, Container, Mapping
 from functools import partial
@@ -41,6 +42,7 @@ from relay.wire.message import Message
 from relay.wire.typed import protobuf_bodies
 from relay.wire.typed.pydantic_bodies import Validator, find_validator, is_field_info, is_model_class
 from relay.wire.typed.results.shapes import AliasShape, AnnotatedShape, LeafShape, Shape, UnionShape, shape_of
+from relay.wire.typed.skipped_serializers import check_dataclasses
 from relay.wire.typed.type_hints import members_of
 
 CONTEXT_NAMES: Final = ("ctx", "context")
@@ -349,6 +351,8 @@ def encode(value: Any, codec: int) -> tuple[bytes, int]:
     # Asking the class is faster, because ``isinstance`` also looks up ``__class__`` for each type that does not match.
     if issubclass(value.__class__, _BYTES_TYPES):
         return bytes(value), kinds.RAW
+    if "pydantic" in sys.modules:  # The check repeats this test, but calling it would slow every reply.
+        check_dataclasses(value)
     if codec == kinds.JSON:
         return encode_json(value), kinds.JSON
     if codec == kinds.MSGPACK:

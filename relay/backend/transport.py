@@ -19,6 +19,7 @@ from relay import errors
 from relay.util.platforms import is_readable
 from relay.util.stdlib_tls import create_tls_context
 from relay.wire.bodies import encode_custom
+from relay.wire.typed.skipped_serializers import check_dataclasses
 
 IDLE_CONNECTIONS_MAX: Final = 16
 IDLE_S_MAX: Final = 4.0
@@ -202,6 +203,7 @@ class HttpTransport:
 
 
 def _encode_request(fields: dict[str, Any]) -> bytes:
+    check_dataclasses(fields)
     try:
         return msgspec.json.encode(fields, enc_hook=_encode_custom)
     except (TypeError, ValueError, RecursionError) as error:

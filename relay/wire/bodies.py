@@ -15,6 +15,7 @@ from relay.errors import BadBody
 from relay.wire import kinds
 from relay.wire.map_keys import UNCHECKED_BYTES_MAX, check_body_keys, decode_untyped_msgpack
 from relay.wire.typed import protobuf_bodies, pydantic_bodies
+from relay.wire.typed.skipped_serializers import check_dataclasses
 
 T = TypeVar("T")
 
@@ -70,8 +71,10 @@ def encode_body(value: Any, codec: int) -> bytes:
     """Encode ``value`` with ``codec``. Raises ``BadBody`` if the value or the codec is not supported."""
     try:
         if codec in (kinds.JSON, kinds.WAMP):
+            check_dataclasses(value)
             return encode_json(value)
         if codec == kinds.MSGPACK:
+            check_dataclasses(value)
             return encode_msgpack(value)
         if codec == kinds.TEXT and isinstance(value, str):
             return value.encode()

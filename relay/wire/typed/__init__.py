@@ -12,6 +12,7 @@ pydantic_versions      warns about the versions of pydantic that relay is not te
 declared_losses        predicts what a stored value loses, without reading it back
 decoding_hooks         whether decoding a class would run the application's code
 stored_values          warns about a value that does not come back as it was stored
+skipped_serializers    warns about a dataclass that is encoded without its serializers
 value_differences      compares a value with its decoded copy
 type_hints             finds the classes and constraints in a type annotation
 unenforced             finds the parts of an annotation that relay would not apply
