@@ -77,8 +77,9 @@ def find_discovery_failures(handlers: Handlers) -> list[str]:
             log.failure("importing {module} failed", module=module.name)
             # Anybody can read a node's problems, and the error's text may contain a secret.
             failures.append(
-                f"importing {module.name} failed with {type(error).__name__}, so its plugins are not loaded; "
-                "correct or remove that module, and restart the node"
+                f"importing {module.name} failed with {type(error).__name__}, so the node serves clients without "
+                "that module's plugins and their checks; correct or remove it, and restart the node. To have the "
+                "node refuse to start instead, list those plugins in handlers.plugins"
             )
     return failures
 

@@ -26,7 +26,7 @@ Valid settings with surprising effects:
     guards, wide_access              access rules that have no effect, or grant more than they seem to
     costly_models                    pydantic models with which one message could end the node
     missing_access                   logins that are refused or useless for lack of permissions
-    logouts                          realms whose users no key can log out
+    logouts                          users whom the keys cannot log out
     user_budget                      budgets that still let one user fill the store
     secrets, published_directories   badly copied secrets, and the node's files among published ones
 """

@@ -1,6 +1,7 @@
-"""Warns about realms whose users no API key can log out.
+"""Warns about users whom the API keys cannot log out.
 
-A logout applies in the realm of its key, and succeeds even if the user is logged in to another one.
+A logout applies in the realm of its key, and succeeds even if the user is logged in to another one. A key that has only
+``may_log_out`` is also limited by its ``names``, which are usually chosen with only channels and queues in mind.
 """
 
 from __future__ import annotations
@@ -11,10 +12,26 @@ from typing import Final
 from relay.config import Config
 
 REVOKING_ROLES: Final = ("operate", "admin")
+ANY_USER_PATTERNS: Final = frozenset(("*", "**"))
 PROTOCOLS_WITHOUT_USERS: Final = frozenset(("admin", "proxy"))
 
 
 def logout_warnings(config: Config) -> Iterator[str]:
+    """Yield the warnings about logouts that would be refused or have no effect."""
+    yield from _name_warnings(config)
+    yield from _realm_warnings(config)
+
+
+def _name_warnings(config: Config) -> Iterator[str]:
+    for key in config.api.keys:
+        if key.may_log_out and key.role not in REVOKING_ROLES and ANY_USER_PATTERNS.isdisjoint(key.names):
+            yield (
+                f"api.keys: the key {key.name} has may_log_out, but can log out only the users that match its `names`; "
+                'move may_log_out to a key without `names`, or add "*", which matches every name without a dot'
+            )
+
+
+def _realm_warnings(config: Config) -> Iterator[str]:
     """Yield one warning if some keys can log users out, but not in every realm that has logins."""
     api = config.api
     covered = {key.realm for key in api.keys if key.may_log_out or key.role in REVOKING_ROLES}

@@ -33,6 +33,7 @@ from relay.node.checks.missing_access import refused_login_warnings
 from relay.node.checks.mqtt_histories import memory_history_warnings
 from relay.node.checks.per_node import per_node_warnings
 from relay.node.checks.published_directories import published_directory_warnings
+from relay.node.checks.redis import redis_warnings
 from relay.node.checks.secrets import secret_warnings
 from relay.node.checks.user_budget import budget_warnings
 from relay.node.checks.wide_access import unrestricted_credential_warnings
@@ -117,6 +118,8 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
         yield text, True
     yield from message_size_notes(config)
     for text in secret_warnings(config):
+        yield text, True
+    for text in redis_warnings(config):
         yield text, True
     for url in config.direct.ice_servers:
         if url.startswith(("turn:", "turns:")):

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from twisted.internet.abstract import isIPAddress, isIPv6Address
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.interfaces import IStreamClientEndpoint
-from twisted.logger import Logger
 
 from relay.config import Config
 from relay.config._server_address import ServerAddress, TlsParameters, parse_endpoint
@@ -33,8 +32,6 @@ from relay.redis.sweeper import Sweeper
 from relay.util.dialer import dialer_for
 from relay.util.reactor_interface import IReactor
 from relay.wire.binary import decode_frame
-
-log = Logger(namespace="relay.node.redis")
 
 
 class RedisClientService(NodeService):
@@ -172,8 +169,6 @@ def client_for(config: Redis, reactor: IReactor, writes: bool = True) -> RedisCl
     address = parse_endpoint(str(config.address))
     if address.tls is not None:
         address = replace(address, tls=replace(address.tls, ca=config.ca or address.tls.ca))
-    if address.tls is not None and not address.tls.verifies_name:
-        log.warn("redis.address: `ssl:` does not verify whose certificate the server presents; use `tls:` instead")
 
     def server(host: str, port: int) -> IStreamClientEndpoint:
         other = address.moved_to(host, port) if config.sentinels else _cluster_member(address, host, port)

@@ -1,4 +1,4 @@
-"""Tests the warning about realms whose users no key can log out."""
+"""Tests the warnings about users whom the keys cannot log out."""
 
 import msgspec
 from twisted.trial.unittest import SynchronousTestCase
@@ -59,3 +59,23 @@ class LogoutWarningTests(SynchronousTestCase):
     def test_admin_listener(self):
         listeners = [SHOP_LISTENER, {"address": "tcp:2", "protocols": ["admin"]}]
         self.assertEqual(warnings_about(key(realm="shop"), auth={"jwt": [JWT]}, listeners=listeners), [])
+
+
+class NameWarningTests(SynchronousTestCase):
+    def warnings_for(self, **settings):
+        return warnings_about(key(**{"role": "publish", "may_log_out": True, **settings}), auth={})
+
+    def test_names_of_channels_and_queues(self):
+        [warning] = self.warnings_for(names=["board.*", "exports"])
+        self.assertIn("the key key has may_log_out, but can log out only the users that match its `names`", warning)
+        self.assertIn("move may_log_out to a key without `names`", warning)
+
+    def test_names_that_match_users(self):
+        for pattern in ("*", "**"):
+            self.assertEqual(self.warnings_for(names=["board.*", pattern]), [])
+
+    def test_role_that_logs_out_anybody(self):
+        self.assertEqual(self.warnings_for(names=["board.*"], role="operate"), [])
+
+    def test_key_that_may_not_log_out(self):
+        self.assertEqual(self.warnings_for(names=["board.*"], may_log_out=False), [])

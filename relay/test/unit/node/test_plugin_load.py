@@ -156,4 +156,6 @@ class FailedDiscoveryTests(InProcessCase):
         errors, notes = examine(str(file), {}, for_reload=True)
         self.flushLoggedErrors(KeyError)
         self.assertEqual(errors, [])
-        self.assertIn("importing relay.plugins.guard failed", str(notes))
+        [note] = [note for note in notes if "importing relay.plugins.guard failed" in note]
+        self.assertIn("the node serves clients without that module's plugins and their checks", note)
+        self.assertIn("list those plugins in handlers.plugins", note)
