@@ -37,6 +37,7 @@ Helpers:
     output, progress, exit_codes        what commands print, and their exit status
     aliases, param_types                alternative names for commands, and types of parameters
     confirmation                        makes a destructive command ask first
+    restore_notes                       the warning after a restore
     node_names                          shows nodes by name instead of by number
     event_loop                          selects the event loop for transfers and tunnels
     trace_env                           reads and writes the trace context in environment variables

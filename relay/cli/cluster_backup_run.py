@@ -12,6 +12,7 @@ import msgspec
 
 from relay.cli.client_run import Options, run_command
 from relay.cli.progress import ProgressBar
+from relay.cli.restore_notes import warn_of_lost_revocations
 from relay.cli.terminal import echo, echo_json
 from relay.client.aio import Client
 from relay.client.files.transfer import Progress
@@ -103,6 +104,7 @@ def run_restore(path: str, data: str, as_json: bool) -> None:
         origin, contents = stage_backup(path, data, output.progress)
         advice = "start this node and the others, which need empty data directories; the cluster then imports it"
         output.result(f"{_describe(path, origin, contents)}\ncopied to {data}: {advice}", contents, file=path)
+    warn_of_lost_revocations()
 
 
 def run_recover(data: str, as_json: bool) -> None:

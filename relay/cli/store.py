@@ -13,6 +13,7 @@ from typing import Any, Final
 import attrs
 import click
 
+from relay.cli.restore_notes import warn_of_lost_revocations
 from relay.cli.terminal import echo, echo_json
 from relay.config.store import Store
 from relay.core.auth.revocation_file import FILE as REVOCATIONS_FILE
@@ -156,6 +157,7 @@ def restore(copy: str, file: tuple[str, ...], config: str | None, force: bool) -
     echo(f"{path}: restored: {_describe_contents(report)}")
     if saved_as:
         echo(f"the previous store is {saved_as} now: remove it when you do not need it")
+    warn_of_lost_revocations()
     return 0
 
 

@@ -55,6 +55,11 @@ class BackupCommandTests(SynchronousTestCase):
         self.assertEqual((status, os.path.exists(self.data)), (1, False))
         self.assertIn("the file is incomplete", output)
 
+    def test_restore_warns_of_later_revocations(self):
+        status, output = self.relay("cluster", "restore", self.backup, self.data)
+        self.assertEqual(status, 0)
+        self.assertRegex(output, "revoked after this backup may be accepted again; .* `relay token revoke`")
+
     def test_restore_needs_an_empty_directory(self):
         self.assertEqual(self.relay("cluster", "restore", self.backup, self.data)[0], 0)
         status, output = self.relay("cluster", "restore", self.backup, self.data)

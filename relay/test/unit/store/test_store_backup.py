@@ -71,6 +71,13 @@ class BackupTests(TestCase):
             return 2, str(result.exception)
         return result.return_value, result.output
 
+    def test_restore_warns_of_later_revocations(self) -> None:
+        self.open_store().stop()
+        self.run_command("backup", self.directory, self.copy)
+        result = CliRunner().invoke(cli, ["store", "restore", self.copy, self.directory], standalone_mode=False)
+        self.assertEqual(result.return_value, 0)
+        self.assertRegex(result.stderr, "revoked after this backup may be accepted again; .* `relay token revoke`")
+
     def test_live_backup_has_all_acknowledged_data(self) -> None:
         """The data is still only in SQLite's write-ahead log. A restore starts new epochs and keeps the old store."""
         store = self.open_store()
