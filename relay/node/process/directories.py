@@ -12,6 +12,7 @@ import contextlib
 import os
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -19,6 +20,7 @@ import msgspec
 from relay.config import Config
 from relay.config.loader.paths import Anchors, set_anchors
 from relay.errors import ConfigError
+from relay.interfaces.problems import Problem
 
 
 class Directories(msgspec.Struct, frozen=True):
@@ -44,8 +46,29 @@ class Directories(msgspec.Struct, frozen=True):
 
 def _run_directory(start: str, twistd: Any) -> str:
     """Return the directory that twistd enters if it is started in ``start``."""
+    return os.path.realpath(name_run_directory(start, twistd))
+
+
+def name_run_directory(start: str, twistd: Any) -> str:
+    """Return the same directory with its links, which may later lead to another release."""
     rundir: str = (twistd or {}).get("rundir") or os.curdir
-    return os.path.realpath(os.path.join(start, rundir))
+    return os.path.join(start, rundir)
+
+
+def old_release_problems(data: str, first: Directories, run_directory_name: str) -> Iterator[Problem]:
+    """Yield a problem if ``data`` is in the release of the first start, and the link to that release has moved on."""
+    current_release = os.path.realpath(run_directory_name)
+    if current_release == first.run or not os.path.isdir(current_release):
+        return
+    path = Path(os.path.realpath(os.path.join(first.run, data)))
+    if not path.is_relative_to(first.run) or path.is_relative_to(current_release):
+        return
+    advice = (
+        "is in a release that is no longer current, and is lost if that release is deleted; stop the node, move the "
+        "directory out of the releases, and set `data` to that absolute path"
+    )
+    # This is no kind of its own, because nodes of earlier releases could not decode that.
+    yield Problem("application", f"the data directory {path} {advice}", public_message=f"the data directory {advice}")
 
 
 def find_return_directory(first: Directories, present: Directories, twistd: Any = None) -> str:

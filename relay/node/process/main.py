@@ -29,6 +29,7 @@ from relay.config.loader.parsers import read_file
 from relay.core.fastpath.check import WITHOUT_EXTENSION
 from relay.core.fastpath.route_cache import COMPILED
 from relay.errors import ConfigError, Conflict, RelayError, Unsupported
+from relay.interfaces.problems import Problem
 from relay.node.admin import AdminService
 from relay.node.application_start import ApplicationStartService
 from relay.node.checks.warnings import log_config_notes
@@ -39,7 +40,7 @@ from relay.node.listeners import ListenersService
 from relay.node.plugins import add_config_directory_to_path
 from relay.node.process import systemd_notify
 from relay.node.process.banner import banner
-from relay.node.process.directories import enter_working_directory
+from relay.node.process.directories import enter_working_directory, old_release_problems
 from relay.node.process.early_signals import defer_signals
 from relay.node.process.ending import ProcessEnding
 from relay.node.process.fd_limit import raise_fd_limit
@@ -173,6 +174,11 @@ class Node(RelayService):
         full_config, config = super()._read(parts)
         _reject_external(full_config)
         return full_config, config
+
+    def _process_problems(self) -> Iterator[Problem]:
+        launch = self._launch
+        if launch.first_directories is not None:
+            yield from old_release_problems(self.config.data, launch.first_directories, launch.run_directory_name)
 
     def _has_defaults_only(self) -> bool:
         return self.path is None

@@ -27,7 +27,7 @@ from twisted.logger import Logger
 
 from relay.admin.schema.node import RESTART_CHECK_S_MAX
 from relay.errors import ConfigError
-from relay.node.process.directories import Directories, find_return_directory
+from relay.node.process.directories import Directories, find_return_directory, name_run_directory
 from relay.node.process.early_signals import block_signals
 from relay.node.process.kept_sockets import KeptListener
 from relay.util import platforms
@@ -96,6 +96,7 @@ class Launch:
         first_directories, is_directory_lost: As in ``RestartState``.
         imports_from_directory: Whether ``directory`` is on the module search path.
         return_directory: The application's working directory, if a restart has left it to follow a link.
+        run_directory_name: The name of twistd's ``--rundir``, or else of ``directory``, with its links.
     """
 
     arguments: Sequence[str]
@@ -109,6 +110,7 @@ class Launch:
     is_directory_lost: bool = False
     imports_from_directory: bool = False
     return_directory: str = ""
+    run_directory_name: str = ""
 
     @classmethod
     def record(cls, twistd: Any, config_argument: str = "", state: RestartState | None = None) -> Launch:
@@ -142,6 +144,7 @@ class Launch:
             is_directory_lost=state is not None and state.is_directory_lost,
             imports_from_directory=bool({"", present.start} & set(sys.path)),
             return_directory=find_return_directory(first, present, twistd),
+            run_directory_name=name_run_directory(name if is_name_current else present.start, twistd),
         )
 
     @property

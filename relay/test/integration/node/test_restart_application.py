@@ -429,9 +429,9 @@ class DirectoryTests(ApplicationCase):
 class MovedLinkTests(ApplicationCase):
     """The node starts in ``current``, which then moves from the release ``first`` to ``second``."""
 
-    def start_and_move_link(self, script='cd current && exec "$0" -m relay run', **settings):
+    def start_and_move_link(self, script='cd current && exec "$0" -m relay run', data_directory="", **settings):
         node = self.create(**settings)
-        node.config["data"] = str(node.folder / "data")
+        node.config["data"] = data_directory or str(node.folder / "data")
         self.site = f"127.0.0.1:{free_port()}"
         node.config["listeners"].append({"address": self.site, "protocols": ["http"], "http": {"files": "site"}})
         self.first, self.second, current = (node.folder / name for name in ("first", "second", "current"))
@@ -469,6 +469,12 @@ class MovedLinkTests(ApplicationCase):
         self.assertEqual(call(self.node.tcp, "$admin.node.reload", {})["restart"], [])
         with urllib.request.urlopen(f"http://{self.site}/page.txt", timeout=60) as response:
             self.assertEqual(response.read(), b"second")
+
+    def test_data_in_the_first_release_is_a_problem(self):
+        self.start_and_move_link(data_directory="relay-data")
+        self.assert_new_code_works_in("first")
+        with urllib.request.urlopen(f"http://{self.site}/readyz", timeout=60) as response:
+            self.assertIn(b"the data directory is in a release that is no longer current", response.read())
 
     def test_working_directory_can_follow_the_link(self):
         self.start_and_move_link(handlers={"plugins": ["home:Plugin"], "working_directory": "."})
