@@ -344,8 +344,8 @@ class WorkerTests(WillTestCase):
 class SeveralNodesTests(WillTestCase):
     """Node 1 has crashed with the pump's will in its own store, and is not linked to node 2 yet."""
 
-    def restart(self, config=None, during_downtime=lambda: None):
-        self.connect_pump()
+    def restart(self, config=None, during_downtime=lambda: None, **login):
+        self.connect_pump(**login)
         self.cluster = MessageCluster(2, config)
         for number, core in self.cluster.cores.items():
             requests = PeerRpc(self.cluster.messages[number], core.hub.wheel)
@@ -418,3 +418,60 @@ class SeveralNodesTests(WillTestCase):
         self.link()
         self.other.client("pump")
         self.assertEqual(self.wills_within(2 * WINDOW_S), [])
+
+    def test_will_is_not_held_after_a_pause_without_a_shared_store(self):
+        self.restart()
+        self.link()
+        pump = self.connect_pump()
+        self.patch(self.node.core.hub.remote_nodes, "was_paused", lambda: True)
+        pump.lose()
+        self.assertEqual(self.wills_within(0), [b"offline"])
+
+    def restart_until_asked(self, **login):
+        """Run until node 1 asks node 2 about births. Return the answer, a Deferred for the outdated wills' indexes."""
+        self.restart(**login)
+        self.link()
+        answers = []
+
+        def answer_later(wills):
+            answers.append(Deferred())
+            return answers[-1]
+
+        self.other.core.hub.peer_requests.register(births.FIND_OUTDATED, list[births.RestoredWill], answer_later)
+        for _ in range(round(4 * WINDOW_S)):
+            self.cluster.settle(0.5)
+            if answers:
+                break
+        [answer] = answers
+        return answer
+
+    def test_will_waits_for_the_answer_about_births(self):
+        answer = self.restart_until_asked()
+        self.assertEqual(self.wills_within(0), [])
+        answer.callback([])
+        self.cluster.settle()
+        self.assertEqual(self.wills_within(0), [b"offline"])
+
+    def test_will_is_published_if_a_node_does_not_answer(self):
+        self.restart_until_asked()
+        self.assertEqual(self.wills_within(births.ANSWER_S + 0.5), [b"offline"])
+
+    def test_resume_during_the_question_discards_the_will(self):
+        answer = self.restart_until_asked(expiry_s=3600)
+        self.node.connected("pump", clean=False)
+        answer.callback([])
+        self.assertEqual(self.wills_within(2), [])
+
+    def test_end_of_the_session_during_the_question_publishes_the_will_once(self):
+        answer = self.restart_until_asked(expiry_s=3600)
+        [session] = self.node.core.hub.realms["default"].devices.values()
+        session.close(kinds.KICKED, "")
+        self.assertEqual(self.wills_within(0), [b"offline"])
+        answer.callback([])
+        self.assertEqual(self.wills_within(2), [])
+
+    def test_session_that_is_resumed_during_the_question_does_not_expire(self):
+        answer = self.restart_until_asked(delay_s=3600, expiry_s=40)
+        pump = self.node.connected("pump", clean=False)
+        answer.callback([])
+        self.assertEqual((self.wills_within(2), pump.ended), ([], False))
