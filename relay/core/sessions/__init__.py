@@ -25,7 +25,6 @@ wills                       messages published when a client is lost
 local_wills                 the wills that this node publishes after a crash
 stored_wills                the wills that another process publishes if this one is lost
 births                      the restored wills that a restarted program has outdated
-held_wills                  the wills that may have become outdated while this process was paused
 will_confirmations          acknowledging a will only once it is stored
 persistence                 sessions that survive a restart or a node failure
 local_sessions              keeping them in the node's own store

@@ -15,8 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 from zlib import crc32
 
-from twisted.internet.defer import gatherResults
-from twisted.logger import Logger
+from twisted.internet.defer import Deferred, gatherResults, succeed
 from twisted.python.failure import Failure
 
 from relay.errors import RelayError
@@ -27,8 +26,6 @@ if TYPE_CHECKING:
     from relay.core.internode.interfaces import PeerRequests
     from relay.core.sessions.session import Session
     from relay.wire.message import Message
-
-log = Logger(namespace="relay.core.wills")
 
 FIND_OUTDATED: Final = "wills.find_outdated"
 BIRTHS_MAX: Final = 20_000
@@ -45,7 +42,7 @@ class Birth(NamedTuple):
 
 
 class RestoredWill(NamedTuple):
-    """Describes a will that was restored ``age_s`` seconds ago, or has been held for that long (see ``held_wills``).
+    """Describes a will that was restored ``age_s`` seconds ago, or has been held for that long after a pause.
 
     Attributes:
         session_id: The will's session, whose own birth does not outdate it.
@@ -61,7 +58,7 @@ class RestoredWill(NamedTuple):
     device: str
 
 
-Question = tuple[RestoredWill, Callable[[bool], object]]
+Question = tuple[RestoredWill, Deferred[bool]]
 
 
 class Births:
@@ -83,21 +80,23 @@ class Births:
     def _record(self, key: tuple[str, str, str, int], session_id: str) -> None:
         self._latest.put_newest(key, Birth(self._hub.clock.seconds(), session_id))
 
-    def check(
-        self, session: Session, will: Message, restored_at_s: float, done: Callable[[bool], object], device: str = ""
-    ) -> None:
-        """Tell ``done`` whether a restored will is outdated. It is called at once unless others must be asked."""
+    def is_outdated(self, session: Session, will: Message, since_s: float, device: str = "") -> Deferred[bool]:
+        """Find out whether a will that was restored or held at the reactor time ``since_s`` is outdated.
+
+        The result is ready at once unless other processes must be asked. See ``RestoredWill`` for ``device``.
+        """
         hub = self._hub
-        age_s = hub.clock.seconds() - restored_at_s
+        age_s = hub.clock.seconds() - since_s
         restored = RestoredWill(
             session.realm.name, session.user, will.name, crc32(will.body), age_s, session.id, device
         )
         if hub.peer_requests is None or not hub.peer_requests.peers():
-            done(self._is_outdated(restored))
-            return
+            return succeed(self._is_outdated_here(restored))
         if not self._unasked:
             hub.flusher.at_turn_end(self._ask_all)
-        self._unasked.append((restored, done))
+        answer: Deferred[bool] = Deferred()
+        self._unasked.append((restored, answer))
+        return answer
 
     def _ask_all(self) -> None:
         questions = self._unasked
@@ -112,17 +111,16 @@ class Births:
 
         def report(answers: list[list[int]]) -> None:
             outdated = set(self._find_outdated(wills)).union(*answers)
-            for index, (_, done) in enumerate(questions):
-                with log.failuresHandled("publishing a restored will failed"):
-                    done(index in outdated)
+            for index, (_, answer) in enumerate(questions):
+                answer.callback(index in outdated)
 
         calls = [requests.call(peer, FIND_OUTDATED, wills, list[int], ANSWER_S) for peer in requests.peers()]
         gatherResults([call.addErrback(_assume_no_births) for call in calls]).addCallback(report)
 
     def _find_outdated(self, wills: Sequence[RestoredWill]) -> list[int]:
-        return [index for index, will in enumerate(wills) if self._is_outdated(will)]
+        return [index for index, will in enumerate(wills) if self._is_outdated_here(will)]
 
-    def _is_outdated(self, will: RestoredWill) -> bool:
+    def _is_outdated_here(self, will: RestoredWill) -> bool:
         realm = self._hub.realms.get(will.realm)
         successor = None if realm is None else realm.devices.get((will.user, will.device))
         if successor is not None and successor.peer is not None:

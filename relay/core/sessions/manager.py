@@ -489,11 +489,12 @@ class SessionManager:
     def _expire_restored(self, session: Session, window_s: float) -> None:
         window = session.resume_timer
 
-        def end_unless_resumed() -> None:
+        def end_unless_resumed(_: object) -> None:
             if session.resume_timer is window:
                 self.end(session, "its client did not reconnect", window_s)
 
-        self.wills.discard_outdated(session, end_unless_resumed)
+        ended = self.wills.discard_outdated(session).addCallback(end_unless_resumed)
+        ended.addErrback(lambda failure: log.failure("ending a restored session failed", failure))
 
     def grace_s(self, session: Session) -> float:
         """Return how long callers wait for a disconnected provider."""

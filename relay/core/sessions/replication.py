@@ -20,7 +20,7 @@ State:
 
 When a node pauses or returns:
     - Its sessions are adopted, and it is not told. The store answers its next write with ``lost``, and it then discards
-      its copy without publishing the wills. Those that fall due before that answer wait for it (``held_wills``).
+      its copy without publishing the wills. Those that fall due before that answer wait for it (``WillState.HELD``).
     - All this assumes that the store keeps what it has confirmed. If Redis loses writes, holders store their sessions
       again (``rewrite``), and the store gives them time for that before it lets another node adopt the older copy. The
       changes are lost only if their holder is lost too.
@@ -216,7 +216,7 @@ class ReplicatedSessions:
         batch = []
         submitted = []
         for session in changed:
-            if session in self._sessions.wills.held:
+            if self._sessions.wills.has_held(session):
                 continue  # Its record must stay, to show who holds the wills, and in case this node is lost.
             number, stored_state = self._wills.get(session, (0, b""))
             state = encode_wills(self._sessions, session)
@@ -486,9 +486,9 @@ class ReplicatedSessions:
         """
         self._released.discard(number)
         session = self._sessions_by_number.pop(number, None)
-        if session is not None and session in self._sessions.wills.held:
+        if session is not None and self._sessions.wills.has_held(session):
             self._wills.pop(session, None)
-            self._sessions.wills.held.discard(session)
+            self._sessions.wills.discard_held(session)
         if session is None or self._hub.sessions.get(session.id) is not session:
             return
         if session.migration is not None and not isinstance(session.migration, GapFill):

@@ -7,8 +7,8 @@ from twisted.internet.defer import Deferred
 from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.cluster.routing.peers import AFTER_PAUSE_S
 from relay.core.sessions.births import ANSWER_S, FIND_OUTDATED, RestoredWill
-from relay.core.sessions.held_wills import POLL_S, POLLS_MAX, STORE_S_MAX
 from relay.core.sessions.replication import ReplicatedSessions
+from relay.core.sessions.wills import POLL_S, POLLS_MAX, STORE_S_MAX
 from relay.dialects.mqtt import codec
 from relay.test.support.clusters.stored_session_case import StoredSessionCase
 from relay.test.support.fixtures.core import FakeClient
