@@ -15,11 +15,17 @@ not_in_nav: |
 theme:
   name: material
   font: false  # Use system fonts, so that the site needs no network.
-  palette:
+  logo: images/logo.svg  # The hooks copy the console's icon there.
+  favicon: images/logo.svg
+  palette:  # The colours are in site.css.
     - media: "(prefers-color-scheme: light)"
       scheme: default
+      primary: custom
+      accent: custom
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
+      primary: custom
+      accent: custom
   features:
     - content.code.copy
     - navigation.footer
@@ -30,6 +36,7 @@ theme:
     - toc.follow
 
 markdown_extensions:
+  - md_in_html  # For the columns of the front page.
   - tables
   - pymdownx.highlight:
       pygments_lang_class: true  # Lets site.css tell samples from diagrams.

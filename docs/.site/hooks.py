@@ -12,6 +12,7 @@ from mkdocs.structure.files import File
 
 DOCS = Path(__file__).resolve().parent.parent
 ROOT = DOCS.parent
+LOGO = ROOT / "relay/admin/static/icon.svg"
 IMAGES = (".png", ".svg")
 # Code is matched too, so that text in it is never mistaken for a link.
 LINK = re.compile(r"^```.*?^```|`[^`\n]*`|\]\((?P<path>[^)#:\s]+)(?P<anchor>#[^)\s]*)?\)", re.MULTILINE | re.DOTALL)
@@ -36,7 +37,9 @@ def on_config(config):
 
 
 def on_files(files, config):
-    """Point links at their pages in the site, and generate the pages that do not exist."""
+    """Add the logo, point links at their pages in the site, and generate the pages that do not exist."""
+    files.append(File.generated(config, config.theme["logo"], abs_src_path=str(LOGO)))
+
     pending = [(DOCS / file.src_uri, file) for file in files.documentation_pages()]
     while pending:
         source, file = pending.pop()
@@ -58,6 +61,12 @@ def on_files(files, config):
             return f"]({os.path.relpath(uri, os.path.dirname(file.src_uri) or '.')}{link['anchor'] or ''})"
 
         file.content_string = LINK.sub(rewrite, file.content_string)
+
+
+def on_page_markdown(markdown, page, config, files):
+    """Give the front page the whole width. Front matter would do the same, but GitHub shows that as a table."""
+    if page.is_homepage:
+        page.meta["hide"] = ["navigation", "toc"]
 
 
 def _uri(target):
