@@ -147,6 +147,8 @@ type subscribed struct {
 	Epoch     string       `json:"epoch"`
 	Presence  []memberBody `json:"presence"`
 	Online    bool         `json:"online"`
+
+	PatternsSince uint64 `json:"patterns_since"`
 	expiry
 }
 
@@ -173,6 +175,7 @@ type Subscription struct {
 	overflowReported time.Time
 	start            Position
 	recovered        bool
+	patternsSince    uint64 // replayed events from before this Unix time in ms are not for the client's patterns
 
 	reading chan struct{} // a lock for reader
 	reader  reader
@@ -343,6 +346,7 @@ func (s *Subscription) joined(reply *wire.Frame) error {
 		s.requestCheckLocked()
 	} else {
 		s.start, s.recovered = Position{body.Offset, body.Epoch}, body.Recovered
+		s.patternsSince = body.PatternsSince
 	}
 	if s.opts.Presence && !isPattern(s.name) {
 		s.offerLocked(item{presence: initialPresence(s.name, &body)}, len(reply.Body))
@@ -394,6 +398,9 @@ func (c *Client) eventLocked(f *wire.Frame) {
 	} else if s := c.subscriptions.byName[group]; s != nil {
 		subs = append(subs, s)
 	}
+	if named := c.subscriptions.byName[f.Name]; named != nil && named.isOnlyReceiverOf(f) {
+		subs = []*Subscription{named}
+	}
 	for _, s := range subs {
 		// The server sends an event once per session, so it may be meant for another subscription only. But a group's
 		// event, which in a cluster can precede the reply, goes to nobody else.
@@ -404,6 +411,12 @@ func (c *Client) eventLocked(f *wire.Frame) {
 	if len(subs) == 0 && c.unhandled != nil {
 		c.unhandled.offerLocked(item{message: f}, len(f.Body))
 	}
+}
+
+// isOnlyReceiverOf reports whether an event belongs to the subscription's replay, and is older than all patterns.
+func (s *Subscription) isOnlyReceiverOf(f *wire.Frame) bool {
+	isReplayed := f.Has(wire.FieldAcceptedAt) && !f.Has(wire.FieldGroup) && f.Flags&wire.FlagRetained == 0
+	return isReplayed && f.Uint(wire.FieldAcceptedAt) < s.patternsSince
 }
 
 // publishedLocked tells the subscriptions the position of a publication with NoEcho, which would otherwise look like a

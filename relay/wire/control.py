@@ -74,11 +74,14 @@ class Subscribed(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes:
         recovered: Whether recovery succeeded, or None if none was requested.
         offset: If the channel has a history, ``offset`` and ``epoch`` give the position after which delivery starts.
+        patterns_since: If there is a replay, and patterns of the session match the channel, the Unix time in
+            milliseconds at which the first of them was subscribed. Older publications are not for those patterns.
     """
 
     recovered: bool | None = None
     offset: int | None = None
     epoch: str = ""
+    patterns_since: int = 0
 
 
 class HistoryOptions(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -295,12 +295,13 @@ export class Subscriptions extends InterestTable {
 
   /**
    * Calls the matching callbacks and returns their pending promises. Dispatches `unclaimed` if no subscription matches,
-   * as happens when the node created the subscription.
+   * as happens when the node created the subscription. `isAddressee(pattern)`, if given, can rule subscriptions out.
    */
-  deliver(message) {
+  deliver(message, isAddressee) {
     const { client } = this;
     const event = incoming(message);
     const promises = [];
+    const isForAskers = message.flags?.includes("retained") && this.hasAskedForLastValue(event.name);
     let isClaimed = false;
     const report = (error) => {
       console.error(error);
@@ -309,7 +310,8 @@ export class Subscriptions extends InterestTable {
     for (const [pattern, subscription] of this) {
       if (message.group ? pattern !== message.group : !matches(pattern, event.name)) continue;
       isClaimed = true;
-      if (!subscription.isReceiving) continue;
+      if (!subscription.isReceiving || (isForAskers && !subscription.retained)) continue;
+      if (isAddressee && !isAddressee(pattern)) continue;
       for (const { callback, options } of subscription.listeners) {
         if (options.tags && !hasTags(message, options.tags)) continue;
         if (options.skipOwn && client.positions.sessions.includes(message.from_session)) continue;
@@ -323,6 +325,12 @@ export class Subscriptions extends InterestTable {
     }
     if (!isClaimed) client.dispatchEvent(new CustomEvent("unclaimed", { detail: event }));
     return promises;
+  }
+
+  /** If no subscription has asked, the node has sent the last value of its own accord, as it does for `$SYS`. */
+  hasAskedForLastValue(channel) {
+    const isLeaving = [...this.leaving.keys()].some((pattern) => matches(pattern, channel));
+    return isLeaving || [...this].some(([pattern, { retained }]) => retained && matches(pattern, channel));
   }
 
   /** Applies a `joined`, `updated` or `left` frame to the channel's members, and passes it to the named callback. */

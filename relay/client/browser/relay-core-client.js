@@ -806,8 +806,8 @@ export class Client extends EventTarget {
     else this.positions.event(message);
   }
 
-  _deliver(message) {
-    return this.subscriptions.deliver(message);
+  _deliver(message, isAddressee) {
+    return this.subscriptions.deliver(message, isAddressee);
   }
 
   _listens(name, isExcluded) {

@@ -27,6 +27,33 @@ TRIES_MAX: Final = 5
 RETRY_S: Final = 1.0
 
 
+class SharedReplay(msgspec.Struct, frozen=True):
+    """Says whom a channel's events are for, when a subscription by name asks for a replay while patterns match too.
+
+    The server sends each event once per session, so the replay and the patterns' events arrive as one sequence.
+
+    Attributes:
+        name_after: The offset after which the subscription by name starts.
+        patterns_after: The offset up to which the patterns have had the events.
+        patterns_since: The Unix time in milliseconds at which the patterns start, if they have had no event.
+    """
+
+    epoch: str
+    name_after: int
+    patterns_after: int = 0
+    patterns_since: int = 0
+
+    def is_for(self, subscription: str, event: Message) -> bool:
+        """Return whether an event is for the subscription with this name or pattern."""
+        if event.get(kinds.EPOCH) != self.epoch:
+            return True
+        offset: int = event.get(kinds.OFFSET)
+        if subscription == event.name:
+            return offset > self.name_after
+        accepted_at: int = event.get(kinds.ACCEPTED_AT, self.patterns_since)  # A live event has no time.
+        return offset > self.patterns_after and accepted_at >= self.patterns_since
+
+
 class BackfillCursor(msgspec.Struct, eq=False):
     """The client's position in one channel, and the state of its backfill.
 
@@ -35,6 +62,7 @@ class BackfillCursor(msgspec.Struct, eq=False):
         away: Whether the client has started a new session and does not know yet if it missed any events.
         again: Whether new events were discarded because the buffer ``held`` was full. Another backfill fetches them.
         partial: Whether the subscription filters events.
+        is_named: Whether a subscription by name has started at this position. Otherwise, only patterns have.
         number: Identifies the current backfill, so that stale responses can be ignored.
         held: Newly published events, which are buffered until the missed events before them have been fetched.
     """
@@ -50,6 +78,8 @@ class BackfillCursor(msgspec.Struct, eq=False):
     tries: int = 0
     number: int = 0
     held: list[Message] = []
+    is_named: bool = False
+    replay: SharedReplay | None = None
 
     def stop_filling(self) -> None:
         """Abandon the current backfill and discard the buffered events."""

@@ -26,7 +26,7 @@ from typing import Final
 import msgspec
 
 from relay.client.options import ClientOptions
-from relay.client.protocol.backfill import BackfillCursor, HistoryBackfill
+from relay.client.protocol.backfill import BackfillCursor, HistoryBackfill, SharedReplay
 from relay.client.protocol.deadlines import Deadlines
 from relay.client.protocol.effects import Deliver, Effect, Recovered
 from relay.client.protocol.requests import Requests
@@ -45,6 +45,10 @@ SESSIONS_MAX: Final = 16
 def is_part(options: SubscribeOptions) -> bool:
     """Return whether a subscription with these options receives only some of the events."""
     return bool(options.tags or options.max_rate or options.skip_own)
+
+
+def _asks_for_replay(options: SubscribeOptions) -> bool:
+    return options.since is not None or bool(options.last or options.since_time)
 
 
 def _receives_all_events(subscriptions: InterestRegistry[SubscribeOptions], name: str) -> bool:
@@ -160,9 +164,9 @@ class Positions:
         return cursor
 
     def _remove_cursor(self, cursor: BackfillCursor) -> None:
-        self._cursors.pop(cursor.name, None)
         for message in cursor.held:
             self._deliver(message)
+        self._cursors.pop(cursor.name, None)
         cursor.stop_filling()
 
     def _handle_event(self, cursor: BackfillCursor, message: Message, now: float) -> None:
@@ -202,10 +206,16 @@ class Positions:
         events after the client's current position instead.
         """
         cursor = self._cursors.get(name)
-        if first and (cursor is None or not cursor.away):
+        if not first:
+            return msgspec.structs.replace(options, since=None, last=0, since_time=0, retained=False)
+        if cursor is None or (not cursor.is_named and (_asks_for_replay(options) or not cursor.away)):
             return options
-        since = Position(cursor.offset, cursor.epoch) if cursor is not None and first else None
-        return msgspec.structs.replace(options, since=since, last=0, since_time=0, retained=False)
+
+        # A new subscription without a replay of its own takes over the recovery of the patterns.
+        retained = options.retained and not cursor.is_named
+        cursor.is_named = True
+        since = Position(cursor.offset, cursor.epoch)
+        return msgspec.structs.replace(options, since=since, last=0, since_time=0, retained=retained)
 
     def confirmed(self, name: str, sent: SubscribeOptions, reply: Message, now: float) -> None:
         """Update the position from the server's response to a subscribe request."""
@@ -222,24 +232,49 @@ class Positions:
             self._recover_pattern(name, now)
             return
 
+        is_same_history = cursor is not None and (cursor.epoch == subscribed.epoch or _was_empty(cursor))
         if cursor is None:
             cursor = self._add_cursor(name, subscribed.epoch, subscribed.offset, now)
-        elif sent.since is not None or sent.last or sent.since_time:
+            if subscribed.patterns_since:
+                cursor.replay = SharedReplay(cursor.epoch, cursor.offset, patterns_since=subscribed.patterns_since)
+        elif _asks_for_replay(sent) and is_same_history and not cursor.is_named:
+            self._share_replay(cursor, Position(subscribed.offset, subscribed.epoch), now)
+        elif _asks_for_replay(sent):
             cursor.stop_filling()
             if cursor.away:
-                self._report_recovery(cursor, bool(subscribed.recovered))
+                self._report_recovery(cursor, bool(subscribed.recovered) and cursor.is_named)
+            # Since the request was sent, the first of the missed events may have arrived through a pattern.
+            received = cursor.offset if is_same_history and subscribed.recovered else 0
             cursor.epoch = subscribed.epoch
-            cursor.offset = subscribed.offset
+            cursor.offset = max(received, subscribed.offset)
             cursor.heard_at = now
-        elif cursor.partial and not cursor.filling and (cursor.epoch == subscribed.epoch or _was_empty(cursor)):
+        elif cursor.partial and not cursor.filling and is_same_history:
             cursor.epoch = subscribed.epoch
             cursor.offset = max(cursor.offset, subscribed.offset)  # Earlier events were filtered out deliberately.
         elif cursor.epoch == subscribed.epoch and cursor.offset < subscribed.offset:
             self._fetch_missed_events(cursor, now)  # Subscribing again has cut a replay short.
         cursor.partial = is_part(sent)
+        cursor.is_named = True
+
+    def _share_replay(self, cursor: BackfillCursor, start: Position, now: float) -> None:
+        """Start a new subscription's replay, without making the patterns repeat or skip events."""
+        earlier = cursor.replay
+        if earlier is None or earlier.epoch != start.epoch:
+            earlier = SharedReplay(start.epoch, start.offset)
+        patterns_after = max(cursor.offset, earlier.patterns_after)  # An earlier replay may have been cut short.
+        cursor.replay = SharedReplay(start.epoch, start.offset, patterns_after, earlier.patterns_since)
+
+        cursor.stop_filling()
+        cursor.epoch = start.epoch
+        cursor.offset = min(patterns_after, start.offset)
+        cursor.heard_at = now
+        if cursor.away or patterns_after < start.offset:
+            self._fetch_after_loss(cursor, now)
 
     def released(self, pattern: str) -> None:
         """Stop tracking the channels that match ``pattern`` and have no listeners left."""
+        if pattern in self._cursors:
+            self._cursors[pattern].is_named = False
         for cursor in list(self._cursors.values()):
             if matches(pattern, cursor.name) and not self._subscriptions.listeners(cursor.name):
                 self._remove_cursor(cursor)
@@ -306,6 +341,9 @@ class Positions:
         self._report_recovery(cursor, recovered=False)
         if cursor.held and not _receives_all_events(self._subscriptions, cursor.name):
             offset = 0  # A filtered subscription may have missed nothing, so it continues with its buffered events.
+        replay = cursor.replay
+        if replay is not None and replay.epoch == epoch and cursor.offset < replay.name_after:
+            offset = replay.name_after  # Only the patterns have a gap, and the replay is on its way.
         offset_by_epoch = {cursor.epoch: cursor.offset}
         offset_by_epoch[epoch] = max(offset, offset_by_epoch.get(epoch, 0))
         cursor.epoch = epoch
@@ -331,9 +369,22 @@ class Positions:
         if message.flags & kinds.NO_ECHO and self._is_own(message):
             return
 
+        entries = self._subscriptions.matching(message.name)
+        is_claimed = bool(entries)
+        cursor = self._cursors.get(message.name)
+        if message.flags & kinds.RETAINED:
+            askers = [entry for entry in entries if any(each.options.retained for each in entry.wanted.values())]
+            # If nobody has asked, the server has sent the value of its own accord, as it does for ``$SYS``.
+            if askers or self._subscriptions.is_leaving(message.name):
+                entries = askers
+        elif cursor is not None and cursor.replay is not None:
+            entries = [entry for entry in entries if cursor.replay.is_for(entry.name, message)]
+        if is_claimed and not entries:
+            return
+
         # Listeners share one subscription on the server, so their individual filters are applied here.
         listeners = []
-        for entry in self._subscriptions.matching(message.name):
+        for entry in entries:
             for interest in entry.wanted.values():
                 options = interest.options
                 if options.tags and not options.tags.items() <= message.get(kinds.TAGS, {}).items():

@@ -33,7 +33,7 @@ from relay.errors import ConnectionClosed, DeadlineExceeded, Denied, Expired, No
 from relay.util.cycles import copy_error
 from relay.wire import handshake, kinds
 from relay.wire.message import Message
-from relay.wire.names import GROUP_PREFIX, PatternTable
+from relay.wire.names import GROUP_PREFIX, PatternTable, matches
 
 Options = TypeVar("Options", handshake.SubscribeOptions, handshake.RegisterOptions)
 AGAIN_S: Final = 0.25
@@ -189,6 +189,10 @@ class InterestRegistry(Generic[Options]):
     def matching(self, name: str) -> list[_Entry[Options]]:
         """Return the entries whose patterns match ``name``. Do not modify the list."""
         return self._patterns.match(name)
+
+    def is_leaving(self, name: str) -> bool:
+        """Return whether the server has yet to confirm the removal of an entry whose pattern matches ``name``."""
+        return any(matches(pattern, name) for pattern in self._pending_leaves)
 
     def chosen(self, name: str, wants: Callable[[Options], bool]) -> list[Any]:
         """Return the matching listeners whose options satisfy ``wants``."""

@@ -375,7 +375,8 @@ class Recovery:
             stored.mark_changed()
 
         if self._seq:
-            result = Subscribed(recovered, offset, page.epoch or self._histories.initial_epoch(self._policy, page))
+            epoch = page.epoch or self._histories.initial_epoch(self._policy, page)
+            result = Subscribed(recovered, offset, epoch, self._find_patterns_since() if recovered else 0)
             has_presence = self._subscription.options.presence  # a presence list can be large, and was paced
             reply = write(kinds.REPLY, self._extra_reply_fields() | msgspec.to_builtins(result), self._seq)
             self._session.send(reply, ahead=has_presence)
@@ -393,6 +394,17 @@ class Recovery:
             self._send_page(page)
         else:
             self._read_next_page()
+
+    def _find_patterns_since(self) -> int:
+        """Return when the session first subscribed to a pattern that matches the channel, or 0 if it has none.
+
+        The replay also carries the live events of those patterns, so the client needs this to tell the two apart.
+        """
+        session = self._session
+        if not session.subscribed_patterns:
+            return 0
+        patterns = session.realm.patterns.match(self._name)
+        return min((pattern.members[session].since for pattern in patterns if session in pattern.members), default=0)
 
     def _read_next_page(self) -> None:
         """Read the next page. If the peer has a backlog, release the read slot until it has caught up."""

@@ -363,3 +363,58 @@ class ChannelTests(SynchronousTestCase):
         await app.connect()
         self.assertIs(await app.run("subscribe", name=app.name, replay="since"), True)
         await app.until(lambda: app.events["event"] == [0, 1, 2])
+
+
+class OverlapTests(SynchronousTestCase):
+    """A program subscribes to a pattern, and then to one of its channels."""
+
+    async def publish(self, app, *values, **options):
+        for value in values:
+            await app.observer.publish(f"{app.name}.a", value, **options)
+
+    async def subscribe_to_pattern(self, app):
+        await app.connect()
+        await app.run("subscribe", name=f"{app.name}.*")
+
+    async def assert_received(self, app, by_pattern, by_name):
+        """Publish the value 9, and compare what each subscription has received before it."""
+        await self.publish(app, 9)
+        await app.until(lambda: app.events["event"].count(9) == 2)
+        self.assertEqual(app.received, {f"{app.name}.*": [*by_pattern, 9], f"{app.name}.a": [*by_name, 9]})
+
+    @in_clients(*ALL)
+    async def test_pattern_does_not_get_its_events_again_from_a_replay(self, app):
+        await self.subscribe_to_pattern(app)
+        await self.publish(app, 1, 2)
+        await app.run("subscribe", name=f"{app.name}.a", replay="last")
+        await self.assert_received(app, by_pattern=[1, 2], by_name=[1, 2])
+
+    @in_clients(*ALL)
+    async def test_pattern_does_not_get_older_events_from_a_replay(self, app):
+        await self.publish(app, 1, 2)
+        await asyncio.sleep(0.002)  # The node orders publications and later subscriptions by whole milliseconds.
+        await self.subscribe_to_pattern(app)
+        await app.run("subscribe", name=f"{app.name}.a", replay="last")
+        await self.assert_received(app, by_pattern=[], by_name=[1, 2])
+
+    @in_clients(*ALL)
+    async def test_pattern_does_not_get_a_last_value(self, app):
+        await self.subscribe_to_pattern(app)
+        await self.publish(app, 1, flags=["retained"])
+        await app.run("subscribe", name=f"{app.name}.a", replay="retained")
+        await self.assert_received(app, by_pattern=[1], by_name=[1])
+
+    @in_clients(*ALL, variants=("last", "newest"))
+    async def test_replay_in_a_new_session_is_separate_from_the_recovery_of_the_pattern(self, app, replay):
+        await self.subscribe_to_pattern(app)
+        await self.publish(app, 1)
+        await app.until(lambda: app.events["event"])
+        await app.go_offline()
+        await app.end_session()
+        await self.publish(app, 2, 3)
+
+        subscribing = app.run("subscribe", name=f"{app.name}.a", replay=replay)
+        await app.run("ping")
+        app.go_online()
+        await subscribing
+        await self.assert_received(app, by_pattern=[1, 2, 3], by_name=[1, 2, 3] if replay == "last" else [3])

@@ -51,6 +51,7 @@ var output sync.Mutex
 var replays = map[string]relay.SubscribeOption{
 	"since":      relay.Since(relay.Position{}),
 	"last":       relay.Last(1000),
+	"newest":     relay.Last(1),
 	"since_time": relay.SinceTime(time.UnixMilli(1)),
 	"retained":   relay.WithRetained(),
 }

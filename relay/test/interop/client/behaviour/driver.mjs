@@ -11,7 +11,13 @@ const write = (line) => console.log(JSON.stringify(line));
 process.on("unhandledRejection", (error) => write({ unhandled: String(error?.stack ?? error) }));
 
 const DENIED = 21;
-const REPLAYS = { since: { since: 0 }, last: { last: 1000 }, since_time: { sinceTime: 1 }, retained: { retained: true } };
+const REPLAYS = {
+  since: { since: 0 },
+  last: { last: 1000 },
+  newest: { last: 1 },
+  since_time: { sinceTime: 1 },
+  retained: { retained: true },
+};
 const JOB_ENDINGS = {
   return: () => undefined,
   raise: () => Promise.reject(new Error("as requested")),

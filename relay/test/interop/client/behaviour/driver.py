@@ -13,7 +13,13 @@ from functools import partial
 from relay import errors
 from relay.client import ClientOptions, aio
 
-REPLAYS = {"since": 0, "last": 1000, "since_time": 1, "retained": True}
+REPLAYS = {
+    "since": {"since": 0},
+    "last": {"last": 1000},
+    "newest": {"last": 1},
+    "since_time": {"since_time": 1},
+    "retained": {"retained": True},
+}
 
 
 def write(**line):
@@ -265,7 +271,7 @@ class Command:
             info=value,
             token=self.token_of(**tokens),
             on_end=self.emit_end,
-            **({replay: REPLAYS[replay]} if replay else {}),
+            **REPLAYS.get(replay, {}),
         )
         self.app.subscriptions[self.number] = self.app.subscriptions[0] = subscription
         try:

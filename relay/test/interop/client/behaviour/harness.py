@@ -108,16 +108,19 @@ class Application:
     Attributes:
         name: A unique name for its user, channel, queue or procedure.
         events: The values that the driver has emitted, by event.
+        received: The values that the subscriptions have received, by their channel or pattern.
         observer: Another client, which is connected directly to the node.
     """
 
     def __init__(self):
         self.name = unique_name()
         self.events = defaultdict(list)
+        self.received = defaultdict(list)
         self.login = TokenEndpoint(self.name)
         self.channel_tokens = TokenEndpoint(self.name, channel=self.name)
         self.network = BadNetwork(("127.0.0.1", node().web))
         self._ids = itertools.count()
+        self._names = {}
         self._responses = {}
 
     async def start(self, stack, language):
@@ -137,12 +140,15 @@ class Application:
     def _receive(self, line):
         if "event" in line:
             self.events[line["event"]].append(line.get("value"))
+            if line["event"] == "event":
+                self.received[self._names[line["handle"]]].append(line["value"])
         else:
             self._responses[line["id"]] = line
 
     def run(self, op, **arguments):
         """Send a command now, and return a task for its result."""
         number = next(self._ids)
+        self._names[number] = arguments.get("name")
         self._driver.send(app=self.name, id=number, op=op, **arguments)
         return asyncio.create_task(self._result(number))
 
