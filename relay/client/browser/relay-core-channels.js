@@ -41,10 +41,50 @@ function mergeOptions(listeners) {
   return merged;
 }
 
+/** A tree of the segments of names and patterns, which finds those that match a channel without trying them all. */
+class PatternTree {
+  constructor() {
+    this.children = new Map();
+    this.value = undefined;
+  }
+
+  add([segment, ...rest], value) {
+    if (segment === undefined) {
+      this.value = value;
+      return;
+    }
+    if (!this.children.has(segment)) this.children.set(segment, new PatternTree());
+    this.children.get(segment).add(rest, value);
+  }
+
+  remove([segment, ...rest]) {
+    if (segment === undefined) {
+      this.value = undefined;
+      return;
+    }
+    const child = this.children.get(segment);
+    child?.remove(rest);
+    if (!child?.value && !child?.children.size) this.children.delete(segment);
+  }
+
+  /** Adds to the set `found` the values whose patterns match `segments`, from the index `at` on. */
+  collect(segments, at, found) {
+    if (at === segments.length) {
+      if (this.value) found.add(this.value);
+      return;
+    }
+    const anyRest = this.children.get("**")?.value;
+    if (anyRest) found.add(anyRest);
+    this.children.get("*")?.collect(segments, at + 1, found);
+    if (segments[at] !== "*") this.children.get(segments[at])?.collect(segments, at + 1, found);
+  }
+}
+
 /** One subscription on the node, which all of the program's listeners for its channel or pattern share. */
 class Subscription extends Interest {
   constructor(table, pattern, hasReplay) {
     super(table, pattern);
+    this.number = table.createdCount++;
     this.hasReplay = hasReplay;
     this.listeners = new Set();
     this.options = {}; // The body of the next join, except that its token may be a function.
@@ -252,6 +292,27 @@ class Subscription extends Interest {
 export class Subscriptions extends InterestTable {
   constructor(client) {
     super(client, "subscribe", "unsubscribe");
+    this.tree = new PatternTree();
+    this.createdCount = 0;
+  }
+
+  set(pattern, subscription) {
+    this.tree.add(String(pattern).split("."), subscription); // The join refuses a name that is not a text.
+    return super.set(pattern, subscription);
+  }
+
+  delete(pattern) {
+    this.tree.remove(String(pattern).split("."));
+    return super.delete(pattern);
+  }
+
+  /** Yields the subscriptions that match a channel, oldest first. It skips those that a callback ends meanwhile. */
+  *matching(channel) {
+    const found = new Set();
+    this.tree.collect(channel.split("."), 0, found);
+    for (const subscription of [...found].sort((one, other) => one.number - other.number)) {
+      if (!subscription.hasEnded) yield subscription;
+    }
   }
 
   /** Adds a listener, and resolves with the program's handle for it. */
@@ -286,8 +347,8 @@ export class Subscriptions extends InterestTable {
 
   /** Returns whether any subscription receives the channel's events. `isExcluded(options)` can rule some out. */
   covers(channel, isExcluded) {
-    for (const [pattern, { options, isReceiving, isInterrupted }] of this) {
-      if (!isReceiving || !matches(pattern, channel)) continue;
+    for (const { options, isReceiving, isInterrupted } of this.matching(channel)) {
+      if (!isReceiving) continue;
       if (!isExcluded || !(isInterrupted || isExcluded(options))) return true;
     }
     return false;
@@ -307,11 +368,11 @@ export class Subscriptions extends InterestTable {
       console.error(error);
       client._complain(message, error);
     };
-    for (const [pattern, subscription] of this) {
-      if (message.group ? pattern !== message.group : !matches(pattern, event.name)) continue;
+    const subscriptions = message.group ? [this.get(message.group)].filter(Boolean) : this.matching(event.name);
+    for (const subscription of subscriptions) {
       isClaimed = true;
       if (!subscription.isReceiving || (isForAskers && !subscription.retained)) continue;
-      if (isAddressee && !isAddressee(pattern)) continue;
+      if (isAddressee && !isAddressee(subscription.name)) continue;
       for (const { callback, options } of subscription.listeners) {
         if (options.tags && !hasTags(message, options.tags)) continue;
         if (options.skipOwn && client.positions.sessions.includes(message.from_session)) continue;
@@ -330,7 +391,7 @@ export class Subscriptions extends InterestTable {
   /** If no subscription has asked, the node has sent the last value of its own accord, as it does for `$SYS`. */
   hasAskedForLastValue(channel) {
     const isLeaving = [...this.leaving.keys()].some((pattern) => matches(pattern, channel));
-    return isLeaving || [...this].some(([pattern, { retained }]) => retained && matches(pattern, channel));
+    return isLeaving || [...this.matching(channel)].some(({ retained }) => retained);
   }
 
   /** Applies a `joined`, `updated` or `left` frame to the channel's members, and passes it to the named callback. */
@@ -343,8 +404,8 @@ export class Subscriptions extends InterestTable {
 
   /** Calls a presence callback of the channel's listeners, with `details` and then the channel's name. */
   notify(callbackName, channel, ...details) {
-    for (const [pattern, { isReceiving, listeners }] of this) {
-      if (!isReceiving || !matches(pattern, channel)) continue;
+    for (const { isReceiving, listeners } of this.matching(channel)) {
+      if (!isReceiving) continue;
       for (const listener of listeners) listener[callbackName]?.(...details, channel);
     }
   }

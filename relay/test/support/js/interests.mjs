@@ -5,7 +5,7 @@ import { mock } from "node:test";
 import { once, reset, runChecks, sentBy, until } from "./module_tools.mjs";
 
 const [modules, url] = process.argv.slice(2);
-const { Client, ErrorCode, connect } = await import(`${modules}/relay.js`);
+const { Client, ErrorCode, connect, matches } = await import(`${modules}/relay.js`);
 const { Queues } = await import(`${modules}/relay-queues.js`);
 
 function ignore() {}
@@ -192,6 +192,21 @@ const checks = {
     const values = [];
     await Promise.all([early.subscribe("kept.early", ({ value }) => values.push(value), { since: 0 }), early.connect()]);
     await until("the history arrives", () => values.length).finally(() => early.close());
+  },
+
+  async "an event reaches the matching subscriptions in their order, and looks at no others"(ann) {
+    const patterns = ["t.**", "t.a.b", "t.*.b", "t.a", "t.*", "t.a.**", "t.*.*", "t.b", "t.a.b.c"];
+    const heard = [];
+    const handles = [];
+    for (const pattern of patterns) handles.push(await ann.subscribe(pattern, () => heard.push(pattern)));
+    await handles[patterns.indexOf("t.a")].unsubscribe();
+    ann.subscriptions[Symbol.iterator] = () => assert.fail("all subscriptions are searched");
+    for (const name of ["t", "t.a", "t.b", "t.a.b", "t.c.b", "t.a.b.c", "u.a"]) {
+      ann._deliver({ kind: "event", name });
+      assert.deepEqual(heard.splice(0), patterns.filter((pattern) => pattern !== "t.a" && matches(pattern, name)), name);
+    }
+    await Promise.all(handles.map((handle) => handle.unsubscribe()));
+    assert.equal(ann.subscriptions.tree.children.size, 0);
   },
 
   async "a new listener gets nothing of its predecessor"(ann, bob) {
