@@ -21,6 +21,7 @@ type expiry struct {
 // credentials is the state of the login token.
 type credentials struct {
 	token      string
+	offered    string    // the latest token of Refresh, if the server has not decided on it
 	expires    time.Time // zero if it is unknown or the token never expires
 	untried    bool      // whether the token is new, so that a rejection is final
 	halfLife   time.Time // when half of the token's lifetime has passed
@@ -35,6 +36,8 @@ func (cr *credentials) accepted(e expiry) {
 		cr.expires, cr.halfLife = now.Add(lifetime), now.Add(lifetime/2)
 	}
 }
+
+func isTokenRejection(err error) bool { return isRefusal(err) || errors.Is(err, ErrExpired) }
 
 // fetch calls the source with a time limit.
 func (source TokenSource) fetch(ctx context.Context, timeout time.Duration) (string, error) {
@@ -92,10 +95,18 @@ func (c *Client) ensureToken(ctx context.Context) error {
 
 // discardTokenLocked handles a rejected token, and reports whether a new one is worth trying.
 func (c *Client) discardTokenLocked() bool {
-	if c.opts.tokenSource == nil || c.credentials.untried {
+	cr := &c.credentials
+	if c.opts.tokenSource == nil {
+		if cr.token == "" || cr.offered == "" {
+			return false
+		}
+		cr.token, cr.offered = cr.offered, ""
+		return true
+	}
+	if cr.untried {
 		return false
 	}
-	c.credentials.token = ""
+	cr.token = ""
 	return true
 }
 
@@ -155,12 +166,20 @@ func (c *Client) refreshTokens() {
 
 // Refresh replaces the session's token without reconnecting. With [TokenFunc], the client does this by itself.
 func (c *Client) Refresh(ctx context.Context, token string) error {
+	c.mu.Lock()
+	c.credentials.offered = token
+	c.mu.Unlock()
 	var reply expiry
-	if _, err := c.query(ctx, jsonFrame(wire.Refresh, "", map[string]string{"token": token}), &reply); err != nil {
-		return err
-	}
+	_, err := c.query(ctx, jsonFrame(wire.Refresh, "", map[string]string{"token": token}), &reply)
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	// The request can time out during an outage, after which the client may need its token all the more.
+	if c.credentials.offered == token && (err == nil || isTokenRejection(err)) {
+		c.credentials.offered = ""
+	}
+	if err != nil {
+		return err
+	}
 	c.credentials.token = token
 	c.credentials.accepted(reply)
 	return nil
@@ -180,7 +199,7 @@ func (s *Subscription) renewTokens() {
 		switch {
 		case s.ctx.Err() != nil:
 		case err == nil:
-			s.opts.Token = token
+			s.opts.Token, s.fetchedOn = token, c.conn
 			s.joinLocked()
 		case isRefusal(err):
 			s.failLocked(err)

@@ -49,6 +49,8 @@ class TokenRenewer:
         self._is_subscribed = self._is_fetching = self._is_stopped = False
         self._is_replacing_expired = False
         """True from the moment that a token is reported as expired until the server accepts its replacement."""
+        self._sent_on: int | None = None
+        """The number of the connection on which the latest token was sent, or None if it had to wait for one."""
 
     def renew(self) -> None:
         """Get a token and send it to the server."""
@@ -70,8 +72,8 @@ class TokenRenewer:
         self._schedule(self._interval_s)
 
     def expired(self, error: RelayError) -> None:
-        """Replace a token that expired before it could be renewed. If the new one has expired too, give up."""
-        if self._is_replacing_expired:
+        """Replace a token that has ended. Give up if it was a replacement itself, unless an outage has delayed it."""
+        if self._is_replacing_expired and self._sent_on == self._driver.core.link.attempt:
             self._fail(error)
         else:
             self._is_replacing_expired = True
@@ -108,6 +110,8 @@ class TokenRenewer:
         options = registry.options_of(subscription.name, subscription) or self._options
         options = msgspec.structs.replace(options, token=token)
         self._is_token_new = True
+        link = self._driver.core.link
+        self._sent_on = link.attempt if link.state == "ready" else None
         if self._is_subscribed:
             # ``retained`` stays set for the next session. It is not sent while the server has the subscription.
             options = msgspec.structs.replace(options, since=None, last=0, since_time=0)

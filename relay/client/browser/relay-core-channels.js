@@ -7,6 +7,7 @@ import { incoming, matches } from "./relay-form.js";
 
 const TOKEN_EARLY_MS = 30_000; // A subscription token is renewed this long before it expires.
 const TOKEN_RETRY_MS = 2000;
+const TOKEN_REJECTIONS = [ErrorCode.UNAUTHENTICATED, ErrorCode.DENIED, ErrorCode.EXPIRED];
 const QUICK_RETRY_MS = 250; // A cluster elects a leader in less time than this.
 
 /** Returns the key that identifies a presence member. */
@@ -92,7 +93,8 @@ class Subscription extends Interest {
     this.updateCount = 0; // The number of changes to `options` that the node has yet to decide on.
     this.token = undefined; // The token function's latest result.
     this.tokenError = undefined; // Its latest failure.
-    this.isInterrupted = false; // The node has ended the subscription because its token expired.
+    this.fetchedOn = null; // The socket that was open when it returned.
+    this.isInterrupted = false; // The node has ended the subscription because its token has ended.
     this.precedesSeats = false; // The latest rejoin began while the client was regaining its seats in rooms.
     this.members = undefined;
     this.hasAllMembers = false;
@@ -214,7 +216,10 @@ class Subscription extends Interest {
     const hasTokenFunction = typeof source === "function";
     const fetches = hasTokenFunction && this.isWanted && !(reusesToken && this.token);
     try {
-      if (fetches) this.token = await fetchToken(source, this.client.options);
+      if (fetches) {
+        this.token = await fetchToken(source, this.client.options);
+        this.fetchedOn = this.client.state === "open" ? this.client.socket : null;
+      }
     } catch (error) {
       this.tokenError = error;
       throw error;
@@ -253,6 +258,8 @@ class Subscription extends Interest {
       this.schedule(QUICK_RETRY_MS);
     } else if (hasToken && error.code === ErrorCode.DENIED && this.precedesSeats) {
       this.rejoinAfterSeats();
+    } else if (hasToken && TOKEN_REJECTIONS.includes(error.code) && !this.isActive && this.prepareNewerToken()) {
+      this.rejoin();
     } else if (hasToken ? !error.temporary && !this.isActive : isSignedOut(error)) {
       this.fail(error);
     } else {
@@ -267,9 +274,28 @@ class Subscription extends Interest {
     else this.rejoin();
   }
 
-  /** Ends the subscription, unless its token has merely expired and can be replaced. */
+  /** Returns whether the next join can have a newer token than the rejected one, which an outage may have delayed. */
+  prepareNewerToken() {
+    if (typeof this.options.token === "function") return this.fetchedOn !== this.client.socket;
+    return this.switchToTokenFunction();
+  }
+
+  /** Gives up a fixed token in favour of another listener's token function, and returns whether there is one. */
+  switchToTokenFunction() {
+    const renewer = [...this.listeners].findLast(({ options }) => typeof options.token === "function");
+    if (!renewer) return false;
+    for (const listener of this.listeners) {
+      if (listener.options.token === this.options.token) listener.options = { ...listener.options, token: undefined };
+    }
+    this.options = { ...this.options, token: renewer.options.token };
+    return true;
+  }
+
+  /** Ends the subscription, unless only its token has ended, and can be replaced. */
   revoked(error, message) {
-    if (error.code !== ErrorCode.EXPIRED || typeof this.options.token !== "function") {
+    const hasTokenEnded = error.code === ErrorCode.EXPIRED || message.metadata?.token === "revoked";
+    const canRenew = hasTokenEnded && (typeof this.options.token === "function" || this.switchToTokenFunction());
+    if (!canRenew) {
       this.fail(error, message);
       return;
     }

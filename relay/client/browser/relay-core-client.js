@@ -50,6 +50,7 @@ const DEFAULTS = {
   rejoinTimeoutMs: 60_000,
 };
 const NEW_TOKEN = new Set([4, 13]); // The goodbye reasons for an expired or revoked token.
+const UNAUTHORIZED = 11;
 const TOKEN_PENDING = "the token function has not returned";
 const PING_EVERY_FRAMES = 256; // Used only if the node does not acknowledge frames by itself.
 const NORMAL = { reason: 1, name: "normal", reconnect: false };
@@ -334,8 +335,17 @@ export class Client extends EventTarget {
     this._write(encodeMessage({ kind: "goodbye", body }));
   }
 
+  /** Ends the session, ignores its remaining frames, and reconnects. */
+  _restartSession() {
+    const { socket } = this;
+    this._write(encodeMessage({ kind: "goodbye", body: NORMAL }));
+    this.welcome.secret = undefined;
+    this._lost({ code: 1000 });
+    socket.close(1000);
+  }
+
   _signOut(error) {
-    this._close({ reason: 11, name: "unauthorized", text: `no token: ${error.message}` });
+    this._close({ reason: UNAUTHORIZED, name: "unauthorized", text: `no token: ${error.message}` });
   }
 
   // --- connecting ----------------------------------------------------------------------------------------------------
@@ -777,7 +787,7 @@ export class Client extends EventTarget {
     }
     if (this.state === "connecting") this._refusal = bye.text || bye.name || `reason ${bye.reason}`;
     this.dispatchEvent(new CustomEvent("goodbye", { detail: bye }));
-    const renews = NEW_TOKEN.has(bye.reason) && typeof this.options.token === "function";
+    const renews = this._hasOtherToken(bye.reason);
     if (!bye.reconnect && !renews) {
       this._end(bye);
       return;
@@ -790,6 +800,13 @@ export class Client extends EventTarget {
     const socket = this.socket;
     this._lost({ code: 4000 + (bye.reason ?? 0) });
     socket?.close(1000);
+  }
+
+  /** Returns whether a goodbye is about the token, and the next login can have a better one. */
+  _hasOtherToken(reason) {
+    if (typeof this.options.token === "function") return NEW_TOKEN.has(reason);
+    const isRejected = NEW_TOKEN.has(reason) || reason === UNAUTHORIZED;
+    return isRejected && this._identity.tryOtherToken(this.state !== "open");
   }
 
   _on_reply(message) {

@@ -1,6 +1,6 @@
 // The session's bound user, token and last will, and the renewal of its token.
 
-import { isSignedOut } from "./relay-core-errors.js";
+import { ErrorCode, isSignedOut } from "./relay-core-errors.js";
 import { Interest, InterestTable } from "./relay-core-interests.js";
 import { TIMER_MS_MAX } from "./relay-core-requests.js";
 
@@ -49,14 +49,37 @@ class Setting extends Interest {
 
 class Binding extends Setting {
   /** The program's messages wait for the response, because it decides who sends them. */
-  repeatJoin() {
+  async repeatJoin() {
     const sender = this.client._sender;
     sender.awaitsBind = true;
     const onReply = (reply) => {
       sender.handleBind(reply.body?.user);
       sender.finishBind();
     };
-    return this.join(this.fields, onReply);
+    let isRetried = false;
+    const onError = (error) => {
+      const isRejected = [ErrorCode.UNAUTHENTICATED, ErrorCode.DENIED, ErrorCode.EXPIRED].includes(error.code);
+      isRetried = isRejected && this.retryWithOfferedToken();
+    };
+    try {
+      await this.join(this.fields, onReply, onError);
+    } catch (error) {
+      if (!isRetried) throw error;
+    }
+  }
+
+  /**
+   * Replaces the rejected token if the program has given a newer one, and returns whether it has. That takes another
+   * session, because the subscriptions have been sent behind the bind, and will be denied.
+   */
+  retryWithOfferedToken() {
+    const { client } = this;
+    const token = client._identity.offered;
+    if (!token || !this.fields.body?.token || client.state !== "open") return false;
+    client._identity.offered = undefined;
+    this.fields = { body: { token } };
+    client._restartSession();
+    return true;
   }
 
   rejoinFailed(error) {
@@ -72,19 +95,22 @@ export class Identity {
     this.token = new InterestTable(client, "refresh"); // A new session gets it with its login or its bind.
     this.will = new InterestTable(client, "will");
     this.loginUser = ""; // The user with which this session began.
+    this.offered = undefined; // The latest token of `refresh` or `bind`, if the node has not decided on it.
     this.renewalTimer = undefined;
   }
 
   bind(body) {
     const { client } = this;
     const earlierRequests = [...client.requests.values()];
-    return new Binding(this.binding, "", { body }).apply((reply) => {
+    this.offered = body?.token;
+    const bound = new Binding(this.binding, "", { body }).apply((reply) => {
       const previousUser = client._sender.user;
       client._sender.handleBind(reply.body?.user);
       if (client.user === previousUser) return;
       // A new session would repeat these under the new name.
       for (const request of earlierRequests) request.isRepeatable = false;
     });
+    return bound.finally(() => this.withdraw(body?.token));
   }
 
   setWill(channel, fields) {
@@ -93,12 +119,38 @@ export class Identity {
     });
   }
 
-  refresh(token) {
-    return new Setting(this.token, "", { body: { token } }).apply(() => this.keepToken(token));
+  async refresh(token) {
+    this.offered = token;
+    try {
+      return await new Setting(this.token, "", { body: { token } }).apply(() => this.keepToken(token));
+    } catch (error) {
+      // The request can time out during an outage, after which the client may need its token all the more.
+      if (!error.temporary) this.withdraw(token);
+      throw error;
+    }
+  }
+
+  withdraw(token) {
+    if (this.offered === token) this.offered = undefined;
+  }
+
+  /**
+   * Handles the rejection of a fixed token, and returns whether the program has given another that is worth trying.
+   * If it has ended a session instead of a login, the token may be that of a bind.
+   */
+  tryOtherToken(isLogin) {
+    if (!isLogin) return Boolean(this.offered);
+    const { options } = this.client;
+    const spare = this.offered || this.binding.get("")?.fields.body?.token;
+    if (!options.token || !spare || spare === options.token) return false;
+    options.token = spare;
+    this.offered = undefined;
+    return true;
   }
 
   /** Puts a token that the node has accepted in the place of the one that it replaces. */
   keepToken(token) {
+    this.withdraw(token);
     const { options } = this.client;
     const binding = this.binding.get("");
     const isBoundByToken = binding?.isActive && binding.fields.body?.token;

@@ -84,11 +84,12 @@ export class Interest {
   }
 
   /** Sends a join, and resolves with the reply. */
-  join(fields = this.fields, onReply) {
+  join(fields = this.fields, onReply, onError) {
     const request = this.client._request({ kind: this.table.kind, name: this.name, ...fields }, {
       timeoutMs: Infinity,
       isForced: this.isEstablished, // Each interest has only one join in flight.
       survives: () => !this.isEstablished && !this.hasEnded,
+      onError,
       onReply: (reply) => {
         this.acceptedCount += 1;
         this.isActive = true;

@@ -382,6 +382,13 @@ class ClientConnection:
         self._effects.append(Hangup(self.attempt, abort=True))
         self._retry(reason, now)
 
+    def restart_session(self, reason: str, now: float) -> None:
+        """End the session, ignore its remaining frames, and reconnect."""
+        self._effects.append(Send(handshake.write(kinds.GOODBYE, handshake.Goodbye(kinds.NORMAL, "normal"))))
+        self._effects.append(Hangup(self.attempt, abort=False))
+        self._resume_key = None
+        self._retry(reason, now)
+
     def finish(self, error: RelayError | None = None) -> None:
         """Send a goodbye and close permanently."""
         # A hello may have opened a session already, which would wait for a resume if it got no goodbye.
@@ -494,7 +501,7 @@ class ClientConnection:
         reconnect = goodbye.reconnect
         if self.state == "ready":
             self.credentials.fresh = False  # The goodbye is about the session's token, not one that is replacing it.
-        if goodbye.reason in _TOKEN_REJECTED_REASONS and self.credentials.refused():
+        if goodbye.reason in _TOKEN_REJECTED_REASONS and self.credentials.refused(is_login=self.state != "ready"):
             self._resume_key = None
             reconnect = True
         if reconnect:

@@ -80,7 +80,7 @@ class ClientCore:
         """Returns the frames that precede the goodbye of an orderly close."""
         self._refresh_due = False
         self._refresh_retry: Deadline | None = None
-        self._restorer = SessionRestorer(self.requests, self._effects)
+        self._restorer = SessionRestorer(self.requests, self._effects, weak_proxy(self.link))
         self.bind = self._restorer.bind
         self.will = self._restorer.will
         self._space_waiters: dict[Any, Deadline] = {}
@@ -140,10 +140,16 @@ class ClientCore:
 
     def refresh(self, token: str, waiter: Any, now: float) -> None:
         """Send the server a new token."""
+        credentials = self.link.credentials
+        if waiter is not None:
+            credentials.offered = token
 
         def on_response(result: Message | RelayError, now: float) -> None:
+            # A request can time out during an outage, after which the client may need its token all the more.
+            if isinstance(result, Message) or not result.temporary:
+                credentials.withdraw(token)
             if isinstance(result, Message):
-                self.link.credentials.accepted(_token_expiry(result, now), token)
+                credentials.accepted(_token_expiry(result, now), token)
                 self._restorer.replace_token(token)
                 if waiter is not None:
                     self._effects.append(Resolve(waiter, result))
@@ -285,7 +291,8 @@ class ClientCore:
         self._effects.append(Deliver(tuple(listeners), message))
 
     def _handle_unsubscribe(self, message: Message, now: float) -> None:
-        self.subscriptions.over(message.name, error_of(message))
+        is_token_revoked = message.get(kinds.METADATA, {}).get("token") == "revoked"
+        self.subscriptions.over(message.name, error_of(message), is_token_revoked)
         if self.subscriptions.awaits_token(message.name):
             self.positions.interrupt(message.name)
 

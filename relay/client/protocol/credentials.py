@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from relay.client.options import Identity
 from relay.client.protocol.effects import Effect, WantToken
-from relay.errors import Denied, Unauthenticated
+from relay.errors import Denied, Expired, Unauthenticated
 
 _INF = float("inf")
 _SIGNED_OUT = (Unauthenticated, Denied)
 """The errors with which a token callback says that it will not provide a token. All others are retried."""
+TOKEN_REJECTIONS = (Unauthenticated, Denied, Expired)
+"""The errors with which a server can reject a request's token."""
 
 
 class Credentials:
@@ -18,11 +20,16 @@ class Credentials:
         token: The token to send in the next handshake, or "".
         fresh: Whether the token is new and the server has not accepted it yet. If the server rejects such a token, the
             client does not retry with another one.
+        offered: The latest token that the application has passed to ``refresh`` or ``bind``, if the server has not
+            decided on it, or "".
+        bound: The token of the session's ``bind``, or "".
     """
 
     def __init__(self, identity: Identity, effects: list[Effect]) -> None:
         self.token = identity.token
         self.fresh = False
+        self.offered = ""
+        self.bound = ""
         self._has_callback = identity.token_wanted
         self._is_requested = False
         self._expires_at = _INF
@@ -64,9 +71,28 @@ class Credentials:
         if until is not None:
             self._expires_at = until
 
-    def refused(self) -> bool:
-        """Handle a rejected token, and return whether it is worth retrying with a new one."""
-        if self.fresh or not self._has_callback:
+    def withdraw(self, token: str) -> None:
+        """Stop offering ``token``, because its request has been decided."""
+        if self.offered == token:
+            self.offered = ""
+
+    def refused(self, is_login: bool = True) -> bool:
+        """Handle a rejected token, and return whether it is worth retrying with a new one.
+
+        Args:
+            is_login: Whether the server has rejected a login. Otherwise it has ended a session, whose token may be
+                that of a ``bind``.
+        """
+        if self._has_callback:
+            if not self.fresh:
+                self.token = ""
+            return not self.fresh
+        if not is_login:
+            return bool(self.offered)
+
+        spare = self.offered or self.bound
+        if not self.token or spare in ("", self.token):
             return False
-        self.token = ""
+        self.token = spare
+        self.offered = ""
         return True

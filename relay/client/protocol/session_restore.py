@@ -15,6 +15,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from relay.client.protocol.connection import ClientConnection
+from relay.client.protocol.credentials import TOKEN_REJECTIONS
 from relay.client.protocol.effects import Effect, Notice, Reject, Resolve
 from relay.client.protocol.requests import Requests
 from relay.errors import RelayError
@@ -68,7 +70,8 @@ class _PendingUser(msgspec.Struct):
 class SessionRestorer:
     """Remembers the most recent ``bind`` and ``will`` requests that the server accepted."""
 
-    def __init__(self, requests: Requests, effects: list[Effect]) -> None:
+    def __init__(self, requests: Requests, effects: list[Effect], link: ClientConnection) -> None:
+        self._link = link
         self._requests = requests
         self._effects = effects
         self._bind_options: handshake.BindOptions | None = None
@@ -80,14 +83,17 @@ class SessionRestorer:
     def bind(self, options: handshake.BindOptions, waiter: Any, now: float, timeout_s: float | None = None) -> None:
         """Bind the session to another user, or unbind it."""
         earlier_requests = self._requests.list_pending(kinds.PUBLISH, kinds.PUSH)
+        credentials = self._link.credentials
+        credentials.offered = options.token
 
         def on_response(result: Message | RelayError, now: float) -> None:
+            credentials.withdraw(options.token)
             if isinstance(result, Message):
                 assert self._sender is not None
                 if handshake.read(result, _BindReply).user != self._sender.user:
                     for request in earlier_requests:
                         request.fate = "fail"  # A new session would repeat it under the new name.
-                self._bind_options = options
+                self._set_bind_options(options)
                 self._record_bind(result)
                 self._effects.append(Resolve(waiter, result))
             else:
@@ -99,7 +105,24 @@ class SessionRestorer:
     def replace_token(self, token: str) -> None:
         """Note that the server has accepted a new token, which supersedes that of the last ``bind``."""
         if self._bind_options is not None and self._bind_options.token:
-            self._bind_options = handshake.BindOptions(token)
+            self._set_bind_options(handshake.BindOptions(token))
+
+    def _set_bind_options(self, options: handshake.BindOptions) -> None:
+        self._bind_options = options
+        self._link.credentials.bound = options.token
+
+    def _retry_with_offered_token(self, now: float) -> bool:
+        """Replace the rejected token of a ``bind`` if the application has given a newer one, and return whether it has.
+
+        That takes another session, because the subscriptions have been sent behind the ``bind``, and will be denied.
+        """
+        credentials = self._link.credentials
+        if not (credentials.bound and credentials.offered):
+            return False
+        self.replace_token(credentials.offered)
+        credentials.offered = ""
+        self._link.restart_session("the token of the bound user is no longer valid", now)
+        return True
 
     def will(self, message: Message, waiter: Any, now: float, timeout_s: float | None) -> None:
         """Set the last will, or remove it if ``message`` has no name."""
@@ -139,6 +162,8 @@ class SessionRestorer:
         )
 
         def on_response(result: Message | RelayError, now: float) -> None:
+            if isinstance(result, TOKEN_REJECTIONS) and self._retry_with_offered_token(now):
+                return
             if isinstance(result, RelayError):
                 self._effects.append(Notice("bind", result))
             else:

@@ -26,6 +26,7 @@ import msgspec
 
 from relay._aliases import renamed_parameters
 from relay.client.options import ClientOptions
+from relay.client.protocol.credentials import TOKEN_REJECTIONS
 from relay.client.protocol.deadlines import Deadline, Deadlines
 from relay.client.protocol.effects import Effect, Ended, Reject, Renewed, Resolve, TokenExpired
 from relay.client.protocol.requests import Request, Requests, outcome_of
@@ -73,6 +74,11 @@ class _Entry(msgspec.Struct, Generic[Options], eq=False):
     expired: bool = False  # Whether it is waiting for a listener's new token.
     is_muted: bool = True  # A muted entry is not in the table of patterns.
     precedes_seats: bool = False  # Whether the latest request was sent before the client had rejoined its rooms.
+
+
+def _may_blame_token(entry: _Entry[Options], error: RelayError) -> bool:
+    """Return whether a new token could help. The one that restores a subscription may have been revoked meanwhile."""
+    return isinstance(error, Expired) or (entry.confirmed is None and isinstance(error, TOKEN_REJECTIONS))
 
 
 def rank(pattern: str) -> tuple[bool, int, bool]:
@@ -271,7 +277,7 @@ class InterestRegistry(Generic[Options]):
         merged = self._merge([interest.options for interest in entry.wanted.values()])
         return getattr(merged, "info", None) != getattr(entry.confirmed, "info", None)
 
-    def over(self, name: str, error: RelayError) -> None:
+    def over(self, name: str, error: RelayError, is_token_revoked: bool = False) -> None:
         """End a subscription or registration because the server has ended it.
 
         If a request for it is pending, the response to that request determines the outcome instead.
@@ -280,9 +286,10 @@ class InterestRegistry(Generic[Options]):
         if entry is None:
             return
         entry.confirmed = None
-        if entry.expired and isinstance(error, Expired):
+        has_token_ended = is_token_revoked or isinstance(error, Expired)
+        if entry.expired and has_token_ended:
             return  # The response to a request has reported this already, and a new token is on its way.
-        if entry.request is None and not self._request_new_token(entry, error):
+        if entry.request is None and not (has_token_ended and self._request_new_token(entry, error)):
             for interest in list(entry.wanted.values()):
                 self._refuse(entry, interest, error)
             self._release(entry, None, 0.0)
@@ -373,9 +380,9 @@ class InterestRegistry(Generic[Options]):
         return entry is not None and entry.expired
 
     def _request_new_token(self, entry: _Entry[Options], error: RelayError) -> bool:
-        """Ask a listener for a new token if ``error`` reports an expired one. Return whether a listener was asked."""
+        """Ask a listener to replace a token that has ended with ``error``. Return whether one was asked."""
         renewers = [interest for interest in entry.wanted.values() if interest.renews and interest.pending is None]
-        if not renewers or not isinstance(error, Expired):
+        if not renewers:
             return False
         entry.expired = True
         self._effects.append(TokenExpired(renewers[-1].listener, error))
@@ -470,7 +477,7 @@ class InterestRegistry(Generic[Options]):
         elif isinstance(result, Denied) and entry.precedes_seats:
             self._sync_after_seats(entry, now)
             return
-        elif self._request_new_token(entry, result):
+        elif _may_blame_token(entry, result) and self._request_new_token(entry, result):
             return
         else:
             for interest in interests:

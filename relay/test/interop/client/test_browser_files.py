@@ -68,11 +68,25 @@ class MixedVersionTests(SynchronousTestCase):
                 result = self.run_with(files, node.websocket)
                 self.assertEqual(result.stdout, "ok\n", f"{label}: {result.stderr}")
 
-    def run_with(self, files, url):
+    def test_relay_js_of_rc1_loads_if_any_one_module_is_current(self):
+        """A module may import only those names that rc1's other modules export."""
+        candidate = files_of(VERSION_1_0_RC1)
+        modules = [name for name in candidate if name.startswith("relay-core-")]
+        entries = [self.copy(candidate | current_files(name)) / "relay.js" for name in modules]
+        program = "".join(f'import "{entry.as_uri()}";' for entry in entries)
+        command = [require("node"), "--input-type=module", "--eval", program]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False)
+        self.assertEqual(result.returncode, 0, result.stderr)
+
+    def copy(self, files):
         folder = Path(tempfile.mkdtemp(prefix="relay"))
         self.addCleanup(shutil.rmtree, folder)
         (folder / "package.json").write_text('{"type": "module"}')
         for name, path in files.items():
             shutil.copy(path, folder / name)
+        return folder
+
+    def run_with(self, files, url):
+        folder = self.copy(files)
         command = [require("node"), "--experimental-websocket", JS / "mixed_files.mjs", folder.as_uri(), url]
         return subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False)

@@ -204,6 +204,7 @@ func (c command) subscribe(ctx context.Context) (recovered bool, err error) {
 	if c.Replay != "" {
 		options = append(options, replays[c.Replay])
 	}
+	options = append(options, relay.SubscriptionToken(c.Token))
 	if source := c.tokenSource(); source != nil {
 		options = append(options, relay.SubscriptionTokenFunc(source))
 	}

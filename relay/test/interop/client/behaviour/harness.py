@@ -41,14 +41,14 @@ def node():
     return process.start()
 
 
-def sign(user, lifetime_s=600, channel=None, **overrides):
+def sign(user, lifetime_s=600, channel=None, secret=SECRET, **overrides):
     """Return a login token that allows everything, or a subscription token for ``channel``."""
     claims = {"sub": user, "exp": math.ceil(time.time()) + lifetime_s}
     if channel is None:
         claims["permissions"] = {action: ["**"] for action in ACTIONS}
     else:
         claims["channel"] = channel
-    return jwt.encode(claims | overrides, SECRET)
+    return jwt.encode(claims | overrides, secret)
 
 
 def unique_name():
@@ -65,6 +65,7 @@ class TokenEndpoint:
 
     Attributes:
         state: ``up``, ``down``, ``html`` (an error page with the status 200), ``hanging`` or ``signed out``.
+        overrides: Further arguments for ``sign``.
         failures: The number of requests that got no token.
     """
 
@@ -72,6 +73,7 @@ class TokenEndpoint:
         self.user = user
         self.channel = channel
         self.lifetime_s = 600
+        self.overrides = {}
         self.state = "up"
         self.failures = 0
         self.issued = 0
@@ -85,6 +87,7 @@ class TokenEndpoint:
     def recover(self):
         self.state = "up"
         self.lifetime_s = 600
+        self.overrides = {}
 
     async def _respond(self, reader, writer):
         self._stack.callback(writer.close)
@@ -92,7 +95,7 @@ class TokenEndpoint:
             return
         if self.state == "up":
             self.issued += 1
-            body = sign(self.user, self.lifetime_s, self.channel)
+            body = sign(self.user, self.lifetime_s, self.channel, **self.overrides)
         else:
             self.failures += 1
             body = "<html>Bad gateway</html>"

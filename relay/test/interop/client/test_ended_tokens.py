@@ -1,0 +1,180 @@
+"""A client that has been given a valid token, or can ask for one, does not give up on one that has ended."""
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay import errors
+from relay.test.interop.client.behaviour.harness import in_clients, sign
+from relay.test.interop.client.behaviour.token_endings import ENDINGS, Expiry, Revocation
+
+ALL = ("python", "javascript", "go")
+NOT_GO = ("python", "javascript")
+"""The Go client has no ``bind``, and only one subscription for each name."""
+
+
+async def prepare(app, ending_class):
+    await app.run("ping")  # A token's lifetime must not include the start of the driver.
+    ending = ending_class(app.observer)
+    await ending.prepare()
+    return ending
+
+
+async def lose_session(app):
+    await app.go_offline()
+    await app.end_session()
+
+
+class EndedTokenCase(SynchronousTestCase):
+    async def assert_continues(self, app, listeners=1):
+        await app.observer.publish(app.name, 1)
+        app.go_online()
+        await app.until(lambda: app.events["event"] == [1] * listeners or app.events["ended"] or app.events["closed"])
+        self.assertEqual(app.events["ended"] + app.events["closed"], [])
+
+    async def assert_user(self, app, user):
+        await app.run("publish", name=app.name, value=2)
+        self.assertEqual((await app.published())[-1], (user, 2))
+
+
+class TokenFunctionTests(EndedTokenCase):
+    async def start(self, app, endpoint, ending_class):
+        """Log in and subscribe. Of the tokens that ``endpoint`` issues, only the first is going to end."""
+        ending = await prepare(app, ending_class)
+        endpoint.overrides = ending.overrides
+        await app.connect()
+        await app.subscribe_with_tokens()
+        endpoint.recover()
+        return ending
+
+    async def assert_replaces_while_connected(self, app, endpoint, ending_class):
+        ending = await self.start(app, endpoint, ending_class)
+        await ending.happen()
+        await app.until(lambda: endpoint.issued > 1 or app.events["ended"] or app.events["closed"])
+        await self.assert_continues(app)
+
+    async def assert_replaces_in_new_session(self, app, endpoint, ending_class):
+        ending = await self.start(app, endpoint, ending_class)
+        await lose_session(app)
+        await ending.happen()
+        await self.assert_continues(app)
+
+    # ``test_client_behaviour`` lets tokens expire while the client is connected.
+    @in_clients(*ALL, variants=ENDINGS[1:])
+    async def test_login_token_while_connected(self, app, ending_class):
+        await self.assert_replaces_while_connected(app, app.login, ending_class)
+
+    @in_clients(*ALL, variants=ENDINGS[1:])
+    async def test_subscription_token_while_connected(self, app, ending_class):
+        await self.assert_replaces_while_connected(app, app.channel_tokens, ending_class)
+
+    @in_clients(*ALL, variants=ENDINGS)
+    async def test_login_token_in_a_new_session(self, app, ending_class):
+        await self.assert_replaces_in_new_session(app, app.login, ending_class)
+
+    @in_clients(*ALL, variants=ENDINGS)
+    async def test_subscription_token_in_a_new_session(self, app, ending_class):
+        await self.assert_replaces_in_new_session(app, app.channel_tokens, ending_class)
+
+    @in_clients(*ALL)
+    async def test_replacement_that_ends_during_an_outage_is_replaced_too(self, app):
+        endpoint = app.channel_tokens
+        first = await self.start(app, endpoint, Revocation)
+        endpoint.state = "down"
+        await first.happen()
+        await app.until(lambda: endpoint.failures or app.events["ended"])
+        await app.go_offline()
+
+        second = await prepare(app, Revocation)
+        await second.happen()
+        endpoint.overrides = second.overrides
+        endpoint.state = "up"
+        await app.until(lambda: endpoint.issued > 1 or app.events["ended"])
+        endpoint.recover()
+        await self.assert_continues(app)
+
+    @in_clients(*NOT_GO, variants=("connected", "new session"))
+    async def test_fixed_token_of_a_later_listener_does_not_end_the_subscription(self, app, moment):
+        await app.connect()
+        await app.subscribe_with_tokens()
+        ending = await prepare(app, Revocation)
+        await app.run("subscribe", name=app.name, token=sign(app.name, channel=app.name, **ending.overrides))
+        if moment == "new session":
+            await lose_session(app)
+        await ending.happen()
+        await self.assert_continues(app, listeners=2)
+
+    @in_clients(*ALL)
+    async def test_subscription_ends_if_the_new_token_is_rejected_too(self, app):
+        ending = await self.start(app, app.channel_tokens, Revocation)
+        app.channel_tokens.overrides = ending.overrides
+        await ending.happen()
+        await app.until(lambda: app.events["ended"])
+        self.assertEqual(app.channel_tokens.issued, 2)
+
+    @in_clients(*ALL)
+    async def test_removal_by_an_operator_is_final(self, app):
+        await app.connect()
+        await app.subscribe_with_tokens()
+        await app.observer.call("$admin.channel.remove", {"channel": app.name, "user": app.name})
+        await app.until(lambda: app.events["ended"] == [errors.Denied.code])
+
+
+class FixedTokenTests(EndedTokenCase):
+    async def refresh_offline(self, app, user, ending):
+        await app.run("subscribe", name=app.name)
+        await lose_session(app)
+        await ending.happen()
+        refreshing = app.run("refresh", value=sign(user))
+        await app.run("ping")
+        await self.assert_continues(app)
+        await refreshing
+        await self.assert_user(app, user)
+
+    @in_clients(*ALL, variants=ENDINGS)
+    async def test_login_uses_a_token_that_was_given_offline(self, app, ending_class):
+        ending = await prepare(app, ending_class)
+        await app.connect(token=sign(app.name, **ending.overrides))
+        await self.refresh_offline(app, app.name, ending)
+
+    @in_clients(*NOT_GO, variants=ENDINGS)
+    async def test_bind_uses_a_token_that_was_given_offline(self, app, ending_class):
+        await app.connect(token=sign(app.name, permissions={}))
+        ending = await prepare(app, ending_class)
+        await app.run("bind", value=sign("carol", **ending.overrides))
+        await self.refresh_offline(app, "carol", ending)
+
+    @in_clients(*NOT_GO, variants=(Expiry, Revocation))
+    async def test_login_uses_the_token_of_a_bind(self, app, ending_class):
+        ending = await prepare(app, ending_class)
+        await app.connect(token=sign(app.name, **ending.overrides))
+        await app.run("bind", value=sign("carol"))
+        await app.run("subscribe", name=app.name)
+        await lose_session(app)
+        await ending.happen()
+        await self.assert_continues(app)
+        await self.assert_user(app, "carol")
+
+    @in_clients(*ALL)
+    async def test_session_that_ends_before_a_refresh_arrives_is_replaced(self, app):
+        ending = await prepare(app, Revocation)
+        await app.connect(token=sign(app.name, **ending.overrides))
+        await app.run("subscribe", name=app.name)
+        [link] = app.network.links
+        link.to_far.allow(0)
+        refreshing = app.run("refresh", value=sign(app.name))
+        await app.until(lambda: link.to_far.is_holding)
+        await ending.happen()
+        await self.assert_continues(app)
+        await refreshing
+
+    @in_clients(*ALL)
+    async def test_client_closes_if_the_new_token_is_rejected_too(self, app):
+        ending = await prepare(app, Revocation)
+        await app.connect(token=sign(app.name, **ending.overrides))
+        await lose_session(app)
+        await ending.happen()
+        refreshing = app.run("refresh", value=sign(app.name, secret="a secret that the node does not know"))
+        await app.run("ping")
+        app.go_online()
+        await app.until(lambda: app.events["closed"])
+        with self.assertRaises(errors.RelayError):
+            await refreshing
