@@ -18,6 +18,7 @@ def parse_arguments():
     parser.add_argument("--sequences", type=int, default=1000, help="how many to draw for each client")
     parser.add_argument("--play", action="append", metavar="STEPS", help="play these steps instead of drawing")
     parser.add_argument("--nodes", type=int, choices=(1, 3), default=1)
+    parser.add_argument("--no-resumption", action="store_true", help="set the nodes' resume window to 0")
     parser.add_argument("--restarts", type=float, help="the share of sequences with one; 0.1, or 1 on three nodes")
     parser.add_argument("--sources", type=Path, default=CURRENT_SOURCES, help="take the clients from this checkout")
     parser.add_argument("--python", type=Path, help="run the nodes of this interpreter's installation")
@@ -65,6 +66,7 @@ async def run(options):
     async with open_search(
         options.clients,
         node_count=options.nodes,
+        resumes=not options.no_resumption,
         python=options.python and str(options.python.absolute()),
         sources=options.sources.resolve(),
         patience_s=options.patience,

@@ -13,6 +13,7 @@ from relay.test.support.paths import DATA
 from relay.test.support.requirements import require
 
 SAMPLE_SEEDS = range(1, 21)
+NO_RESUMPTION_SEEDS = range(101, 107)
 RESTART_SHARE = 0.2
 
 
@@ -53,6 +54,20 @@ class SequenceTests(SynchronousTestCase):
             if (language if language in FINDERS else "python") in operations
         }
         self.assertEqual(sorted(expected - search.performed), [])
+
+
+class NoResumptionTests(SynchronousTestCase):
+    def test_every_client_passes_a_sample(self):
+        sequences = {f"seed {seed}": steps.draw(seed, restart_share=0) for seed in NO_RESUMPTION_SEEDS}
+        sequences["busy provider"] = ("register", "chatter", "ask", "cut", "recover", "chatter")
+        cases = [Case(language, *item) for item in sequences.items() for language in LANGUAGES]
+
+        async def play():
+            async with open_search(resumes=False) as search:
+                return await search.run(cases), await search.finish()
+
+        failures, problems = asyncio.run(play())
+        self.assertEqual([*map(str, failures), *problems], [])
 
 
 class CompletenessTests(SynchronousTestCase):

@@ -124,6 +124,7 @@ class Application {
       attemptTimeoutMs: request.keep_trying && request.timeout_ms,
       requestTimeoutMs: request.request_timeout_ms,
       heartbeatMs: request.heartbeat_ms,
+      keptMax: request.kept_max,
       backoffMaxMs: 300,
     });
     this.client = client;

@@ -39,14 +39,17 @@ class Deployment:
     """One node or a cluster, which runs during an ``async with`` block.
 
     Attributes:
+        resumes: Whether the nodes let sessions resume.
         replies: For the argument of each call to the observer's procedures, the event that lets it reply.
     """
 
-    def __init__(self, node_count, python=None):
+    def __init__(self, node_count, python=None, resumes=True):
+        self.resumes = resumes
+        settings = SETTINGS if resumes else SETTINGS | {"timing": SETTINGS["timing"] | {"resume_window_s": 0}}
         if node_count == 1:
-            self.nodes = [NodeProcess(SETTINGS)]
+            self.nodes = [NodeProcess(settings)]
         else:
-            self.nodes = list(ClusterProcesses(node_count, **SETTINGS).nodes.values())
+            self.nodes = list(ClusterProcesses(node_count, **settings).nodes.values())
         for node in self.nodes:
             shutil.copy(table.__file__, node.folder)
             if python is not None:

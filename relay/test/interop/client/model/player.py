@@ -19,6 +19,10 @@ GLANCE_S = 0.03
 """The time that a step allows for an effect that it cannot observe."""
 HASTY_MS = 1000
 STEPS_PER_STAGE = 2
+CHANNELS = {"pattern": "topic.a", "topic": "topic.a", "retained": "state"}
+"""The channel that each variant of ``subscribe`` receives, unless it is ``log``."""
+KEPT_MAX = 64
+"""The JavaScript client's limit of unacknowledged frames, if the nodes resume no sessions."""
 ABORTABLE = ("call", "call_stream", "publish", "set_info", "set_will", "bind", "refresh", *LEAVES, *LEAVES.values())
 
 
@@ -108,6 +112,8 @@ class Player:
         if "token-function" not in self.sequence:
             login, token = self.issuer.issue_for_login()
             options = {"token": token}
+        if self.program.language == "javascript" and not self.deployment.resumes:
+            options["kept_max"] = KEPT_MAX
         if "early" in self.sequence:
             self.network.admit_until("hello")
         self.program.send(
@@ -216,9 +222,10 @@ class Player:
 
     # --- The program's operations. Each returns its request, or None if it does not apply. ---
 
-    def subscribe(self, variant=""):
-        channel = {"pattern": "topic.*", "retained": "state"}.get(variant, "log")
-        replay = "" if variant in ("pattern", "token") else variant
+    def subscribe(self, variant="", topic_replay=""):
+        """Subscribe. The variant ``topic`` is for the channel that the variant ``pattern`` matches too."""
+        channel = "topic.*" if variant == "pattern" else CHANNELS.get(variant, "log")
+        replay = topic_replay if variant in ("pattern", "topic", "token") else variant
         info = self.program.tick()
         name = f"{self.name}.{channel}"
         return self.program.send("subscribe", info, name=name, value=info, replay=replay, asks_token=variant == "token")
@@ -290,6 +297,14 @@ class Player:
             self.program.send("abort", handle=request.tick)
             await self._glance()
 
+    async def chatter(self):
+        """Publish more messages, one after another, than the client keeps without an acknowledgement."""
+        for _ in range(KEPT_MAX + 1):
+            if not self._is_online or not self._has_client:
+                return
+            request = self.program.send("publish", name="round_trip", value=0)
+            await self._expect(lambda request=request: not request.is_pending)
+
     async def answer(self, ending="return"):
         """Finish the oldest handler of a call, whichever session it began in."""
         await self._finish_handler("called", ending)
@@ -318,12 +333,13 @@ class Player:
 
     async def feed(self):
         """Publish to each channel that the sequence subscribes to."""
-        variants = {"".join(arguments) for name, arguments, _ in map(steps.parse, self.sequence) if name == "subscribe"}
-        for channel in sorted({{"pattern": "topic.a", "retained": "state"}.get(each, "log") for each in variants}):
+        subscribes = [arguments for name, arguments, _ in map(steps.parse, self.sequence) if name == "subscribe"]
+        for channel in sorted({CHANNELS.get("".join(arguments[:1]), "log") for arguments in subscribes}):
             name = f"{self.name}.{channel}"
             value = self.program.tick()
-            await self.deployment.publish(name, value, flags=["retained"] if channel == "state" else [])
+            await self.deployment.publish(name, value, flags=[] if channel == "log" else ["retained"])
             self.fed[name].append(value)
+        await asyncio.sleep(0.002)  # The node orders publications and later subscriptions by whole milliseconds.
 
     async def enqueue(self):
         value = self.program.tick()

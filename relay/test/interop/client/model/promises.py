@@ -30,6 +30,20 @@ def may_expire(player, request):
     return count > (1 if replaces_first else 0)
 
 
+def may_overhear(program, pattern):
+    """Return whether a pattern may get older events that were on their way to another subscription.
+
+    That is so if the other one came first, or was given up, or if the pattern was restored in a new session.
+    """
+    others = [
+        each for each in program.sent("subscribe") if each is not pattern and each.name.startswith(pattern.name[:-1])
+    ]
+    is_undisturbed = all(
+        each.tick > pattern.settled_at and each.has_succeeded and not each.has_ended for each in others
+    )
+    return not is_undisturbed or program.session_count > 1
+
+
 def check_answers(player):
     """Each result, progress report and error belongs to its own call, in both directions."""
     program = player.program
@@ -69,7 +83,11 @@ def check_events(player):
         if received != sorted(set(received)):
             yield "events are repeated or out of order", details
         elif subscription.name.endswith("*"):
-            continue  # A pattern recovers only the channels that it has already heard from.
+            # A pattern recovers only the channels that it has already heard from.
+            if any(value > received[0] for value in missed):
+                yield "events are missing", details
+            elif received[0] < subscription.tick and not may_overhear(player.program, subscription):
+                yield "a pattern gets another subscription's replay", details
         elif any(value > min(received[0], subscription.settled_at) for value in missed):
             yield "events are missing", details
         elif missed and replay in REPLAYS_FROM_START:

@@ -142,6 +142,7 @@ async def open_search(
     languages=LANGUAGES,
     *,
     node_count=1,
+    resumes=True,
     python=None,
     sources=CURRENT_SOURCES,
     patience_s=PATIENCE_S,
@@ -150,5 +151,5 @@ async def open_search(
     """Yield a ``Search`` with the clients in ``sources``, and nodes from the installation of ``python``."""
     async with contextlib.AsyncExitStack() as stack:
         drivers = {each: await stack.enter_async_context(DriverProcess(each, sources)) for each in languages}
-        deployment = await stack.enter_async_context(Deployment(node_count, python))
+        deployment = await stack.enter_async_context(Deployment(node_count, python, resumes))
         yield Search(deployment, drivers, patience_s, concurrency)

@@ -16,12 +16,14 @@ SETTINGS = {
 }
 """The words that apply to a whole sequence, and their probabilities."""
 
-WEIGHTS = {"channels": 3, "procedures": 2, "queues": 2, "rooms": 1, "requests": 1, "identity": 2}
+WEIGHTS = {"channels": 3, "overlaps": 2, "procedures": 2, "queues": 2, "rooms": 1, "requests": 1, "identity": 2}
 """The subjects, and how often each is drawn."""
 
 OPERATIONS = {
     "channels": """subscribe subscribe:since subscribe:last subscribe:since_time subscribe:retained subscribe:pattern
         subscribe:token unsubscribe unsubscribe unsubscribe:newest unsubscribe:ended set_info set_info:ended""",
+    "overlaps": """subscribe:pattern subscribe:pattern subscribe:topic subscribe:topic:last subscribe:topic:since
+        subscribe:topic:retained unsubscribe unsubscribe:newest""",
     "procedures": "register register register unregister unregister:ended",
     "queues": "consume consume consume consume stop stop stop:ended",
     "rooms": "join_room join_room join_room:join join_room:create leave_room leave_room leave_room:ended",
@@ -33,15 +35,21 @@ OPERATION_NAMES = {word.partition(":")[0] for words in OPERATIONS.values() for w
 
 EVENTS = {
     "channels": "feed feed feed feed evict expire abort",
+    "overlaps": "feed feed feed abort",
     "procedures": "ask ask ask ask:stream ask:stream hang_up answer answer:raise abort",
     "queues": "enqueue enqueue enqueue enqueue work work:raise work:ack work:nack work:release work:renew abort",
     "rooms": "abort",
-    "requests": "reply abort abort",
+    "requests": "reply abort abort chatter",
     "identity": "switch_user demand_token expire abort",
 }
 """What other clients, an operator and the program's own handlers do, by subject."""
 
-OPENINGS = {"channels": "feed", "procedures": "register ask", "queues": "consume enqueue"}
+OPENINGS = {
+    "channels": "feed",
+    "overlaps": "feed subscribe:pattern feed",
+    "procedures": "register ask",
+    "queues": "consume enqueue",
+}
 """Steps that give the faults something to break. Half of the sequences on a subject begin with them."""
 
 FAULTS = ("cut", "cut:client", "half_open", "half_open:to_client", "half_open:to_node", "lose", "lose")
