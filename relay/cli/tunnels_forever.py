@@ -6,6 +6,8 @@ starts all entries again.
 
 No error counts as permanent here, because an operator can mend a permission or a key on the node at any time, but may
 have no other way to reach this machine.
+
+The local ports of forwards open only after the first login, and stay open while their peer is offline.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Chooses a TURN URL that is reachable from this network, because aiortc uses only the first one that it is given."""
+"""Chooses a TURN URL that is reachable from this network, because aiortc uses only the first one that it is given.
+
+For ``turns:``, the system's certificate authorities are trusted, or those in ``SSL_CERT_FILE``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Creates a client's peer-to-peer conversations and routes the node's notifications to them."""
+"""Creates a client's peer-to-peer conversations and routes the node's notifications to them.
+
+A disconnected client waits for its peer for at least as long as its session can be resumed. If the peer has crashed,
+``rejoin_timeout_s`` starts only when its session ends on the node.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 An application that accepts every invitation also accepts those for a service. The node therefore looks up the provider
 before it invites anybody. If the node or the provider is too old for that, any client may accept. So the caller checks
 who has answered, and invites again without that session.
+
+The service is therefore found if at least two of the caller, the nodes and the provider have the lookup.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 An open conversation does not show that the other client is alive: after a crash, its session stays resumable for a
 while. A new connection therefore waits until that client has answered. If it stays silent, a restarted one is looked
 for. No byte is sent before then, because sending it again to another process could run a request twice.
+
+That costs a new connection one round trip, unless the other client has just been heard from. After 10 seconds of
+waiting, the cause is logged. ``relay expose --forever`` then closes the connection, whereas ``relay forward`` lets it
+wait for up to 60 seconds.
 """
 
 from __future__ import annotations

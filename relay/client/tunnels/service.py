@@ -1,4 +1,7 @@
-"""Connects tunnel streams to the local service, checks its health and produces access records."""
+"""Connects tunnel streams to the local service, checks its health and produces access records.
+
+A bare TCP port is tried on 127.0.0.1 and then on ``::1``. A host name is looked up for each new TCP connection.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,8 @@ A server that has two addresses also supports NAT behavior discovery (RFC 5780).
 
 A response is at most three times the size of its request, so that the server cannot be used to amplify an attack.
 Optional attributes that do not fit are omitted.
+
+The PADDING attribute of RFC 5780 is not supported.
 """
 
 from __future__ import annotations

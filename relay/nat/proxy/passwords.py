@@ -6,6 +6,9 @@ still tell right from wrong. It therefore matters who shares an allowance:
 - Guesses are counted for each tunnel and network, and never for a tunnel as a whole.
 - Any user name is accepted. A name that has come with the right password gets an allowance of its own in that network,
   so a stranger behind the same NAT cannot lock that visitor out without knowing the name.
+
+The client sends a SHA-256 hash of the password, which the nodes hold only in memory. Neither appears in logs, traces or
+``relay tunnel list``. A visitor's node that is too old to check passwords answers 403, or 502 through a pool.
 """
 
 from __future__ import annotations

@@ -11,6 +11,8 @@ similar addresses (see ``address_policy``). A *relay address* is one of the TURN
     any other address of this host                     none
     public, or in ``allow``                            all ports
     loopback, link-local or private                    none
+
+After a reload, ``allow`` and ``deny`` apply to existing allocations too.
 """
 
 from __future__ import annotations

@@ -8,6 +8,8 @@
 The server stores nothing for an unauthenticated request. It replies with a nonce, in a response that is at most three
 times the size of the request. A client whose credentials have expired cannot create an allocation, but can continue to
 use and refresh an allocation that it already has. Revoking the token behind the credentials ends both.
+
+TCP to peers (RFC 6062), DTLS, DONT-FRAGMENT, dual-stack allocations and SHA-256 integrity are not supported.
 """
 
 from __future__ import annotations

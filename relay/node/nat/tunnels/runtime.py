@@ -1,6 +1,13 @@
 """Runs the tunnel registry and opens an ingress for each tunnel.
 
 An ingress is where external clients connect: a TCP port, a UDP port or a route in the reverse proxy.
+
+A reload applies changed quotas, ``streams_per_address_max`` and the limits of UDP flows at once. The other limits apply
+to new tunnels, or for ``away_s``, ``streams_max`` and the windows, to new clients.
+
+A stopping node releases its ports at once, so a new node with another data directory can start while the open streams
+finish. On an HTTP connection that is already open, it serves requests until the tunnel's session ends or migrates. It
+then answers the next request with 503, and closes the connection.
 """
 
 from __future__ import annotations
