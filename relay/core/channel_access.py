@@ -11,6 +11,9 @@ and ``relay.core.http_hooks`` makes the request.
 
 A subscription that rests on anything but the login has a ``SubscriptionGrant`` that says why it was admitted. The
 check that admits a subscription is the same one that decides whether it may continue.
+
+The lists ``presence`` and ``join_leave`` of ``as_subscriber`` let a pattern watch its channels' members only if they
+cover the whole pattern, and it matches no channel in ``deny.subscribe``.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ must be set before binding.
 
 A Unix socket file that a killed node left behind is removed. If another process is still listening on the file, the
 address is reported as in use.
+
+A UDP, KCP or QUIC session cannot move to a new socket. If a reload has to reopen such a listener, the old socket stays
+open until its sessions end and accepts no new clients, so the new one cannot have the same port.
 """
 
 from __future__ import annotations

@@ -7,6 +7,19 @@ becomes invalid only when the entry is removed or its secret is replaced.
 
 The credential itself is never kept. Identities from plugins have no source, so they become invalid only by expiring or
 being revoked.
+
+A session can be resumed only on a connection on which it could have logged in:
+
+- The listener must be among the ``listeners`` of a user of ``auth.wamp``, or an API key's ``session_listeners``.
+- It must admit a guest, according to its ``anonymous`` section and the client's address.
+- It must use the same authenticator procedure, in the same realm, and the same ``default_role`` if that applied.
+- Its ``wamp.methods`` must allow the method, and for a guest its ``wamp.realms`` must allow the realm.
+- If the credential names no realm, the listener's ``realm`` must be the session's.
+- A user of ``auth.keys`` needs the secure channel with a client key. A TLS certificate does not count.
+
+If a reload turns ``auth.push_implies_enqueue`` off, open sessions lose the queues that only ``push`` allowed. If it
+turns it on, a session whose login brought its own permissions, or that a plugin or ``redis.users`` admitted, gains
+those queues only when it logs in again.
 """
 
 from __future__ import annotations
