@@ -25,6 +25,9 @@ A circuit breaker protects failing receivers::
                                                  └──longer pause────┘
 
 Only configured URLs are contacted, and redirects are not followed.
+
+Events that belong to a trace have a ``traceparent`` field. A request with sampled events continues the trace of the
+first in its header, within ``tracing.traced_per_s_max``.
 """
 
 from __future__ import annotations

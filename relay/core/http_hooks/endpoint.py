@@ -1,4 +1,7 @@
-"""Posts requests to one of the application's URLs, with limits on their time, size and number."""
+"""Posts requests to one of the application's URLs, with limits on their time, size and number.
+
+The request of a publish or call hook is never repeated, so each one opens a new HTTP connection.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """The built-in plugin that holds subscriptions and publications until an HTTP hook has approved them.
 
 Permissions are checked first, so the application never sees a request that they deny.
+
+If a hook fails for one of the permitted names within a wider MQTT filter, the filter is refused. If another of its
+names has already been accepted, the connection is closed instead.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 This module runs an external ACME client, such as certbot, for each host that has no certificate. The ACME client
 contacts the certificate authority and writes the certificate files, which the listener then loads. This module also
 serves the challenge files that the ACME client writes to prove control of the host.
+
+The client runs for one host at a time. Routes come first, and tunnels get at most half of the runs, rounded up.
 """
 
 from __future__ import annotations

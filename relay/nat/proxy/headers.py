@@ -5,6 +5,11 @@ removes hop-by-hop headers (RFC 9110 section 7.6.1) from requests. It also remov
 supplied, such as X-Forwarded-For, even if they are spelled with ``_`` instead of ``-``. A response is rejected if its
 length is ambiguous. Other irregular responses, such as those with bare line feeds, are repaired as nginx does, and
 their connection is not reused.
+
+Extra spaces in the status line or after a chunk's size, a status up to 999, the same ``Content-Length`` twice and
+``Transfer-Encoding: identity`` are repaired too, and a header with characters such as ``/`` in its name is dropped. A
+folded header, whitespace in a header's name, a NUL or a missing status line causes a 502. An ambiguous length is
+accepted in a response that never has a body: 204, 304, or the answer to ``HEAD``.
 """
 
 from __future__ import annotations

@@ -8,6 +8,8 @@ A pool uses one of these policies:
     two_choices        The less loaded of two random backends, so that nodes do not all pick the same one.
     hash               Rendezvous hashing: adding or removing a backend affects only the keys that map to it.
     cookie             Sticky sessions: new clients are balanced by weight, and a cookie keeps each on its backend.
+
+If a request lacks the header that ``hash_by`` names, ``hash`` uses the client's address.
 """
 
 from __future__ import annotations

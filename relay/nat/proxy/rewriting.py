@@ -2,6 +2,13 @@
 
 The two views differ if the proxy replaces the request's ``Host`` or strips a prefix from its path. Bodies are never
 rewritten.
+
+``rewrite_responses`` changes ``Location``, ``Content-Location`` and ``Refresh`` if they have a path, or a URL with the
+request's host or the backend's address. It adds the prefix to a cookie's ``Path``, unless the cookie's name starts with
+``__Host-``, and removes a ``Domain`` that is the backend's host.
+
+Without that setting, a tunnel's ``--host-header`` is replaced only in a ``Location`` that names exactly that host, and
+only if the host cannot be on the internet, such as a private address or a name under ``.test``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,16 @@
-"""The format of Centrifugo's HTTP proxies, for ``auth.http`` and ``http_hooks``."""
+"""The format of Centrifugo's HTTP proxies, for ``auth.http`` and ``http_hooks``.
+
+``all_proxy_fields`` decides about these parts:
+
+- ``client`` in a connect request is the new session's ID. Without the setting, it is a random UUID.
+- The ``channels`` and ``subs`` of a connect result give a Centrifuge client recovery and join and leave events, if
+  its permissions allow those, and their ``info`` and ``data`` apply. Without it, they deliver only new publications.
+- ``info`` in a subscribe result also appears as ``chan_info`` in a Centrifuge client's publications.
+- ``tags`` and ``idempotency_key`` in a publish result apply.
+
+A channel in ``subs`` always ends at its ``expire_at``. ``override``, ``cache_recover`` and ``delta`` are ignored,
+because the channel rules and the listener's ``centrifuge`` settings decide instead.
+"""
 
 from __future__ import annotations
 

@@ -5,7 +5,7 @@
 The external proxy cannot handle every route itself. It passes a request on to relay's built-in proxy in these cases:
 
 - A backend is a tunnel or a procedure, or is given by host name.
-- The route uses the ``allow``, ``deny`` or ``https_only`` setting.
+- The route uses the ``allow``, ``deny``, ``https_only``, ``forward_prefix`` or ``rewrite_responses`` setting.
 - The external proxy does not support the pool's balancing policy.
 - The route strips a prefix of more than ``STRIP_SEGMENTS_MAX`` path segments.
 - The request is for an ACME challenge.

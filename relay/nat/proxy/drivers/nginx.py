@@ -2,6 +2,9 @@
 
 If nginx rejects the file, the previous one is restored. A reload closes keep-alive connections and loses requests sent
 at that moment, so the driver reloads only when the file changes, and at most once a second.
+
+nginx gets a pool's ``fails_max`` as ``max_fails``, and its ``rest_s`` as ``fail_timeout``. Requests for a pool with the
+``cookie`` policy pass through relay.
 """
 
 from __future__ import annotations
