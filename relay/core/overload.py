@@ -2,6 +2,10 @@
 
 Each action is counted in ``relay_overload_total``. Recent actions are also reported as one problem of the kind
 ``overload``, which the console shows, and which the health service logs once when it starts and once when it ends.
+
+Once input waits for more than 0.2 seconds, the clients that receive the most get fewer, larger writes. Once it waits
+for more than half a second, which is the action ``delayed``, a silent client gets four times as long as usual before it
+is disconnected.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Limits that keep one realm from using up a node. Each process applies them to its own sessions."""
+"""Limits that keep one realm from using up a node. Each process applies them to its own sessions.
+
+A burst can use ``limits.rate_burst_s`` seconds' worth of a realm's deliveries at once.
+"""
 
 from __future__ import annotations
 

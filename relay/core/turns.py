@@ -6,6 +6,11 @@ had ``SAMPLES_PER_TURN`` samples in one iteration, and another is due. A large f
 samples, so a turn with large or postponed input is timed from its start.
 
 Time comes from the node's clock, so on a simulated clock no turn ends, however slow the machine is.
+
+A turn thus lasts 10 to 20 ms, on every reactor. The remaining frames keep their order, and are handled even if the
+client disconnects meanwhile. Some work is never divided: one frame, one read from a link that many clients share,
+storing one message for many replicated sessions, closing thousands of sockets that were reset together, and catching up
+with a burst once more than 1 MiB of it is waiting or its link is lost.
 """
 
 from __future__ import annotations

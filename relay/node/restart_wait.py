@@ -3,6 +3,10 @@
 Once the stop sequence runs, a node without successors keeps new clients waiting, and their locks expire meanwhile. So
 the waiting is done beforehand. Work that begins later cannot prolong it, and is left to the stop sequence. Work that
 outlasts this wait has had its time, and the stop sequence does not wait for it again.
+
+Each kind of work gets the time that it has in a stop, except that jobs get as long as calls. ``relay run --reload``
+skips this wait. So does a node with successors, which closes new connections at once after ``timing.unready_s``, so
+that their clients try another node.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ With ``timing.stop_max_s``, each step must end by a fixed time. The last third o
 Without that setting, the node cannot know when it will be killed, so it assumes Docker's ten seconds. A wait that has a
 timeout of its own keeps it. Any other wait only uses the first ``GRACE_S`` seconds, and the time for which the node is
 draining anyway.
+
+A short deadline also shortens ``timing.unready_s`` and ``timing.drain_s``. Matches leave up to five seconds of the time
+for running work to the rooms' ``closed`` methods.
 """
 
 from __future__ import annotations

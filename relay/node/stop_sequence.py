@@ -9,6 +9,11 @@
 Except in ``wind_down``, the services take turns, in reverse order. A failed start, a fatal error and a second signal
 skip to ``stopService``. ``relay.node.stop_deadline`` limits each step, and ``relay.node.process.ending`` then ends the
 process, unless the node is embedded.
+
+Each plugin whose ``start`` has run gets one call of ``stop``, and so does a plugin without a ``start``. One whose
+``start`` has failed gets none, because it might save state that was never loaded. If a ``stop`` hook overruns, the
+remaining ones are still called, and use the stores' time. A stop does not wait for an unfinished ``start`` once the
+plugins have been starting for ``handlers.start_wait_s``.
 """
 
 from __future__ import annotations

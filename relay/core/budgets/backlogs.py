@@ -5,6 +5,11 @@ user there would keep the receiver connected too, but one user could then shut t
 
 Only the receiver's process can see its queue, so the allowances are kept there. Other processes name the sender in
 ``Target.budget_name``.
+
+A call counts even if its caller cancels it, and an empty send queue accepts a message of any size. A user can still
+fill the receiver's socket buffers. On Linux, the receiver must then read a third of the send buffer within
+``slow.stalled_s_max``, which is about 140 kB a second for 4 MiB. After a message that is nearly as large as the whole
+send queue, it has only three seconds.
 """
 
 from __future__ import annotations

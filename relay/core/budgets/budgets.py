@@ -1,6 +1,11 @@
 """Decides which sessions have a budget, and charges their requests to it.
 
 ``Session.budget_owner`` is None unless the session is metered, so that is all that other sessions' requests look at.
+
+A reload that changes ``bytes_per_hour_max`` gives every user the whole new amount. A changed ``frame_bytes_max``
+applies to decompressed bodies at once, and to frames from the next login. Subscriptions that the server makes or
+restores count towards ``patterns_max``, but are never refused. Calls to relay's own ``$`` procedures are not counted.
+Nor are those to a plugin's handler with a fixed name, unless an in-process client has registered it.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@
 
 Senders are counted only while the queue is more than half full, so most queues keep no record. The record is in the
 leader's memory, and a new leader starts a new one.
+
+A queue's fullness is its share of ``bytes_max`` or of ``messages_max``, whichever is higher. A sender's only message
+may exceed the sender's share, and an empty queue accepts one message that takes more than three quarters.
 """
 
 from __future__ import annotations

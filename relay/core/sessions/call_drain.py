@@ -16,6 +16,10 @@ A stream does not count as running, because nothing shows whether it will ever e
 A connection that no call needs any longer is *kept* if it has running jobs, or provides procedures that a job may call.
 Kept connections do not count as held, so the later steps of the drain run alongside the jobs. A session that migrates
 takes its jobs along.
+
+Messages from an inbox, and jobs whose ack timeout has expired, keep no connection. At most
+``limits.moving_sessions_max`` idle providers that can migrate stay connected. Further ones migrate at their turn, and
+calls to them wait until they have arrived.
 """
 
 from __future__ import annotations

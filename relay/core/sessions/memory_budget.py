@@ -5,6 +5,9 @@ measured when it has grown. A process that is smaller than its budget cannot hav
 
 If the buffers are too large, they are shed in the order of ``Tier``. ``docs/reference/overload.md`` describes what
 that means for clients.
+
+If the buffers grow very fast, all other work pauses until the stalled clients are disconnected. Messages that wait for
+about 16 or more offline MQTT sessions at once are outside the budget, and are never moved to disk to free memory.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The listening sockets that stay open through a restart, and how the new configuration's listeners claim them."""
+"""The listening sockets that stay open through a restart, and how the new configuration's listeners claim them.
+
+Up to a listener's ``backlog`` of connections can wait meanwhile. UDP, KCP and QUIC clients repeat their handshake until
+it is answered.
+"""
 
 from __future__ import annotations
 

@@ -7,6 +7,10 @@ The check runs in a child process, so that it sees the installed code rather tha
 original command line again, and passes a ``RestartState`` in an environment variable. Meanwhile the kernel queues new
 connections. Whatever twistd does only once stays done: the process is still a daemon, in its PID file, and under the
 user that it has switched to.
+
+If SIGTERM arrives while the node is still finishing its work, it exits instead of starting again. If its user may not
+enter the directory of the first start, it restarts in twistd's ``--rundir``, or else in ``/``. The check may take 60
+seconds beyond the ``--timeout`` of ``relay node restart``, and does not count towards its ``--wait``.
 """
 
 from __future__ import annotations

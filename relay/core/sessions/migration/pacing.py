@@ -1,4 +1,8 @@
-"""Keeps a storm of migrations efficient: they share their round trips, and only as many start as can finish."""
+"""Keeps a storm of migrations efficient: they share their round trips, and only as many start as can finish.
+
+While at least half as many clients wait as may migrate at once, the default reactor starts only 50 TLS handshakes a
+second. That slows down every kind of TLS client, but wastes no handshake on one that gives up meanwhile.
+"""
 
 from __future__ import annotations
 
