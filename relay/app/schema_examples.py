@@ -1,4 +1,8 @@
-"""Makes up a value that fits a JSON Schema, as a starting point for trying a procedure."""
+"""Makes up a value that fits a JSON Schema, as a starting point for trying a procedure.
+
+The value may not satisfy the application's own validators, or a regular expression with lookarounds. Such a field
+should declare ``examples``.
+"""
 
 from __future__ import annotations
 

@@ -10,6 +10,8 @@ With ``handlers.stable_schema_names``, a type's name depends on that type alone,
 Each name that relay 0.7 would give is reserved first, for the same type. If the type now has another name, the old one
 holds a copy of its schema, because not every generator accepts a component that is only a reference. Without the
 setting, references use the old names too, since they decide which classes a generated client takes and returns.
+
+The result is tested with the client generators openapi-typescript and openapi-python-client.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Finds the annotations of a handler that relay cannot honour, so that the developer learns of them at start-up."""
+"""Finds the annotations of a handler that relay cannot honour, so that the developer learns of them at start-up.
+
+A type that neither pydantic nor msgspec supports gets a warning, and a call that needs it fails with ``internal``. An
+annotation that msgspec rejects, such as a union of two untagged structs, keeps the node from starting.
+"""
 
 from __future__ import annotations
 

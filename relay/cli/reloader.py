@@ -6,6 +6,8 @@ the child knows that the supervisor has been killed, and stops too.
 
 A child that is still running restarts in place (``relay.node.process.restart``), so that its ports stay open. The
 socket stays open too, and the child reports over it that it has started again.
+
+SIGHUP and SIGUSR2 restart the node. SIGINT and SIGTERM stop it gracefully, and a second signal kills it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Lets the application choose to have its coroutines run as asyncio tasks."""
+"""Lets the application choose to have its coroutines run as asyncio tasks.
+
+A plain function still runs at once, except that ``start``, ``stop``, ``authenticate`` and ``changed`` methods run in a
+task. A streaming handler runs in one task from its first reply to its last, and a subscription's callback handles its
+events one after another in one task.
+"""
 
 from __future__ import annotations
 

@@ -9,6 +9,9 @@ calls. A background call that merely waits does not count as slow.
 
 The warning about a slow call gives the call's label, the total time, and the time for which the call blocked the
 reactor before it first suspended.
+
+Neither the warning nor the metrics cover ``routes``, ``start``, ``stop``, ``authenticate``, or the tasks that the
+application creates itself.
 """
 
 from __future__ import annotations

@@ -4,6 +4,10 @@ Exceptions are stored as masked text, so that the log keeps neither frames nor s
 one entry, and each plugin or component has its own limit. A noisy error therefore does not push out the others.
 
 ``ErrorLog.report`` also passes an exception to Python's ``logging``, for error trackers.
+
+An error that answers a client or ends a job is not kept: a ``RelayError`` from a handler, a room or a hook that can
+reject, a component's ``ApplicationError``, ``RetryJob`` and ``FailJob``. The same error is kept if nobody can receive
+it, as in ``tick`` or for a push that has been acknowledged. An error in importing a plugin is only logged.
 """
 
 from __future__ import annotations

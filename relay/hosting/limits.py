@@ -1,4 +1,9 @@
-"""Counts running work against a limit, and reports a limit that has been reached."""
+"""Counts running work against a limit, and reports a limit that has been reached.
+
+Each built-in procedure, such as ``$raft.lease_keep``, has a limit of its own, which is ``handlers.running_max``. A
+streaming one has ``limits.connections_max`` if that is higher. Each session can still have 16 running calls to it. For
+the plugins' handlers, the sessions that share a budget count as one caller.
+"""
 
 from __future__ import annotations
 

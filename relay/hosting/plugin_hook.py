@@ -1,4 +1,8 @@
-"""Calls one hook of one plugin. ``relay.hooks`` combines those of all plugins."""
+"""Calls one hook of one plugin. ``relay.hooks`` combines those of all plugins.
+
+For ``message_names``, every part of a streamed call has the name and the ``procedure`` field of the first.
+``after_message`` is not called if ``before_message`` rejects the message, or if a hook waits and then rejects it.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Holds the handlers and hooks of a plugin with ``@use_asyncio`` until its ``start`` has finished.
 
 The node's listeners do not wait for ``start``, so without this a handler could run before what it needs exists.
+
+Ticks are skipped meanwhile. The calls and pushes that wait count as running handlers.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""A Twisted service that embeds a node in an application without changing process-wide state."""
+"""A Twisted service that embeds a node in an application without changing process-wide state.
+
+An embedded node has threads of its own, which end with it. It uses the reactor's pool only for the application's
+``run_in_thread``, and uses the name resolver that the program has installed. A stop closes all connections of its
+listeners, but not those of an ``AdminResource``.
+"""
 
 from __future__ import annotations
 

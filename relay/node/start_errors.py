@@ -1,4 +1,7 @@
-"""Keeps the error of a plugin that failed to start, which ends the process, for the process that starts next."""
+"""Keeps the error of a plugin that failed to start, which ends the process, for the process that starts next.
+
+The file is ``start-errors-N.json`` in the data directory, where ``N`` is the number of the worker.
+"""
 
 from __future__ import annotations
 

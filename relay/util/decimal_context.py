@@ -2,6 +2,10 @@
 
 ``decimal`` keeps them in a mutable object, to which a context variable only refers. Once an import has done any
 arithmetic, all copies of the context variables therefore share that object.
+
+Each function in a thread, and each job of a ``Worker``, gets its own copy. Handlers and hooks on the event loop do not,
+because that would add about a third to the CPU time of a small handler. Nor do the threads of ``asyncio.to_thread`` in
+an embedded node.
 """
 
 from __future__ import annotations

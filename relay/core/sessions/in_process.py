@@ -7,6 +7,9 @@ names ``IN_PROCESS`` and ``TRUSTED_ROLE`` are only labels, and must never be use
 The session has neither a device nor a resume secret, which are the two ways in which a login or another node can claim
 a session. The connection is not in ``ConnectionAdmission.connections``, so the limits on connections, the memory budget
 and draining pass it by.
+
+A session with permissions of its own does not get the rights that the configuration gives to clients on the node's own
+machine.
 """
 
 from __future__ import annotations

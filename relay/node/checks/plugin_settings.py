@@ -1,6 +1,9 @@
 """Validates ``plugin_settings`` against the types that the plugins declare, and converts each entry to its type.
 
 No message contains text from an entry, because any of it may be a secret or come from a file or a variable.
+
+A section whose only key is ``env`` or ``file`` is a reference, and cannot be a nested setting. A pydantic model can
+accept unknown settings by setting ``extra``.
 """
 
 from __future__ import annotations

@@ -4,6 +4,10 @@ the node begins to drain     they take no more jobs from queues
 its other clients have left  their procedures are left to other nodes; running jobs and calls may finish
 the plugins are to stop      with ``handlers.cancel_jobs``, their jobs are interrupted
 the plugins have stopped     they are closed
+
+Without a ``close_timeout_s`` of the application's, jobs get its default or the time of any client's jobs, whichever
+ends later. When the plugins are to stop, requests to ``$`` procedures that are still open fail with ``unavailable``. A
+process can have 10,000 open clients.
 """
 
 from __future__ import annotations

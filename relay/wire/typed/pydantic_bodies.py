@@ -10,6 +10,11 @@ pydantic is optional. A program that uses its types has imported it, so this mod
 
 A value is validated in pydantic's JSON mode whenever JSON can represent it, so that the caller's codec does not decide
 whether a strict model accepts it.
+
+A body that JSON cannot represent, such as one with bytes, is validated in pydantic's Python mode. So that a dataclass
+which was encoded without its aliases can be decoded again, its fields are also accepted under their own names, and its
+bytes as base64. If the annotation has a class such as a model or ``SecretStr``, the body is instead left unchanged for
+the application's validators, and pydantic then parses a ``Decimal``'s JSON number as a ``float``.
 """
 
 from __future__ import annotations
