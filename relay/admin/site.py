@@ -1,4 +1,7 @@
-"""Builds a listener's HTTP routes: the demo app, the console, the browser client, health checks and metrics."""
+"""Builds a listener's HTTP routes: the demo app, the console, the browser client, health checks and metrics.
+
+The health checks answer GET, HEAD, POST, PUT, PATCH and DELETE alike, and OPTIONS with 204 in place of 200.
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,9 @@ metrics. So each collector runs in a thread, as under that library's own server,
 scrape leaves out those that fail or are late. A collector that hangs is not called again, and so holds only one thread.
 
 Workers' series get a label instead of being summed, because only the application knows what a sum of its gauges means.
+
+If four collectors hang, all of the application's metrics are missing, and the node reports a problem of the kind
+``threads``.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 ``/readyz``, gRPC health checks, the metrics and the admin API all read this one list. The list is not cached. The
 services are queried each time it is read, so a problem disappears as soon as its cause does.
+
+The kind ``capacity`` lasts for a minute after a refused call or an exceeded budget, and for up to five minutes after a
+job's result could not be stored. A node that was down while it was removed reports ``removed`` only once it reaches
+most of the other voters that it knew. In the list of ended problems, overlapping ones of one kind count as one.
 """
 
 from __future__ import annotations

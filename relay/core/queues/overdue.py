@@ -3,6 +3,10 @@
 A queue that is delivering has its next messages in its window, so nothing needs to be read. A queue that is paused or
 has no consumers is scanned in the background. Such a queue normally only grows, so each message is read at most once.
 Inboxes are left out, because it is normal for their users to be offline.
+
+A scan can leave the result at 0 for a few seconds, and for about a second more for every 1,000 delayed jobs ahead of
+the first due one. While a queue has consumers, a job that waits for an earlier one with the same ordering key does not
+count.
 """
 
 from __future__ import annotations

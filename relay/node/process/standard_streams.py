@@ -5,6 +5,9 @@
 
 The descriptor is deliberately no pipe into the log. Nobody would read a pipe when the process has crashed or hangs,
 which is when ``faulthandler`` writes, and a child that outlived the node would get SIGPIPE.
+
+After the log file has been rotated, ``faulthandler`` writes to the new file, but a child that is still running writes
+to the old one.
 """
 
 from __future__ import annotations

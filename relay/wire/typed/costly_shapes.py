@@ -4,6 +4,10 @@ The cost is pydantic's own, and it aborts the process if memory runs out. So the
 deep body away from such a schema, which ``costly_bodies`` does.
 
 This module imports pydantic, so it must itself be imported only for an annotation that uses pydantic.
+
+A wrap validator, an ``Iterable`` or an ``__init__`` may depend on seeing every error, so all are collected. In a union
+without a discriminator, pydantic tries each member at each level. For each missing field of a type such as
+``SecretStr``, or of a union with a ``before`` validator inside, it copies the whole object.
 """
 
 from __future__ import annotations

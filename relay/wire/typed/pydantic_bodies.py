@@ -15,6 +15,9 @@ A body that JSON cannot represent, such as one with bytes, is validated in pydan
 which was encoded without its aliases can be decoded again, its fields are also accepted under their own names, and its
 bytes as base64. If the annotation has a class such as a model or ``SecretStr``, the body is instead left unchanged for
 the application's validators, and pydantic then parses a ``Decimal``'s JSON number as a ``float``.
+
+A reply in MessagePack gets the serializers with ``when_used="json"`` too. Its bytes remain bytes, unless a serializer
+does more than write them as UTF-8, hex or base64.
 """
 
 from __future__ import annotations

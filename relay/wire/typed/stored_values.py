@@ -8,6 +8,16 @@ replace reading back: it misses an ambiguous union and a type that cannot be dec
 
 The reader's annotation is not known here, so each object is read as its own class. The check never changes or fails a
 write, and logs neither values nor the keys of dictionaries.
+
+Prediction is used for a class with validators, discriminators, initializers or default factories of its own, and for
+one of which an instance has exceeded 16 KiB. It is also used for an object with serializers or computed fields that is
+inside a collection, or comes from ``relay.backend`` or a room's ``save``. It does not notice what a validator changes.
+
+The check is not complete. It looks at the first 200 items of a collection, and at four objects of each class. Of a
+generic struct or standard dataclass, it checks only the objects in the fields. A publisher with ``ack=False`` has only
+its first value of each class checked, and all lists count as one class. A client or ``Backend`` does not notice that a
+channel's rule retains a message. Last wills, a job's progress and result, and the values for ``node.operate`` and
+``Backend.request`` are not checked.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """Finds the parts of an annotation that relay would silently not apply, so that they can be reported at the start.
 
 Each such *gap* is described by a sentence that includes the remedy.
+
+A type that cannot be resolved always keeps the node from starting if it is in the signature of a plugin's handler or a
+``@backend_method``, or annotates a room's ``state``. ``relay config check`` sees a plugin's handlers only by calling
+its ``routes``, which it does if ``handlers.strict_annotations`` or ``handlers.costly_body_bytes_max`` is set.
 """
 
 from __future__ import annotations

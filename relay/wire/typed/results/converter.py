@@ -1,4 +1,9 @@
-"""Converts a handler's result to the value that is sent, and warns its author if the two disagree."""
+"""Converts a handler's result to the value that is sent, and warns its author if the two disagree.
+
+A warning names a key, but never its value, and is logged once for each handler. Without ``Mode.SERIALIZE``, there is
+also one for a serializer, computed field or alias that is not applied. A plain dictionary from a call that is declared
+to return models is always examined completely.
+"""
 
 from __future__ import annotations
 

@@ -7,6 +7,8 @@ loses the values that its validators would have seen.
 
 msgspec can encode values that are too deep for recursive Python functions. So each step is a generator, which yields a
 shape and a value where it would call itself, and ``Traversal.run`` keeps the stack.
+
+Only the fields whose types can hold others are inspected, because inspecting all would slow every result.
 """
 
 from __future__ import annotations
