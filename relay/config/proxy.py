@@ -85,7 +85,7 @@ class Pool(Section, frozen=True, kw_only=True):
     backends: Annotated[
         tuple[Backend, ...], Meta(description="the pool's servers; an empty pool responds with 503")
     ] = ()
-    policy: Annotated[Policy, Meta(description="how a backend is chosen; docs/reference/reverse-proxy.md")] = (
+    policy: Annotated[Policy, Meta(description="how a backend is chosen; docs/integrations/reverse-proxy.md")] = (
         "round_robin"
     )
     hash_by: Annotated[
