@@ -1,4 +1,9 @@
-"""Implements ``relay raft lock`` and ``relay raft election`` with the client's locks and elections."""
+"""Implements ``relay raft lock`` and ``relay raft election`` with the client's locks and elections.
+
+On a terminating signal such as SIGHUP, the lock's command is ended as for Ctrl-C, the lock is released, and this
+process then dies of that signal. Children that outlive the command are killed at once, as is the command itself on
+Windows. After SIGKILL, a helper process ends the command. That helper needs POSIX process groups, so Windows has none.
+"""
 
 from __future__ import annotations
 

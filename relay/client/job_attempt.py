@@ -10,6 +10,10 @@ it. An abandoned handler is the exception. After a shutdown or a lost lease, the
 
 Progress travels in a renewal of the lease, whose reply says whether the job was cancelled. The leader keeps progress
 only in memory, so every renewal repeats it. After ``held_s_max``, the reports go on without extending the lease.
+
+Waiting for a free thread does not count towards a time limit. After an interruption, ``FailJob`` and ``RetryJob`` take
+effect only if that was a time limit. ``FailJob`` is not logged, but its cause is. A ``RetryJob`` beyond the queue's
+``delay_s_max`` is reported, and fails the attempt like any exception. An error's text is cut to 200 characters.
 """
 
 from __future__ import annotations

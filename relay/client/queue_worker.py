@@ -5,6 +5,11 @@ handler must call ``ack`` or ``nack`` itself. In both modes, it can raise ``Fail
 
 Coroutine handlers run concurrently. A synchronous handler blocks the event loop, so the worker yields to the loop after
 a slow call. The client can then send acknowledgements and lease renewals, and receive responses.
+
+Under ``Worker.serve``, a job that outlasts ``shutdown_s`` is interrupted, and has ``close_timeout_s`` to clean up. In a
+thread, that needs a time limit, ``track`` or ``cancellable``; otherwise the job returns to its queue at once. Under
+``Worker.run``, the job has another ``close_timeout_s`` to finish. Both raise an error when handlers that ignore their
+time limits occupy all the threads of one queue. Any other consumer ends when it has 100 such handlers.
 """
 
 from __future__ import annotations

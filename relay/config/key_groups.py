@@ -1,4 +1,15 @@
-"""Settings for key groups: the entries of the ``key_groups`` list."""
+"""Settings for key groups: the entries of the ``key_groups`` list.
+
+On a single node, a group is the file ``key-group.NAME.db``. On Redis, it is a stream under ``PREFIX:{keys.NAME}:``. In
+a cluster, it is a Raft group that every node replicates, and whose log counts towards ``cluster.log_bytes_max``. A
+non-voting member cannot create one. None is ever removed, because the nodes' configurations may differ.
+
+The quota comes from the node that leads the group. If that node's configuration lacks the group, the previous quota
+stays. Except in a Raft cluster, the leases of a group that is not configured do not expire.
+
+Restores and moves include the groups that are missing from ``key_groups``. A move, or a cluster's restore, gives them
+the default quota, and stops if one exceeds it. Configure a larger quota, and restart the node or repeat the move.
+"""
 
 from typing import Annotated, Final
 

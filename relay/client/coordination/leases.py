@@ -2,6 +2,10 @@
 
 The store starts a lease's time when it receives a grant or renewal. The client counts from the moment at which it
 *sent* the last successful one, so its deadline is always the earlier of the two.
+
+The lease is renewed four times per TTL, and counts as lost after 0.9 of it. A revoked lease cancels a lock's block at
+once, and a plain lease's block at its next renewal. A release is awaited for 2 seconds, or for 50 ms if the block was
+cancelled, and then continues in the background.
 """
 
 from __future__ import annotations

@@ -9,6 +9,10 @@ Any node may propose a grant or a renewal, so these commands have no timestamp a
 The leader notices such a lease and soon proposes a ``time`` command, which sets the deadline. A lease therefore lasts
 at least as long as its TTL. While there are no leases, the leader proposes no ``time`` commands, so the Raft group can
 remain idle.
+
+A change of leader does not restart a lease's time. A lease can last longer by up to a tenth of its TTL (at least 2 s,
+at most 60 s) if a single node crashes, or if a node that has just restarted becomes the leader. On Redis, overloaded
+nodes can prolong it by seconds while keys are being written, because they count no time that might shorten a new lease.
 """
 
 from __future__ import annotations

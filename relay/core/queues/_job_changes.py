@@ -11,6 +11,10 @@ To the store, a cancellation is an acknowledgement, and a new due time is a retr
 
 A running job is not deleted, but marked, by a retry whose error is ``CANCELLED_MARK``. It keeps its lease, and with it
 its ordering key, until its delivery ends. Its worker learns of the mark when it renews the lease.
+
+Even a request to stop a running job answers ``running`` while the job's ack or nack is being stored, its result waits
+for room, or only an earlier attempt is running. A cancel key is stored only as its digest, in the metadata
+``cancel-key-sha256``, which consumers can see.
 """
 
 from __future__ import annotations

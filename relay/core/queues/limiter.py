@@ -6,6 +6,9 @@ its handler is running anyway.
 
 The time of the last start is not stored. A new limiter assumes that a job has just started, so neither a leader change
 nor a queue that is emptied and recreated can exceed the rate.
+
+A queue saves up at most a tenth of a second of unused starts. If the nodes' configurations differ, the leader's
+applies.
 """
 
 from __future__ import annotations

@@ -7,6 +7,8 @@ The cursor still passes every message, so one that is missing from the index is 
 The messages with one ordering key form a *chain*, and only the first of them is a candidate. A delayed message must not
 hold up the others, so it is *set aside* when it becomes the first. Once it is due, it counts again: later candidates
 with its key are *deferred* until it has been settled.
+
+A message with an ordering key takes about 120 bytes here, or 420 if it is delayed.
 """
 
 from __future__ import annotations

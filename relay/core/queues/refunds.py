@@ -4,6 +4,14 @@ A *refund* is a delivery that a stop or the loss of a node has cut short. It use
 store's count omits it. The next handler must still be told that it took place, also after a restart.
 
 The prefix also says how many of the refunds were for *stops* of consumers, because a job gets only a few of those.
+
+The loss of an outside consumer's node is refunded unless the lease expires before the leader notices. That of a
+plugin's process counts as a failure only at the job's first crash, and only if that process's plugins had no other job.
+After a lone node has frozen for about two seconds or more, an outside consumer gets up to five more seconds to respond.
+A plugin's expired lease counts, because its job may have caused the freeze.
+
+A delivery is not stored when it starts, so the next one can have the same number if the leader crashes, or all nodes
+stop together.
 """
 
 from __future__ import annotations

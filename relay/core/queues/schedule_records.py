@@ -5,6 +5,10 @@ them in a shared table, which a node with an empty data directory learns them fr
 
 Releases up to 0.6 kept no such times, and ignore the file and the table. A node that finds their data assumes that
 its schedules are as old as that data.
+
+A schedule without a record counts as new. It still makes up for a run within ``missed_s`` if ``schedules.json`` is
+missing from a used data directory or is unreadable, or if the directory is empty and the Redis store existed at the
+cron time but has no record of any schedule.
 """
 
 from __future__ import annotations

@@ -8,6 +8,13 @@ Recording the result of a delivery is called *settling* the message. If a settle
 delivered again.
 
 A job that was cancelled while it ran is deleted when its consumer responds, or by ``wait_for_stop`` if none does.
+
+An ack that nobody awaits can wait for up to 5 ms, to share a write: while further jobs wait for the same ordering key,
+and on a single node while new jobs arrive that often. A single node with the SQLite store never stores a later job or
+durable publication before such an ack.
+
+A cancelled job whose consumer has crashed stays ``stopping`` until that session expires. Without an ordering key, it is
+cancelled after ``absence_s`` plus ``lease_s``, if that is sooner.
 """
 
 from __future__ import annotations

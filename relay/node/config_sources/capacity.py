@@ -3,6 +3,10 @@
 A source that exceeds the limits of its reader stops as a whole. Clients must therefore stay some way below them, which
 also leaves room for the operator's own edits. ``$config.put`` checks the entries, so that the client is told. The
 mirror checks the documents, because concurrent writes, and nodes that lack the source, can pass that first check.
+
+relay reads up to 1,250 documents, and 5 MiB from a directory, which may hold 10,000 files and subdirectories in all.
+From a registry, it reads a sixteenth more than ``registry.answer_bytes_max``, plus 160 kB, counted in base64. Clients
+can still delete entries of a writable source that exceeds these limits.
 """
 
 from __future__ import annotations

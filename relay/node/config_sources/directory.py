@@ -2,6 +2,10 @@
 
 Hidden files, and files without a known suffix, are not documents. That leaves out editors' backups, ``.git``, and the
 ``..data`` of a Kubernetes ConfigMap. Symbolic links are followed only within the directory.
+
+Files are in UTF-8, or in UTF-16 with a byte order mark. A rewritten file keeps its mode, and also its owner and group
+if the node may set them. An unreadable subdirectory, such as ``lost+found``, affects only its own documents. Of several
+copies of a writable directory, only the first to be mirrored is used, and it is marked by the file ``.relay-source``.
 """
 
 from __future__ import annotations

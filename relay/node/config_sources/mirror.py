@@ -6,6 +6,10 @@ source wins.
 
 An election can briefly have two leaders. That does no harm: each round reads the store *before* the source, and every
 write is conditional on what the round has read. A process that resumes after a pause thus cannot write an old version.
+
+If a document was deleted while its entry changed, the entry stays and the document is written again. If a new document
+has the name of a client's entry but other content, both stay until one is deleted. An empty YAML or TOML file is not
+copied, because ``generate > prices.yaml`` leaves the file empty for a while; a file with only a comment is.
 """
 
 from __future__ import annotations

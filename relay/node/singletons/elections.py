@@ -1,4 +1,10 @@
-"""The two kinds of election behind ``@singleton``. Both cancel the leader's block, and raise ``LeaseLost``."""
+"""The two kinds of election behind ``@singleton``. Both cancel the leader's block, and raise ``LeaseLost``.
+
+The first worker process of each node is a candidate. The strict election is named ``singleton.PLUGIN.METHOD``, and its
+leader's value is the node's ID. A node that has just started listens for ``handlers.light_election_timeout_s`` before
+it can win a light one. With the Redis store, it joins neither kind until it has reached Redis. A takeover there can
+take ``redis.silent_s`` plus ``election_ttl_s``, if the crashed node also led the keys.
+"""
 
 from __future__ import annotations
 

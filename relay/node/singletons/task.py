@@ -7,6 +7,10 @@ waiting ──elected──▶ running ──raises──▶ restarting ──ba
 The leader's block is left, which resigns, only when the method and its threads have ended. The first cancellation of
 the block is passed on to the method. Any further one means that the lease is lost or the stop is out of time, and
 raises ``Aborted`` in the method.
+
+The back-off starts again once the method has run for a minute. If the method or one of its threads keeps running
+despite the cancellations, the node logs its stack, reports a problem, and does not stand for election until that work
+has ended.
 """
 
 from __future__ import annotations

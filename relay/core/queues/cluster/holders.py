@@ -13,6 +13,10 @@ requested, and all nodes remember which others they have lost. A leader that has
 missing node from the others. A node that shuts down in order says so, and is not waited for.
 
 The roll call is unnecessary for a job that no former leader can have delivered; see ``Takeover.covers``.
+
+Nodes remember each other's ack timeouts only in memory. If every reachable node has started since one was lost, a new
+leader waits only for about the queue's ``lease_s`` (at least 10 s), even if a consumer there had a longer timeout. On
+Redis, it does not wait for a node that Redis no longer lists.
 """
 
 from __future__ import annotations

@@ -12,6 +12,9 @@ recovered. The leader therefore rejects a node's pipelined puts from the first f
 
 A full queue does not break the pipeline, so a later put may be stored after an earlier one was rejected as ``Full``.
 The sender then stops retrying the earlier put, and reports its failure.
+
+Two jobs can still change places if the old leader rejects the first as ``full`` and stores the second, and both
+responses are lost. The new leader does not know of the rejection, so the retry stores the first job after the second.
 """
 
 from __future__ import annotations

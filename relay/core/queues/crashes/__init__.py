@@ -11,4 +11,7 @@ replaces the mark. One that still says "running" when the job is next due counts
     evidence    whether a process may have crashed
     guard       counts the crashes, and delays each delivery until its mark is stored
     isolation   keeps other jobs away from a job's last attempt
+
+Each mark costs an extra write. A node on Redis that starts with an empty data directory assumes a crash. The dead
+letter's ``deliveries`` omits the attempts that crashed the leader, so it can be 0.
 """

@@ -3,6 +3,8 @@
 The message is thus stored, requeued and deleted together with the job, by nodes of any version. Every other reason is
 private, so a public one has a suffix. That is a digest of the message, because earlier versions store any reason, and
 an error can quote a sender's text. Whoever could forge the suffix there must already know the whole reason.
+
+Operators and the dead-letter channel see the suffix, ``[public DIGEST]`` with 16 hexadecimal digits. Followers do not.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ A handle contains its job's number. If the job is appended to another store's qu
 old number that names the new one (``JobEnd.moved_to``). Earlier versions read that record as ``gone``.
 
 The new numbers are found by reading the queue, because an import that resumes after a crash has forgotten them.
+
+Such a handle works until a year after its job is due.
 """
 
 from __future__ import annotations

@@ -7,6 +7,15 @@
 
 Held results exist only in the leader's memory, so their consumers are not told that they are stored. After a restart or
 a leader change, their jobs run again.
+
+A result may use the space that its job frees, so consumers can empty a full store. In a cluster, results that are
+stored at the same moment, or just after a restart, can exceed the queue's quota. A job also runs again, without a
+failure, if the held results already take ``held_bytes_max`` or ``queue_limits.memory_bytes_max`` is reached.
+
+A job that is cancelled, or has no result, is deleted without waiting for its record, so that tracking cannot make it
+fail. Its handle shows ``gone`` if the record is lost. So does that of a job which expires while it runs, if another
+process then takes over the queue. A ``stopping`` job whose result is lost shows ``cancelled``, because it must not run
+again.
 """
 
 from __future__ import annotations
