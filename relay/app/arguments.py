@@ -13,7 +13,9 @@ An empty body usually means that there is no argument, and gives the default val
 the empty bytes if the parameter takes those and would otherwise refuse the call, or with ``handlers.keep_empty_text``.
 
 A WAMP call is first read by this table too, because callers rely on it: kwargs can fill one struct, and one dictionary
-can fill several parameters. If that fails, its args and kwargs are bound as in a Python call.
+can fill several parameters. If that fails, its args and kwargs are bound as in a Python call. In the first reading,
+an argument that is passed both by position and by name takes the named value. A lone ``bytes`` parameter gets the body
+unchanged, or its default if there are no arguments, and a lone ``str`` parameter without a default then gets "".
 
 Parameters may have any type that msgspec or pydantic supports.
 A ``Context`` parameter is not read from the body.

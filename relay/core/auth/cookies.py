@@ -13,6 +13,8 @@ sessions may stay a little longer, so the cookies are not revoked; every process
 
 If a procedure has accepted the login, the token ID ends with a dot and a digest of that procedure's name and realm. Any
 process can therefore tell that it has been replaced. Nodes of release 0.8 add no digest.
+
+A logout's revocation counts towards ``auth.revocations_max`` until the login would have expired.
 """
 
 from __future__ import annotations

@@ -7,6 +7,12 @@ A role may have ``rules`` instead of an authorizer, which the node evaluates its
 
 The client that provides these procedures must log in by another configured method. If a procedure does not respond, the
 login or request is rejected.
+
+A client that names no realm is described with ``auth.procedures.realm`` to the single ``authenticator``. Of the entries
+in ``authenticators``, only one with its own ``realm`` receives relay's login cookie.
+
+A client cannot evade ``disclose`` by dropping its user name with an empty ``bind``: the calls and publications that
+would disclose it are then refused.
 """
 
 from __future__ import annotations

@@ -5,6 +5,10 @@
 A feed belongs to one reader and one realm, and exists only while it is read. It starts with the subscriptions and
 registrations that exist, so that the reader can tell which member is the first or last of the whole deployment. If a
 request fails, the reader opens a new feed, and the changes in between are lost.
+
+Each process reports only its own sessions, so nothing is reported for those of a lost node, or for a session that is
+lost while it migrates. A node's changes are reported from about a second after it is linked. The events of one process
+arrive in order, but nothing orders those of different processes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Converts sessions, subscriptions and registrations to the form that the WAMP meta API reports."""
+"""Converts sessions, subscriptions and registrations to the form that the WAMP meta API reports.
+
+A session's ``authmethod`` names the authenticator that accepted its login, such as ``wamp`` or ``procedure``, so it can
+differ from the method in WELCOME. That stays because existing programs may rely on it. ``authextra`` never shows the
+data that an auth webhook returned for another session.
+"""
 
 from __future__ import annotations
 

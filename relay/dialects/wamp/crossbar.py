@@ -1,4 +1,8 @@
-"""Describes a login as Crossbar.io does, for listeners with ``wamp.conventions: crossbar-exact``."""
+"""Describes a login as Crossbar.io does, for listeners with ``wamp.conventions: crossbar-exact``.
+
+With ``crossbar`` alone, an authorizer gets the client's WAMP method as ``authmethod``, and a ``peer`` such as
+``tcp4:203.0.113.7:0`` in ``transport``.
+"""
 
 from __future__ import annotations
 

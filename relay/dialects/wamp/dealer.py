@@ -1,4 +1,15 @@
-"""The WAMP dealer role: routes calls for one client, as both caller and callee."""
+"""The WAMP dealer role: routes calls for one client, as both caller and callee.
+
+If every callee answers ``wamp.error.unavailable``, on whichever node, the caller gets
+``wamp.error.no_available_callee``. A call that cannot be rerouted gets the callee's own error.
+
+If a callee's node does not answer ``force_reregister``, the callee stays, and the conflicting registration fails with
+``wamp.error.procedure_already_exists``. A retry succeeds once the other nodes have dropped their links to that node. If
+it then returns, either the old or the new callee loses its registration.
+
+An invocation, result or error that exceeds the size that a RawSocket client has announced fails its call with
+``wamp.error.payload_size_exceeded``. If it is a progressive result, the call is also cancelled.
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,8 @@ survive the conversion to JSON. In that case, the args and kwargs as the client 
 to the message as the metadata ``wamp.msgpack`` or ``wamp.cbor``. Metadata also reaches other nodes and is stored in
 histories. An original that is too large for metadata is put in an internal field instead, and is available only on this
 node.
+
+An original fits if its size as base64, plus 512 bytes, is within ``limits.metadata_bytes_max``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Reads which invocation a message answers from its first bytes, because the whole message is too large to decode."""
+"""Reads which invocation a message answers from its first bytes, because the whole message is too large to decode.
+
+The caller then gets ``wamp.error.canceled``, or ``provider_lost`` in relay's protocol, and the callee stays connected.
+It is disconnected all the same if the message is a batch, or exceeds ``websocket.message_bytes_max`` on a WebSocket
+with compression.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 inbound:   bytes ─▶ read ─▶ a type from ``messages`` ─▶ body ─▶ a relay body and codec
 outbound:  a relay message ─▶ tail (once for all recipients) ─▶ write (adds the per-recipient elements)
+
+A payload that cannot be converted, such as CBOR with shared references, fails only its publication or call. A message
+that is nested too deeply to decode, or has too many composite map keys, is invalid and aborts the session.
 """
 
 from __future__ import annotations

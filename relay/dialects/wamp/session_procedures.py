@@ -3,6 +3,9 @@
 wamp.session.add_testament(topic, args, kwargs, publish_options=, scope=)
 wamp.session.flush_testaments(scope=)
 wamp.subscription.get_events(subscription, limit=, reverse=, after_publication=, before_publication=, …)
+
+Without ``same_epoch``, ``get_events`` uses only the offset in a publication ID, which avoids repeats after a restart of
+Redis that lost nothing. The epoch of an upper bound is always ignored.
 """
 
 from __future__ import annotations

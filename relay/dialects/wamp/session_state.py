@@ -9,6 +9,9 @@ A *session frame* is a message to the client that relay counts, so that the mess
 
 When a client resumes its session, the events that were sent after the last answered ping are replayed. Clients treat a
 duplicate result or invocation as a protocol violation, so those are sent only once and may be lost with the connection.
+
+A replayed event can get a new publication ID, because no ID is kept with an unacknowledged publication that has no
+history.
 """
 
 from __future__ import annotations

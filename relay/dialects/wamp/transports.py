@@ -7,6 +7,9 @@
 
 The RawSocket handshake is four bytes, shown in hexadecimal. In its second byte, ``L`` sets the maximum length of a
 message to 2^(9 + L) bytes, and ``S`` is the number of the serializer.
+
+The WebSocket's path may be ``/`` even if the listener also serves an index page there. autobahn-python is not pinged
+over RawSocket, because it disconnects when it gets a ping.
 """
 
 from __future__ import annotations

@@ -10,6 +10,9 @@ A listener's ``wamp.uris`` chooses one of two spellings::
 
 URIs that start with ``wamp.`` are reserved for the router. An ID is computed from the name that it identifies, so all
 nodes of a cluster and both spellings use the same ID without having to store it.
+
+With ``verbatim``, an empty component becomes ``%``, as in ``a.%.b``, and a leading ``wamp.`` becomes ``%wamp.``. A name
+that already looks like such a URI is escaped once more, so ``a%20b`` is ``a%2520b``, and ``a.%.b`` is ``a.%%.b``.
 """
 
 from __future__ import annotations
