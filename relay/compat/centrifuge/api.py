@@ -4,6 +4,16 @@
     POST /api         {"method": …, "params": {…}}   the legacy format, with one command per line or a list of them
 
 Channel names are translated as for Centrifuge clients (``protocol.channels``): ``news:today`` becomes ``news.today``.
+
+A request for a user's sessions is refused if its ``client`` and ``session`` name different connections, or if it has
+Centrifugo PRO's ``label_filter``. It succeeds without effect if the user has no such connection. It fails if a node
+that may have such a session does not confirm it. ``unsubscribe``, ``disconnect`` and ``refresh`` also fail while this
+node has lost its majority, Redis or its broker, unless they name a connection that it has found.
+
+``num_users`` counts each user once, across all processes. Centrifugo's reply cannot say that it is incomplete, although
+it can lack the users of a process that does not answer or runs an earlier release. Each other process reports only as
+many names as fit into ``limits.frame_bytes_max``. If ``presence`` does not list all members, the count costs more as
+the channel grows.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 A setting that cannot be converted might restrict access. If the file has such a setting, the generated listeners
 therefore deny all clients. The exceptions are the settings that match ``UNRELATED_TO_ACCESS``.
+
+Options of version 3, such as ``publish``, are ignored, as in Centrifugo 4 and later. However, ``protected`` and
+``…_disable_for_client`` close their namespace, or the listeners if they are at the top level of the file.
+``client.connection_rate_limit`` becomes ``limits.accepts_per_s_max``, which also counts connections to the HTTP API.
 """
 
 from __future__ import annotations

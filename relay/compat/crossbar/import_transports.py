@@ -1,4 +1,8 @@
-"""Converts Crossbar's transports to listeners that serve nothing but what the original served."""
+"""Converts Crossbar's transports to listeners that serve nothing but what the original served.
+
+A WebSocket's ``max_message_size`` becomes ``websocket.message_bytes_max``, and ``limits.frame_bytes_max`` is raised to
+the largest of all transports' sizes. A static path that serves a Python package is left out.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """Converts the configuration of Crossbar.io, for ``relay config import crossbar``.
 
 Whatever cannot be converted is left out or closed, so that even an incomplete result gives nobody more access.
+
+The import then exits with an error, unless the only losses are long-polling, or paths of the types ``nodeinfo``,
+``json``, ``redirect``, ``archive`` and ``schemadoc``.
 """
 
 from __future__ import annotations

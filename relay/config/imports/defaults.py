@@ -1,4 +1,38 @@
-"""Lists the limits that an imported configuration gets from relay's defaults, rather than from the original."""
+"""Lists the limits that an imported configuration gets from relay's defaults, rather than from the original.
+
+An import does not comment on the following limits, because few sites reach them. The originals have these defaults::
+
+    last_values.bytes_max                   Mosquitto: no limit
+    last_values.values_max                  Mosquitto: no limit
+    limits.accepts_per_s_max                Cable, Centrifugo, Crossbar, due, Mosquitto, Teleport: no limit; Majula:
+                                            max_connections_per_sec for links, and no limit for clients
+    limits.channel_members_max              Cable, Centrifugo, Crossbar, due, Majula, Mosquitto: no limit
+    limits.channels_max                     Cable, Centrifugo, Crossbar, due, Majula, Mosquitto: no limit
+    limits.detached_sessions_max            Mosquitto: no limit
+    limits.inflate_ratio_max                Teleport: no limit
+    limits.info_bytes_max                   Centrifugo: no limit
+    limits.memberships_max                  Cable: no limit
+    limits.metadata_bytes_max               Cable, Centrifugo, Mosquitto: no limit; Teleport: the size that a frame
+                                            allows
+    limits.patterns_max                     Mosquitto: no limit
+    limits.pending_bytes_max                Crossbar, due, Majula, Teleport: no limit
+    limits.pending_pulls_max                Crossbar, due, Majula, Teleport: no limit
+    limits.registrations_max                Majula: no limit
+    listeners[].mqtt.in_flight_bytes_max    Mosquitto: no limit
+    listeners[].mqtt.in_flight_max          Mosquitto: 20
+    listeners[].mqtt.levels_max             Mosquitto: 200
+    listeners[].mqtt.receive_max            Mosquitto: 20
+    listeners[].mqtt.topic_aliases_max      Mosquitto: 10
+    listeners[].mqtt.waiting_bytes_max      Mosquitto: no limit
+    listeners[].mqtt.waiting_max            Mosquitto: 1000
+    slow.queue_bytes_max                    Cable: 1024 packets; due: 1024 messages; Majula: 256 messages for a client;
+                                            Mosquitto: 1000 messages; Teleport: to block the sender
+    slow.stalled_s_max                      Cable, Crossbar, due, Majula, Mosquitto, Teleport: no limit; Centrifugo: a
+                                            write timeout of 1 second
+    stored_sessions.session_bytes_max       Mosquitto: 1000 messages
+    stored_sessions.sessions_max            Mosquitto: no limit
+    timing.handshake_timeout_s              due, Teleport: no limit; Mosquitto: 90 seconds
+"""
 
 from __future__ import annotations
 
@@ -27,7 +61,7 @@ CLIENT_VISIBLE: Final = {
 UNLIMITED: Final = "no limit"
 FRAME_BYTES_CEILING: Final = 2**31 - 1
 
-# An importer's table has only the limits that a site is likely to reach. docs/reference/imports.md lists the others.
+# An importer's table has only the limits that a site is likely to reach. The module's docstring lists the others.
 NO_CONNECTION_LIMITS: Final = {
     "limits.frame_bytes_max": UNLIMITED,
     "limits.connections_max": UNLIMITED,

@@ -3,6 +3,12 @@
 The defaults are those of Mosquitto 2. The result must never admit more clients than the original did. A directive that
 cannot be converted might restrict access, so the listeners that it applies to deny all clients. The exceptions are
 directives that are known to be harmless, such as those for logging.
+
+Such a listener loses its anonymous access and the users that only it had, and is left out if it is on a Unix socket.
+
+Anonymous clients may give a user name only if their listener had neither a ``password_file`` nor an ``acl_file``, and
+are not admitted with ``use_username_as_clientid``. Without ``max_packet_size``, ``limits.frame_bytes_max`` is raised if
+a payload of ``message_size_limit`` needs it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Gives an import a version of the defaults, without changing what the original server's clients may do."""
+"""Gives an import a version of the defaults, without changing what the original server's clients may do.
+
+If a node would refuse the resulting settings, an import with a version above 0 fails without a result. With version 0,
+it only names those settings, unless a value is invalid.
+"""
 
 from __future__ import annotations
 

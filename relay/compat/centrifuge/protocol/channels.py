@@ -4,6 +4,10 @@ A channel's namespace, which is the part before the colon, becomes the first seg
 ``relay.wire.names``::
 
     news:a.b  ◀─▶  news.a%2Eb
+
+The server can subscribe a client to a name that has ``:``, or an unescaped ``%`` or ``*``. The client then sees
+``user.a:b`` as ``user:a%3Ab``, and can use that channel for as long as it is subscribed. If the listener has
+``centrifuge.namespaces``, any other namespace causes error 102 (unknown channel).
 """
 
 from __future__ import annotations

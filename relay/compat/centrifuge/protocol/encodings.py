@@ -7,6 +7,9 @@ In protobuf, ``data`` always holds the bytes of the message body. In JSON it dep
     MessagePack    the value converted to JSON
     others         a base64 string
     empty          ``null``
+
+An unpaired surrogate in a JSON string is replaced with U+FFFD. Protobuf data that is not JSON reaches other clients as
+text or raw bytes.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 Nothing is verified here. The core receives the same token, and the claims take effect only if it verifies it.
 
 "The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
+
+If a subscription token names another ``client``, the connection gets error 109, so that its SDK fetches a new token.
 """
 
 from __future__ import annotations
