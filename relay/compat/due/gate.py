@@ -9,6 +9,13 @@ procedure, unless relay already has a local handler with the same name. A node d
 sends the client a separate message instead. A call therefore completes as soon as it has been forwarded.
 
 The locator is a Redis database in which due records the nodes that each user is bound to.
+
+If the node of a stateful route's user is unknown, the gate asks the locator again before it drops the frame.
+
+If one of relay's handlers logs a client in, the nodes learn of it with the next frame that the gate forwards.
+
+A client's frames are forwarded in its listener's format, and the nodes' frames are read in that of the first due
+listener.
 """
 
 from __future__ import annotations

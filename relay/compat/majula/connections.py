@@ -1,6 +1,9 @@
 """Connections to the core that do not come from a listener.
 
 There are two kinds: virtual connections that represent remote Majula nodes, and links that relay dials itself.
+
+A lost link to one of ``majula.peers`` is dialled again, with pauses that grow from 0.1 seconds to
+``majula.idle_timeout_s``.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ maps match a request, the one with the longest path is used. Ties go to the map 
 
 A condition tests one query parameter. ``VALUE`` matches only that value, ``~VALUE`` matches every other value, and ""
 matches any value.
+
+The visitor sees the end of a response without ``Content-Length`` or chunked encoding 5 seconds late, because the stream
+closes only then.
 """
 
 from __future__ import annotations

@@ -7,6 +7,8 @@ Cable does not acknowledge messages, so a rejected message is only logged. Cable
 whole body from a single read, so relay never writes a body in parts.
 
 "The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
+
+TLS records end between packets, because Cable's Go client corrupts a packet that it cannot read in one call.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ Cable is a third-party messaging server. Its message kinds and property keys are
 - Property 7 becomes the metadata key ``cable.7``. Properties 1 (user) and 2 (channel) give the message's destination.
 - A broadcast is marked with the metadata key ``cable.to``. relay normally adds the recipient's name to a push as
   property 1, but does not do so for a broadcast.
+
+A client sees a name such as ``user.a%2Eb`` unchanged, but each ``%`` that it sends is escaped. It can therefore publish
+to such a channel only while it is subscribed to exactly that one, and cannot call a procedure with such a name.
 """
 
 from __future__ import annotations

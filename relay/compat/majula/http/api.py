@@ -5,6 +5,9 @@ string takes precedence.
 
 Non-streaming requests have no session. Their client ID is only validated and echoed back, so they do not affect a
 connected client that has the same ID.
+
+``/pub`` and ``/rpc`` echo the ID as ``client``, and ``/send`` as ``source_client``. A request may have 100 parameters
+in its query or form, and JSON may have 100 levels.
 """
 
 from __future__ import annotations

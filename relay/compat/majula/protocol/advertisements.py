@@ -2,6 +2,9 @@
 
 Announcements are *flooded*: each node passes them on to all its neighbours. The topics are announced every second. The
 functions are announced every ten seconds, and whenever they change.
+
+Of several providers' functions with the same name, such as ``calc.add`` and ``cart.add``, only one is announced.
+Majula's nodes can still call both, and list them with the function ``allrpcs``.
 """
 
 from __future__ import annotations

@@ -15,6 +15,8 @@ its registration only after it has received a valid one from the peer.
 An admitted link carries the traffic of many clients, so an unusable message is dropped without closing the link.
 
 "The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
+
+A KCP listener with the protocol ``majula`` ignores ``kcp.smux``, and does not multiplex.
 """
 
 from __future__ import annotations

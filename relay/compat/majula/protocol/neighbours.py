@@ -1,6 +1,8 @@
 """Manages the links to neighbouring Majula nodes: admission, cost measurement and link selection.
 
 A link's *cost* is its round-trip time. It is measured by sending a cost request, which the neighbour echoes.
+
+relay sends a heartbeat on each link every second. With two links to a node, it uses the newer.
 """
 
 from __future__ import annotations

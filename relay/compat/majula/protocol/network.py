@@ -8,6 +8,10 @@
 Messages never wait for a route. If there is no route, a call fails immediately and any other message is dropped.
 
 "The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
+
+For 5 to 10 seconds after a message arrives (less if ``majula.seen_max`` is too small for the traffic), relay drops
+copies with the same sender, sequence number (``VersionSeq``) and content. A call repeated meanwhile with a new number
+gets the error ``duplicate invokeId`` instead of running twice.
 """
 
 from __future__ import annotations

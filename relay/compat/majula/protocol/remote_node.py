@@ -12,6 +12,11 @@ An event from a Majula node is never forwarded to other Majula nodes, because th
 all its subscribers.
 
 "The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
+
+A WAMP payload with several arguments or with keyword arguments counts as bytes, which hold the JSON object ``{args,
+kwargs}``.
+
+A push to one of the node's procedures calls its function, and the result is discarded.
 """
 
 from __future__ import annotations

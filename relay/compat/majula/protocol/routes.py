@@ -14,6 +14,8 @@ links that it knows.
 - When a distant node restarts, its version numbers start again from a low value. They are ignored for a while, because
   the old numbers were higher, so its links appear to be dead. A link is therefore also used if the link in the opposite
   direction is alive.
+
+A distant link is forgotten after ``majula.idle_timeout_s`` without a newer report.
 """
 
 from __future__ import annotations

@@ -18,6 +18,10 @@ An FRPClose with the receiver's ID comes from another relay, which sends it only
 acknowledged. It therefore takes effect at once. An FRPClose with the sender's ID comes from Majula. It can overtake the
 data, or belong to an earlier connection with the same ID, so it takes effect only once the stream has been idle for
 ``CLOSE_IDLE_S``.
+
+FRPClose is also often lost, so any stream ends after ``majula.stream_idle_s`` without traffic. Majula gives all
+connections of a dynamic listener the same ID, so a second one closes the first, to keep their data from mixing. A file
+that is closed with ``_close_file`` ends at once.
 """
 
 from __future__ import annotations

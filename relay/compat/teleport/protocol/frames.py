@@ -19,6 +19,9 @@ bytes, and the filtered content is a JSON object::
 The list of filters is called the *pipe*. The filters are applied from the last ID to the first. The filter ``m``
 appends an MD5 checksum. The filter ``g`` is gzip; Teleport 3 does not terminate the gzip stream. Any other ID is the
 number of a filter that the application has registered with ``relay.wire.filters``.
+
+``limits.inflate_ratio_max`` applies only to a frame that inflates to more than 64 KiB. A registered filter has the same
+limits as gzip, but exceeding them is a protocol error.
 """
 
 from __future__ import annotations
