@@ -1,4 +1,4 @@
-"""Majula's HTTP API and signaling server. See docs/reference/other-protocols.md.
+"""Majula's HTTP API and signaling server. See docs/integrations/majula.md.
 
 Modules:
     routes: Selects the routes for a listener.

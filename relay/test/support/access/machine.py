@@ -181,7 +181,7 @@ class AccessMachine(Comparison):
         credential = self.issue(data.draw(draw.credentials(protocol.credentials)))
         identity = self.model.authenticate(credential)
         if protocol is MajulaClient and identity is not None and identity.authenticator != "jwt":
-            identity = None  # Its API takes only keys and tokens (other-protocols.md).
+            identity = None  # Its API takes only keys and tokens (majula.md).
         with self.add(protocol) as actor:
             actor.session = identity and Session(identity, identity.user)
             expected = identity is not None and self.model.subscribe(actor.session, name)

@@ -300,7 +300,7 @@ class Logins:
         return None if self._is_refused_as_unrestricted(identity, grant) else grant
 
     def _is_refused_as_unrestricted(self, identity, grant):
-        """Apply ``allow_unrestricted`` (wamp-authentication.md). Only the default permissions include every action."""
+        """Apply ``allow_unrestricted`` (wamp.md). Only the default permissions include every action."""
         has_authenticator = {"authenticator", "authenticators"} & set(self.procedures)
         if not has_authenticator or self.procedures.get("allow_unrestricted", self.has_old_defaults):
             return False
