@@ -80,7 +80,11 @@ class HandlerService(NodeService):
         await self._finish_pushes()
 
     async def _finish_pushes(self) -> None:
-        """Wait for the handlers of the accepted pushes, because their senders will not repeat them."""
+        """Wait for the handlers of the accepted pushes, because their senders will not repeat them.
+
+        Each gets ``timing.push_drain_s`` from the signal, or from its start if that is later. With a deadline, the wait
+        ends at the latest with the time for running work.
+        """
         clock = self._node.reactor
         deadline = self._node.stop_deadline
         limit_s = self._node.config.timing.push_drain_s
