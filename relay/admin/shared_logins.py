@@ -5,6 +5,8 @@ grants nothing by itself: whoever uses it must check that credential again, so l
 
 The issuer sends each new login to its peers, and a process fetches the logins of each peer that it meets. Copies are
 held only in memory. Processes of version 0.4 hold none, and ask the issuer.
+
+A login's token travels encrypted between nodes.
 """
 
 from __future__ import annotations

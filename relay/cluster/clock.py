@@ -15,6 +15,9 @@ This module never sets the system clock, and Raft does not depend on the time th
 
 Of each voter's last five readings, the highest counts, and the cluster's time is the lowest of the agreeing majority.
 Leases and idempotency keys use only monotonic time.
+
+Until a node knows the cluster's time, it keeps every revocation in force, and only hides the last values that have
+expired by its own clock.
 """
 
 from __future__ import annotations

@@ -13,6 +13,11 @@ primary. A client that resumes after such a change receives ``recovered: false``
 
 In a Redis Cluster, channels are divided into partitions by a hash of their names. A batch is split by partition, and
 each part is sent to the shard that holds that partition.
+
+Batches are confirmed whole and in order, so a hung shard also delays the acknowledgements of the healthy ones. A single
+server, a Redis Cluster and a sharded service behind one address need different keys, and nothing converts them. A
+channel that moves to another shard gets a new epoch, because a move looks like a failover. So does ``redis-cli --rdb``
+on a primary without replicas.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Lists the channels that have a history in Redis.
 
 No index has all channels, because Redis expires them by itself. They are found by scanning all keys instead.
+
+The result is cached for a time that grows with the number of keys. A scan stops at ``store.channels_max`` channels, and
+the listing then says in ``missing`` that it is incomplete.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 Each partition has an index of its channels by their next expiry. Versions up to 0.4 do not maintain it, and Redis may
 evict it, so a slow scan of all keys adds the channels that it lacks. The scan also removes the key expiries that
 versions up to 0.5 set. Any number of processes may do this at once.
+
+A publication whose own ``ttl_ms`` has run out is hidden at once, but uses memory until the channel's older ones are
+gone.
 """
 
 from __future__ import annotations

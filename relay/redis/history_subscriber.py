@@ -9,6 +9,10 @@ found them. Meanwhile, the first publication of an unknown channel starts a catc
 
 In a Redis Cluster, channels are divided into partitions. Each partition has its own pub/sub subscription, which can be
 lost and restored independently.
+
+A pattern cannot be caught up if such a new channel was trimmed, purged or deleted, or may have been because the missed
+publications fill its history. Nor can it be if Redis's record of purged channels has overflowed, or if there are too
+many channels to follow. Its subscribers are then told of a gap.
 """
 
 from __future__ import annotations

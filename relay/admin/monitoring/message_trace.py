@@ -10,6 +10,8 @@ A message forwarded to another node carries its trace ID, so that the steps reco
 Tracing costs nothing while there are no subscribers, because the tracer is then not registered. While there are
 subscribers, at most ``api.traced_per_s_max`` messages per second are traced, and each subscriber buffers at most
 ``WAITING_MAX`` traces. Messages beyond these limits are counted as skipped.
+
+A trace of a user or session omits the steps on the sender's node, if a message to it comes from another node.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 They hold keys, documents and credentials, and an error can quote the arguments or what is stored. The right to trace
 does not include reading any of that, so a trace shows them only to a reader who could read them directly.
+
+For ``$config`` documents, the ``names`` of an admin's API key must therefore cover all of ``config.**``.
 """
 
 from __future__ import annotations

@@ -8,6 +8,8 @@ With a table of names (see ``lookups``), the claim goes only to the processes th
 If two nodes claim a device at the same time, each sees the other's claim before either session starts. The node with
 the higher number wins. If both nodes have a session for the device after a network partition, the newer session wins
 (see ``exchange``).
+
+A connected session takes precedence over a disconnected one, whatever their ages.
 """
 
 from __future__ import annotations

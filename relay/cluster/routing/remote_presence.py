@@ -11,6 +11,9 @@ members. Any further members are counted but not stored.
 A slow link can make a migrating member absent from every node's list. Such a member is *held*: it stays in the cache
 until some node lists it or reports that it has left, or for at most ``HOLD_S``. The report of a move can
 also come after the news that the member has left. Such a member is not held.
+
+A migrating member can still appear to leave and rejoin if several links stall, or to a pattern's watcher on a node that
+has no member of the channel.
 """
 
 from __future__ import annotations

@@ -7,6 +7,11 @@ is reported as ``unsure``, because its sessions have not been counted.
 Waiting for counts is also what slows a sender to the pace of the peers. A link's send buffer cannot do that alone,
 because Redis accepts frames however slowly their receiver reads. The peers are therefore asked to confirm their
 progress now and then. While too many bytes are unconfirmed, every message waits for its counts after all.
+
+Some replies confirm more than a count, and wait for the peers in any case: those to a publication with a history that
+is not shared, to a direct message for a device, a session, a procedure or everybody (except from a handler), and to a
+row of an outbox table, which is deleted after the reply. So does a push whose permission covers the user but not the
+message's name, because the user's nodes must deny it if that name is a procedure.
 """
 
 from __future__ import annotations

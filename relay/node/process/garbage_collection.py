@@ -17,6 +17,10 @@ full
     the growth of relay's own sessions, tables and buffers.
 
 This module is imported before the rest of relay, and must stay cheap to import.
+
+``gc.get_objects`` does not list frozen objects, and an application's own ``gc.collect`` is a full collection.
+
+Free-threaded Python has no generations, so even an idle node would spend much of its time there scanning its sessions.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Stores last values (retained messages) in Redis under their channels' names. No process keeps a copy.
 
 Each partition has a sorted index of its names. A pattern is matched against the names that start with its fixed prefix.
+
+Only Redis knows whether a value fits, so subscribers get the event before it can be refused. Until Redis confirms a
+value, the process's later messages to other nodes wait for up to half a second, so that they do not overtake it.
 """
 
 from __future__ import annotations

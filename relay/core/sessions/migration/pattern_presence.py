@@ -7,6 +7,8 @@ channels, and sends the session the differences. It leaves out whatever an event
 A node that has just begun to watch a pattern asks in any case, so that it can report the members of a node that fails.
 
 Listing the matches of a pattern takes time in proportion to all channels, so both nodes limit how often they do it.
+
+Each node answers in one message, so beyond about 2,000 channels or 1,000 members, changes can go unreported.
 """
 
 from __future__ import annotations

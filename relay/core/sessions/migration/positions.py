@@ -4,6 +4,10 @@ When all nodes share a channel's history, each node delivers the events at its o
 ahead of the old node or behind it. The old node reports the *position* of each subscription: the epoch (the history's
 ID) and the offset (the sequence number) of the last event sent. The new node skips the events that the session already
 has, and reads any missing events from the history (``relay.core.channels.continuity``).
+
+A pattern has no position, so it can get an event twice if the new node lags. So can a channel during a Redis failover:
+the new primary may reuse offsets, which only the time of the last event reveals, and that time is kept only for stored
+sessions.
 """
 
 from __future__ import annotations

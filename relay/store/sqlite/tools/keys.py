@@ -1,4 +1,8 @@
-"""Checks and repairs a single node's key-value store, and carries each key group in two tables of a backup."""
+"""Checks and repairs a single node's key-value store, and carries each key group in two tables of a backup.
+
+Restoring a plain copy of ``relay.db`` leaves the current keys in place. So does a backup from before version 1.0, if
+keys were first used after it.
+"""
 
 from __future__ import annotations
 
