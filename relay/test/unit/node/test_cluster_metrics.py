@@ -385,5 +385,5 @@ class DocumentTests(SynchronousTestCase):
         page = (DOCS / "reference/metrics.md").read_text()
         documented = set(re.findall(r"`(relay_cluster_\w+)[`{]", page))
         self.assertEqual(sorted(documented), sorted(exported))
-        watched = set(re.findall(r"relay_cluster_\w+", (DOCS / "reference/cluster-maintenance.md").read_text()))
+        watched = set(re.findall(r"relay_cluster_\w+", (DOCS / "deployment/cluster-operations.md").read_text()))
         self.assertEqual({name.removesuffix("_bucket") for name in watched} - exported, set())
