@@ -3,6 +3,10 @@
 When this node takes over a session from a failed node, it reads the events that the session missed from the histories.
 A history can be read only by channel name. If the session subscribes to a pattern, this table supplies the names of the
 matching channels. It also knows since when it is complete, so that an older gap can be announced.
+
+A stored session remembers its exact position in only about 1,000 recently active channels, so the missed events of the
+others are found by their time. To avoid a gap, a session with a pattern does not migrate while its own node lags behind
+the durable histories, as with a full disk. Let that node catch up, or stop it.
 """
 
 from __future__ import annotations

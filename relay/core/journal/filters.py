@@ -2,6 +2,10 @@
 
 They are rows of a shared table, so every node knows them even while a subscriber's node is down. A node adds the rows
 that its sessions need. The lowest-numbered node deletes those that no node has needed in two consecutive sweeps.
+
+Beyond 5,000 distinct filters in all realms together, new ones are widened, as to ``devices.*.commands``, so the journal
+gets more topics than it needs. Beyond 10,000, they are widened to all of their realm's topics. A filter stops counting
+about two minutes after its last subscription has ended.
 """
 
 from __future__ import annotations

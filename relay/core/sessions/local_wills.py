@@ -7,6 +7,12 @@ The records are those that a cluster keeps (``replication``). A node of an earli
 The login is acknowledged after the write (``will_confirmations``). Only wills that belong to a device are stored,
 because only then can the node recognize the client when it reconnects. Its new session replaces the placeholder, which
 discards the will.
+
+After the restart, a will waits for what remains of its delay, but at least for ``timing.resume_window_s``. On a node
+that runs alone, a clean session's retained will waits only for its delay, and so does a stored session's will whose
+delay had begun before the crash. The will of a stored session that has expired meanwhile is treated like that of a
+clean session without a delay, whereas a node of a cluster that takes such a session over publishes it at once. Where
+nodes share no store, a clean session's will is also discarded if a reachable node has its client's new session.
 """
 
 from __future__ import annotations

@@ -25,6 +25,14 @@ through the ``before_message`` and ``before_publish`` hooks, and therefore also 
 In relay's protocol, a client sets its will with a ``will`` frame. The will is removed when the session ends, when the
 client disconnects with a goodbye frame, or when the client clears it. Without ``delay_ms``, it is published when the
 session ends. For other protocols, the adapter supplies the wills through ``will_messages``.
+
+In a cluster or with the Redis store, the hold follows a pause of about two seconds or more. It normally takes a second,
+and up to about ten if other nodes do not answer. A birth message under a new client ID also discards a restored or held
+will. If it came before the will was restored, its client must still be connected.
+
+No check is made after a partition without a pause, after a pause without a shared store, for a client without a device,
+or for an old connection that times out after its program has taken a new client ID. Nothing orders a birth message and
+a will that another node is publishing.
 """
 
 from __future__ import annotations

@@ -1,4 +1,11 @@
-"""Converts an MQTT CONNECT packet to a relay login, and builds the CONNACK."""
+"""Converts an MQTT CONNECT packet to a relay login, and builds the CONNACK.
+
+Wrong credentials get the code 4 in MQTT 3, or 0x86 in MQTT 5. An expired token, or missing credentials where they are
+required, get 5 or 0x87. A client whose will exceeds a size in ``mqtt.payload_bytes_max`` cannot connect.
+
+A Mosquitto bridge receives the retain flag as it was published. Its state messages and its will under
+``$SYS/broker/connection/`` are ignored.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Splits a byte stream into MQTT packets."""
+"""Splits a byte stream into MQTT packets.
+
+With ``mqtt.payload_bytes_max``, an oversized payload is skipped without being kept in memory, and
+``websocket.message_bytes_max`` does not apply. A packet that exceeds ``limits.frame_bytes_max`` even without its
+payload always closes the connection. MQTT 5 clients are told that limit when they connect.
+"""
 
 from __future__ import annotations
 

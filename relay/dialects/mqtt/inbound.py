@@ -17,6 +17,10 @@ of failure:
 Only the operator can learn of the second kind, so it is logged as a warning.
 
 "The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
+
+If a single node's disk is full, a publication that a stored session has to keep fails with the outcome ``unknown``. A
+publisher that has a stored session itself is disconnected instead, and after a QoS 2 message it cannot reconnect until
+there is space.
 """
 
 from __future__ import annotations

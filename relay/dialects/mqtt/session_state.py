@@ -4,6 +4,19 @@ The state survives reconnects. If the node has a store, it also survives restart
 the core that is counted, so that it can be replayed when the client resumes.
 
 "The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
+
+A stored session is written:
+
+- when its device connects, disconnects, subscribes, unsubscribes or renews its token;
+- for each QoS 1 or 2 message that it receives, and again for each acknowledgement;
+- for each such message while it is offline, even if the subscription has QoS 0;
+- before PUBREC and PUBCOMP, and in a cluster or on Redis before PUBACK, so that a cut-off node acknowledges nothing;
+- whenever other messages have replaced a quarter of the journal, so that an idle session's position stays within it.
+
+A delivery with QoS 0 causes a write in two cases. On a channel with a durable history, the session records how far it
+has read, although a single node does that only for publications with QoS 1 or 2. Such a publication also causes one if
+the node has just been paused or cannot reach another node, and once more after they have reconnected, because that node
+may have taken over the session and would deliver the message again.
 """
 
 from __future__ import annotations

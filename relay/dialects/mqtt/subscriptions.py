@@ -6,6 +6,10 @@ keeps the MQTT-specific options of each subscription. A message that matches sev
 the highest QoS among them and all their subscription identifiers.
 
 "The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
+
+A hook or authorizer is asked about the parent level of ``a/#`` separately. SUBACK waits for both answers, and for all
+permitted parts of a filter, and retained messages follow it. If subscribing to a filter again is refused, the earlier
+subscription continues.
 """
 
 from __future__ import annotations

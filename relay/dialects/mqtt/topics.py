@@ -10,6 +10,9 @@
     ``$SYS/#``        ``$SYS``           the node's own channel, whose events are named ``$SYS.broker.…``
 
 A filter that starts with a wildcard does not match topics that start with ``$``.
+
+A client sees the channel ``a+b`` only through a wildcard, as ``a%2Bb``, and its publication to that topic goes to the
+channel ``a%252Bb``. That stays because existing programs may rely on it.
 """
 
 from __future__ import annotations
