@@ -9,6 +9,8 @@ A call goes to the first of these that exists:
 3. A local route. It handles calls that are addressed to this user or session, and is not registered with the server.
 
 If nothing matches, the call is rejected with ``no_provider``.
+
+A call that arrives while its procedure is being unregistered is refused with ``no_provider``. The Go client handles it.
 """
 
 from __future__ import annotations

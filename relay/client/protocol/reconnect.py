@@ -16,6 +16,9 @@ next address. Once all addresses have failed, it waits with exponential backoff 
 a restarted node do not all reconnect at once. When an established connection breaks, the same address is tried first,
 because that node has the session. The server's close frame (goodbye) may specify the address to reconnect to, and a
 delay.
+
+Like the Go client, this one first tries the address to which it was connected, whereas the JavaScript client starts
+again with its first URL. With ``prefer``, reconnects start with the transport that worked, for the next ten minutes.
 """
 
 from __future__ import annotations

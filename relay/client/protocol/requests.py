@@ -11,6 +11,10 @@ resumed:
     again   It is sent again, because it is idempotent.
     done    It succeeds, because the end of the session had the same effect as the request.
     drop    It is discarded, because it sets up session state that the requesting code will restore anyway.
+
+A request without an answer fails at its timeout. In JavaScript it fails a second later, and in Go when its context
+ends. An unanswered request to unsubscribe, unregister or stop succeeds if the session is lost. Unregistering what has
+already ended does nothing, except in JavaScript, where it fails with ``not_found``.
 """
 
 from __future__ import annotations

@@ -19,6 +19,10 @@ values. Values that changed after it subscribed are skipped, because it has alre
 missed or duplicated, and the table can keep changing while a slow reader consumes a million values.
 
 With a ``LastValueSource``, the table stays empty. Values are written at once, and read when they are needed.
+
+A pattern searches only the table. With a history of ``kind: redis`` and another store, it therefore finds a value only
+on the nodes that were running when that was published. A history cannot restrict an event to some readers, so its
+channel retains no restricted value.
 """
 
 from __future__ import annotations

@@ -14,6 +14,8 @@ to the initial member list always gives the current list. Large channels batch t
 In a cluster, member lists include the members on all nodes, and each node notifies its own watchers. ``joined`` and
 ``left`` come from the member's node, while each node detects ``occupied`` and ``vacated`` itself
 (``Peers.set_occupied``).
+
+A member that watches its own channel receives the whole member list again when it changes its info.
 """
 
 from __future__ import annotations

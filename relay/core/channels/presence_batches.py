@@ -8,6 +8,8 @@ A watcher must ``catch_up`` before anything that depends on the events so far, s
 
 A member's ``joined`` must also precede its publications. While a join is waiting, the backlog is the channel's
 ``join_backlog`` and counts towards ``Realm.selective_count``, which every delivery path already tests.
+
+Watchers of patterns do not wait. A member's direct messages can overtake its ``joined``.
 """
 
 from __future__ import annotations

@@ -13,6 +13,11 @@ Invariant:
     Only one process lets a session take an absent member's ID. The old process gives up that right when it sends the
     member, and regains it only if the new process refuses. Without an answer, it lists the member until the grace
     period ends. Processes of earlier versions are neither asked nor sent anything.
+
+A login without a device takes all such members of its user, because its channels are not known yet. If several pages
+return together on different processes, only those on one continue as former members. A device also joins as a new
+member if its former process does not answer, or ``auth.duplicate_device`` is ``refuse`` and its old session can still
+be resumed. A lost node's members get no grace period, because only their own node can pass on their IDs.
 """
 
 from __future__ import annotations

@@ -21,6 +21,9 @@ answer.
 
 The server also starts a recovery itself, to fill a gap in a live subscription (see ``continuity``). Such a recovery
 sends no reply, retries failed reads, and continues with the new epoch if the history was lost.
+
+If the first missed message has outlived its own TTL, recovery is sure to succeed only while an older one is still
+stored, because a store need not distinguish an expired message from a trimmed one.
 """
 
 from __future__ import annotations

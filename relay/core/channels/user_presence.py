@@ -6,6 +6,8 @@
 A user is online while they have a session, including one waiting to be resumed, and for ``timing.presence_grace_s``
 afterwards. Last-seen times are written in background batches, both on arrival and on departure. They are also
 refreshed while a user is online, because a node that crashes cannot record the departures.
+
+Each process refreshes the times of its online users every five minutes, at 1,000 users a second.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Per-connection rate limits.
 
 A client that exceeds its limit is throttled. If it exceeds the limit by too much, it is disconnected.
+
+A frame's size counts as its body, name, metadata and other text or binary fields, plus 16 bytes.
 """
 
 from __future__ import annotations

@@ -27,6 +27,9 @@ Invariants:
 The reference implementation, with one write per send and no dropping, is ``ReferenceBuffer`` in
 ``relay/test/unit/core/test_send_buffer.py``. If the transport coalesces writes itself, as relay's reactor does,
 ``WriteThroughSendBuffer`` skips the first stage.
+
+A client that reads nothing for three seconds may no longer borrow. ``slow.stalled_s_max`` disconnects a receiver of
+conflated, expiring or droppable messages only if its backlog is at least 64 KiB.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A subscriber is listed before it reads, and a publisher writes before it looks the subscribers up. At least one of them
 therefore finds the other. The last value of a history is copied only after its publication has been sent, so the reader
 of a pattern first waits for the copies that any process has yet to make.
+
+Current subscribers receive a value even if Redis then refuses it as ``full``. Only Redis knows whether it fits, and
+waiting would delay every retained message by a round trip, and let others overtake it.
 """
 
 from __future__ import annotations

@@ -11,6 +11,11 @@ to the new node. The new node needs the lists for two things:
 
 - to distinguish migrating members from those that really join or leave
 - to work out which members have left when a node fails
+
+A node that hears nothing from a member's new node can omit the member from its answers, and reports ``left`` after 10
+s. The member can also appear to leave and rejoin if several links stall, or to a pattern's watcher on a node that has
+no member of the channel. Likewise, moving an only subscriber or callee can cause WAMP's ``on_delete`` and
+``on_create``.
 """
 
 from __future__ import annotations
