@@ -41,7 +41,8 @@ def find_system_authorities(environment: Mapping[str, str] = os.environ, *, has_
     ``SSL_CERT_FILE`` and ``SSL_CERT_DIR`` restrict the trust, so nothing is added to what they name.
 
     Args:
-        has_defaults: Whether the library finds a Linux distribution's authorities by itself.
+        has_defaults: Whether the library finds a Linux distribution's authorities by itself. If it does not, it gets
+            the system's CA file, and certifi's only if there is no such file.
     """
     if "SSL_CERT_FILE" in environment or "SSL_CERT_DIR" in environment:
         return Authorities(environment.get("SSL_CERT_FILE", ""))

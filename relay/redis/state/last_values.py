@@ -72,7 +72,8 @@ class RedisLastValues:
     Each partition gets an equal share of the limits that ``get_limits`` returns.
 
     Attributes:
-        usage: The number of values and their size in bytes, as of the latest ``sweep``.
+        usage: The number of values and their size in bytes, as of the latest ``sweep``. A process that writes no
+            value itself seldom sweeps, so its metrics can be as old as the interval of its ``IdleSchedule``.
     """
 
     def __init__(
