@@ -103,6 +103,7 @@ def configuration_of(files: TlsFiles, host: str) -> QuicConfiguration:
             with open(files.ca, "rb") as file:
                 config.load_verify_locations(cadata=file.read())
         else:
+            # aioquic falls back on certifi if the system has neither path. It does not read Windows' store.
             system_paths = ssl.get_default_verify_paths()
             config.load_verify_locations(cafile=system_paths.cafile, capath=system_paths.capath)
         if files.certificate:
