@@ -28,7 +28,6 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
-from aioquic.buffer import Buffer
 from aioquic.quic.configuration import QuicConfiguration
 from aioquic.quic.connection import (
     CONNECTION_LIMIT_FRAME_CAPACITY,
@@ -237,7 +236,7 @@ class BoundedConnection(QuicConnection):
             # aioquic has no option for it.
             self.tls._request_client_certificate = True
 
-    def _handle_crypto_frame(self, context: QuicReceiveContext, frame_type: int, buf: Buffer) -> None:
+    def _handle_crypto_frame(self, context: QuicReceiveContext, frame_type: int, buf: Any) -> None:
         _check_gaps(self._crypto_streams[context.epoch], frame_type)
         super()._handle_crypto_frame(context, frame_type, buf)
 
