@@ -357,6 +357,23 @@ async def purge_applies_everywhere(fleet):
 
 
 @behaviour("queues and inboxes")
+async def failed_handler_with_explicit_acks_gets_its_credit_back(fleet):
+    queue = f"jobs.{new_user()}"
+    values = set()
+
+    def fail(job):
+        values.add(job.value)
+        raise OSError("the database is down")
+
+    producer = await fleet.a.client()
+    for value in (1, 2):
+        await producer.enqueue(queue, value)
+    async with await fleet.b.client() as consumer:
+        await consumer.consume(queue, fail, credits=1, ack="explicit", lease_s=0.5)
+        await assert_becomes(lambda: values, {1, 2})
+
+
+@behaviour("queues and inboxes")
 async def job_is_either_cancelled_or_delivered(fleet):
     queue = "jobs.raced"
     job_count = 60

@@ -184,7 +184,7 @@ class WaitingPresenceTests(SynchronousTestCase):
         held_bytes, _ = tracemalloc.get_traced_memory()
         tracemalloc.stop()
         self.assertEqual(len(self.client.connection.session.paced_senders), count)
-        self.assertLess(held_bytes / count, 5000)
+        self.assertLess(held_bytes / count, 3000)
 
         self.client.peer.queued_bytes = lambda: 0
         self.cluster.settle(0.2)
@@ -197,4 +197,4 @@ class WaitingPresenceTests(SynchronousTestCase):
         self.assertEqual({len(reply["members"]) for reply in replies}, {10})
 
     def test_subscribe_requests_do_not_keep_their_options(self):
-        self.assert_requests_keep_little(kinds.SUBSCRIBE, {"presence": True, "token": "x" * 15_000})
+        self.assert_requests_keep_little(kinds.SUBSCRIBE, {"presence": True, "tags": {"padding": "x" * 4000}})
