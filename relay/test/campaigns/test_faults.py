@@ -29,6 +29,8 @@ class SampleTests(SynchronousTestCase):
         self.assertGreater(figures["mqtt"]["acknowledged"], 0)
         self.assertGreater(figures["mqtt"]["shared"], 0)
         self.assertGreater(figures["mqtt"]["qos_0"], 0)
+        self.assertGreater(figures["absent_members"]["inherited"], 0)
+        self.assertGreater(figures["memory_topics"]["acknowledged"], 0)
         self.assertGreater(figures["jobs"]["cancelled"], 0)
         self.assertGreater(figures["retained"]["publications"], 0)
         self.assertGreater(figures["holders"]["task_holders"], 1)

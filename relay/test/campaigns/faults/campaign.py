@@ -18,7 +18,7 @@ from typing import Any, Final
 import attrs
 
 from relay.errors import RelayError
-from relay.test.campaigns.faults import poison_plugin, rollouts
+from relay.test.campaigns.faults import absent_members, poison_plugin, rollouts
 from relay.test.campaigns.faults.catalog import DEPLOYMENTS, FAULTS, WORKLOADS, Fault
 from relay.test.campaigns.faults.clients import WAIT_S, cancel
 from relay.test.campaigns.faults.deployment import Deployment
@@ -154,6 +154,8 @@ class Campaign:
             names = [name for name in names if name not in ("key_groups", "documents")]
         if "wills" in names and self._why_missing("rollout"):  # Stored wills came with the same version.
             names.remove("wills")
+        if not has_plugin(self.options.nodes_python, absent_members.__name__):  # Earlier versions fail both.
+            names = [name for name in names if name not in ("absent_members", "memory_topics")]
         needs = {need for name in self.options.how for need in FAULTS[name].needs.split()}
         if "rollout" in needs and "node" in deployment.parts and not self._why_missing("rollout"):
             names.append("rollouts")

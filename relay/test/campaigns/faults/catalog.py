@@ -27,6 +27,7 @@ from relay.test.campaigns.faults import (
     rollouts,
     session_faults,
 )
+from relay.test.campaigns.faults.absent_members import AbsentMembers
 from relay.test.campaigns.faults.config_documents import ConfigDocuments
 from relay.test.campaigns.faults.data_faults import TARGETS
 from relay.test.campaigns.faults.deployment import Deployment, SingleNode, Workers
@@ -37,6 +38,7 @@ from relay.test.campaigns.faults.keys import Keys
 from relay.test.campaigns.faults.limited_queues import LimitedQueues
 from relay.test.campaigns.faults.locks import Locks
 from relay.test.campaigns.faults.matches import Matches
+from relay.test.campaigns.faults.memory_topics import MemoryTopics
 from relay.test.campaigns.faults.messages import Messages
 from relay.test.campaigns.faults.mqtt import MqttDevices
 from relay.test.campaigns.faults.presence import Presence
@@ -74,6 +76,8 @@ WORKLOADS: Final = {
     "key_groups": KeyGroups,
     "messages": Messages,
     "mqtt": MqttDevices,
+    "absent_members": AbsentMembers,
+    "memory_topics": MemoryTopics,
     "retries": Retries,
     "rollbacks": Rollbacks,
     "schedules": Schedules,

@@ -8,7 +8,7 @@ import time
 from typing import Any, ClassVar, Final
 
 from relay.test.campaigns.faults.clients import LOOK_S, WAIT_S
-from relay.test.campaigns.faults.deployment import POLL_S, Deployment, NetworkedDeployment
+from relay.test.campaigns.faults.deployment import POLL_S, NetworkedDeployment
 from relay.test.campaigns.faults.node import FaultNode
 from relay.test.campaigns.faults.raft_logs import log_differences
 
@@ -25,7 +25,7 @@ class RaftCluster(NetworkedDeployment):
     """A cluster that starts with three voters."""
 
     parts: ClassVar = {"node", "disk", "peers", "raft"}
-    workloads = (*Deployment.workloads, "terms")
+    workloads = (*NetworkedDeployment.workloads, "terms")
 
     def __init__(self, options: argparse.Namespace, *, namespaces: bool) -> None:
         super().__init__(options, namespaces=namespaces)

@@ -30,7 +30,7 @@ RULES: Final = {
         ),
         {"pattern": "stream.*", "history": {"kind": "durable", **UNLIMITED}},
         {"pattern": "ballast.*", "history": {"kind": "durable", "messages_max": 1}},
-        {"pattern": "recent.*", "history": {"kind": "memory", **_KEPT}},
+        *({"pattern": f"{prefix}.*", "history": {"kind": "memory", **_KEPT}} for prefix in ("recent", "latest")),
     ],
     "history": {"recovery_messages_max": KEPT_MAX},
     "queues": [
