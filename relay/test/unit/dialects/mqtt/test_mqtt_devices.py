@@ -220,7 +220,7 @@ class TraceTests(SynchronousTestCase):
         client = self.node.connected(level=level)
         with capturedLogs() as events:
             for _ in range(3):
-                client.publish(topic, qos=1)
+                client.publish(topic, qos=2)
         return [formatEvent(event) for event in events if event["log_level"] == LogLevel.warn]
 
     def test_acknowledged_drop_is_one_warning_and_one_rejection(self):
