@@ -31,7 +31,7 @@ let refusal = "";
 for (let connectTimeoutMs = 500; connectTimeoutMs <= 16000 && !refusal.includes("404"); connectTimeoutMs *= 2) {
   refusal = await connect({ url: `${url}/missing`, WebSocket, connectTimeoutMs }).catch((error) => error.message);
 }
-assert.match(refusal, /404.*websocket\.origins/);
+assert.match(refusal, /404.*WebSocket path/);
 
 const all = ["**"];
 const bob = await connect({
