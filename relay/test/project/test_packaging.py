@@ -558,7 +558,7 @@ class ClientDistributionTests(SynchronousTestCase):
 class VersionTests(SynchronousTestCase):
     def test_packages_and_changelog_have_the_same_version(self) -> None:
         version = project(ROOT)["version"]
-        npm_version = version.replace(".dev", "-dev").replace("rc", "-rc")
+        npm_version = re.sub(r"\.?(rc|dev)", r"-\1", version, count=1)
         self.assertIn(f'"version": "{npm_version}"', (ROOT / "relay/client/browser/package.json").read_text("utf-8"))
         self.assertIn(f'appVersion: "{version}"', (ROOT / "deploy/helm/relay/Chart.yaml").read_text("utf-8"))
         self.assertIn(f"\n## {version}\n", (ROOT / "CHANGELOG.md").read_text("utf-8"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import subprocess
 import tempfile
@@ -36,7 +37,7 @@ class PackageTests(SynchronousTestCase):
     def test_version_is_that_of_the_server(self):
         require("checkout")
         project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
-        npm_version = project["version"].replace(".dev", "-dev").replace("rc", "-rc")
+        npm_version = re.sub(r"\.?(rc|dev)", r"-\1", project["version"], count=1)
         self.assertEqual(json.loads((npm.CLIENT / "package.json").read_text())["version"], npm_version)
 
     def test_types_and_the_react_guide_compile_strictly(self):
