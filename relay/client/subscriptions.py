@@ -289,7 +289,10 @@ class Subscription(MessageStream, ConfirmableStream[Event]):
         return tuple(self._members.values())
 
     def renew(self, message: Message) -> None:
-        """Compare the new session's presence list with the old one, and deliver the differences as events."""
+        """Compare the new session's presence list with the old one, and deliver the differences as events.
+
+        A watcher that has become a new member itself sees its new session join, and then its former one leave.
+        """
         old_members = self._members
         old_user = self.user
         was_complete = self._members_complete

@@ -349,7 +349,10 @@ class RoomGateway:
             self.bar(session, room)
 
     def _probe(self, session: Session, locations: dict[str, RoomLocation]) -> None:
-        """Tell a session's rooms if its client has stopped confirming their states."""
+        """Tell a session's rooms if its client has stopped confirming their states.
+
+        Time for which this node is stalled, or has paused reading from the client, does not count towards ``away``.
+        """
         expects_response = False
         for location in locations.values():
             expects_response |= location.has_sent_state
