@@ -27,7 +27,7 @@ def _name_warnings(config: Config) -> Iterator[str]:
         if key.may_log_out and key.role not in REVOKING_ROLES and ANY_USER_PATTERNS.isdisjoint(key.names):
             yield (
                 f"api.keys: the key {key.name} has may_log_out, but can log out only the users that match its `names`; "
-                'move may_log_out to a key without `names`, or add "*", which matches every name without a dot'
+                "move may_log_out to a key without `names`, and use that key only for logouts"
             )
 
 

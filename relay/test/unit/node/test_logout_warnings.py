@@ -68,7 +68,7 @@ class NameWarningTests(SynchronousTestCase):
     def test_names_of_channels_and_queues(self):
         [warning] = self.warnings_for(names=["board.*", "exports"])
         self.assertIn("the key key has may_log_out, but can log out only the users that match its `names`", warning)
-        self.assertIn("move may_log_out to a key without `names`", warning)
+        self.assertIn("move may_log_out to a key without `names`, and use that key only for logouts", warning)
 
     def test_names_that_match_users(self):
         for pattern in ("*", "**"):
