@@ -249,6 +249,7 @@ const checks = {
   },
 
   async "a refused registration ends if it has onEnd, and otherwise waits for the next session"(ann) {
+    await ann.bind({}); // The lost session of a named user would yield to the new one.
     const codes = [];
     await ann.register("ends", ignore, { onEnd: ({ code }) => codes.push(code) });
     await ann.register("waits", ignore);
