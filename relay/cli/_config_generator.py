@@ -131,8 +131,7 @@ user_budget:                        # so that one user cannot block the others; 
   sessions_max: 50                  # to exempt a service from all this, give it the permission unmetered: ["**"]
 limits: {subscriptions_max: 300, subscription_bytes_max: 256KiB, will_bytes_max: 8KiB,    # for each session,
          registrations_max: 200, routes_max: 500, pending_bytes_max: 1MiB}                # also a service's
-history: {page_bytes_max: 32KiB,    # one read of a history, and so one result of WAMP's get_events
-          session_live_bytes_max: 1MiB}    # the events that a session's subscriptions hold back
+history: {page_bytes_max: 32KiB, session_live_bytes_max: 1MiB}    # one read, and the events that a session holds back
 """
 
 _CLUSTER: Final = """\
