@@ -195,7 +195,9 @@ def plan(options, scratch):
     durations = schedule.load_durations()
     seconds = {name: schedule.estimate(name, durations) for name in selected}
     batches = schedule.make_batches(seconds, options.jobs, kind_of=batch_kind)
-    return jobs + [batch_job(batch, scratch / str(number), options.trial) for number, batch in enumerate(batches, 1)]
+    # Two characters name each directory, because the path of a test's Unix socket is limited to 107 bytes.
+    directories = [scratch / f"{number:02x}" for number in range(1, len(batches) + 1)]
+    return jobs + [batch_job(batch, path, options.trial) for batch, path in zip(batches, directories, strict=True)]
 
 
 def summary(results, skips_fail):

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import tempfile
 from functools import partial
-from pathlib import Path
 from secrets import token_bytes
 
 from twisted.internet.endpoints import serverFromString
@@ -19,8 +19,7 @@ from relay.test.support.polling import until_twisted
 class UnixLinkTests(ReactorTestCase):
     def test_links(self):
         """Two nodes link by socket path, both for Raft and for messages."""
-        folder = Path(self.mktemp()).resolve()
-        folder.mkdir()
+        folder = self.enterContext(tempfile.TemporaryDirectory())  # Trial's own can be too long for a socket's path.
         paths = {node: f"{folder}/{node}" for node in (1, 2)}
 
         def transport(node: int, purpose: int = 1) -> TcpTransport:
