@@ -191,8 +191,8 @@ export class Positions {
     if (!track || (!track.isNamed && (asksForReplay(options) || !track.away))) return options;
 
     // A new subscription without a replay of its own takes over the recovery of the patterns.
-    if (!track.isNamed) others.retained = retained;
-    track.isNamed = true;
+    if (!track.isNamed) Object.assign(track, { isNamed: true, isUnconfirmed: true });
+    if (track.isUnconfirmed) others.retained = retained; // Its request may have been lost with a session.
     return { ...others, since: this._heard(name) };
   }
 
@@ -230,7 +230,7 @@ export class Positions {
     } else if (track.epoch === epoch && track.offset < offset) {
       this._check(track); // Subscribing again has cut a replay short.
     }
-    Object.assign(this.tracks.get(name), { partial: isPartial(sent), isNamed: true });
+    Object.assign(this.tracks.get(name), { partial: isPartial(sent), isNamed: true, isUnconfirmed: false });
   }
 
   /** Starts a new subscription's replay after `offset`, without making the patterns repeat or skip events. */

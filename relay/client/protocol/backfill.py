@@ -63,6 +63,7 @@ class BackfillCursor(msgspec.Struct, eq=False):
         again: Whether new events were discarded because the buffer ``held`` was full. Another backfill fetches them.
         partial: Whether the subscription filters events.
         is_named: Whether a subscription by name has started at this position. Otherwise, only patterns have.
+        is_unconfirmed: Whether that subscription has taken the position over from them, and has had no reply yet.
         number: Identifies the current backfill, so that stale responses can be ignored.
         held: Newly published events, which are buffered until the missed events before them have been fetched.
     """
@@ -79,6 +80,7 @@ class BackfillCursor(msgspec.Struct, eq=False):
     number: int = 0
     held: list[Message] = []
     is_named: bool = False
+    is_unconfirmed: bool = False
     replay: SharedReplay | None = None
 
     def stop_filling(self) -> None:

@@ -212,8 +212,9 @@ class Positions:
             return options
 
         # A new subscription without a replay of its own takes over the recovery of the patterns.
-        retained = options.retained and not cursor.is_named
-        cursor.is_named = True
+        if not cursor.is_named:
+            cursor.is_named = cursor.is_unconfirmed = True
+        retained = options.retained and cursor.is_unconfirmed  # Its request may have been lost with a session.
         since = Position(cursor.offset, cursor.epoch)
         return msgspec.structs.replace(options, since=since, last=0, since_time=0, retained=retained)
 
@@ -255,6 +256,7 @@ class Positions:
             self._fetch_missed_events(cursor, now)  # Subscribing again has cut a replay short.
         cursor.partial = is_part(sent)
         cursor.is_named = True
+        cursor.is_unconfirmed = False
 
     def _share_replay(self, cursor: BackfillCursor, start: Position, now: float) -> None:
         """Start a new subscription's replay, without making the patterns repeat or skip events."""
