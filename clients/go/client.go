@@ -300,9 +300,6 @@ func (c *Client) dispatchLocked(f *wire.Frame) {
 		c.pushLocked(f)
 	case wire.Unsubscribe, wire.Unregister, wire.Unconsume:
 		if i := c.interests[interestKey{f.Kind, f.Name}]; i != nil {
-			if s, ok := i.owner.(*Subscription); ok && f.Map(wire.FieldMetadata)["token"] == "revoked" {
-				s.mayBeRevoked = true
-			}
 			i.revokeLocked(errorFromFrame(f))
 		}
 	case wire.Bind:

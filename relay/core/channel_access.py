@@ -50,10 +50,6 @@ ReadAction = Literal["subscribe", "history", "presence"]
 NO_PERMISSIONS: Final = Permissions(Permit())
 
 
-class TokenRevoked(Denied):
-    """Ends a subscription whose token is no longer valid. The client is told that a new token may reopen it."""
-
-
 class Reason(StrEnum):
     """Why a subscription was admitted. The values are stored with sessions."""
 

@@ -291,8 +291,7 @@ class ClientCore:
         self._effects.append(Deliver(tuple(listeners), message))
 
     def _handle_unsubscribe(self, message: Message, now: float) -> None:
-        is_token_revoked = message.get(kinds.METADATA, {}).get("token") == "revoked"
-        self.subscriptions.over(message.name, error_of(message), is_token_revoked)
+        self.subscriptions.over(message.name, error_of(message))
         if self.subscriptions.awaits_token(message.name):
             self.positions.interrupt(message.name)
 

@@ -277,7 +277,7 @@ class InterestRegistry(Generic[Options]):
         merged = self._merge([interest.options for interest in entry.wanted.values()])
         return getattr(merged, "info", None) != getattr(entry.confirmed, "info", None)
 
-    def over(self, name: str, error: RelayError, is_token_revoked: bool = False) -> None:
+    def over(self, name: str, error: RelayError) -> None:
         """End a subscription or registration because the server has ended it.
 
         If a request for it is pending, the response to that request determines the outcome instead.
@@ -286,10 +286,10 @@ class InterestRegistry(Generic[Options]):
         if entry is None:
             return
         entry.confirmed = None
-        has_token_ended = is_token_revoked or isinstance(error, Expired)
-        if entry.expired and has_token_ended:
+        has_expired = isinstance(error, Expired)  # A revocation is final, because programs use it to remove users.
+        if entry.expired and has_expired:
             return  # The response to a request has reported this already, and a new token is on its way.
-        if entry.request is None and not (has_token_ended and self._request_new_token(entry, error)):
+        if entry.request is None and not (has_expired and self._request_new_token(entry, error)):
             for interest in list(entry.wanted.values()):
                 self._refuse(entry, interest, error)
             self._release(entry, None, 0.0)

@@ -27,7 +27,6 @@ from relay.core.channel_access import (
     NO_PERMISSIONS,
     Reason,
     SubscriptionGrant,
-    TokenRevoked,
     check_subscription,
     grant_of,
     may_receive_buffered,
@@ -312,7 +311,7 @@ class SessionRights:
         try:
             return self.revalidate(token)
         except errors.Unauthenticated as error:
-            reason = errors.Expired if isinstance(error, KeyReplaced) else TokenRevoked  # Both prompt a renewal.
+            reason = errors.Expired if isinstance(error, KeyReplaced) else errors.Denied  # expiry prompts a renewal
             raise reason(f"the subscription token is no longer valid: {error}") from None
 
     def _update_deny_filters(self, session: Session) -> None:

@@ -4,7 +4,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
 from relay.test.interop.client.behaviour.harness import in_clients, sign
-from relay.test.interop.client.behaviour.token_endings import ENDINGS, Expiry, Revocation
+from relay.test.interop.client.behaviour.token_endings import ENDINGS, Expiry, KeyChange, Revocation
 
 ALL = ("python", "javascript", "go")
 NOT_GO = ("python", "javascript")
@@ -62,9 +62,17 @@ class TokenFunctionTests(EndedTokenCase):
     async def test_login_token_while_connected(self, app, ending_class):
         await self.assert_replaces_while_connected(app, app.login, ending_class)
 
-    @in_clients(*ALL, variants=ENDINGS[1:])
-    async def test_subscription_token_while_connected(self, app, ending_class):
-        await self.assert_replaces_while_connected(app, app.channel_tokens, ending_class)
+    @in_clients(*ALL)
+    async def test_subscription_token_of_a_changed_key_while_connected(self, app):
+        await self.assert_replaces_while_connected(app, app.channel_tokens, KeyChange)
+
+    @in_clients(*ALL)
+    async def test_revoking_the_token_of_a_live_subscription_is_final(self, app):
+        """Programs for released versions remove a user from a channel in this way."""
+        ending = await self.start(app, app.channel_tokens, Revocation)
+        await ending.happen()
+        await app.until(lambda: app.events["ended"] == [errors.Denied.code])
+        self.assertEqual(app.channel_tokens.issued, 1)
 
     @in_clients(*ALL, variants=ENDINGS)
     async def test_login_token_in_a_new_session(self, app, ending_class):
@@ -77,7 +85,7 @@ class TokenFunctionTests(EndedTokenCase):
     @in_clients(*ALL)
     async def test_replacement_that_ends_during_an_outage_is_replaced_too(self, app):
         endpoint = app.channel_tokens
-        first = await self.start(app, endpoint, Revocation)
+        first = await self.start(app, endpoint, Expiry)
         endpoint.state = "down"
         await first.happen()
         await app.until(lambda: endpoint.failures or app.events["ended"])
@@ -95,7 +103,7 @@ class TokenFunctionTests(EndedTokenCase):
     async def test_fixed_token_of_a_later_listener_does_not_end_the_subscription(self, app, moment):
         await app.connect()
         await app.subscribe_with_tokens()
-        ending = await prepare(app, Revocation)
+        ending = await prepare(app, Revocation if moment == "new session" else Expiry)
         await app.run("subscribe", name=app.name, token=sign(app.name, channel=app.name, **ending.overrides))
         if moment == "new session":
             await lose_session(app)
@@ -106,7 +114,9 @@ class TokenFunctionTests(EndedTokenCase):
     async def test_subscription_ends_if_the_new_token_is_rejected_too(self, app):
         ending = await self.start(app, app.channel_tokens, Revocation)
         app.channel_tokens.overrides = ending.overrides
+        await lose_session(app)
         await ending.happen()
+        app.go_online()
         await app.until(lambda: app.events["ended"])
         self.assertEqual(app.channel_tokens.issued, 2)
 
