@@ -213,14 +213,14 @@ class DockerTests(DeployCase):
         self.assertEqual(result.returncode, 143, result.stderr)
 
     def test_extras_match_manual(self):
-        """The build argument becomes a pip requirement, and the manual lists the extras that exist."""
+        """The build argument becomes a pip requirement, and the manual lists the extras that a node can use."""
         requirement = re.search(r"pip wheel .* (\S+)$", (DOCKER / "Dockerfile").read_text(), re.MULTILINE)[1]
         for extras, suffix in (("", ""), ("redis,grpc", "[redis,grpc]")):
             expanded = self.output("sh", "-c", f"EXTRAS={extras}; echo {requirement}")
             self.assertEqual(expanded, f"/usr/src/relay{suffix}\n")
         row = re.search(r"^\| `EXTRAS` .*", (DOCS / "deployment" / "docker.md").read_text(), re.MULTILINE)[0]
         defined = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-        self.assertEqual(set(re.findall(r"`([a-z-]+)`", row)), defined.keys() - {"test", "fuzz"})
+        self.assertEqual(set(re.findall(r"`([a-z-]+)`", row)), defined.keys() - {"test", "fuzz", "celery", "channels"})
 
     def test_build_context_is_an_allowlist(self):
         first, *rules = re.findall(r"^[^#\n].*", (ROOT / ".dockerignore").read_text(), re.MULTILINE)
