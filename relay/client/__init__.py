@@ -33,6 +33,7 @@ options                     the client's identity and limits
 protocol                    the state machine: handshake, resume, subscriptions, calls, queues
 driver, callbacks, runtime  connect the state machine to an event loop
 launcher                    starts the application's callbacks
+background                  runs clients in a thread, for the adapters to Celery and Channels
 transports                  framing and adapters for each transport
 direct, files, tunnels      peer-to-peer connections, file transfers and tunnels
 tracing                     OpenTelemetry trace propagation

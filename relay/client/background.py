@@ -1,0 +1,184 @@
+"""Runs asyncio clients in one background thread, for the Celery broker and the channel layer.
+
+A client belongs to one event loop, but those adapters are called from blocking code and from short-lived loops. Each
+process therefore has one ``BackgroundLoop``, which starts on first use. A forked child gets a new one, and must not use
+its parent's clients: whoever keeps a client also keeps its loop, and checks ``is_inherited``.
+"""
+
+from __future__ import annotations
+
+import _thread
+import asyncio
+import atexit
+import contextvars
+import os
+import selectors
+import sys
+import weakref
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from concurrent import futures
+from typing import Any, Final, TypeVar, Unpack
+
+import msgspec
+
+from relay.client.aio import connect
+from relay.client.api import Client, Settings
+from relay.client.options import ClientOptions, TlsFiles
+from relay.errors import ConfigError
+from relay.util import platforms
+
+T = TypeVar("T")
+
+EXIT_WAIT_S: Final = 2.0
+"""How long an exiting process waits for its clients to close."""
+
+
+class BackgroundLoop:
+    """An event loop in a daemon thread. Get it from ``background_loop``.
+
+    Attributes:
+        is_inherited: Whether this is a forked child's copy, which does not run.
+    """
+
+    def __init__(self) -> None:
+        self.is_inherited = False
+        self._clients: weakref.WeakSet[Client] = weakref.WeakSet()
+        self._selector: selectors.BaseSelector
+        self._loop: asyncio.AbstractEventLoop
+        self._start_error: OSError | None = None
+
+        self._starting = _native("allocate_lock")()
+        self._starting.acquire()
+        _native("start_new_thread")(self._run, ())
+        self._starting.acquire()
+        if self._start_error is not None:
+            raise self._start_error
+
+    def submit(self, coroutine: Coroutine[Any, Any, T]) -> futures.Future[T]:
+        """Start ``coroutine`` in the loop. Cancelling the result cancels it."""
+        if self.is_inherited:
+            coroutine.close()
+            raise RuntimeError("this connection to relay belongs to the parent process; open another after fork()")
+        # A connection would otherwise keep the context variables of the request that happened to open it.
+        return contextvars.Context().run(asyncio.run_coroutine_threadsafe, coroutine, self._loop)
+
+    def wait(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run ``coroutine``, which must have a timeout of its own, and block until it has finished."""
+        future = self.submit(coroutine)
+        try:
+            if _is_patched_by_gevent():
+                _wait_in_greenlet(future)
+            return future.result()
+        finally:
+            future.cancel()  # A signal handler may have interrupted the wait.
+
+    def call_soon(self, function: Callable[..., object], *args: object) -> None:
+        """Call ``function`` in the loop, without waiting for it. An inherited loop ignores the call."""
+        if not self.is_inherited:
+            self._loop.call_soon_threadsafe(function, *args, context=contextvars.Context())
+
+    async def connect(self, urls: Sequence[str], **settings: Unpack[Settings]) -> Client:
+        """Open a client that is closed when the process exits. This must run in the loop."""
+        client = await connect(*urls, **settings)
+        self._clients.add(client)
+        return client
+
+    async def close_clients(self) -> None:
+        """End all sessions, so that the node does not keep them for resumption."""
+        closings = [asyncio.create_task(client.close()) for client in self._clients]
+        if closings:
+            await asyncio.wait(closings, timeout=EXIT_WAIT_S)
+
+    def disown(self) -> None:
+        """Release a forked child's copies of the sockets, which would hide the parent's death from the node."""
+        self.is_inherited = True
+        # The numbers stay taken, because the socket objects still refer to them.
+        with open(os.devnull, "rb") as null:
+            for key in self._selector.get_map().values():
+                os.dup2(null.fileno(), key.fd, inheritable=False)
+
+    def _run(self) -> None:
+        try:
+            # gevent ties a selector to the thread that creates it.
+            self._selector = selectors.DefaultSelector()
+            self._loop = asyncio.SelectorEventLoop(self._selector)
+        except OSError as error:
+            self._start_error = error
+            return
+        finally:
+            self._starting.release()
+        self._loop.run_forever()
+
+
+def _is_patched_by_gevent() -> bool:
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and monkey.is_module_patched("threading")
+
+
+def _native(name: str) -> Any:
+    """Return a function of ``_thread`` as it was before gevent replaced threads with greenlets.
+
+    A loop in a greenlet would count as running in all the others, and Django would refuse their database queries.
+    """
+    if _is_patched_by_gevent():
+        return sys.modules["gevent.monkey"].get_original("_thread", name)
+    return getattr(_thread, name)
+
+
+def _wait_in_greenlet(future: futures.Future[Any]) -> None:
+    """Let other greenlets run until ``future`` is done. The watcher lets another thread wake gevent's hub."""
+    hub = sys.modules["gevent"].get_hub()
+    waiter = sys.modules["gevent.hub"].Waiter()
+    with hub.loop.async_() as watcher:
+        watcher.start(waiter.switch, None)
+        future.add_done_callback(lambda _: watcher.send() if watcher.active else None)
+        waiter.get()
+
+
+_lock = _native("allocate_lock")()
+_current: BackgroundLoop | None = None
+_inherited: Final[list[BackgroundLoop]] = []
+"""These are never freed, because their finalizers would act on the parent's connections."""
+
+
+def background_loop() -> BackgroundLoop:
+    """Return this process's background loop, and start it if necessary."""
+    global _current
+    with _lock:
+        if _current is None:
+            _current = BackgroundLoop()
+        return _current
+
+
+def client_options(tls: Mapping[str, str | os.PathLike[str]] | None = None, **options: Any) -> ClientOptions:
+    """Return the options for an adapter's client, which soon notices that a node has failed or returned.
+
+    Args:
+        tls: The fields of ``TlsFiles``, from the application's settings.
+        options: Further fields of ``ClientOptions``.
+    """
+    names = TlsFiles.__struct_fields__
+    tls = tls or {}
+    if not isinstance(tls, Mapping) or not tls.keys() <= set(names):
+        raise ConfigError(f"tls: expected a dictionary with any of the keys {', '.join(names)}")
+    files = TlsFiles(**{name: os.fspath(value) for name, value in tls.items()})
+    return msgspec.structs.replace(ClientOptions(heartbeat_s=5, backoff_s_max=1, tls=files), **options)
+
+
+def _reset_in_child() -> None:
+    global _current, _lock
+    _lock = _native("allocate_lock")()  # Another thread may have held it.
+    parents_loop, _current = _current, None
+    if parents_loop is not None:
+        _inherited.append(parents_loop)
+        parents_loop.disown()
+
+
+@atexit.register
+def _close_at_exit() -> None:
+    if _current is not None:
+        _current.wait(_current.close_clients())
+
+
+if platforms.IS_POSIX:
+    os.register_at_fork(after_in_child=_reset_in_child)
