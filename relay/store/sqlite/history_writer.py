@@ -17,7 +17,7 @@ from relay.store.sqlite.checksums import checksum
 from relay.store.sqlite.free_space import FreeSpace
 from relay.store.sqlite.idempotency import IdempotencyKeys
 from relay.store.sqlite.packing import FRAME_BYTES_MAX, ROW_BYTES_MAX, frames_per_row, pack
-from relay.store.sqlite.retention import ROWS_MAX, PruneTarget, prune
+from relay.store.sqlite.retention import ROWS_MAX, PruneTarget, is_within_slack, prune
 from relay.store.sqlite.row_cache import ChannelRow, RowCache
 
 _INSERT_PUBLICATIONS: Final = BulkStatement(
@@ -71,6 +71,8 @@ class ChannelWriter:
         """
         self.over_limit: dict[ChannelRow, None] = {}
         """Channels that exceed their retention limits and need trimming."""
+        self.beyond_slack: dict[ChannelRow, None] = {}
+        """The channels in ``over_limit`` that exceed their limits by too much to wait for the next tick."""
 
     def keys_of(self, batch: Iterable[HistoryAppend]) -> list[tuple[int, int, str]]:
         """Return the idempotency keys in ``batch``, for ``IdempotencyKeys.prefetch`` to load."""
@@ -140,6 +142,8 @@ class ChannelWriter:
             has_too_many = retention.messages_max and channel.count > retention.messages_max
             if has_too_many or (retention.bytes_max and channel.bytes > retention.bytes_max):
                 self.over_limit[channel] = None
+                if not is_within_slack(channel):
+                    self.beyond_slack[channel] = None
 
             if append.key:
                 owner = channel.realm.number, channel.number
@@ -239,6 +243,7 @@ class ChannelWriter:
         if channel is not None:
             self._row_cache.delete_channel(channel, name)
             self.over_limit.pop(channel, None)
+            self.beyond_slack.pop(channel, None)
         return None
 
     def flush(self) -> None:
@@ -258,6 +263,7 @@ class ChannelWriter:
         self._runs.clear()
         self._retained.clear()
         self.over_limit.clear()
+        self.beyond_slack.clear()
 
     def _find_or_create_channel(self, append: HistoryAppend, size: int) -> ChannelRow | None:
         """Find or create the publication's channel. If a limit prevents that, set ``append.error`` and return None."""

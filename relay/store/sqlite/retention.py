@@ -1,7 +1,7 @@
 """Deletes rows that exceed a retention limit, have expired or were purged. Each transaction deletes a few rows.
 
-Every transaction trims the channels that are well over their retention limit. A periodic timer (the *tick*) schedules
-the other tasks:
+A transaction trims the channels that appends have taken well over their retention limit, and otherwise looks at none.
+A periodic timer (the *tick*) schedules the other tasks:
 
 - trimming channels to their exact limit
 - deleting expired publications, last values, queue messages and idempotency keys
@@ -195,17 +195,17 @@ class Trimmer:
         """
         saved_rows = self._channels.saved_rows
         self._channels.saved_rows = 0
-        if saved_rows and self._channels.over_limit:
+        if saved_rows and self._channels.beyond_slack:
             rows_max = self._options.trim_rows + saved_rows
-            self.removed += self._trim_over_limit(self._channels.over_limit, rows_max, exact=False)
+            self.removed += self._trim_beyond_slack(rows_max)
 
     def step(self, now_ms: int) -> None:
         """Remove about ``store.trim_rows`` messages."""
         rows_left = self._options.trim_rows
         if self._to_trim_exactly:
-            rows_left -= self._trim_over_limit(self._to_trim_exactly, rows_left, exact=True)
-        if self._channels.over_limit and rows_left > 0:
-            rows_left -= self._trim_over_limit(self._channels.over_limit, rows_left, exact=False)
+            rows_left -= self._trim_exactly(rows_left)
+        if self._channels.beyond_slack and rows_left > 0:
+            rows_left -= self._trim_beyond_slack(rows_left)
 
         while self._tasks and rows_left > 0:
             removed = self._tasks[0](now_ms, rows_left)
@@ -221,27 +221,34 @@ class Trimmer:
         target = PruneTarget(channel.retention, incoming=0, incoming_bytes=0, now_ms=now_ms)
         return prune(self._connection, self._row_cache, channel, target, rows_max)
 
-    def _trim_over_limit(self, over_limit: dict[ChannelRow, None], rows_max: int, *, exact: bool) -> int:
-        """Trim the first few channels of ``over_limit``. Any that still exceed their limit move to its end."""
-        channels = list(islice(over_limit, OVER_LIMIT_CHANNELS_MAX))
-        is_due = exact or not all(map(_is_within_slack, channels))
-        total_surplus = sum(map(_count_surplus, channels))
+    def _trim_exactly(self, rows_max: int) -> int:
+        """Trim the next few of the channels that were over their limit at the last tick."""
+        channels = list(islice(self._to_trim_exactly, OVER_LIMIT_CHANNELS_MAX))
+        return self._trim_together(channels, rows_max, exact=True)
 
-        trimmed: list[ChannelRow] = []
+    def _trim_beyond_slack(self, rows_max: int) -> int:
+        """Trim the next few channels that cannot wait for the tick, along with others that have much to delete."""
+        beyond_slack = self._channels.beyond_slack
+        channels = list(islice(beyond_slack, OVER_LIMIT_CHANNELS_MAX))
+        others = islice(self._channels.over_limit, OVER_LIMIT_CHANNELS_MAX - len(channels))
+        channels += [channel for channel in others if channel not in beyond_slack]
+        return self._trim_together(channels, rows_max, exact=False)
+
+    def _trim_together(self, channels: list[ChannelRow], rows_max: int, *, exact: bool) -> int:
+        """Delete about ``rows_max`` publications from ``channels``, in proportion to their surplus."""
+        total_surplus = sum(map(_count_surplus, channels))
+        visited: list[ChannelRow] = []
         shares: dict[ChannelRow, int] = {}
         rows_left = rows_max
         for channel in channels:
-            del over_limit[channel]
+            surplus = _count_surplus(channel)
+            is_worth_trimming = exact or surplus >= SHARE_MIN or channel in self._channels.beyond_slack
+            if not is_worth_trimming:
+                continue
+            visited.append(channel)
             if channel.is_deleted:
                 continue
 
-            surplus = _count_surplus(channel)
-            is_worth_including = is_due and surplus >= SHARE_MIN
-            if not exact and _is_within_slack(channel) and not is_worth_including:
-                over_limit[channel] = None
-                continue
-
-            trimmed.append(channel)
             exceeds_bytes_max = 0 < channel.retention.bytes_max < channel.bytes
             if surplus and not exceeds_bytes_max:
                 fair_share = max(SHARE_MIN, math.ceil(rows_max * surplus / total_surplus))
@@ -253,11 +260,12 @@ class Trimmer:
                 break
         rows_left += self._delete_shares(shares, exact=exact)
 
-        for channel in trimmed:
-            if _exceeds_retention(channel, channel.retention):
-                over_limit[channel] = None
-            elif exact:
-                self._channels.over_limit.pop(channel, None)
+        for channel in visited:
+            is_over_limit = not channel.is_deleted and _exceeds_retention(channel, channel.retention)
+            _requeue(self._channels.over_limit, channel, is_due=is_over_limit)
+            _requeue(self._channels.beyond_slack, channel, is_due=is_over_limit and not is_within_slack(channel))
+            if exact:
+                _requeue(self._to_trim_exactly, channel, is_due=is_over_limit)
         return rows_max - rows_left
 
     def _delete_shares(self, shares: dict[ChannelRow, int], *, exact: bool) -> int:
@@ -301,6 +309,8 @@ class Trimmer:
                 continue
             if channel in self._channels.over_limit and not is_too_old:
                 continue  # The next tick trims all such channels together, which takes far fewer statements.
+            if not is_too_old and not _exceeds_retention(channel, channel.retention):
+                continue  # This transaction has trimmed it, but has yet to write the row that the query has read.
             pruned = self._prune(channel, max(1, rows_max - removed))
             removed += pruned
             if pruned and removed >= rows_max:
@@ -524,6 +534,13 @@ def delete_oldest(
     return removed
 
 
+def _requeue(queue: dict[ChannelRow, None], channel: ChannelRow, *, is_due: bool) -> None:
+    """Move a channel that has had its turn to the end of ``queue``, or remove it if it is no longer due."""
+    queue.pop(channel, None)
+    if is_due:
+        queue[channel] = None
+
+
 def _subtract_from_totals(row_cache: RowCache, channel: ChannelRow, count: int, size: int) -> None:
     if not channel.is_dirty:
         row_cache.mark_channel_dirty(channel)
@@ -545,7 +562,7 @@ def _count_surplus(channel: ChannelRow) -> int:
     return max(0, channel.count - messages_max) if messages_max else 0
 
 
-def _is_within_slack(channel: ChannelRow) -> bool:
+def is_within_slack(channel: ChannelRow) -> bool:
     """Return whether the channel is so close to its limit that trimming it is not worthwhile yet."""
     retention = channel.retention
     slack = min(max(retention.messages_max // SLACK_DIVISOR, SLACK_MIN), SLACK_MAX)
