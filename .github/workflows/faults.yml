@@ -15,7 +15,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        deployment: [single, workers, cluster, colocated, discovery, small-log, redis, sentinel, redis-cluster, redis-histories, to-cluster, to-redis]
+        deployment: [single, workers, cluster, one-group, colocated, discovery, small-log, redis, sentinel, redis-cluster, redis-histories, to-cluster, to-redis]
     # The faults need network namespaces, mounts and ptrace.
     container:
       image: python:3.11-bookworm

@@ -250,6 +250,15 @@ class Cluster(Section, frozen=True, kw_only=True):
         Literal["lan", "wan"],
         Meta(description="timing: `lan` heartbeats 50 ms, elections after 300 to 600 ms; `wan` 300 ms, 2.5 to 5 s"),
     ] = "lan"
+    data_groups: Annotated[
+        int,
+        Meta(
+            ge=0,
+            le=FOUNDERS_MAX,
+            description="number of Raft groups that hold a new cluster's histories, queues and stored sessions; 0: one "
+            "for each founder, and at least 3. Give all founders the same value. An existing cluster keeps its number",
+        ),
+    ] = 0
     leaders: Annotated[
         Literal["balanced", "colocated"],
         Meta(

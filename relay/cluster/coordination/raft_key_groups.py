@@ -35,7 +35,7 @@ from relay.cluster.multiraft.interfaces import RaftStores
 from relay.cluster.multiraft.manager import MultiRaft
 from relay.cluster.multiraft.startup import prepare_log
 from relay.cluster.slots.disk_watch import compact_keys
-from relay.cluster.slots.manager import GROUPS_MIN, LOG_SIZE_POLLS, POLL_S
+from relay.cluster.slots.manager import LOG_SIZE_POLLS, POLL_S, founding_group_count
 from relay.cluster.slots.membership import sync_membership
 from relay.config.cluster import Cluster
 from relay.config.key_groups import KeyGroup
@@ -193,7 +193,8 @@ class RaftKeyGroups:
         if key_group_count > REGISTERED_MAX:
             raise LimitExceeded(f"a cluster has at most {REGISTERED_MAX} key groups; reuse the name of an earlier one")
         # The slots' groups may not have started yet.
-        other_count = max(len(self._raft.groups) - len(self.running), 1 + max(voter_count, GROUPS_MIN))
+        slot_group_count = founding_group_count(self._cluster.data_groups, voter_count)
+        other_count = max(len(self._raft.groups) - len(self.running), 1 + slot_group_count)
         if key_group_count + other_count > self._cluster.groups_max:
             raise LimitExceeded("there would be too many Raft groups; raise cluster.groups_max on every node")
 

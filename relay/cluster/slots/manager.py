@@ -3,7 +3,7 @@
 Each name hashes to one of 256 shards, called *slots*. The *slot map* assigns each slot to a Raft group. The first node
 to start writes the map to the key ``relay.slots`` in the replicated key-value store::
 
-    {"voters": [1, 2, 3], "groups": [2, 3, 4, 2, …]}          256 slots; one group per voter, and at least 3
+    {"voters": [1, 2, 3], "groups": [2, 3, 4, 2, …]}          256 slots; see ``founding_group_count``
 
 Once a node has the map, it prepares each group's log, opens its store and adds it to ``MultiRaft``. It then
 serves requests, unless the cluster must first finish an import (see ``import_plan``).
@@ -58,7 +58,7 @@ SLOT_COUNT: Final = 256
 FIRST_SLOT_GROUP: Final = 2
 """The lowest number of a Raft group that stores slots. Group 1 is the key-value store."""
 GROUPS_MIN: Final = 3
-"""The minimum number of Raft groups among which the slots are divided.
+"""The minimum number of Raft groups among which the slots are divided by default.
 
 It applies even to a cluster that starts with one voter, because more voters may join.
 """
@@ -101,6 +101,11 @@ class SlotMap(msgspec.Struct, frozen=True):
 def slot_number(realm: str, name: str) -> int:
     """Return the slot of a channel or queue."""
     return crc32(f"{realm}\0{name}".encode()) & (SLOT_COUNT - 1)
+
+
+def founding_group_count(configured: int, voter_count: int) -> int:
+    """Return the number of groups among which a new cluster divides its slots, given ``cluster.data_groups``."""
+    return configured or max(voter_count, GROUPS_MIN)
 
 
 class SlotGroup:
@@ -235,6 +240,8 @@ class SlotOptions:
     """The log size above which idle groups are compacted."""
     idle_s: float = 0.0
     """The idle time after which an empty channel is deleted, or 0 for never."""
+    group_count: int = 0
+    """The number of groups if this node founds the cluster, or 0 for the default."""
 
 
 class SlotManager:
@@ -388,7 +395,7 @@ class SlotManager:
             voters = keys.group.status().voters
             try:
                 if voters:
-                    group_count = max(len(voters), GROUPS_MIN)
+                    group_count = founding_group_count(self._options.group_count, len(voters))
                     slot_map = SlotMap(
                         voters, tuple(FIRST_SLOT_GROUP + slot % group_count for slot in range(SLOT_COUNT))
                     )
@@ -464,6 +471,13 @@ class SlotManager:
             return
         self._slot_map = slot_map
         self.by_number = slots
+        if self._options.group_count not in (0, len(slots)):
+            log.warn(
+                "cluster.data_groups is {configured}, but this cluster was founded with {actual} and keeps that number;"
+                " correct the setting, or restore a backup into a new cluster to change the number",
+                configured=self._options.group_count,
+                actual=len(slots),
+            )
 
         maintenance = self._maintenance = LoopingCall(self._maintain, self._groups)
         maintenance.clock = self._clock

@@ -33,7 +33,7 @@ from relay.test.campaigns.faults.catalog import FAULTS, Fault
 from relay.test.campaigns.faults.clients import CLIENT, patiently
 from relay.test.campaigns.faults.command import add_load_options, run_and_report
 from relay.test.campaigns.faults.node import FaultNode
-from relay.test.campaigns.faults.raft_cluster import GROUPS, RaftCluster
+from relay.test.campaigns.faults.raft_cluster import RaftCluster
 from relay.test.campaigns.faults.scene import Scene
 from relay.test.campaigns.faults.session_faults import Token, revocation_problems
 from relay.test.campaigns.faults.settings import BALLAST_CHANNELS
@@ -104,8 +104,9 @@ class Upgrade(Campaign):
         await self._check(scene)
         received = await node.metric("relay_cluster_snapshots_total", 'what="received"')
         scene.injected += int(received)
-        if snapshots and received < len(GROUPS):
-            scene.problems.append(f"node {number} received {received:g} snapshots, for {len(GROUPS)} groups")
+        group_count = len(RaftCluster.groups)
+        if snapshots and received < group_count:
+            scene.problems.append(f"node {number} received {received:g} snapshots, for {group_count} groups")
 
     async def _finish(self, scene: Scene) -> None:
         await FAULTS["kill-all"].run(scene)

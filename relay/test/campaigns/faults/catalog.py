@@ -42,7 +42,13 @@ from relay.test.campaigns.faults.memory_topics import MemoryTopics
 from relay.test.campaigns.faults.messages import Messages
 from relay.test.campaigns.faults.mqtt import MqttDevices
 from relay.test.campaigns.faults.presence import Presence
-from relay.test.campaigns.faults.raft_cluster import ColocatedCluster, DiscoveredCluster, RaftCluster, SmallLog
+from relay.test.campaigns.faults.raft_cluster import (
+    ColocatedCluster,
+    DiscoveredCluster,
+    OneGroupCluster,
+    RaftCluster,
+    SmallLog,
+)
 from relay.test.campaigns.faults.redis_deployments import RedisCluster, RedisHistories, Sentinel, SingleRedis
 from relay.test.campaigns.faults.retained import RetainedValues
 from relay.test.campaigns.faults.retries import Retries
@@ -61,6 +67,7 @@ DEPLOYMENTS: Final = {
     "single": SingleNode,
     "workers": Workers,
     "cluster": RaftCluster,
+    "one-group": OneGroupCluster,
     "colocated": ColocatedCluster,
     "discovery": DiscoveredCluster,
     "small-log": SmallLog,

@@ -12,8 +12,6 @@ from relay.test.campaigns.faults.deployment import POLL_S, NetworkedDeployment
 from relay.test.campaigns.faults.node import FaultNode
 from relay.test.campaigns.faults.raft_logs import log_differences
 
-GROUPS: Final = (1, 2, 3, 4)
-"""The Raft groups. The first stores the keys, and the others store channels and queues."""
 FOUNDERS: Final = 3
 SNAPSHOT_LOG_BYTES: Final = 1 << 20
 """Small enough for snapshots and log compaction to occur within one round under a heavy load."""
@@ -26,6 +24,8 @@ class RaftCluster(NetworkedDeployment):
 
     parts: ClassVar = {"node", "disk", "peers", "raft"}
     workloads = (*NetworkedDeployment.workloads, "terms")
+    groups: ClassVar = (1, 2, 3, 4)
+    """The Raft groups. The first stores the keys, and the others store channels and queues."""
 
     def __init__(self, options: argparse.Namespace, *, namespaces: bool) -> None:
         super().__init__(options, namespaces=namespaces)
@@ -81,7 +81,7 @@ class RaftCluster(NetworkedDeployment):
     async def lead(self, node: FaultNode) -> None:
         """Make a node the leader of every group. Nodes that balance leadership undo that after a while."""
         until = time.monotonic() + WAIT_S
-        for group in GROUPS:
+        for group in self.groups:
             while not await self.transfer(group, node.node):
                 if time.monotonic() > until:
                     raise TimeoutError(f"node {node.node} does not become the leader of group {group}")
@@ -122,6 +122,17 @@ class DiscoveredCluster(RaftCluster):
         settings = super().settings_for(node)
         find = [f"{self._host_of(peer)}:{peer.port}" for peer in self.nodes.values()]
         settings["cluster"] |= {"peers": [], "size": FOUNDERS, "find": find, "look_s": 0.5}
+        return settings
+
+
+class OneGroupCluster(RaftCluster):
+    """A cluster that keeps all channels and queues in one Raft group."""
+
+    groups: ClassVar = (1, 2)
+
+    def settings_for(self, node: FaultNode) -> dict[str, Any]:
+        settings = super().settings_for(node)
+        settings["cluster"]["data_groups"] = 1
         return settings
 
 

@@ -20,7 +20,6 @@ from relay.errors import RelayError, Unauthenticated, Unavailable
 from relay.test.campaigns.faults.clients import ONCE, WAIT_S, cancel, patiently
 from relay.test.campaigns.faults.messages import Follower
 from relay.test.campaigns.faults.node import FaultNode
-from relay.test.campaigns.faults.raft_cluster import GROUPS
 from relay.test.campaigns.faults.scene import Scene
 from relay.test.campaigns.faults.settings import JWT_SECRET
 from relay.test.support.faults.settable_clock import SteppedClock
@@ -90,7 +89,7 @@ async def migrations(scene: Scene, *, kill: bool) -> None:
     for _ in range(MIGRATIONS):
         await scene.workloads["mqtt"].move_subscribers()
         leader = scene.dice.choice(nodes)
-        transfers = [] if kill else [scene.deployment.transfer(group, leader.node) for group in GROUPS]
+        transfers = [] if kill else [scene.deployment.transfer(group, leader.node) for group in scene.deployment.groups]
         target = scene.dice.choice([node for node in nodes if node is not switch.node])
         await asyncio.gather(_migrate(scene, migrant, switch, target), *transfers)
     await scene.hold()

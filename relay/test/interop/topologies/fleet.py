@@ -30,6 +30,7 @@ TOPOLOGIES = {
     "one": {},
     "workers": {"workers": 4},
     "cluster": _CLUSTER,
+    "cluster-one-group": {"cluster": {**_CLUSTER["cluster"], "data_groups": 1}},
     "cluster-workers": {**_CLUSTER, "workers": 2},
     "redis": _REDIS_STORE,
     "redis-cluster": _REDIS_STORE,

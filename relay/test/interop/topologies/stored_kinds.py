@@ -34,7 +34,7 @@ from relay.test.support.fixtures.mqtt_socket import MqttSocket
 from relay.test.support.fixtures.wamp_socket import WampSocket
 from relay.test.support.polling import until
 
-CHECKS = 2
+CHECKS = 3
 """How often a site is checked. A check that uses something up has its own copy of it."""
 SECRET = "the secret of the moved site's tokens"
 ACTIONS = ("publish", "subscribe", "push", "consume", "manage")

@@ -9,6 +9,7 @@ from contextlib import closing
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.client.aio import connect
+from relay.node.data_layout import slots_directory
 from relay.test.campaigns.cluster_backup import start, wait_until_ready
 from relay.test.interop.topologies import stored_kinds
 from relay.test.interop.topologies.stored_kinds import (
@@ -148,11 +149,23 @@ class MoveTests(SynchronousTestCase):
             run_command("cluster", "backup", backup, "--url", cluster.url(3))
             site.use_after_backup()
 
-        with closing(ClusterProcesses(**self.settings)) as cluster:
-            run_command("cluster", "restore", backup, cluster.nodes[1].config["data"])
-            start(*cluster.nodes.values())
-            wait_until_ready(*cluster.nodes.values())
+        backup_of_one_group = other.folder / "one-group.backup"
+        with closing(ClusterProcesses(**self.settings, cluster={"data_groups": 1})) as cluster:
+            self.restore(backup, cluster, group_count=1)
             site.check(CLUSTER_BACKUP, cluster.nodes[3])
+            run_command("cluster", "backup", backup_of_one_group, "--url", cluster.url(2))
+            site.use_after_backup()
+
+        with closing(ClusterProcesses(**self.settings)) as cluster:
+            self.restore(backup_of_one_group, cluster, group_count=3)
+            site.check(CLUSTER_BACKUP, cluster.nodes[3])
+
+    def restore(self, backup, cluster, group_count):
+        run_command("cluster", "restore", backup, cluster.nodes[1].config["data"])
+        start(*cluster.nodes.values())
+        wait_until_ready(*cluster.nodes.values())
+        replicas = slots_directory(cluster.nodes[3].config["data"]).glob("*.db")
+        self.assertEqual(len(list(replicas)), group_count)
 
     def test_every_kind_of_data_survives_moves_and_backups(self):
         self.restore_and_move_to_redis()

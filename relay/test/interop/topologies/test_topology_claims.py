@@ -20,7 +20,7 @@ from relay.test.support.requirements import require
 COLUMNS = {
     "Workers": ["workers"],
     "Redis store": ["redis", "redis-cluster", "redis-workers"],
-    "Cluster": ["cluster", "cluster-workers"],
+    "Cluster": ["cluster", "cluster-one-group", "cluster-workers"],
     "Messages only": ["mesh", "bus", "redis-messages"],
 }
 
