@@ -11,6 +11,7 @@ import functools
 import hashlib
 import http.server
 import json
+import re
 import secrets
 import shutil
 import socket
@@ -41,6 +42,7 @@ LOCAL = "127.0.0.1"
 RATE_LIMIT = 10_000_000
 """Frames per second for each session. The limit is enforced but never reached."""
 MQTT_USERS = 100
+KEY_GROUP = "1"
 RELAY_DIALECTS = {"wss": "relay-json-sdk", "ws": "relay-json-sdk", "tcp": "relay-sdk"}
 HISTORY_MESSAGES = 100
 WEB_HISTORY_MESSAGES = 20
@@ -152,6 +154,7 @@ def relay(
     source: Path = ROOT,
     is_mesh: bool = False,
     colocates_leaders: bool = False,
+    data_groups: int = 0,
     **sections: Any,
 ) -> Iterator[Deployment]:
     """Run relay with default settings, apart from its listeners and two kinds of history.
@@ -161,9 +164,11 @@ def relay(
         source: The checkout to run.
         is_mesh: Whether several nodes form a mesh instead of a cluster.
         colocates_leaders: Whether a cluster keeps its leaders on one node. A revision without that option ignores it.
+        data_groups: A cluster's number of data groups, or 0 for the default. A revision without that option ignores it.
         sections: Further sections of the configuration.
     """
     is_colocated = colocates_leaders and (source / "relay/cluster/multiraft/colocation.py").exists()
+    has_data_groups = data_groups and "data_groups" in (source / "relay/config/cluster.py").read_text("utf-8")
     issuer = credentials.RelayIssuer()
     links = {number: free_port() for number in range(1, nodes + 1)}
     with ExitStack() as stack:
@@ -215,6 +220,8 @@ def relay(
                 }
                 if is_colocated:
                     config["cluster"]["leaders"] = "colocated"
+                if has_data_groups:
+                    config["cluster"]["data_groups"] = data_groups
             (directory / "relay.json").write_text(json.dumps(config))
             urls = {name: f"{name}://{LOCAL}:{port}" + "/ws" * name.startswith("ws") for name, port in ports.items()}
             command = relay_command(source, directory / "relay.json")
@@ -227,11 +234,27 @@ def relay(
         yield Deployment("relay", installed_version(), servers, RELAY_DIALECTS, certificate, issue)
 
 
-def _leads_all_groups(server: Server) -> bool:
+def _leadership(server: Server) -> dict[str, bool]:
+    """Return whether a relay node leads each of its Raft groups, by the group's number."""
     with open_url(server.addresses["http"] + "/metrics") as response:
-        lines = response.read().decode().splitlines()
-    is_leading = [float(line.split()[-1]) for line in lines if line.startswith("relay_cluster_group_leading{")]
-    return len(is_leading) > 1 and all(is_leading)
+        text = response.read().decode()
+    samples = re.findall(r'^relay_cluster_group_leading{.*group="(\d+)".*} (\S+)$', text, re.MULTILINE)
+    return {group: float(value) > 0 for group, value in samples}
+
+
+def _leads_all_groups(server: Server) -> bool:
+    leadership = _leadership(server)
+    return len(leadership) > 1 and all(leadership.values())
+
+
+def describe_leaders(cluster: Deployment) -> str:
+    """Say how many of the data groups each node of a relay cluster leads, as in "2-1-0"."""
+    counts = []
+    for server in cluster.servers:
+        leadership = _leadership(server)
+        del leadership[KEY_GROUP]
+        counts.append(sum(leadership.values()))
+    return "-".join(map(str, counts))
 
 
 def room_histories(kind: str, messages: int = WEB_HISTORY_MESSAGES) -> list[dict[str, Any]]:
@@ -691,6 +714,7 @@ STARTERS: dict[str, Starter] = {
     "relay-hook": lambda: relay_with_plugin("OtherChannelHook", production=False),
     "relay-workers": lambda: relay(production=False, workers=2),
     "relay-durable-rooms": functools.partial(relay, nodes=3, channels=room_histories("durable")),
+    "relay-durable-one-group": functools.partial(relay, nodes=3, channels=room_histories("durable"), data_groups=1),
     "relay-web": _for_web("memory"),
     "relay-web-workers": _for_web("memory", workers=2),
     "relay-web-mesh": _for_web("memory", nodes=2, is_mesh=True),
@@ -698,6 +722,7 @@ STARTERS: dict[str, Starter] = {
     "relay-web-durable": _for_web("durable"),
     "relay-web-cluster-durable": _for_web("durable", nodes=3),
     "relay-web-cluster-colocated": _for_web("durable", nodes=3, colocates_leaders=True),
+    "relay-web-cluster-one-group": _for_web("durable", nodes=3, data_groups=1),
     "nats": nats,
     "nats-plain": lambda: nats(production=False),
     "nats-cluster": lambda: nats(nodes=3),
@@ -743,7 +768,7 @@ FOR_REVISIONS = (
     *("relay", "relay-cluster", "relay-hs256", "relay-durable-rooms", "relay-redis", "relay-redis-4"),
     *(name for name in STARTERS | STARTERS_ON_REDIS if name.startswith("relay-web")),
     *("relay-shop", "relay-shop-sdk", "relay-shop-asyncio", "relay-shop-pydantic", "relay-worker"),
-    *("relay-site", "relay-game", "relay-tunnels"),
+    *("relay-site", "relay-game", "relay-tunnels", "relay-durable-one-group"),
 )
 """The deployments that another revision can run too."""
 

@@ -104,7 +104,7 @@ def for_manual(figures: Sequence[Figure]) -> list[str]:
     for each in figures:
         if each.kind == "ratio":
             peer = "" if each.baseline == "nats-server" else f" ({each.baseline})"
-            rows.append((each.title + peer, each.load, each.measured.removesuffix(" µs"), _ratio(each)))
+            rows.append((each.title + peer, each.load, each.measured.removesuffix(" µs"), ratio_with_range(each)))
         elif each.kind == "cost":
             costs.append((each.title, each.load, f"{each.median:.1f}"))
         elif each.kind == "revision":
@@ -128,7 +128,7 @@ def peer_table(figures: Sequence[Figure]) -> str:
             each.load,
             each.measured.removesuffix(" µs"),
             each.baseline_measured.removesuffix(" µs"),
-            _ratio(each),
+            ratio_with_range(each),
             *each.columns.values(),
         )
         for each in figures
@@ -144,14 +144,15 @@ def deployment_table(figures: Sequence[Figure]) -> str:
             each.load.partition(" in flight")[0],
             each.measured.removesuffix(" µs"),
             each.baseline,
-            _ratio(each),
+            ratio_with_range(each),
         )
         for each in figures
     ]
     return report.table(("Deployment", "Requests in flight", "µs", "Compared with", "Ratio"), rows)
 
 
-def _ratio(figure: Figure) -> str:
+def ratio_with_range(figure: Figure) -> str:
+    """Return the median, followed by the lowest and the highest round in parentheses."""
     return f"{figure.median:.2f} ({_bound(min(figure.values))}\N{EN DASH}{_bound(max(figure.values))})"
 
 

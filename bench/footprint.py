@@ -1,4 +1,4 @@
-"""Measures relay's memory per session, its garbage collection pauses and its start-up time."""
+"""Measures relay's memory per session, its garbage collection pauses, its cost at rest and its start-up time."""
 
 from __future__ import annotations
 
@@ -17,11 +17,12 @@ from deployments import Deployment
 from figures import Figure, Target
 
 from relay.bench.load import LoadFailed
-from relay.bench.server import Server, resident_bytes, temp_directory
+from relay.bench.server import Server, cpu_s, resident_bytes, temp_directory
 from relay.util.ports import free_port
 
 SESSIONS = 15_000
 SETTLE_S = 1.0
+REST_S = 2.0
 DEFAULT_PROTOCOLS = {
     "web": ["http", "websocket", "wamp", "mqtt", "centrifuge", "grpc"],
     "stream": ["relay", "wamp", "mqtt", "grpc"],
@@ -75,6 +76,25 @@ def _kib_per_session(deployment: Deployment, count: int) -> float:
     # The first sessions load code and fill caches, which later ones share.
     before = resident_with(20)
     return (resident_with(count) - before) / count / 1024
+
+
+def resting(name: str, title: str, relay: Deployment, peer: Deployment, count: int) -> Figure:
+    """Measure ``count`` times what share of a core all nodes use without clients. A shared Redis does not count."""
+    ours, theirs = [], []
+    time.sleep(REST_S)
+    for _ in range(count):
+        began = time.monotonic()
+        ours_before, theirs_before = _nodes_cpu_s(relay), _nodes_cpu_s(peer)
+        time.sleep(REST_S)
+        elapsed_s = time.monotonic() - began
+        ours.append(100 * (_nodes_cpu_s(relay) - ours_before) / elapsed_s)
+        theirs.append(100 * (_nodes_cpu_s(peer) - theirs_before) / elapsed_s)
+    peer_share = f"{statistics.median(theirs):.2f}%"
+    return Figure(name, title, ours, None, baseline=peer.name, baseline_measured=peer_share, unit="% of a core")
+
+
+def _nodes_cpu_s(deployment: Deployment) -> float:
+    return sum(cpu_s(server.pid) for server in deployment.servers)
 
 
 def start_up(revision: str, count: int) -> list[Figure]:

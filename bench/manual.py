@@ -26,16 +26,17 @@ PAGES = {
     "deployments": "deployment/scaling.md",
 }
 """The page for each group that has its own part of the manual. All other groups are a part of "production"."""
-MARK = "\N{DAGGER}"
 README_ROWS = {
     "say-crossbar": "WAMP call to a handler that publishes, on the site of `relay new` | Crossbar.io",
+    "say-fastapi": "The same, beside an endpoint without permissions or budgets | FastAPI",
     "call-fastapi": "Call to a handler with msgspec, 16 in flight | FastAPI",
     "call-pydantic-fastapi": "The same with pydantic, `@use_asyncio` and `validate_results` | FastAPI",
     "jobs-celery": "Jobs, one at a time, counting the producer and the worker | Celery, synced",
+    "jobs-dramatiq": "The same | Dramatiq, synced",
     "pairs": "One-to-one messages, 50 in flight | nats-server",
     "web-single": "HTTP publishing to users, with history in memory, 16 in flight | Centrifugo",
     "mqtt-persistent-qos1": "MQTT with QoS 1 to persistent sessions, which relay syncs | Mosquitto, unsynced",
-    "durable-3-16": "Durable cluster of three, 16 in flight on 200 channels with subscribers | JetStream, synced",
+    "durable-3-16-one-group": "Durable cluster of three with one Raft group, 16 in flight | JetStream, synced",
 }
 """The first two cells of each row in the README's table."""
 
@@ -48,13 +49,10 @@ class _Result:
     run: dict[str, Any]
 
 
-def update(paths: Sequence[Path], docs: Path = report.DOCS, keep: bool = False) -> list[str]:
+def update(paths: Sequence[Path], docs: Path = report.DOCS) -> list[str]:
     """Replace the tables for which the files have any row, and return the names of the rows that they lack.
 
     If several files have a row, the last one counts. Raises ``ConfigError``.
-
-    Args:
-        keep: Whether a table keeps the rows that the files lack. The new rows are then marked.
     """
     by_row = _read_results(paths)
     by_part: defaultdict[str, list[_Result]] = defaultdict(list)
@@ -72,10 +70,7 @@ def update(paths: Sequence[Path], docs: Path = report.DOCS, keep: bool = False) 
         else:
             create_table = figures.deployment_table if part == "deployments" else figures.peer_table
             blocks = [create_table([result.figures[0] for result in results]), conditions]
-        text = "\n\n".join(blocks)
-        if keep:
-            text = _merge(report.read(part, page), text, conditions)
-        report.write(part, text, page=page)
+        report.write(part, *blocks, page=page)
     return [name for name in production.ROWS if name not in by_row]
 
 
@@ -85,35 +80,11 @@ def update_readme(paths: Sequence[Path], readme: Path = report.DOCS.parent / "RE
     text = readme.read_text("utf-8")
     for name in README_ROWS.keys() & by_row.keys():
         cells = f"| {README_ROWS[name]} | "
-        ratio = by_row[name].figures[0].median
-        text, count = re.subn(rf"{re.escape(cells)}[\d.]+", f"{cells}{ratio:.2f}", text)
+        ratio = figures.ratio_with_range(by_row[name].figures[0])
+        text, count = re.subn(rf"{re.escape(cells)}[^|]+", f"{cells}{ratio} ", text)
         if not count:
             raise ConfigError(f"{readme} has no row that begins with {cells!r}; update README_ROWS in bench/manual.py")
     readme.write_text(text, "utf-8")
-
-
-def _merge(old: str, new: str, conditions: str) -> str:
-    """Return the text ``old`` with the table rows of ``new``, which are marked, and their ``conditions``."""
-    old = old.partition(f"\n\n{MARK}")[0]
-    old_rows = _table_rows(old)
-    new_rows = _table_rows(new)
-    kept = [line for key, line in old_rows.items() if key not in new_rows]
-    if not kept:
-        return new
-    if any(MARK in line for line in kept):
-        raise ConfigError(f"some rows marked {MARK} would lose their conditions; measure those again too")
-
-    for key, line in new_rows.items():
-        if key not in old_rows:
-            raise ConfigError(f"the manual has no row {key} yet; measure its whole table, and leave out --keep")
-        old = old.replace(old_rows[key], f"{line.removesuffix('|')}{MARK} |")
-    return f"{old}\n\n" + report.paragraph(f"{MARK} From a later run: {conditions}")
-
-
-def _table_rows(text: str) -> dict[tuple[str, ...], str]:
-    """Return the rows of all tables in ``text``, by the one or two cells that name each."""
-    tables = [block.splitlines() for block in text.split("\n\n") if block.startswith("|")]
-    return {tuple(line.split(" | ")[:-1][:2]): line for table in tables for line in table[2:]}
 
 
 def _read_results(paths: Sequence[Path]) -> dict[str, _Result]:

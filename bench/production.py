@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import statistics
 import sys
 import time
@@ -18,7 +19,7 @@ import attrs
 import footprint
 import rounds
 import sites
-from deployments import API_KEY, HISTORY_MESSAGES, STARTERS, WEB_HISTORY_MESSAGES, Deployment, Pool
+from deployments import API_KEY, HISTORY_MESSAGES, STARTERS, WEB_HISTORY_MESSAGES, Deployment, Pool, describe_leaders
 from figures import Figure, Target
 from rounds import Generator, Round
 
@@ -31,6 +32,8 @@ WARMUP_S = 0.05
 INTEREST_S = 0.5
 """The time allowed for subscriptions to reach other nodes or workers."""
 PLACEMENT_ATTEMPTS = 20
+CLUSTER_STARTS = 5
+"""A cluster's first elections decide where its leaders stay, which changes the cost of storing by up to a third."""
 IDLE_SESSIONS = 10_000
 """The number of further sessions that a deployment with tokens holds while it is measured."""
 PYTHON_CLIENTS = (sys.executable, str(Path(__file__).parent / "peers" / "python_clients.py"))
@@ -92,6 +95,7 @@ class Settings:
     baseline: str
     sessions: int
     idle_sessions: int
+    starts: int = CLUSTER_STARTS
 
 
 @attrs.frozen
@@ -127,6 +131,8 @@ class Comparison:
         warmup_count: Rounds are discarded until they have counted this much.
         has_idle_sessions: Whether the deployments also hold the idle sessions.
         compares_deployments: Whether the row belongs in the manual's table of deployments.
+        depends_on_leaders: Whether relay's side is a cluster that stores the messages. The rounds are then divided
+            among several starts.
         revision: A third side, which runs another revision of relay. It adds a figure for the gain over that.
     """
 
@@ -143,6 +149,7 @@ class Comparison:
     warmup_count: int = 1
     has_idle_sessions: bool = True
     compares_deployments: bool = False
+    depends_on_leaders: bool = False
     revision: Side | None = None
 
     @property
@@ -158,20 +165,10 @@ class Comparison:
     def measure(self, pool: Pool, settings: Settings) -> list[Figure]:
         """Run all rounds. Raises ``LoadFailed``."""
         results: list[list[Round]] = [[] for _ in self.sides]
-        for name in self.deployments:
-            pool.get(name)  # This may build the server, which takes longer than an idle connection stays open.
-        for name in self.deployments:
-            pool.keep_beside(name, self._idle_sessions(pool.get(name), settings.idle_sessions))
-        with contextlib.ExitStack() as stack:
-            generators = [
-                stack.enter_context(self._connected(pool, side, settings, number))
-                for number, side in enumerate(self.sides)
-            ]
-            turns = deque(zip(generators, results, strict=True))
-            for _ in range(settings.rounds):
-                for generator, found in turns:
-                    found.append(generator.run_round())
-                turns.rotate()
+        if self.depends_on_leaders:
+            self._run_starts(pool, settings, results)
+        else:
+            self._run_rounds(pool, settings, results)
         for side, found in zip(self.sides, results, strict=True):
             if {**self.options, **side.options}.get("ack") and not all(each.acknowledged for each in found):
                 raise LoadFailed(f"{side.deployment} did not acknowledge the publications")
@@ -182,6 +179,36 @@ class Comparison:
             gain = attrs.evolve(self, target=None).figure(results[0], results[2], label)
             figures.append(attrs.evolve(gain, name=f"  gain over {label}", kind="gain"))
         return figures
+
+    def _run_starts(self, pool: Pool, settings: Settings, results: list[list[Round]]) -> None:
+        """Divide the rounds among several starts of relay's clusters, and print where the leaders were in each."""
+        each_start = attrs.evolve(settings, rounds=math.ceil(settings.rounds / settings.starts))
+        clusters = [name for name in self.deployments if pool.get(name).name == "relay"]
+        for start in range(1, settings.starts + 1):
+            self._run_rounds(pool, each_start, results)
+            for name, found in zip(self.deployments, results, strict=True):
+                if name in clusters:
+                    cost = _median_us([self._cost_us(each) for each in found[-each_start.rounds :]])
+                    print(f"  start {start} of {name}: leaders {describe_leaders(pool.get(name))}, {cost}", flush=True)
+            pool.stop(keep=[name for name in self.deployments if name not in clusters])
+
+    def _run_rounds(self, pool: Pool, settings: Settings, results: list[list[Round]]) -> None:
+        """Let the sides take turns, and append each side's rounds to its list in ``results``."""
+        for name in self.deployments:
+            pool.get(name)  # This may build the server, which takes longer than an idle connection stays open.
+        for name in self.deployments:
+            pool.keep_beside(name, self._idle_sessions(pool.get(name), settings.idle_sessions))
+        with contextlib.ExitStack() as stack:
+            generators = [
+                stack.enter_context(self._connected(pool, side, settings, number))
+                for number, side in enumerate(self.sides)
+            ]
+            turns = deque(zip(generators, results, strict=True))
+            turns.rotate(len(results[0]))  # Continue the rotation of the earlier starts.
+            for _ in range(settings.rounds):
+                for generator, found in turns:
+                    found.append(generator.run_round())
+                turns.rotate()
 
     def figure(self, ours: Sequence[Round], theirs: Sequence[Round], baseline: str) -> Figure:
         """Compute the ratio within each pair of rounds."""
@@ -344,6 +371,14 @@ def _sessions(pool: Pool, settings: Settings) -> list[Figure]:
     return footprint.sessions(pool.get("relay-gc"), pool.get("nats"), settings.sessions)
 
 
+def _resting(name: str, title: str, relay: str, peer: str) -> Row:
+    def measure(pool: Pool, settings: Settings) -> list[Figure]:
+        pool.stop()  # Servers from an earlier row still have sessions.
+        return [footprint.resting(name, title, pool.get(relay), pool.get(peer), settings.rounds)]
+
+    return Procedure(name, (), measure)
+
+
 def _cost(name: str, title: str, workload: Options, side: Side, most: float = 2) -> Row:
     plain = Side("relay-plain", label="plain")
     return Comparison(name, title, workload, Target(most, at_most=True), side, plain, "tcp")
@@ -429,16 +464,16 @@ def _full_histories(name: str, title: str, workload: Options, target: Target | N
     return Comparison(name, title, workload, target, *sides, longer=2, warmup_count=deliveries, has_idle_sessions=False)
 
 
-def _durable_rooms(name: str, workload: Options) -> Row:
-    sides = Side("relay-durable-rooms"), Side("jetstream-rooms", label="synced JetStream")
-    return _full_histories(name, "Durable, three nodes, with subscribers", workload, None, *sides)
+def _durable_rooms(name: str, title: str, deployment: str) -> Row:
+    sides = Side(deployment), Side("jetstream-rooms", label="synced JetStream")
+    return attrs.evolve(_full_histories(name, title, NOTIFY, None, *sides), depends_on_leaders=True)
 
 
 def _deployment(
     name: str, title: str, peer: Side, relay: str = "", workload: Options = WEB, target: Target | None = None
 ) -> Row:
     row = _full_histories(name, title, workload, target, Side(relay or f"relay-{name}"), peer)
-    return attrs.evolve(row, compares_deployments=True)
+    return attrs.evolve(row, compares_deployments=True, depends_on_leaders=name.startswith("web-cluster"))
 
 
 def _redis_jobs(name: str, title: str, deployment: str) -> Row:
@@ -577,6 +612,7 @@ GROUPS: dict[str, Sequence[Row]] = {
             Side("jetstream-synced-cluster", label="synced JetStream"),
             "tcp",
             longer=3,
+            depends_on_leaders=True,
         ),
         Comparison(
             "durable-3-unsynced",
@@ -587,8 +623,10 @@ GROUPS: dict[str, Sequence[Row]] = {
             Side("jetstream-cluster", label="unsynced JetStream"),
             "tcp",
             longer=2,
+            depends_on_leaders=True,
         ),
-        _durable_rooms("durable-3-16", NOTIFY),
+        _durable_rooms("durable-3-16", "Durable, three nodes, with subscribers", "relay-durable-rooms"),
+        _durable_rooms("durable-3-16-one-group", "The same with one Raft group", "relay-durable-one-group"),
     ),
     "deployments": (
         _deployment(
@@ -601,6 +639,7 @@ GROUPS: dict[str, Sequence[Row]] = {
         _deployment("web-cluster", "Cluster of three, history in memory", _THREE_CENTRIFUGOS),
         _deployment("web-cluster-durable", _DURABLE_CLUSTER, _THREE_CENTRIFUGOS),
         _deployment("web-cluster-colocated", f"{_DURABLE_CLUSTER}, leaders on one node", _THREE_CENTRIFUGOS),
+        _deployment("web-cluster-one-group", f"{_DURABLE_CLUSTER}, one Raft group", _THREE_CENTRIFUGOS),
         _deployment(
             "web-cluster-durable-peak", _DURABLE_CLUSTER, _THREE_CENTRIFUGOS, "relay-web-cluster-durable", WEB | PEAK
         ),
@@ -649,6 +688,9 @@ GROUPS: dict[str, Sequence[Row]] = {
         _cost("workers-across", "calls between two workers", CALLS, Side("relay-workers", workers=2)),
     ),
     "footprint": (
+        _resting("resting-single", "One resting node", "relay-web-durable", "centrifugo-web"),
+        _resting("resting-cluster", "A resting cluster of three", "relay-durable-rooms", "jetstream-rooms"),
+        _resting("resting-redis", "Four resting nodes on Redis", "relay-redis-4", "centrifugo-redis-4"),
         Procedure("idle-sessions", (), _sessions),
         Procedure("start-up", (), lambda _, settings: footprint.start_up(settings.baseline, min(settings.rounds, 7))),
     ),

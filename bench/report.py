@@ -29,12 +29,6 @@ def paragraph(text: str) -> str:
     return textwrap.fill(text, WIDTH, break_long_words=False, break_on_hyphens=False)
 
 
-def read(part: str, page: Path = PAGE) -> str:
-    """Return the text between the two comments that mark ``part``."""
-    _, text, _ = _split(part, page)
-    return text.strip()
-
-
 def write(part: str, *blocks: str, page: Path = PAGE) -> None:
     """Replace the text between the two comments that mark ``part``."""
     before, _, after = _split(part, page)

@@ -79,6 +79,16 @@ class CompareTests(SynchronousTestCase):
         self.assertEqual((row["target"]["must"], row["target"]["aim"]), (1.2, 2))
         self.assertGreater(row["median"], 0)
 
+    def test_cluster_is_measured_in_several_starts_and_at_rest(self):
+        require("go", "procfs")
+        result, path = self.compare("--only", "durable-3-16-one-group,resting-cluster", "--rounds=1", "--starts=2")
+        self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
+        starts = re.findall(r"start (\d) of .*: leaders (?:1-0-0|0-1-0|0-0-1),", result.stdout)
+        self.assertEqual(starts, ["1", "2"])
+        durable, resting = json.loads(path.read_text())["rows"]
+        self.assertEqual(len(durable["values"]), 2)
+        self.assertGreater(resting["median"], 0)
+
     def test_unknown_row_is_rejected(self):
         result, _ = self.compare("--only", "stream,nonsense")
         self.assertEqual(result.returncode, 2)
@@ -180,25 +190,10 @@ class ManualTests(SynchronousTestCase):
         text = (self.docs / "internals/benchmarks.md").read_text("utf-8")
         self.assertRegex(text, r"<!-- games -->\n.* Ratio \| Bytes \|\n.*\n\| game-50 .* 7; 8 \|\n")
 
-    def measure_calls_again(self):
-        self.write(self.save_run(("stream", "ratio", 1), ("calls", "ratio", 2)))
-        self.write(self.save_run(("calls", "ratio", 3), machine="other"), call="update(runs, docs, keep=True)")
-
-    def test_kept_rows_and_new_ones_have_their_own_conditions(self):
-        self.measure_calls_again()
-        self.assertEqual(self.ratios_in("internals/benchmarks.md"), [("stream", "1.00"), ("calls", "3.00")])
-        text = (self.docs / "internals/benchmarks.md").read_text("utf-8")
-        self.assertRegex(text, r"\| stream [^†]*\n\| calls .* † \|\n\n† .* other, load average")
-
-    def test_marked_row_is_not_given_the_conditions_of_another_run(self):
-        self.measure_calls_again()
-        result = self.write(self.save_run(("stream", "ratio", 4)), call="update(runs, docs, keep=True)")
-        self.assertIn("would lose their conditions", result.stderr)
-
     def test_readme_gets_the_ratio(self):
         shutil.copy(CHECKOUT / "README.md", self.docs)
         self.write(self.save_run(("jobs-celery", "ratio", 77)), call="update_readme(runs, docs / 'README.md')")
-        self.assertIn("| Celery, synced | 77.00 |", (self.docs / "README.md").read_text("utf-8"))
+        self.assertIn("| Celery, synced | 77.00 (77.0\N{EN DASH}77.0) |", (self.docs / "README.md").read_text("utf-8"))
 
     def test_run_against_another_revision_is_refused(self):
         result = self.write(self.save_run(("calls", "ratio", 1), is_for_manual=False))
