@@ -20,7 +20,7 @@ from relay.client.queue_worker import QueueWorker, Worker, is_verdict
 from relay.client.runtime import Waiter
 from relay.client.subscriptions import Confirmable, ConfirmableStream
 from relay.client.supervised_worker import SupervisedWorker
-from relay.errors import ConfigError, NotFound, RelayError
+from relay.errors import BadBody, ConfigError, NotFound, RelayError
 from relay.util.cycles import weak_proxy
 from relay.util.error_text import encodable
 from relay.wire import kinds
@@ -392,6 +392,16 @@ class Consumption(ConfirmableStream[Delivery]):
             await self._driver.wait(send)
 
     # --- for the application --------------------------------------------------------------------------------------
+
+    def set_credits(self, credits: int) -> None:
+        """Change how many unsettled messages this consumer may hold, without waiting for the server's response.
+
+        The number also applies after a reconnect. Lowering it takes back no message that has been delivered.
+        """
+        self._driver.check_caller()
+        if credits < 1:
+            raise BadBody("credits: expected at least 1")
+        self._driver.run(lambda now: self._driver.core.consumers.set_credits(self.entry, credits, now))
 
     async def stop(self) -> None:
         """Stop consuming. Running handlers continue, and buffered messages are returned to the queue."""

@@ -49,6 +49,7 @@ class ConsumerState(msgspec.Struct, eq=False, weakref=True):
     generation: int = 0
     retry: Deadline | None = None
     is_paused: bool = False
+    requested_credits: int | None = None
 
 
 class Consumers:
@@ -107,6 +108,12 @@ class Consumers:
             self._requests.leave(Message(kinds.UNCONSUME, entry.queue), waiter, now)
         elif waiter is not None:
             self._effects.append(Resolve(waiter, None))
+
+    def set_credits(self, entry: ConsumerState, credits: int, now: float) -> None:
+        """Change a consumer's credits. If its request is unanswered, the change is sent after the response."""
+        entry.fields[kinds.CREDITS] = credits
+        if self._entries.get(entry.queue) is entry and entry.request is None:
+            self._send_changed_credits(entry, now)
 
     def over(self, queue: str, error: RelayError) -> None:
         """End a consumer because the server has ended it.
@@ -233,9 +240,14 @@ class Consumers:
             entry.is_paused = False
             self._send_consume(entry, now)
 
+    def _send_changed_credits(self, entry: ConsumerState, now: float) -> None:
+        if entry.fields.get(kinds.CREDITS) != entry.requested_credits and self._requests.closed is None:
+            self._send_consume(entry, now)
+
     def _send_consume(self, entry: ConsumerState, now: float) -> None:
         if entry.is_paused:
             return
+        entry.requested_credits = entry.fields.get(kinds.CREDITS)
         message = Message(kinds.CONSUME, entry.queue, fields=dict(entry.fields))
         entry.request = self._requests.ask(
             message,
@@ -260,6 +272,7 @@ class Consumers:
         is_unconfirmed = entry.pending is not None
         if isinstance(result, Message):
             self._confirm(entry, result)
+            self._send_changed_credits(entry, now)
         elif result.temporary and not is_unconfirmed:
             entry.retry = self._deadlines.add(now + CONSUME_AGAIN_S, lambda now: self._retry(entry, now))
         else:

@@ -323,3 +323,27 @@ async def slow_plain_handlers(shell: Shell) -> None:
     await over
     Check.equal(any(0 < count < jobs for count in left), True)
     Check.equal(handled, [(number, 1) for number in range(jobs)])
+
+
+@Scenarios.add
+async def changing_credits(shell: Shell) -> None:
+    """Credits can be raised, even before the consumer is confirmed, and lowered."""
+    client = await shell.connect(shell.url())
+    for number in range(6):
+        await client.enqueue("resized", number)
+
+    consumption = client.consume("resized", credits=1)
+    consumption.set_credits(3)
+    deliveries = [await anext(consumption) for _ in range(3)]
+    Check.equal((await client.queue("resized", "info"))["leased"], 3)
+
+    consumption.set_credits(1)
+    for delivery in deliveries:
+        await delivery.ack()
+    Check.equal((await anext(consumption)).value, 3)
+    Check.equal((await client.queue("resized", "info"))["leased"], 1)
+
+    async def set_no_credits() -> None:
+        consumption.set_credits(0)
+
+    await Check.raises(BadBody, set_no_credits())
