@@ -26,6 +26,7 @@ INCLUDED = (
     "relay/errors.py",
     "relay/py.typed",
     "relay/backend/*.py",
+    "relay/celery/*.py",
     "relay/client/**/*.py",
     "relay/nat/__init__.py",
     "relay/nat/files/__init__.py",

@@ -487,7 +487,7 @@ for module in pkgutil.walk_packages(relay.__path__, "relay."):
     try:
         importlib.import_module(module.name)
     except ModuleNotFoundError as error:
-        assert error.name in ("aioquic", "aiortc", "opentelemetry", "pydantic_core"), (module.name, error)
+        assert error.name in ("aioquic", "aiortc", "celery", "opentelemetry", "pydantic_core"), (module.name, error)
 
 async def main(http_url, api_key, secret, *urls):
     backend = Backend(http_url, api_key=api_key, secret=secret)

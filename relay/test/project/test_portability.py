@@ -24,6 +24,7 @@ POSIX_FEATURES = (
 """The packages and modules whose feature is refused on Windows, by a command or by a check of the configuration."""
 EXCEPTIONS = {
     "relay.bridges.logs.syslog": ({"socket.AF_UNIX"}, "a unix: address is refused"),
+    "relay.celery.transport": ({"add_reader"}, "a method of kombu's event loop, which Celery does not use on Windows"),
     "relay.cli.bench": ({"os.getloadavg"}, "the command is refused"),
     "relay.cli.event_loop": ({"uvloop"}, "it falls back on asyncio's loop"),
     "relay.cli.raft_locks_run": ({"os.killpg"}, "it tests IS_POSIX"),

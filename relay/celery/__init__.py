@@ -1,0 +1,37 @@
+"""Makes relay a broker for Celery. Importing this package registers the URL schemes ``relay`` and ``relays``.
+
+::
+
+    import relay.celery
+
+    app = Celery(broker="relay://USER:PASSWORD@127.0.0.1:8000/shop.celery")
+
+It has no public names. ``docs/guides/celery-and-channels.md`` describes its use.
+
+=========  ===============================================================
+transport  the connection, as Celery's messaging library kombu sees it
+channel    kombu's operations on exchanges, queues and messages
+session    the relay client behind a connection, and its errors
+routing    the names on the node, and the bindings of queues to exchanges
+jobs       turns a message into a job of a relay queue
+receivers  passes messages from the client's thread to Celery's
+=========  ===============================================================
+"""
+
+from celery.signals import worker_init
+from kombu.transport import TRANSPORT_ALIASES
+
+__all__: list[str] = []
+
+
+def _enable_worker_synchronization(**_: object) -> None:
+    """Let a new worker learn from the others which tasks are revoked. Celery does so only on brokers that it lists."""
+    from celery.worker.consumer import Gossip, Mingle  # Imported lazily, because only workers need it.
+
+    Mingle.compatible_transports.add("relay")
+    Gossip.compatible_transports.add("relay")
+
+
+TRANSPORT_ALIASES["relay"] = "relay.celery.transport:Transport"
+TRANSPORT_ALIASES["relays"] = "relay.celery.transport:Transport"
+worker_init.connect(_enable_worker_synchronization)

@@ -1,0 +1,137 @@
+"""Runs the relay client of one kombu connection, and translates its errors.
+
+The client reconnects by itself, to any of the broker's URLs. A worker is not told of that, because Celery would drop
+its unacknowledged tasks, and those that are running would run a second time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Final, TypeVar
+
+from kombu import Connection
+from kombu.exceptions import OperationalError
+
+from relay.client.api import Client
+from relay.client.background import background_loop, client_options
+from relay.client.protocol.effects import Changed
+from relay.errors import ConfigError, ConnectionClosed, Full, RelayError, Unavailable
+
+T = TypeVar("T")
+
+DEFAULT_PORT: Final = 8000
+_DEFAULT_TIMEOUT_S: Final = 4.0
+_RETRY_DELAY_S: Final = 0.2
+_CLOSE_TIMEOUT_S: Final = 2.0
+
+log = logging.getLogger("relay.celery")
+
+
+class BrokerUnavailable(OperationalError):  # type: ignore[misc]
+    """A failure after which kombu should connect again and retry."""
+
+
+def to_kombu_error(error: RelayError, *, is_closed: bool = False) -> Exception:
+    """Return the exception that Celery expects instead of ``error``. ``is_closed`` says that the client has ended."""
+    is_outage = isinstance(error, ConnectionClosed) or (error.temporary and not isinstance(error, Full))
+    error_class = BrokerUnavailable if is_outage or is_closed else OperationalError
+    translated: Exception = error_class(f"relay: {error} ({error.label})")
+    return translated
+
+
+class Session:
+    """A client in the background loop, for use from blocking code. Creating it connects."""
+
+    def __init__(self, connection: Connection) -> None:
+        self.loop = background_loop()
+        self._timeout_s: float = connection.connect_timeout or _DEFAULT_TIMEOUT_S
+        self._outage_reason = ""
+        try:
+            self.client = self.loop.wait(self._connect(connection))
+        except RelayError as error:
+            raise to_kombu_error(error) from error
+
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run ``coroutine`` in the client's thread, and wait for its result."""
+        try:
+            return self.loop.wait(coroutine)
+        except RelayError as error:
+            self.check_connected()  # That names the cause of a timeout.
+            raise to_kombu_error(error, is_closed=self.client.state == "closed") from error
+
+    def request(self, function: Callable[..., Awaitable[T]], *args: Any, **kwargs: Any) -> T:
+        """Make a request that is safe to repeat, and retry it while a cluster elects a leader."""
+        return self.run(self._retry(lambda: function(*args, **kwargs)))
+
+    def check_connected(self) -> None:
+        """Raise ``BrokerUnavailable`` if the client is reconnecting."""
+        if self._outage_reason:
+            raise BrokerUnavailable(f"relay: the connection is lost: {self._outage_reason}")
+
+    def close(self) -> None:
+        if not self.loop.is_inherited:
+            self.loop.wait(self._close())
+
+    async def _connect(self, connection: Connection) -> Client:
+        tls_files = None if connection.ssl is True else connection.ssl
+        options = client_options(
+            tls_files,
+            connect_timeout_s=self._timeout_s,
+            request_timeout_s=self._timeout_s,
+            close_timeout_s=_CLOSE_TIMEOUT_S,
+            held_s_max=math.inf,  # Celery has time limits of its own.
+        )
+        user = connection.userid or ""
+        secret = connection.password or ""
+        return await self.loop.connect(
+            _node_urls(connection),
+            user=user,
+            password=secret if user else "",
+            token="" if user else secret,
+            options=options,
+            on_state=self._on_state,
+        )
+
+    def _on_state(self, change: Changed) -> None:
+        if change.state == "waiting":
+            if not self._outage_reason:
+                log.warning("No connection to relay at %s: %s", change.address, change.reason)
+            self._outage_reason = f"{change.address}: {change.reason}"
+        elif change.state == "ready" and self._outage_reason:
+            log.warning("Connected to relay at %s", change.address)
+            self._outage_reason = ""
+
+    async def _retry(self, request: Callable[[], Awaitable[T]]) -> T:
+        now = asyncio.get_running_loop().time
+        deadline = now() + self._timeout_s
+        while True:
+            try:
+                return await request()
+            except Unavailable:
+                if now() >= deadline:
+                    raise
+            await asyncio.sleep(_RETRY_DELAY_S)
+
+    async def _close(self) -> None:
+        await asyncio.sleep(0)  # The handlers of the jobs that have just been settled send their acks first.
+        await self.client.close(release_jobs=True)
+
+
+def _node_urls(connection: Connection) -> list[str]:
+    """Return the addresses of all the nodes in the broker's URL."""
+    nodes = [Connection(url) for url in connection.alt] or [connection]
+    schemes = {node.transport_cls for node in nodes}
+    if len(schemes) > 1:
+        raise ConfigError("the broker's URLs have different schemes; begin all with relay:// or all with relays://")
+
+    scheme = "tls" if connection.ssl or "relays" in schemes else "tcp"
+    urls = []
+    for node in nodes:
+        host = node.hostname or "localhost"
+        if ":" in host:
+            host = f"[{host}]"
+        urls.append(f"{scheme}://{host}:{node.port or DEFAULT_PORT}")
+    return urls

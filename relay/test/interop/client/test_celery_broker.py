@@ -1,0 +1,435 @@
+"""The Celery broker, with real nodes and workers, and the configuration of its guide."""
+
+import asyncio
+import signal
+import subprocess
+import sys
+import time
+
+import jwt
+from celery import chain
+from kombu import Connection, Exchange, Queue
+from kombu.common import Broadcast
+from kombu.exceptions import OperationalError
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.bench.certificates import make_certificate
+from relay.celery import receivers, routing
+from relay.client import connect
+from relay.errors import Denied
+from relay.test.support.polling import TIMEOUT_S, wait_until
+from relay.test.support.servers.celery_site import PASSWORD, CelerySite, broker_url, guide_config
+from relay.test.support.servers.node_process import NodeProcess
+from relay.util.ports import free_port
+
+SECRET = "the secret that signs the browsers' tokens"
+BROWSER_PERMISSIONS = {"publish": ["room.**"], "subscribe": ["room.**"], "push": ["**"], "call": ["**"]}
+DEFAULT_QUEUE = "shop.celery.celery"
+
+FORKING_SERVER = """
+import os, sys
+from relay.test.support.celery_tasks import record
+
+record.delay("before")
+if os.fork() == 0:
+    record.delay("child")
+    sys.exit()
+assert os.wait()[1] == 0
+record.delay("after")
+"""
+
+
+def sign_token(**claims):
+    return jwt.encode({"sub": "ann", "exp": int(time.time()) + 600, **claims}, SECRET)
+
+
+class BrokerCase(SynchronousTestCase):
+    def create_node(self, **rule):
+        """Prepare a node for two sites and their browsers. ``rule`` applies to the default queue."""
+        config = guide_config()
+        config["auth"]["static"] += guide_config("blog")["auth"]["static"]
+        config["auth"]["jwt"] = [{"algorithms": ["HS256"], "secret": SECRET, "permissions": BROWSER_PERMISSIONS}]
+        config["queues"].append({"pattern": DEFAULT_QUEUE, **rule})
+        self.node = NodeProcess(config)
+        self.addCleanup(self.node.close)
+        return self.node
+
+    def create_site(self, url=None, **settings):
+        site = CelerySite(url or broker_url(self.node), **settings)
+        self.addCleanup(site.close)
+        return site
+
+    def start(self, **rule):
+        self.create_node(**rule).start()
+        return self.create_site()
+
+    def connect(self):
+        connection = Connection(broker_url(self.node))
+        self.addCleanup(connection.close)
+        return connection
+
+    def request(self, function, **login):
+        """Return the result of ``function(client)``. By default, the client has the site's login."""
+
+        async def run():
+            async with await connect(self.node.tcp, **login or {"user": "shop-celery", "password": PASSWORD}) as client:
+                return await function(client)
+
+        return asyncio.run(run())
+
+    def info(self, queue=DEFAULT_QUEUE):
+        return self.request(lambda client: client.queue(queue, "info"))
+
+    def wait_for_info(self, queue=DEFAULT_QUEUE, **expected):
+        wait_until(lambda: expected.items() <= self.info(queue).items(), lambda: self.info(queue), interval_s=0.1)
+
+    def assert_refused(self, cause, function, *args, **kwargs):
+        error = self.assertRaises(OperationalError, function, *args, **kwargs)
+        self.assertIn(cause, str(error))
+
+
+class PoolTests(BrokerCase):
+    def check_pool(self, pool):
+        """The worker receives tasks, sends a retry, a chain's next task and results, and stops cleanly."""
+        self.create_node().start()
+        site = self.create_site(result_backend="rpc://")
+        worker = site.start_worker(pool=pool, concurrency=2)
+        result = chain(site.app.signature("retry_once", ["a"]), site.app.signature("record")).delay()
+        self.addCleanup(site.app.backend.result_consumer.stop)
+        self.assertEqual(result.get(TIMEOUT_S), "a")
+        self.wait_for_info(waiting=0)
+        self.assertEqual(worker.stop(), 0)
+        self.assertEqual(site.runs(), ["a", "a"])
+        self.assertNotIn("Traceback", worker.log)
+
+    def test_prefork(self):
+        self.check_pool("prefork")
+
+    def test_threads(self):
+        self.check_pool("threads")
+
+    def test_solo(self):
+        self.check_pool("solo")
+
+    def test_gevent(self):
+        self.check_pool("gevent")
+
+    def test_forked_child_and_its_parent_both_send(self):
+        site = self.start()
+        subprocess.run([sys.executable, "-c", FORKING_SERVER], env=site.environment, check=True, timeout=TIMEOUT_S)
+        self.assertEqual(self.info()["waiting"], 3)
+
+    def test_growing_pool_takes_more_tasks(self):
+        site = self.start()
+        site.start_worker("--prefetch-multiplier=1", pool="prefork", concurrency=1)
+        for label in "abc":
+            site.send("hold", label)
+        self.wait_for_info(leased=1)
+        site.app.control.pool_grow(1)
+        self.wait_for_info(leased=2)
+
+
+class SchedulingTests(BrokerCase):
+    def test_lower_priority_numbers_run_first(self):
+        site = self.start()
+        for priority in (9, 6, 5, 3, 2, None):
+            site.send("record", priority, priority=priority)
+        site.start_worker(pool="solo")
+        self.assertEqual(site.wait_for_runs(6), ["2", "None", "5", "3", "9", "6"])
+
+    def test_node_holds_a_countdown(self):
+        site = self.start()
+        site.send("record", "later", countdown=3600)
+        now = site.send("record", "now")
+        self.assertEqual(self.connect().default_channel.basic_get("celery").headers["id"], now.id)
+
+    def test_ordering_key_holds_back_only_its_own_tasks(self):
+        site = self.start()
+        site.start_worker()
+        site.send("hold", "first", headers={"ordering_key": 17})
+        site.send("hold", "second", headers={"ordering_key": 17})
+        site.send("hold", "other", headers={"ordering_key": 18})
+        self.assertCountEqual(site.wait_for_runs(2), ["first", "other"])
+        self.assertEqual(self.info()["leased"], 2)
+        site.finish("first")
+        self.assertEqual(site.wait_for_runs(3)[2], "second")
+
+    def test_queue_limit_holds_across_workers(self):
+        site = self.start()
+        site.start_worker()
+        site.start_worker(name="two")
+        for label in "abc":
+            site.send("hold", label, queue="exports")
+        self.wait_for_info("shop.celery.exports", leased=2, held_by="running_max")
+        site.finish("a")
+        self.assertCountEqual(site.wait_for_runs(3), "abc")
+
+    def test_beat_sends_tasks(self):
+        self.create_node().start()
+        site = self.create_site(beat_schedule={"tick": {"task": "record", "args": ["tick"], "schedule": 0.2}})
+        site.spawn("beat")
+        message = self.connect().SimpleQueue("celery").get(timeout=TIMEOUT_S)
+        self.assertEqual(message.headers["task"], "record")
+
+    def test_rejected_task_is_requeued_or_becomes_a_dead_letter(self):
+        site = self.start()
+        site.start_worker(pool="prefork", concurrency=1)
+        site.send("reject", "a")
+        self.wait_for_info(dead=1)
+        self.assertEqual(site.runs(), ["a", "a"])
+
+    def test_unread_reply_expires(self):
+        self.start()
+        self.connect().Producer().publish("result", routing_key="caller", correlation_id="1")
+        page = self.request(lambda client: client.queue("shop.celery.caller", "peek"))
+        self.assertIn("expires_at", page["messages"][0])
+
+
+class RoutingTests(BrokerCase):
+    def test_sender_follows_a_binding_that_only_the_worker_declares(self):
+        site = self.start()
+        site.start_worker("--queues=media")
+        site.send("record", "a", exchange="files", routing_key="image.png")
+        self.assertEqual(site.wait_for_runs(1), ["a"])
+
+    def test_broadcast_task_runs_on_every_worker(self):
+        site = self.start()
+        site.start_worker()
+        site.start_worker(name="two")
+        site.send("record", "a", queue=Broadcast("everyone"))
+        self.assertEqual(site.wait_for_runs(2), ["a", "a"])
+
+    def test_task_for_a_deleted_queue_is_refused(self):
+        site = self.start()
+        queue = Queue("old", Exchange("files"), "old", channel=self.connect().default_channel)
+        queue.declare()
+        site.send("record", "a", exchange="files", routing_key="old")
+        queue.delete()
+        self.assert_refused("no stored queue is bound", site.send, "record", "b", exchange="files", routing_key="old")
+
+    def test_too_many_bindings_are_refused_instead_of_skipped(self):
+        self.patch(routing, "_BINDINGS_MAX", 1)
+        site = self.start()
+        queues = [Queue(name, Exchange("files"), "key") for name in "ab"]
+        self.assert_refused("bindings", site.send, "record", exchange="files", routing_key="key", declare=queues)
+
+    def test_headers_exchange_is_refused(self):
+        self.start()
+        self.assert_refused("use direct, topic or fanout", Exchange("x", "headers", self.connect().channel()).declare)
+
+    def test_binary_body_is_unchanged(self):
+        self.start()
+        queue = self.connect().SimpleQueue("bytes")
+        queue.put(b"\xff\0")
+        self.assertEqual(queue.get(timeout=TIMEOUT_S).body, b"\xff\0")
+
+    def test_unread_broadcasts_are_bounded(self):
+        self.patch(receivers, "BROADCASTS_MAX", 1)
+        self.start()
+        connection = self.connect()
+        queue = Broadcast("news")(connection.default_channel)
+        queue.declare()
+        with self.assertLogs("relay.celery"):
+            for text in "ab":
+                connection.Producer().publish(text, exchange="news")
+            queue.queue_declare()  # Its response follows the messages.
+        self.assertEqual(queue.get().payload, "a")
+        self.assertIsNone(queue.get())
+
+
+class ControlTests(BrokerCase):
+    def test_new_worker_learns_what_is_revoked(self):
+        site = self.start()
+        site.start_worker("--queues=media")
+        revoked = site.send("record", "revoked")
+        site.send("record", "kept")
+        site.app.control.revoke(revoked.id, reply=True, limit=1, timeout=TIMEOUT_S)
+        site.start_worker(name="two", mingle=True)
+        self.wait_for_info(waiting=0)
+        self.assertEqual(site.runs(), ["kept"])
+
+    def test_event_reports_an_expired_task(self):
+        site = self.start()
+        expired = site.send("record", "a", expires=0.01)
+        events = []
+        receiver = site.app.events.Receiver(self.connect(), {"*": events.append}, routing_key="task.#")
+        with receiver.consumer_context(wakeup=False) as (connection, _, _):
+            site.start_worker("--task-events")
+            connection.drain_events(timeout=TIMEOUT_S)
+        self.assertEqual([(event["type"], event["uuid"]) for event in events], [("task-revoked", expired.id)])
+
+    def test_purge_counts_the_deleted_tasks(self):
+        site = self.start()
+        site.send("record", "a")
+        self.assertEqual(site.app.control.purge(), 1)
+
+
+class FaultTests(BrokerCase):
+    def test_killed_workers_tasks_go_to_another(self):
+        site = self.start(absence_s=0.2, lease_s=3600)
+        first = site.start_worker(pool="prefork", concurrency=1)
+        site.send("hold", "running")
+        site.send("record", "prefetched")
+        site.wait_for_runs(1)
+        first.kill()
+        site.start_worker(name="two")
+        self.assertCountEqual(site.wait_for_runs(3), ["running", "running", "prefetched"])
+
+    def test_task_outlasts_its_lease_although_it_blocks_the_worker(self):
+        site = self.start(lease_s=3, deliveries_max=1)
+        site.start_worker(pool="solo")
+        site.send("pause", "long", 5)
+        self.wait_for_info(waiting=0, dead=0)
+        self.assertEqual(site.runs(), ["long"])
+
+    def test_stopping_worker_finishes_its_task_and_returns_the_others(self):
+        site = self.start(deliveries_max=1, count_stops=True)
+        worker = site.start_worker(pool="prefork", concurrency=1)
+        site.send("hold", "running")
+        site.send("record", "prefetched")
+        site.wait_for_runs(1)
+        worker.send(signal.SIGTERM)
+        worker.wait_until(lambda: "Warm shutdown" in worker.log)
+        site.finish("running")
+        wait_until(lambda: not worker.running)
+        # Celery may have started the second task before it noticed the signal.
+        self.wait_for_info(waiting=2 - len(site.runs()), leased=0, dead=0)
+
+    def test_worker_keeps_its_task_and_its_commands_through_a_crash_of_the_node(self):
+        site = self.start()
+        site.start_worker(concurrency=1)
+        site.send("hold", "running")
+        site.send("record", "waiting")
+        site.wait_for_runs(1)
+        self.node.kill()
+        self.node.start()
+        self.wait_for_info(leased=2)
+        wait_until(lambda: site.app.control.ping(limit=1))
+        site.finish("running")
+        self.wait_for_info(waiting=0)
+        self.assertEqual(site.runs(), ["running", "waiting"])
+
+    def test_retry_after_a_timeout_stores_the_task_once(self):
+        self.create_node().start()
+        site = self.create_site(broker_connection_timeout=1)
+        site.send("record", "a")
+        self.node.send(signal.SIGSTOP)
+        wait_until(self.node.is_suspended)
+        site.send("record", "b", retry_policy={"errback": lambda *_: self.node.send(signal.SIGCONT)})
+        self.assertEqual(self.info()["waiting"], 2)
+
+    def test_foreign_job_becomes_a_dead_letter(self):
+        self.start()
+        self.request(lambda client: client.enqueue(DEFAULT_QUEUE, {"to": "ann"}))
+        with self.assertLogs("relay.celery", "ERROR"):
+            self.assertIsNone(self.connect().default_channel.basic_get("celery"))
+        self.wait_for_info(dead=1)
+
+
+class ErrorTests(BrokerCase):
+    def test_node_is_down(self):
+        site = self.start()
+        site.send("record", "a")
+        self.node.kill()
+        self.assert_refused(f"127.0.0.1:{self.node.stream}", site.send, "record", "b")
+
+    def test_wrong_password(self):
+        self.create_node().start()
+        site = self.create_site(broker_url(self.node, login="shop-celery:wrong"))
+        self.assert_refused("unauthenticated", site.send, "record", "a")
+
+    def test_full_queue(self):
+        site = self.start(messages_max=1)
+        site.send("record", "a")
+        self.assert_refused("messages_max", site.send, "record", "b")
+
+    def test_oversized_task(self):
+        site = self.start()
+        self.assert_refused("frame_bytes_max", site.send, "record", "a" * 2**20)
+
+    def test_countdown_is_too_long(self):
+        site = self.start()
+        self.assert_refused("delay_s_max", site.send, "record", "a", countdown=31 * 86_400)
+
+    def test_urls_with_and_without_tls(self):
+        url = broker_url(self.create_node())
+        self.assert_refused("different schemes", Connection([url, url.replace("relay:", "relays:")]).connect)
+
+    def test_consumer_learns_that_it_has_lost_its_permission(self):
+        self.start()
+        connection = self.connect()
+        connection.Consumer([Queue("celery")]).consume()
+        self.node.config["auth"]["static"][0]["permissions"]["consume"] = []
+        self.node.write_config()
+        self.node.signal(signal.SIGHUP)
+        self.assert_refused("denied", connection.drain_events, timeout=TIMEOUT_S)
+
+
+class AccessTests(BrokerCase):
+    def check_is_kept_out(self, **login):
+        self.start().send("record", "a")
+        names = routing.Routing("shop.celery")
+        channels = [
+            names.channel_name("celery.pidbox", ""),
+            names.channel_name("reply.celery.pidbox", "caller"),
+            names.channel_name("celeryev", "task.sent"),
+            "shop.celery.binding.celery.celery.celery",
+        ]
+
+        async def try_everything(client):
+            attempts = [
+                client.enqueue(DEFAULT_QUEUE, "forged"),
+                client.consume(DEFAULT_QUEUE),
+                client.queue(DEFAULT_QUEUE, "peek"),
+                client.subscribe("**"),
+                *(client.subscribe(channel) for channel in channels),
+                *(client.publish(channel, "forged") for channel in channels),
+            ]
+            return await asyncio.gather(*attempts, return_exceptions=True)
+
+        self.assertEqual({type(result) for result in self.request(try_everything, **login)}, {Denied})
+
+    def test_browser_can_neither_read_nor_forge(self):
+        self.check_is_kept_out(token=sign_token())
+
+    def test_second_site_can_neither_read_nor_forge(self):
+        self.check_is_kept_out(user="blog-celery", password=PASSWORD)
+
+    def test_direct_message_does_not_pass_for_a_command(self):
+        """Browsers may often send direct messages to any user, and can name them like a channel."""
+        site = self.start()
+        connection = self.connect()
+        commands = connection.SimpleQueue(site.app.control.mailbox.get_queue("one@test"), no_ack=True)
+        channel = routing.Routing("shop.celery").channel_name("celery.pidbox", "")
+        forged = {"body": "forged", "properties": {"delivery_info": {}}}
+        pushed = self.request(lambda client: client.push(channel, forged, user="shop-celery"), token=sign_token())
+        self.assertEqual(pushed.reached, 1)
+        site.app.control.broadcast("ping")
+        self.assertEqual(commands.get(timeout=TIMEOUT_S).payload["method"], "ping")
+
+    def test_two_sites_share_a_node(self):
+        shop = self.start()
+        blog = self.create_site(broker_url(self.node, login=f"blog-celery:{PASSWORD}", prefix="blog.celery"))
+        blog.start_worker(pool="solo")
+        shop.send("record", "shop")
+        blog.send("record", "blog")
+        self.assertEqual(blog.wait_for_runs(1), ["blog"])
+        self.assertEqual(shop.app.control.ping(), [])
+
+    def test_token_logs_in(self):
+        self.create_node().start()
+        token = sign_token(permissions=guide_config()["auth"]["static"][0]["permissions"])
+        self.create_site(broker_url(self.node, login=f":{token}")).send("record", "a")
+        self.assertEqual(self.info()["waiting"], 1)
+
+    def test_tls_verifies_the_node(self):
+        node = self.create_node()
+        certificate, key = make_certificate(str(node.folder))
+        port = free_port()
+        listener = {"name": "secure", "address": f"tcp:{port}:interface=127.0.0.1", "protocols": ["relay"]}
+        node.config["listeners"].append(listener | {"tls": {"certificate": certificate, "key": key}})
+        node.start()
+        url = f"relays://shop-celery:{PASSWORD}@127.0.0.1:{port}/shop.celery"
+        self.assert_refused("certificate", Connection(url).ensure_connection, max_retries=0)
+        self.create_site(url, broker_use_ssl={"ca": certificate}).send("record", "a")
+        self.assertEqual(self.info()["waiting"], 1)
