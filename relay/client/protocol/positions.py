@@ -36,7 +36,7 @@ from relay.util.cycles import weak_proxy
 from relay.wire import handshake, kinds
 from relay.wire.handshake import HistoryEnd, Position, Subscribed, SubscribeOptions
 from relay.wire.message import Message
-from relay.wire.names import matches
+from relay.wire.names import is_pattern, matches
 
 SESSIONS_MAX: Final = 16
 """How many of this client's past session IDs are kept, so that it can filter out its own events."""
@@ -277,9 +277,11 @@ class Positions:
         """Stop tracking the channels that match ``pattern`` and have no listeners left."""
         if pattern in self._cursors:
             self._cursors[pattern].is_named = False
-        for cursor in list(self._cursors.values()):
-            if matches(pattern, cursor.name) and not self._subscriptions.listeners(cursor.name):
-                self._remove_cursor(cursor)
+        # A client can have thousands of cursors, so only a wildcard is worth a search.
+        names = [name for name in self._cursors if matches(pattern, name)] if is_pattern(pattern) else [pattern]
+        for name in names:
+            if name in self._cursors and not self._subscriptions.listeners(name):
+                self._remove_cursor(self._cursors[name])
 
     def _recover_pattern(self, pattern: str, now: float) -> None:
         """Fetch the missed events of the channels that match a restored pattern, or report a gap if it is throttled."""
