@@ -7,7 +7,7 @@ For applications:
     interfaces, errors       the interfaces of plugins and of relay's parts, and the exceptions
     plugins, integration     where plugins are discovered, and what a protocol plugin can add
     client, backend          the client libraries, and a synchronous one for back ends
-    celery                   the broker for Celery
+    celery, channels         the broker for Celery, and the channel layer for Django Channels
     testing, _pytest_plugin  a real node for an application's tests
 
 Running a node:

@@ -27,6 +27,7 @@ INCLUDED = (
     "relay/py.typed",
     "relay/backend/*.py",
     "relay/celery/*.py",
+    "relay/channels/*.py",
     "relay/client/**/*.py",
     "relay/nat/__init__.py",
     "relay/nat/files/__init__.py",

@@ -487,7 +487,8 @@ for module in pkgutil.walk_packages(relay.__path__, "relay."):
     try:
         importlib.import_module(module.name)
     except ModuleNotFoundError as error:
-        assert error.name in ("aioquic", "aiortc", "celery", "opentelemetry", "pydantic_core"), (module.name, error)
+        optional = ("aioquic", "aiortc", "celery", "channels", "opentelemetry", "pydantic_core")
+        assert error.name in optional, (module.name, error)
 
 async def main(http_url, api_key, secret, *urls):
     backend = Backend(http_url, api_key=api_key, secret=secret)
