@@ -34,11 +34,13 @@ from relay.celery.routing import Binding, is_remote_control
 from relay.celery.session import log
 from relay.client.api import Client
 from relay.errors import NotFound
+from relay.util.bounded_table import BoundedTable
 
 if TYPE_CHECKING:
     from relay.celery.transport import Transport
 
 _CREDITS_WITHOUT_PREFETCH_LIMIT: Final = 1000
+_DECLARATIONS_MAX: Final = 1000
 _GET_WAIT_S: Final = 1.0
 _EVENT_BINDINGS_AGE_S_MAX: Final = 10.0
 _TRANSIENT: Final = 1
@@ -66,8 +68,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         self._tags = itertools.count(1)
         self._unsettled: dict[int, Arrival] = {}
         self._temporary_queues: dict[str, BroadcastReceiver] = {}
-        self._is_durable: dict[str, bool] = {}
-        """Whether each queue that was declared with ``auto_delete`` is also ``durable``."""
+        self._is_durable: BoundedTable[str, bool] = BoundedTable(_DECLARATIONS_MAX)
+        """Whether each queue that was recently declared with ``auto_delete`` is also ``durable``."""
 
     # --- declaring --------------------------------------------------------------------------------------------------
 
@@ -78,7 +80,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
 
     def _new_queue(self, queue: str, auto_delete: bool = False, durable: bool = False, **kwargs: Any) -> None:
         if auto_delete:
-            self._is_durable[queue] = durable
+            self._is_durable.put_newest(queue, durable)
 
     def _is_temporary(self, queue: str, exchange: str) -> bool:
         """Return whether a queue belongs to one process. ``auto_delete`` is not enough: task queues can have it too."""

@@ -75,6 +75,11 @@ class Session:
         if not self.loop.is_inherited:
             self.loop.wait(self._close())
 
+    def close_soon(self) -> None:
+        """Close without waiting, as a finalizer must, because it can run in the client's own thread."""
+        if not self.loop.is_inherited and self.client.state != "closed":
+            self.loop.submit(self._close())
+
     async def _connect(self, connection: Connection) -> Client:
         tls_files = None if connection.ssl is True else connection.ssl
         options = client_options(

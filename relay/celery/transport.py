@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+import weakref
 from collections.abc import Callable
 from typing import Any, Self
 
@@ -47,16 +48,23 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         if self._session is None:
             raise BrokerUnavailable("relay: the connection is closed")
         if self._session.loop.is_inherited:
-            self._session = Session(self.client)
+            self._session = self._open_session()
             self.consumers.clear()
             self.wakeup.close()
             self.wakeup = Wakeup()
         return self._session
 
     def establish_connection(self) -> Self:
-        self._session = Session(self.client)
+        self._session = self._open_session()
         self.wakeup = Wakeup()
         return self
+
+    def _open_session(self) -> Session:
+        session = Session(self.client)
+        # Health checks often drop their connection without closing it, and the background loop would keep it for ever.
+        finalizer = weakref.finalize(self, session.close_soon)
+        finalizer.atexit = False
+        return session
 
     def close_connection(self, connection: Self) -> None:
         if self._session is None:

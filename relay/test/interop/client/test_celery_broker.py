@@ -1,6 +1,7 @@
 """The Celery broker, with real nodes and workers, and the configuration of its guide."""
 
 import asyncio
+import gc
 import signal
 import subprocess
 import sys
@@ -19,7 +20,8 @@ from relay.client import connect
 from relay.errors import Denied
 from relay.test.support.polling import TIMEOUT_S, wait_until
 from relay.test.support.servers.celery_site import PASSWORD, CelerySite, broker_url, guide_config
-from relay.test.support.servers.node_process import NodeProcess
+from relay.test.support.servers.node_process import NodeProcess, running
+from relay.test.support.servers.redis_process import RedisProcess
 from relay.util.ports import free_port
 
 SECRET = "the secret that signs the browsers' tokens"
@@ -141,7 +143,7 @@ class SchedulingTests(BrokerCase):
         site = self.start()
         site.send("record", "later", countdown=3600)
         now = site.send("record", "now")
-        self.assertEqual(self.connect().default_channel.basic_get("celery").headers["id"], now.id)
+        self.assertEqual(self.connect().SimpleQueue("celery").get(timeout=TIMEOUT_S).headers["id"], now.id)
 
     def test_ordering_key_holds_back_only_its_own_tasks(self):
         site = self.start()
@@ -222,6 +224,14 @@ class RoutingTests(BrokerCase):
         queue = self.connect().SimpleQueue("bytes")
         queue.put(b"\xff\0")
         self.assertEqual(queue.get(timeout=TIMEOUT_S).body, b"\xff\0")
+
+    def test_get_takes_one_message_while_another_is_unacknowledged(self):
+        self.start()
+        queue = self.connect().SimpleQueue("letters")
+        for text in "abc":
+            queue.put(text)
+        self.assertEqual([wait_until(queue.queue.get).payload for _ in range(2)], ["a", "b"])
+        self.assertEqual(queue.qsize(), 1)
 
     def test_unread_broadcasts_are_bounded(self):
         self.patch(receivers, "BROADCASTS_MAX", 1)
@@ -321,9 +331,35 @@ class FaultTests(BrokerCase):
     def test_foreign_job_becomes_a_dead_letter(self):
         self.start()
         self.request(lambda client: client.enqueue(DEFAULT_QUEUE, {"to": "ann"}))
-        with self.assertLogs("relay.celery", "ERROR"):
-            self.assertIsNone(self.connect().default_channel.basic_get("celery"))
+        connection = self.connect()
+        with connection.Consumer([Queue("celery")]), self.assertLogs("relay.celery", "ERROR"):
+            connection.drain_events(timeout=TIMEOUT_S)
         self.wait_for_info(dead=1)
+
+    def test_dropped_connection_is_closed(self):
+        self.start()
+        client = Connection(broker_url(self.node)).connect().session.client
+        gc.collect()
+        wait_until(lambda: client.state == "closed")
+
+
+class TopologyTests(BrokerCase):
+    """``test_celery_kills`` covers a cluster."""
+
+    def check_routing_and_control(self, *nodes):
+        site = self.create_site(broker_read_url=broker_url(nodes[0]), url=broker_url(nodes[-1]))
+        site.start_worker()
+        site.send("record", "a", exchange="files", routing_key="image.png")
+        self.assertEqual(site.wait_for_runs(1), ["a"])
+
+    def test_worker_processes(self):
+        self.check_routing_and_control(self.enterContext(running(guide_config() | {"workers": 2})))
+
+    def test_two_nodes_on_redis(self):
+        redis = RedisProcess()
+        self.addCleanup(redis.close)
+        config = guide_config() | {"store": {"kind": "redis"}, "redis": {"address": redis.start().address}}
+        self.check_routing_and_control(*(self.enterContext(running(config)) for _ in range(2)))
 
 
 class ErrorTests(BrokerCase):
