@@ -17,7 +17,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.bench.certificates import make_certificate
 from relay.celery import receivers, routing
 from relay.client import connect
-from relay.errors import Denied
+from relay.errors import BadBody, Denied
 from relay.test.support.polling import TIMEOUT_S, wait_until
 from relay.test.support.servers.celery_site import PASSWORD, CelerySite, broker_url, guide_config
 from relay.test.support.servers.node_process import NodeProcess, running
@@ -51,6 +51,7 @@ class BrokerCase(SynchronousTestCase):
         config = guide_config()
         config["auth"]["static"] += guide_config("blog")["auth"]["static"]
         config["auth"]["jwt"] = [{"algorithms": ["HS256"], "secret": SECRET, "permissions": BROWSER_PERMISSIONS}]
+        config["user_budget"] = {"frame_bytes_max": "16KiB"}  # As in the file that relay init writes.
         config["queues"].append({"pattern": DEFAULT_QUEUE, **rule})
         self.node = NodeProcess(config)
         self.addCleanup(self.node.close)
@@ -451,6 +452,17 @@ class AccessTests(BrokerCase):
         blog.send("record", "blog")
         self.assertEqual(blog.wait_for_runs(1), ["blog"])
         self.assertEqual(shop.app.control.ping(), [])
+
+    def test_site_is_exempt_from_the_users_budget(self):
+        self.start().send("record", "a" * 500_000)
+        self.assertEqual(self.info()["waiting"], 1)
+
+    def test_direct_message_cannot_name_a_queue(self):
+        self.start()
+        with self.assertRaises((BadBody, Denied)):
+            self.request(
+                lambda client: client.push("task", user="shop-celery", queue=DEFAULT_QUEUE), token=sign_token()
+            )
 
     def test_token_logs_in(self):
         self.create_node().start()
