@@ -2,6 +2,9 @@
 
 Adding, cancelling and expiring a deadline each cost one dict operation. A deadline fires up to one tick (``tick_s``)
 late, and never early. If more deadlines are due than fit in a time slice, the rest fire in later reactor iterations.
+
+The wheel sleeps through the ticks that have no bucket. Its timer is never set for later than the earliest bucket:
+``_sleep`` looks at those that exist, and ``add``, which alone creates them, brings the timer forward for a new one.
 """
 
 from __future__ import annotations
@@ -16,7 +19,10 @@ from relay.util.coroutines import APPLICATION_EXCEPTIONS
 from relay.util.scheduler import Job, Scheduler
 
 TICK_S: Final = 0.05
-"""The wheel's resolution. It is precise enough for call deadlines, and 20 wake-ups a second cost almost nothing."""
+"""The wheel's resolution. It is precise enough for call deadlines."""
+
+SLEEP_TICKS_MAX: Final = 100
+"""How far the wheel looks ahead for a bucket, and so the longest time for which it sleeps."""
 
 SPARE_BUCKETS: Final = 1024
 """Empty buckets are deleted once the wheel has this many more than twice the number that were last in use."""
@@ -68,7 +74,16 @@ class TimerWheel:
         scheduler: Runs the due callbacks, and the other bulk work of the wheel's users.
     """
 
-    __slots__ = ("_buckets", "_current_slot", "_sweep_above", "_tick_timer", "clock", "scheduler", "tick_s")
+    __slots__ = (
+        "_buckets",
+        "_current_slot",
+        "_sweep_above",
+        "_tick_timer",
+        "_wake_slot",
+        "clock",
+        "scheduler",
+        "tick_s",
+    )
 
     def __init__(self, clock: IReactorTime, tick_s: float = TICK_S) -> None:
         self.clock = clock
@@ -77,19 +92,18 @@ class TimerWheel:
         self._buckets: dict[int, dict[TimerEntry, None]] = {}
         self._current_slot = 0
         self._sweep_above = SPARE_BUCKETS
-        self._tick_timer: IDelayedCall | None = None
+        self._tick_timer: IDelayedCall | None = None  # None while the wheel is stopped, or is firing deadlines
+        self._wake_slot = 0  # the slot for which the timer is set
 
     def start(self) -> None:
         """Start ticking."""
         self._current_slot = int(self.clock.seconds() / self.tick_s)
-        self._tick_timer = self.clock.callLater(self.tick_s, self._tick)
+        self._sleep()
 
     def stop(self) -> None:
         """Finish the scheduler's jobs and stop ticking. Pending deadlines remain on the wheel."""
         self.scheduler.finish()
-        if self._tick_timer is not None and self._tick_timer.active():
-            self._tick_timer.cancel()
-        self._tick_timer = None
+        self._cancel_timer()
 
     def add(self, entry: TimerEntry, delay_s: float) -> None:
         """Call ``entry.expire`` after ``delay_s``, at most one tick late. This replaces its previous deadline."""
@@ -101,6 +115,8 @@ class TimerWheel:
         old_bucket = entry.bucket
         if bucket is None:
             bucket = self._buckets[slot] = {}
+            if slot < self._wake_slot and self._tick_timer is not None:
+                self._wake_at(slot)
         elif bucket is old_bucket:
             return  # a busy connection sets the same deadline a hundred times
 
@@ -130,11 +146,32 @@ class TimerWheel:
         self._buckets = {slot: bucket for slot, bucket in self._buckets.items() if bucket}
         self._sweep_above = 2 * len(self._buckets) + SPARE_BUCKETS
 
+    def _sleep(self) -> None:
+        """Set the timer for the next slot that has a bucket."""
+        slot = self._current_slot + 1
+        last_slot = self._current_slot + SLEEP_TICKS_MAX
+        while slot < last_slot and slot not in self._buckets:
+            slot += 1
+        self._wake_at(slot)
+
+    def _wake_at(self, slot: int) -> None:
+        self._cancel_timer()
+        self._wake_slot = slot
+        delay_s = max(0.0, slot * self.tick_s - self.clock.seconds())
+        self._tick_timer = self.clock.callLater(delay_s, self._tick)
+
+    def _cancel_timer(self) -> None:
+        if self._tick_timer is not None and self._tick_timer.active():
+            self._tick_timer.cancel()
+        self._tick_timer = None
+
     def _tick(self) -> None:
+        self._tick_timer = None
         if len(self._buckets) > self._sweep_above:
             self._delete_empty_buckets()
 
-        now_slot = int(self.clock.seconds() / self.tick_s)
+        # At the very start of a slot, the division can round down to the previous one.
+        now_slot = max(int(self.clock.seconds() / self.tick_s), self._wake_slot)
         due_slots: Iterable[int]
         if now_slot - self._current_slot <= len(self._buckets):
             due_slots = range(self._current_slot + 1, now_slot + 1)
@@ -154,7 +191,7 @@ class TimerWheel:
                     entry.bucket = None
                     self._expire(entry)
                     yield
-        self._tick_timer = self.clock.callLater(self.tick_s, self._tick)
+        self._sleep()
 
     @staticmethod
     def _expire(entry: TimerEntry) -> None:

@@ -107,3 +107,54 @@ class SlowDeadlineTests(SynchronousTestCase):
         self.calls[1].cancel()
         self.clock.advance(0)
         self.assertEqual(self.fired, [0, 2])
+
+
+class SleepTests(SynchronousTestCase):
+    def setUp(self):
+        self.clock = Clock()
+        self.wheel = TimerWheel(self.clock)
+        self.wheel.start()
+
+    def run_for(self, duration_s):
+        """Run each timer at its exact time, and return their number."""
+        end_s = self.clock.seconds() + duration_s
+        wake_ups = 0
+        while True:
+            (timer,) = self.clock.getDelayedCalls()
+            if timer.getTime() > end_s:
+                self.clock.advance(end_s - self.clock.seconds())
+                return wake_ups
+            self.clock.advance(timer.getTime() - self.clock.seconds())
+            wake_ups += 1
+
+    def test_distant_deadline_causes_few_wake_ups(self):
+        self.wheel.call_later(3600, self.fail)
+        self.assertLessEqual(self.run_for(60), 12)
+
+    @given(st.lists(st.tuples(st.floats(0, 7), st.floats(0, 12)), min_size=1, max_size=10))
+    def test_deadlines_are_punctual_whenever_they_are_added(self, steps):
+        self.setUp()
+        delays = []
+
+        def record_delay(due_s):
+            delays.append(self.clock.seconds() - due_s)
+
+        for pause_s, timeout_s in steps:
+            self.run_for(pause_s)
+            self.wheel.call_later(timeout_s, partial(record_delay, self.clock.seconds() + timeout_s))
+        self.run_for(13)
+
+        self.assertEqual(len(delays), len(steps))
+        self.assertGreaterEqual(min(delays), -1e-9)
+        self.assertLessEqual(max(delays), TICK_S + 1e-9)
+
+    def test_deadline_that_another_adds_is_punctual(self):
+        fired = []
+        self.wheel.call_later(1, lambda: self.wheel.call_later(0, lambda: fired.append(True)))
+        self.run_for(1.001 + 2 * TICK_S)
+        self.assertEqual(fired, [True])
+
+    def test_deadline_does_not_start_a_stopped_wheel(self):
+        self.wheel.stop()
+        self.wheel.call_later(0, self.fail)
+        self.assertEqual(self.clock.getDelayedCalls(), [])

@@ -47,6 +47,18 @@ class RenewalTests(SynchronousTestCase):
         self.core.pass_time(11.2)
         self.assertEqual([offset for offset, _ in self.core.deliveries(self.worker)], [2])
 
+    def test_delay_and_lease_are_punctual_after_a_rest(self):
+        core = self.make_core(lease_s=2, backoff_s_min=0)
+        core.pass_time(61)
+        worker = core.worker()
+        core.put(core.connect("ann"), deliver_at=int(core.hub.unix_time() * 1000) + 1000)
+
+        counts = []
+        for pause_s in (0.9, 0.2, 1.8, 0.4):
+            core.pass_time(pause_s)
+            counts.append(len(core.deliveries(worker)))
+        self.assertEqual(counts, [0, 1, 0, 1])
+
     def test_late_renewal_is_reported(self):
         self.lease_two_messages(backoff_s_min=0)
         other = self.core.worker()

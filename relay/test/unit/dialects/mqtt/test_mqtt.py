@@ -455,6 +455,16 @@ class WillTests(SynchronousTestCase):
         self.node.connected("a")
         self.assertEqual(len(self.witness.receive()), 1)
 
+    def test_will_is_punctual_after_a_rest(self) -> None:
+        lifetimes = {"properties": {wire.SESSION_EXPIRY: 30}, "will_properties": {wire.WILL_DELAY: 1}}
+        client = self.node.connected("a", V5, clean=False, will=("gone", b"a", 0, False), **lifetimes)
+        self.node.core.pass_time(61)
+        client.lose()
+        self.node.core.pass_time(0.9)
+        self.assertEqual(self.witness.receive(), [])
+        self.node.core.pass_time(0.2)
+        self.assertEqual(len(self.witness.receive()), 1)
+
     def test_will_delay_is_capped_by_session_expiry(self) -> None:
         more = {"properties": {wire.SESSION_EXPIRY: 30}, "clean": False, "will": ("gone", b"a", 0, False)}
         for delay_s, away_s, expected in ((10, 9, 0), (10, 11, 1), (100, 29, 0), (100, 31, 1)):
