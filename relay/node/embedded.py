@@ -50,6 +50,7 @@ from relay.node.process.logs import LogLevelFilter
 from relay.node.reloading import plan_node_reload, reject_emptied_file
 from relay.node.service import TICK_S, NodeServices
 from relay.protocols.open_connections import OpenConnections
+from relay.util.beat import start_aligned
 from relay.wire import kinds
 from relay.wire.events import Event, compose
 from relay.wire.message import Message
@@ -264,7 +265,7 @@ class RelayService(MultiService):
             log.warn("{text}", text=text)
         ticker = self._ticker = LoopingCall(lambda: parts.tick(self.reactor.seconds()))
         ticker.clock = parts.reactor
-        ticker.start(TICK_S, now=False).addErrback(lambda failure: log.failure("the node's tick failed", failure))
+        start_aligned(ticker, TICK_S).addErrback(lambda failure: log.failure("the node's tick failed", failure))
 
     def stopService(self) -> Deferred[Any]:
         """Disconnect the clients in an orderly way and stop the node's services.

@@ -38,6 +38,7 @@ from zope.interface import implementer
 
 from relay.redis.durability import Durability, WriteConfirmer
 from relay.redis.server_clock import ServerClock, is_forbidden
+from relay.util.beat import start_aligned
 from relay.util.coroutines import AcyclicDeferred
 
 log = Logger(namespace="relay.bridges.redis_connection")
@@ -275,7 +276,7 @@ class RedisConnection:
 
         can_be_demoted = self._login.primary and self.info
         if can_be_demoted and self.message is None and not self._stopped:
-            self._role_checks.start(CHECK_INTERVAL_S, now=False)
+            start_aligned(self._role_checks, CHECK_INTERVAL_S)
         self._up(protocol)
 
     def _check_role(self) -> None:

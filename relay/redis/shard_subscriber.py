@@ -24,6 +24,7 @@ from relay.config.addresses import format_host_port
 from relay.redis.client import RedisClient
 from relay.redis.cluster import Address, slot_of
 from relay.redis.connection import RedisConnection
+from relay.util.beat import delay_to_beat
 
 CHECK_INTERVAL_S: Final = 1.0
 CHECK_SOON_S: Final = 0.02
@@ -177,7 +178,7 @@ class ShardSubscriber:
 
     def _check(self) -> None:
         """Bring the connections and subscriptions in line with the slot map, and test the connections."""
-        self._timer = self._clock.callLater(CHECK_INTERVAL_S, self._check)
+        self._timer = self._clock.callLater(delay_to_beat(self._clock, CHECK_INTERVAL_S), self._check)
         if self._has_new_slot_map:
             self._follow_slot_map()
         self._unplaced = {channel for channel in self._unplaced if not self._place(channel)}

@@ -48,6 +48,7 @@ from relay.redis.connection import RETRY_S_MIN, RedisConnection, Word
 from relay.redis.missing_nodes import MissingNodes
 from relay.redis.script_sender import ScriptSender
 from relay.redis.shard_inboxes import ShardInboxes
+from relay.util.beat import start_aligned
 from relay.util.log_throttle import LogThrottle
 from relay.wire.internode import node_of, worker_of
 
@@ -290,7 +291,7 @@ class RedisTransport:
         self._publisher.start()
         self._subscription.connection.start()
         # Send several heartbeats per timeout, so that one late heartbeat does not drop the link.
-        self._poll_loop.start(min(POLL_INTERVAL_S, self._silent_s / 4), now=False)
+        start_aligned(self._poll_loop, min(POLL_INTERVAL_S, self._silent_s / 4))
 
     def stop(self) -> Deferred[None]:
         """Announce the shutdown and disconnect.

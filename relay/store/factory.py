@@ -27,6 +27,7 @@ from relay.interfaces.capacity import Capacity
 from relay.interfaces.storage import IHistoryCatalog
 from relay.store.age_clock import AgeClock
 from relay.store.memory.store import MemoryStore
+from relay.util.beat import start_aligned
 from relay.util.reactor_interface import IReactor
 
 if TYPE_CHECKING:
@@ -198,7 +199,7 @@ class StoreFactory:
 
         self._ticker = LoopingCall(self._tick)
         self._ticker.clock = self._reactor
-        ticking = self._ticker.start(self._options.trim_interval_s, now=False)
+        ticking = start_aligned(self._ticker, self._options.trim_interval_s)
         ticking.addErrback(lambda failure: log.failure("failed to trim the stores", failure))
 
     def stop(self) -> Deferred[None]:

@@ -3,6 +3,7 @@
 Time and scheduling:
     monotonic_clock, clock_watch       steady time, and jumps of the system clock
     timer_wheel                        many deadlines on one timer
+    beat                               periodic timers that share their wake-ups
     iteration_end, scheduler           work at the end of a reactor iteration, or spread over several
     backoff, token_bucket              retry delays and rate limits
     coroutines, blocking               start a coroutine eagerly, or wait for one in a command

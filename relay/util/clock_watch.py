@@ -17,6 +17,7 @@ from twisted.internet.base import ReactorBase
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 
+from relay.util.beat import delay_to_beat
 from relay.util.monotonic_clock import SuspendCounter
 
 POLL_S: Final = 0.25
@@ -65,7 +66,7 @@ class ClockWatch:
 
     def start(self) -> None:
         """Start comparing the clocks periodically."""
-        self._poll_timer = self._clock.callLater(POLL_S, self._poll)
+        self._poll_timer = self._clock.callLater(delay_to_beat(self._clock, POLL_S), self._poll)
 
     def stop(self) -> None:
         """Stop comparing the clocks."""
@@ -74,7 +75,7 @@ class ClockWatch:
             self._poll_timer = None
 
     def _poll(self) -> None:
-        self._poll_timer = self._clock.callLater(POLL_S, self._poll)
+        self._poll_timer = self._clock.callLater(delay_to_beat(self._clock, POLL_S), self._poll)
         self._notice_freeze()
         self.check()
 

@@ -52,7 +52,7 @@ def resident_bytes() -> int:
     if not HAS_PROCFS:
         return int(_psutil().Process().memory_info().rss)
     try:
-        with open("/proc/self/statm", "rb") as file:
+        with open("/proc/self/statm", "rb", buffering=0) as file:
             return int(file.read().split()[1]) * resource.getpagesize()
     except OSError:  # /proc is not mounted, or the process has no file descriptor left.
         return peak_resident_bytes()

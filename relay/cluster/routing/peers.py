@@ -61,6 +61,7 @@ from relay.config.cluster import ClusterMessages
 from relay.core.fan_out import FanOutQueue
 from relay.errors import RemoteProtocolError
 from relay.interfaces import INodeTransport, IRaftReceiver
+from relay.util.beat import start_aligned
 from relay.util.bounded_table import BoundedTable
 from relay.util.monotonic_clock import SuspendCounter
 from relay.util.node_ids import NodeId, NodeMask
@@ -281,7 +282,7 @@ class PeerNodes:
     def start(self, on_batch: OnBatch) -> None:
         """Start the heartbeats and liveness checks. ``on_batch(peer, frame)`` receives each incoming batch."""
         self._on_batch = on_batch
-        self._checks.start(CHECK_INTERVAL_S, now=False)
+        start_aligned(self._checks, CHECK_INTERVAL_S)
 
     def stop(self) -> None:
         """Handle the waiting frames, and stop the heartbeats and liveness checks."""

@@ -29,6 +29,7 @@ import gc
 import time
 from typing import TYPE_CHECKING, Final
 
+from relay.util.beat import delay_to_beat
 from relay.util.collection_pauses import CollectionKind, collection_pauses
 from relay.util.malloc_trim import load_trim_function
 from relay.util.process_limits import resident_bytes
@@ -52,6 +53,10 @@ They are, in order:
 """
 CHECK_S: Final = 0.1
 """The interval between checks of the number of young objects, and of the size of the process."""
+RESTING_CPU_S: Final = 0.01
+"""A process rests until it has used this much processor time since its young objects were counted."""
+RESTING_CHECK_S: Final = 0.25
+"""Replaces ``CHECK_S`` while a node without application code rests. Only an application leaves garbage quickly."""
 STARTUP_THRESHOLD: Final = 1_000_000
 """How many new objects trigger a collection during start-up. A default node creates only a fifth of this number."""
 GROWTH_BYTES: Final = 16 << 20
@@ -141,6 +146,7 @@ class CollectionScheduler:
         self._peak_data_bytes = self._data_bytes_after_full
         self._middle_collections = 0
 
+        self._counted_at_cpu_s = time.process_time()
         self._is_old_requested = False
         self._running_kind = CollectionKind.YOUNG
         self._started_at = time.perf_counter()
@@ -157,8 +163,14 @@ class CollectionScheduler:
     # --- deciding when to collect -------------------------------------------------------------------------------------
 
     def _check(self) -> None:
-        self._clock.callLater(CHECK_S, self._check)
-        young_objects.check()
+        cpu_s = time.process_time()
+        is_resting = cpu_s - self._counted_at_cpu_s < RESTING_CPU_S
+        interval_s = RESTING_CHECK_S if is_resting and not self._has_application else CHECK_S
+        self._clock.callLater(delay_to_beat(self._clock, interval_s), self._check)
+        if not is_resting:
+            self._counted_at_cpu_s = cpu_s
+            young_objects.check()
+
         # The peak counts, because the memory of sessions that have closed is not returned at once.
         self._peak_sessions = max(self._peak_sessions, len(self._sessions))
 

@@ -45,6 +45,7 @@ from relay.node.workers.control_channel import ControlChannel, ControlMessage, c
 from relay.node.workers.identity import WorkerIdentity
 from relay.node.workers.shared_state import SharedStateService
 from relay.node.workers.sockets import SharedSockets
+from relay.util.beat import start_aligned
 from relay.util.gil import shorten_switch_interval
 from relay.util.malloc_trim import tune_malloc
 from relay.util.monotonic_clock import make_steady
@@ -97,7 +98,7 @@ class WorkerProcess:
 
         ticker = LoopingCall(self._tick)
         ticker.clock = reactor
-        ticker.start(TICK_S, now=False).addErrback(lambda failure: log.failure("the worker's tick failed", failure))
+        start_aligned(ticker, TICK_S).addErrback(lambda failure: log.failure("the worker's tick failed", failure))
         reactor.addSystemEventTrigger("before", "shutdown", self._stop_services)
         reactor.callWhenRunning(self._finish_startup)
 

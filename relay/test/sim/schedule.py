@@ -90,7 +90,7 @@ class Schedule:
 class NodeClock:
     """The clock of one incarnation of a node. It advances by ``rate`` seconds per simulated second."""
 
-    __slots__ = ("_node", "_schedule", "_since_s", "_started_s", "rate")
+    __slots__ = ("__weakref__", "_node", "_schedule", "_since_s", "_started_s", "rate")
 
     def __init__(self, schedule: Schedule, node: Any, rate: float, started_s: float) -> None:
         self._schedule = schedule

@@ -2,6 +2,7 @@
 
 import gc
 import sys
+import time
 import weakref
 from types import SimpleNamespace
 
@@ -17,6 +18,8 @@ from relay.node.process.garbage_collection import (
     GC_THRESHOLDS,
     GROWTH_BYTES,
     MIDDLE_COLLECTIONS_MAX,
+    RESTING_CHECK_S,
+    RESTING_CPU_S,
     SURVIVORS_MAX,
     SWEEP_S,
     CollectionScheduler,
@@ -39,7 +42,7 @@ def count_pauses(kind):
 
 
 class SchedulerCase(SynchronousTestCase):
-    """Runs the real collector in a process that seems to take 200 MiB at first."""
+    """Runs the real collector in a process that seems to be busy, and to take 200 MiB at first."""
 
     def start(self, limit_bytes=10_000 * MIB, has_application=True):
         self.addCleanup(gc.set_threshold, *gc.get_threshold())
@@ -53,6 +56,8 @@ class SchedulerCase(SynchronousTestCase):
         self.data_bytes = 0
         data_size = SimpleNamespace(table_bytes=lambda: self.data_bytes, total_bytes=lambda: self.data_bytes)
         self.clock = Clock()
+        self.time = SimpleNamespace(perf_counter=time.perf_counter, process_time=self.clock.seconds)
+        self.patch(garbage_collection, "time", self.time)
         CollectionScheduler(self.clock, self.sessions, limit_bytes, has_application, data_size).start()
         self.addCleanup(gc.callbacks.remove, gc.callbacks[0])
 
@@ -115,6 +120,37 @@ class YoungCollectionTests(SchedulerCase):
         young_objects.check()
         sys.setprofile(None)
         self.assertEqual(counts, {sys.getrefcount(young)})
+
+
+class RestTests(SchedulerCase):
+    def rest(self, has_application):
+        self.start(has_application=has_application)
+        self.time.process_time = lambda: 0.0
+        self.counted_at = []
+        self.patch(young_objects, "check", lambda: self.counted_at.append(self.clock.seconds()))
+        self.clock.pump([1] * 60)
+
+    def next_check_s(self):
+        return self.clock.getDelayedCalls()[0].getTime() - self.clock.seconds()
+
+    def test_young_objects_are_counted_only_after_some_work(self):
+        self.rest(has_application=True)
+        self.time.process_time = lambda: RESTING_CPU_S
+        self.clock.pump([1] * 3)
+        self.assertEqual(self.counted_at, [61])
+
+    def test_growth_of_an_application_is_noticed_as_soon_as_ever(self):
+        self.rest(has_application=True)
+        garbage = self.old_garbage()
+        self.grow(GROWTH_BYTES)
+        self.assertIsNone(garbage())
+
+    def test_node_without_application_checks_less_often_until_it_works(self):
+        self.rest(has_application=False)
+        self.assertAlmostEqual(self.next_check_s(), RESTING_CHECK_S)
+        self.time.process_time = lambda: RESTING_CPU_S
+        self.clock.advance(1)
+        self.assertAlmostEqual(self.next_check_s(), CHECK_S)
 
 
 class OldCollectionTests(SchedulerCase):
