@@ -102,9 +102,13 @@ class LevelNegotiation:
 
     Args:
         announced: Returns the supported level of each node that has a link to this one.
+
+    Attributes:
+        is_settled: Whether the latest poll found that the stored level is as high as this node supports.
     """
 
     def __init__(self, level: FeatureLevel, keys: KeyValueClient, announced: Callable[[], Mapping[int, int]]) -> None:
+        self.is_settled = False
         self._level = level
         self._keys = keys
         self._announced = announced
@@ -115,7 +119,8 @@ class LevelNegotiation:
         pair = self._keys.state.keys.get(LEVEL_KEY)
         stored_level = int(pair.value) if pair is not None and pair.value.isdigit() else 0
         self._level.raise_to(min(stored_level, SUPPORTED_LEVEL))
-        if stored_level >= SUPPORTED_LEVEL or self._proposing or not self._keys.group.leading:
+        self.is_settled = stored_level >= SUPPORTED_LEVEL
+        if self.is_settled or self._proposing or not self._keys.group.leading:
             return
 
         status = self._keys.group.status()

@@ -3,6 +3,7 @@
 Expiry is decided by a replicated clock, which advances only when the Raft leader proposes the current time as a
 command. Ten times a second, the leader checks whether any lease has expired or has no deadline yet. If so, it proposes
 the time. The leader also proposes its configured size limits whenever they differ from the replicated limits.
+While there are no leases, it rests: it checks only once a second, until the state or its limits change.
 
 Every node counts, on its own monotonic clock, the time since it applied the latest time command. It does not count
 while it knows no leader. A new leader continues from its own count, so a change of leader neither extends the leases
@@ -27,8 +28,10 @@ from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.kv.commands import AdvanceTime, Limits, Operation, Result, SetLimits
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.errors import RelayError
+from relay.util.beat import delay_to_beat
 
 POLL_S: Final = 0.1
+RESTING_POLL_S: Final = 1.0
 RECORDS_PER_TTL: Final = 10
 """How often the time is recorded during the life of a lease that nobody renews, within the two bounds below."""
 RECORD_MS_MIN: Final = 2000
@@ -50,7 +53,7 @@ class LeaseClock:
         self._machine = machine
         self._keys = keys
         self._clock = clock
-        self.limits = limits
+        self._limits = limits
         self._term = 0  # the term in which this node leads, or 0
         self._is_caught_up = False  # this node leads, and has applied the time commands of all earlier leaders
         self._catching_up: object | None = None  # identifies the read barrier in progress
@@ -61,8 +64,15 @@ class LeaseClock:
         self._took_over_ms = 0  # the replicated time when this node began to lead
         self._proposed: Operation | None = None
         self._next_poll: IDelayedCall | None = None
+        self._is_resting = False
         machine.on_leadership = self._leadership_changed
         machine.time_observers.append(self._time_applied)
+        machine.state_observers.append(self._wake)
+
+    def set_limits(self, limits: Limits) -> None:
+        """Propose other limits from now on."""
+        self._limits = limits
+        self._wake()
 
     def stop(self) -> None:
         """Record the time that the leases have used up, if this node leads, and stop proposing."""
@@ -109,13 +119,25 @@ class LeaseClock:
         self._term = term
         self._is_caught_up = False
         self._catching_up = None
+        self._is_resting = False
         if self._next_poll is not None:
             self._next_poll.cancel()
             self._next_poll = None
         if term:
             self._next_poll = self._clock.callLater(0, self._poll)
 
+    def _wake(self) -> None:
+        if self._is_resting:
+            self._is_resting = False
+            self._move_poll_to_beat(POLL_S)
+
+    def _move_poll_to_beat(self, interval_s: float) -> None:
+        assert self._next_poll is not None
+        self._next_poll.cancel()  # A call that is merely postponed still wakes the reactor at its earlier time.
+        self._next_poll = self._clock.callLater(delay_to_beat(self._clock, interval_s), self._poll)
+
     def _poll(self) -> None:
+        self._is_resting = False
         self._next_poll = self._clock.callLater(POLL_S, self._poll)
         if not self._is_caught_up:
             self._catch_up()
@@ -125,11 +147,14 @@ class LeaseClock:
 
         state = self._machine.state
         now_ms = self.now_ms()
-        limits = state.limits if self.limits is None else limits_to_replicate(state, self.limits)
+        limits = state.limits if self._limits is None else limits_to_replicate(state, self._limits)
         if state.limits != limits:
             self._propose(SetLimits(limits))
         elif state.leases.needs_time_command(now_ms) or now_ms - state.leases.time_ms >= self._record_interval_ms():
             self._propose(AdvanceTime(now_ms, self._term))
+        elif not state.leases:
+            self._is_resting = True
+            self._move_poll_to_beat(RESTING_POLL_S)
 
     def _catch_up(self) -> None:
         """Wait for the entries of earlier leaders. A time command among them would make this node's count void."""

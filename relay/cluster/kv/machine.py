@@ -61,6 +61,7 @@ class KeyValueMachine:
         on_leadership: Called when the leader or term changes. The argument is the term if this node leads, and
             otherwise 0.
         time_observers: Called after each time command that takes effect.
+        state_observers: Called after each batch of entries and each snapshot, even if no key has changed.
     """
 
     def __init__(self) -> None:
@@ -68,6 +69,7 @@ class KeyValueMachine:
         self.on_change: Callable[[list[Event] | None], None] | None = None
         self.on_leadership: Callable[[int], None] | None = None
         self.time_observers: list[Callable[[], None]] = []
+        self.state_observers: list[Callable[[], None]] = []
         self._operations: dict[type, Callable[[int, int, Any], Result]] = {
             Txn: self._txn,
             Grant: self._grant,
@@ -88,6 +90,7 @@ class KeyValueMachine:
         """Apply entries in order and return their results. Raises ``UnreadableCommand``."""
         events: list[Event] = []
         results = [self._apply_command(entry.term, entry.index, decode(entry.data), events) for entry in entries]
+        self._notify_state_observers()
         if events and self.on_change is not None:
             self.on_change(events)
         return results
@@ -99,6 +102,7 @@ class KeyValueMachine:
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Replace the state with a snapshot. Raises ``BadSnapshot`` and changes nothing if it is invalid."""
         self.state = read_snapshot(chunks)
+        self._notify_state_observers()
         if self.on_change is not None:
             self.on_change(None)
 
@@ -106,6 +110,10 @@ class KeyValueMachine:
         """Handle a change of leader or term by calling the ``on_leadership`` callback."""
         if self.on_leadership is not None:
             self.on_leadership(term if leading else 0)
+
+    def _notify_state_observers(self) -> None:
+        for observer in self.state_observers:
+            observer()
 
     # --- one command ----------------------------------------------------------------------------------------------
 

@@ -80,6 +80,8 @@ LEVEL_POLL_S: Final = 0.1
 The interval is short because a new cluster starts at level 0, and cannot use newer features until the level has been
 raised.
 """
+SETTLED_LEVEL_POLL_S: Final = 1.0
+"""The interval once the level cannot rise any further."""
 LEAVE_S: Final = 2.0
 """The timeout for each step of handing this node's work over to other nodes at shutdown.
 
@@ -328,7 +330,7 @@ class ClusterNodeService(NodeService):
 
         if self.stores is not None:
             negotiation = LevelNegotiation(self.level, self._coordination.keys, self._service.announced_levels)
-            self._negotiating = LoopingCall(negotiation.poll)
+            self._negotiating = LoopingCall(self._negotiate_level, negotiation)
             self._negotiating.clock = self._reactor
             polling = self._negotiating.start(LEVEL_POLL_S)
             polling.addErrback(lambda failure: log.failure("checking the feature level failed", failure))
@@ -337,6 +339,11 @@ class ClusterNodeService(NodeService):
             )
         else:
             self._imports.start(self._coordination.keys, self.level, key_groups=self._key_groups)
+
+    def _negotiate_level(self, negotiation: LevelNegotiation) -> None:
+        negotiation.poll()
+        assert self._negotiating is not None
+        self._negotiating.interval = SETTLED_LEVEL_POLL_S if negotiation.is_settled else LEVEL_POLL_S
 
     def _is_importing_keys(self) -> bool:
         """Return whether the key-value store is new, and still waits for a backup or for a founder's keys."""

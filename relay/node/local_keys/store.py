@@ -60,7 +60,7 @@ class LocalKeyValueStore:
 
     def add_shared_space(self) -> None:
         """Keep the rows of shared tables from using up the space of the application's keys."""
-        self._lease_clock.limits = _LIMITS_WITH_SHARED_SPACE
+        self._lease_clock.set_limits(_LIMITS_WITH_SHARED_SPACE)
 
     def close(self) -> Deferred[None]:
         """Stop expiring leases, and close the file."""

@@ -299,6 +299,24 @@ class LeaseTimeTests(SynchronousTestCase):
             self.restart(node)
         self.change_leader()
 
+    def test_rest_before_the_grant_does_not_extend_it(self) -> None:
+        self.cluster.run(60.4)
+        self.assertApproximates(self.lifetime_s(self.grant(5), self.fail, every_s=60), 5.15, 0.16)
+
+    def test_resting_leader_proposes_new_limits_at_its_usual_poll(self) -> None:
+        self.cluster.run(60.4)
+        self.cluster.timekeepers[0].set_limits(Limits(keys_max=7))
+        self.cluster.run(0.12)
+        self.assertEqual(self.cluster.keys[2].state.limits.keys_max, 7)
+
+    def test_resting_leader_notices_the_lease_in_a_snapshot(self) -> None:
+        other = FakeCluster(Clock()).members[1].machine
+        other.state.leases.grant(1, 5000)
+        self.cluster.run(60.4)
+        for member in self.cluster.members.values():
+            member.machine.restore(other.snapshot())
+        self.assertApproximates(self.lifetime_s(1, self.fail, every_s=60), 5.15, 0.16)
+
     def test_changes_of_leader_do_not_extend_it(self) -> None:
         self.assertApproximates(self.lifetime_s(self.grant(10), self.change_leader, every_s=0.7), 10.15, 0.16)
 
