@@ -8,7 +8,6 @@ backlogs of all stores in turn, one step at a time.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Final
 
 from twisted.internet.interfaces import IReactorTime
 
@@ -16,14 +15,12 @@ from relay.redis.state.poller import Poller
 
 Step = Callable[[], Awaitable[bool]]
 
-IDLE_S: Final = 60.0
-
 
 class Sweeper:
     """Repeats the steps that have more to delete, while ``poller`` is started."""
 
     def __init__(self, clock: IReactorTime) -> None:
-        self.poller = Poller(self._continue_oldest, clock, IDLE_S)
+        self.poller = Poller(self._continue_oldest, clock, interval_s=None)
         self._backlog: dict[str, Step] = {}
 
     async def sweep(self, name: str, step: Step) -> None:

@@ -33,7 +33,8 @@ class NameTableMaintainer:
     def __init__(self, table: RedisNameTable, exchange: LookupExchange, roster: Roster, clock: IReactorTime) -> None:
         self.verifier = Poller(self._verify, clock)
         self.sweeper = Poller(self._sweep, clock, SWEEP_INTERVAL_S)
-        self.reconciler = Poller(exchange.reconciler.poll, clock)
+        # It acts on a difference that two polls in a row have seen, so they must be a whole interval apart.
+        self.reconciler = Poller(exchange.reconciler.poll, clock, is_aligned=False)
         self._table = table
         self._exchange = exchange
         self._roster = roster

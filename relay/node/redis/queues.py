@@ -38,11 +38,13 @@ class RedisQueueRouting(QueueTransport):
         self._roster = roster
         self._failover = share_queues(core, self, self._describe_outage)
 
-        self.pollers: dict[QueuePartition, Poller] = {}
+        self._maintainers: dict[QueuePartition, Poller] = {}
+        self._schedules: dict[QueuePartition, IdleSchedule] = {}
         for partition in store.partitions:
-            schedule = IdleSchedule(roster, partition.get_primary, core.hub.clock, IDLE_INTERVAL_S)
-            self.pollers[partition] = Poller(partial(self._maintain, partition, schedule), core.hub.clock)
+            self._schedules[partition] = IdleSchedule(roster, partition.get_primary, core.hub.clock, IDLE_INTERVAL_S)
+            self._maintainers[partition] = Poller(partial(self._maintain, partition), core.hub.clock, interval_s=None)
             partition.on_released.append(partial(self._partition_released, partition))
+        self.pollers = [*self._maintainers.values(), Poller(self._wake_due_partitions, core.hub.clock)]
         roster.observers.append(self._roster_changed)
 
     def leader(self, realm: str, queue: str) -> NodeId:
@@ -66,20 +68,31 @@ class RedisQueueRouting(QueueTransport):
 
     def _describe_outage(self, realm: str, queue: str) -> str:
         partition = self._store.partition(realm, queue)
-        return self._roster.poller.error or self.pollers[partition].error or partition.error
+        return self._roster.poller.error or self._maintainers[partition].error or partition.error
 
     def _roster_changed(self) -> None:
-        for partition, poller in self.pollers.items():
+        for partition, poller in self._maintainers.items():
             if not self._roster.is_assigned_here(partition.tag):
                 partition.release()
             elif not partition.is_owned:
                 poller.wake()
         self._failover.check_leaders()
 
-    async def _maintain(self, partition: QueuePartition, schedule: IdleSchedule) -> None:
+    async def _wake_due_partitions(self) -> None:
+        """Wake the partitions that have work. Each has its own poller, so that a failed shard delays no other."""
+        for partition, poller in self._maintainers.items():
+            if self._is_due(partition):
+                poller.wake()
+
+    def _is_due(self, partition: QueuePartition) -> bool:
+        if partition.is_owned:
+            return self._store.is_trim_due(partition) or self._schedules[partition].is_due()
+        return self._roster.is_assigned_here(partition.tag)
+
+    async def _maintain(self, partition: QueuePartition) -> None:
         if partition.is_owned:
             sweep = partial(self._sweeper.sweep, partition.tag, partial(self._store.trim, partition))
-            await schedule.run_if_due(sweep, has_work=self._store.is_trim_due(partition))
+            await self._schedules[partition].run_if_due(sweep, has_work=self._store.is_trim_due(partition))
             return
 
         # A process that cannot renew its entry may have been replaced, and must not take partitions back.

@@ -47,7 +47,7 @@ class Readiness:
         grace_s: float,
         clock: IReactorTime,
     ) -> None:
-        self.poller = Poller(self._read, clock, READ_INTERVAL_S)
+        self.poller = Poller(self._read, clock, READ_INTERVAL_S, is_aligned=False)
         self._read_revocations = read_revocations
         self._is_connected = is_connected
         self._grace_s = grace_s

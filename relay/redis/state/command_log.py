@@ -92,7 +92,7 @@ class RedisCommandLog:
         self.leader = 0
         self.leading = False
         self.applied = 0
-        self.poller = Poller(self._synchronize, clock)
+        self.poller = Poller(self._synchronize, clock, is_aligned=False)  # Each read postpones the next poll.
         self._keyspace = Keyspace(client, names, tag)
         self._machine = machine
         self._roster = roster

@@ -30,16 +30,21 @@ class IdleSchedule:
         self._checked_at_s = -math.inf
         self._checked_primary = ""
 
+    def is_due(self) -> bool:
+        """Return whether the keys may have changed since the latest check."""
+        if self._checked_at_s < self._roster.settles_at_s or self._get_primary() != self._checked_primary:
+            return True
+        return self._clock.seconds() - self._checked_at_s >= self._interval_s
+
     async def run_if_due(self, check: Callable[[], Awaitable[None]], *, has_work: bool) -> None:
         """Call ``check`` if the caller has work for it, or if the keys may have changed. Raises ``RelayError``."""
-        now_s = self._clock.seconds()
-        primary = self._get_primary()
-        may_have_changed = self._checked_at_s < self._roster.settles_at_s or primary != self._checked_primary
-        if not (has_work or may_have_changed or now_s - self._checked_at_s >= self._interval_s):
-            return
+        if has_work or self.is_due():
+            await self.run(check)
 
-        self._checked_at_s = now_s
-        self._checked_primary = primary
+    async def run(self, check: Callable[[], Awaitable[None]]) -> None:
+        """Call ``check``, and record that unless it fails. Raises ``RelayError``."""
+        self._checked_at_s = self._clock.seconds()
+        self._checked_primary = self._get_primary()
         try:
             await check()
         except RelayError:

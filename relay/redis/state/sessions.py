@@ -67,10 +67,12 @@ class RedisSessions:
         self._doubtful_until = 0.0
         self._with_strangers: set[SessionPartition] = set()
         """The partitions that have a holder which is not in the roster, and whose end the roster would not show."""
-        self.pollers = []
+        self._maintainers: dict[SessionPartition, Poller] = {}
+        self._schedules: dict[SessionPartition, IdleSchedule] = {}
         for partition in self._partitions:
-            schedule = IdleSchedule(roster, partition.get_primary, clock, IDLE_INTERVAL_S)
-            self.pollers.append(Poller(partial(self._poll, partition, schedule), clock))
+            self._schedules[partition] = IdleSchedule(roster, partition.get_primary, clock, IDLE_INTERVAL_S)
+            self._maintainers[partition] = Poller(partial(self._poll, partition), clock, interval_s=None)
+        self.pollers = [*self._maintainers.values(), Poller(self._wake_due_partitions, clock)]
         roster.observers.append(self._roster_changed)
 
     def serve(self, core: SessionHolder) -> None:
@@ -152,15 +154,28 @@ class RedisSessions:
 
     def _roster_changed(self) -> None:
         self._adopting_until = self._clock.seconds() + ADOPTION_S
-        for poller in self.pollers:
+        for poller in self._maintainers.values():
             poller.wake()
 
-    async def _poll(self, partition: SessionPartition, schedule: IdleSchedule) -> None:
-        self._check_for_failover(partition)
-        if partition.is_in_use or self._roster.is_assigned_here(partition.tag):
+    async def _wake_due_partitions(self) -> None:
+        """Wake the partitions that have work. Each has its own poller, so that a failed shard delays no other."""
+        for partition, poller in self._maintainers.items():
+            self._check_for_failover(partition)
+            if self._is_due(partition):
+                poller.wake()
+
+    def _is_due(self, partition: SessionPartition) -> bool:
+        if partition.is_in_use:
             # A process that cannot reach this one may take its sessions at any time, and only a poll reveals that.
-            has_work = partition.is_in_use or partition in self._with_strangers
-            await schedule.run_if_due(partial(self._check_holders, partition), has_work=has_work)
+            return True
+        if not self._roster.is_assigned_here(partition.tag):
+            return False
+        return partition in self._with_strangers or self._schedules[partition].is_due()
+
+    async def _poll(self, partition: SessionPartition) -> None:
+        self._check_for_failover(partition)
+        if self._is_due(partition):
+            await self._schedules[partition].run(partial(self._check_holders, partition))
 
     async def _check_holders(self, partition: SessionPartition) -> None:
         holders = await partition.poll()
