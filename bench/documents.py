@@ -3,6 +3,9 @@
 Each case runs in a process of its own, which calls the node's parsers directly. The exit status is 1 if a refusal takes
 100 ms of CPU or 20 MB, or if a flat document is refused. A second table shows what the check of keys adds to ordinary
 bodies, and the cost of refusing keys. It has no target.
+
+A cheap refusal of YAML needs libyaml, which PyYAML's wheels include. Without it, or after syntax that libyaml rejects,
+refusing a text can cost as much as accepting it.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@
 Each body is decoded as a handler's argument, in a process of its own that has 1 GiB of address space. The memory is
 the growth of the peak resident size during the first call. The processor time is the median of five more, which take
 turns with the valid body. To measure another revision, run this file with that revision's interpreter.
+
+A refusal by the application's own validator is the dearest, because every value in the body is masked in its message.
 """
 
 from __future__ import annotations

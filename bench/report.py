@@ -13,6 +13,8 @@ from pathlib import Path
 
 import interpreter
 
+from relay.util.version import installed_version
+
 DOCS = Path(__file__).parent.parent / "docs"
 PAGE = DOCS / "internals/benchmarks.md"
 WIDTH = 120
@@ -52,6 +54,11 @@ def machine() -> str:
             model = line.partition(":")[2].strip()
             break
     return f"{os.cpu_count()} cores, {model}, Linux {platform.release()}, {interpreter.described()}"
+
+
+def method(command: str) -> str:
+    """Describe a measurement by its command, relay's release and the machine."""
+    return f"`{command}`, relay {installed_version()}, {machine()}"
 
 
 def busy_share() -> tuple[int, int]:
