@@ -3,6 +3,7 @@
 uv                    the reactor and ``install``
 iteration             callbacks that run at the end of a reactor iteration (a "turn")
 read_queue            input that waits for its turn while the reactor is busy
+completions           callbacks from the threads of relay's stores
 stream, tcp, unix     stream transports
 writer, sending       write coalescing and its C fast path
 port, connector       listening ports and outgoing connections

@@ -28,6 +28,7 @@ import math
 import socket
 import time
 from collections.abc import Callable
+from functools import cached_property
 from typing import Any
 
 import uvloop
@@ -43,6 +44,7 @@ from twisted.python import context, threadable
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from relay.reactor.completions import CompletionQueue
 from relay.reactor.connector import Bind, TcpConnector, UnixConnector
 from relay.reactor.datagram import MulticastPort, NativeDatagrams, UdpPort
 from relay.reactor.iteration import IReactorTurn, IterationClock, LazyLogContext, LoopIteration
@@ -359,6 +361,11 @@ class UvReactor(AsyncioSelectorReactor):
             self._set_timer(self.seconds() + delay_s)
 
     # IReactorFromThreads
+
+    @cached_property
+    def completions(self) -> CompletionQueue:
+        """The queue through which relay's stores report from their threads. It is not a public interface."""
+        return CompletionQueue(self.turn.loop)
 
     def callFromThread(  # type: ignore[override]  # the base classes disagree on the first name
         self, callable: Callable[..., Any], *args: object, **kwargs: object

@@ -29,6 +29,7 @@ from relay.store.age_clock import AgeClock
 from relay.store.memory.store import MemoryStore
 from relay.util.beat import start_aligned
 from relay.util.reactor_interface import IReactor
+from relay.util.thread_wakeup import completion_scheduler
 
 if TYPE_CHECKING:
     from relay.store.memory.eviction import EvictingQuota
@@ -212,7 +213,7 @@ class StoreFactory:
 
     def _open(self, store: SqliteStore) -> None:
         store.open()
-        store.start(self._reactor.callFromThread)
+        store.start(completion_scheduler(self._reactor))
 
     def _tick(self) -> None:
         if self._memory is not None:

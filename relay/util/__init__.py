@@ -33,6 +33,7 @@ The host:
     proportional_size, young_objects   the size of shared buffers, and quick garbage collections
     collection_pauses                  how long the garbage collections took
     bounded_table                      a dictionary that evicts its oldest entries
+    thread_wakeup                      wakes a thread without holding the GIL
     cycles                             avoids reference cycles
     atomic_write, own_files            replace a file, and recognize the node's private ones
     file_owner                         keeps the owner of the files that root replaces

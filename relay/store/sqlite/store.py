@@ -151,7 +151,7 @@ class SqliteStore:
             )
 
     def start(self, call_in_loop: Callable[..., object]) -> None:
-        """Start the store's threads. ``call_in_loop`` is ``reactor.callFromThread``."""
+        """Start the store's threads. ``call_in_loop`` acts like ``reactor.callFromThread``."""
         self._verifier.threaded = True
         self._threads = SqliteThreads(self, self.options.wal_bytes, call_in_loop)
         self._threads.start()

@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from queue import SimpleQueue
 from typing import TYPE_CHECKING, Final
 
 from relay.errors import Unavailable
@@ -27,6 +26,7 @@ from relay.store.sqlite.checkpoint import WRITER_CHECKPOINT_FACTOR
 from relay.store.sqlite.errors import StoreFailed
 from relay.store.sqlite.ops import Op
 from relay.store.sqlite.reader import ReadOp
+from relay.util.thread_wakeup import ThreadWakeup
 
 if TYPE_CHECKING:
     from relay.store.sqlite.store import SqliteStore
@@ -43,8 +43,7 @@ class SqliteThreads:
         self._wal_bytes = wal_bytes
         self._call_in_loop = call_in_loop
         self._stopping = False
-        # Unlike a Condition, this queue runs no Python code, which a lone write would pay for in both threads.
-        self._writer_wakeups: SimpleQueue[None] = SimpleQueue()
+        self._writer_wakeup = ThreadWakeup()
         self._is_writer_waiting = False
         self._read_submitted = threading.Condition()
         self._is_reader_waiting = False
@@ -66,14 +65,14 @@ class SqliteThreads:
     def stop(self) -> None:
         """Finish pending work and exit. ``store.closed`` is called in the reactor after the last thread ends."""
         self._stopping = True
-        self._writer_wakeups.put(None)
+        self._writer_wakeup.wake()
 
     def wake_writer(self) -> None:
         """Wake the writer thread if it is waiting for work."""
         # No wake-up is lost: the writer sets the flag before checking the queue, and we append before checking it.
         if self._is_writer_waiting:
             self._is_writer_waiting = False
-            self._writer_wakeups.put(None)
+            self._writer_wakeup.wake()
 
     def wake_reader(self) -> None:
         """Wake the reader thread if it is waiting for work."""
@@ -107,6 +106,7 @@ class SqliteThreads:
         self._checkpoint_requested.set()
         self._reader.join()
         self._checkpointer.join()
+        self._call_in_loop(self._writer_wakeup.close)
         self._call_in_loop(store.on_threads_stopped)
 
     def _wait_for_work(self) -> bool:
@@ -117,7 +117,7 @@ class SqliteThreads:
                 return store.has_work()  # The last write may have been submitted since the check above.
             self._is_writer_waiting = True
             if not store.has_work():
-                self._writer_wakeups.get()
+                self._writer_wakeup.wait()
             self._is_writer_waiting = False
         return True
 
