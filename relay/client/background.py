@@ -7,10 +7,10 @@ its parent's clients: whoever keeps a client also keeps its loop, and checks ``i
 
 from __future__ import annotations
 
-import _thread
 import asyncio
 import atexit
 import contextvars
+import importlib
 import os
 import selectors
 import sys
@@ -33,6 +33,26 @@ EXIT_WAIT_S: Final = 2.0
 """How long an exiting process waits for its clients to close."""
 
 
+class _EventLoop(asyncio.SelectorEventLoop):
+    """Looks up each name in a native thread. Under gevent, the executor's threads are greenlets, which can stall."""
+
+    async def getaddrinfo(self, *args: Any, **options: Any) -> Any:
+        outcomes: asyncio.Queue[Any] = asyncio.Queue()
+
+        def look_up() -> None:
+            try:
+                outcome = _native("socket", "getaddrinfo")(*args, **options)
+            except (OSError, UnicodeError) as error:
+                outcome = error
+            self.call_soon_threadsafe(outcomes.put_nowait, outcome)
+
+        _native("_thread", "start_new_thread")(look_up, ())
+        outcome = await outcomes.get()
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
+
+
 class BackgroundLoop:
     """An event loop in a daemon thread. Get it from ``background_loop``.
 
@@ -47,9 +67,9 @@ class BackgroundLoop:
         self._loop: asyncio.AbstractEventLoop
         self._start_error: OSError | None = None
 
-        self._starting = _native("allocate_lock")()
+        self._starting = _native("_thread", "allocate_lock")()
         self._starting.acquire()
-        _native("start_new_thread")(self._run, ())
+        _native("_thread", "start_new_thread")(self._run, ())
         self._starting.acquire()
         if self._start_error is not None:
             raise self._start_error
@@ -101,7 +121,7 @@ class BackgroundLoop:
         try:
             # gevent ties a selector to the thread that creates it.
             self._selector = selectors.DefaultSelector()
-            self._loop = asyncio.SelectorEventLoop(self._selector)
+            self._loop = _EventLoop(self._selector)
         except OSError as error:
             self._start_error = error
             return
@@ -115,14 +135,14 @@ def _is_patched_by_gevent() -> bool:
     return monkey is not None and monkey.is_module_patched("threading")
 
 
-def _native(name: str) -> Any:
-    """Return a function of ``_thread`` as it was before gevent replaced threads with greenlets.
+def _native(module: str, name: str) -> Any:
+    """Return a function of the standard library as it was before gevent replaced threads with greenlets.
 
     A loop in a greenlet would count as running in all the others, and Django would refuse their database queries.
     """
     if _is_patched_by_gevent():
-        return sys.modules["gevent.monkey"].get_original("_thread", name)
-    return getattr(_thread, name)
+        return sys.modules["gevent.monkey"].get_original(module, name)
+    return getattr(importlib.import_module(module), name)
 
 
 def _wait_in_greenlet(future: futures.Future[Any]) -> None:
@@ -135,7 +155,7 @@ def _wait_in_greenlet(future: futures.Future[Any]) -> None:
         waiter.get()
 
 
-_lock = _native("allocate_lock")()
+_lock = _native("_thread", "allocate_lock")()
 _current: BackgroundLoop | None = None
 _inherited: Final[list[BackgroundLoop]] = []
 """These are never freed, because their finalizers would act on the parent's connections."""
@@ -167,7 +187,7 @@ def client_options(tls: Mapping[str, str | os.PathLike[str]] | None = None, **op
 
 def _reset_in_child() -> None:
     global _current, _lock
-    _lock = _native("allocate_lock")()  # Another thread may have held it.
+    _lock = _native("_thread", "allocate_lock")()  # Another thread may have held it.
     parents_loop, _current = _current, None
     if parents_loop is not None:
         _inherited.append(parents_loop)

@@ -34,7 +34,7 @@ class BackgroundLoopTests(SynchronousTestCase):
         source = first_line + PRELUDE + dedent(program)
         command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", source, url, token]
         result = subprocess.run(command, capture_output=True, text=True, timeout=120)
-        self.assertEqual((result.returncode, result.stderr), (0, ""))
+        self.assertEqual((result.returncode, result.stderr), (0, ""), result.stderr)
         return result.stdout.splitlines()
 
     def test_a_forked_child_leaves_the_connection_to_its_parent(self):
