@@ -372,6 +372,11 @@ class FailureTests(NodeTestCase):
                 await send(name, say(bytes(2**20)))
 
     @layer_test
+    async def test_the_budget_of_users_does_not_apply(self):
+        self.start_node(user_budget={"frame_bytes_max": "16KiB"})
+        await self.broadcast(self.create_layer(), bytes(100_000))
+
+    @layer_test
     async def test_a_refused_group_fails_only_its_caller(self):
         self.start_node(limits={"subscriptions_max": 2})
         layer = self.create_layer()
