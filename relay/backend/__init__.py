@@ -1,4 +1,4 @@
-"""A small synchronous library for application back ends, such as Django, Flask and Celery.
+"""A small library for application back ends, such as Django, Flask, FastAPI and Celery.
 
 ::
 
@@ -8,36 +8,33 @@
     token = relay.token("ann")
     relay.publish("news", {"headline": "Hello"})
 
-It needs no event loop and no Twisted. ``docs/guides/backend.md`` is the guide.
+It needs no Twisted. ``Backend`` blocks, and ``AsyncBackend`` is for asyncio. ``docs/guides/backend.md`` is the guide.
 
-    api         signs tokens, sends messages and creates game rooms
-    outbox      sends messages as part of a PostgreSQL transaction
-    _drivers    runs the outbox's statement with any supported database library
-    transport   HTTP requests, connection reuse and error conversion
-    webhooks    verifies the requests that a node sends to the back end
-    worker      runs job handlers, in threads or on an event loop
-    _threads    the threads in which those handlers run
-    _signals    stops workers on SIGTERM and SIGINT
+    api, async_api              the two back ends, which send messages and create game rooms
+    _tokens                     signs tokens for both
+    _operations                 builds their requests and reads the replies
+    results                     the values that they return
+    transport, async_transport  send HTTP requests and reuse connections
+    _http                       URLs, bodies and error conversion for both transports
+    outbox                      sends messages as part of a PostgreSQL transaction
+    _drivers                    runs the outbox's statement with any supported database library
+    webhooks                    verifies the requests that a node sends to the back end
+    worker                      runs job handlers, in threads or on an event loop
+    _threads                    the threads in which those handlers run
+    _signals                    stops workers on SIGTERM and SIGINT
 """
 
-from relay.backend.api import (
-    Backend,
-    Cancellation,
-    CreatedRoom,
-    Enqueued,
-    LoggedOut,
-    Published,
-    Pushed,
-    RoomList,
-    RoomSummary,
-)
+from relay.backend.api import Backend
+from relay.backend.async_api import AsyncBackend
 from relay.backend.outbox import Outbox
+from relay.backend.results import CreatedRoom, Enqueued, LoggedOut, Published, Pushed, RoomList, RoomSummary
 from relay.backend.webhooks import verify_webhook
 from relay.backend.worker import Job, Worker
-from relay.wire.job_tracking import FailJob, JobInterrupted, JobStatus, RetryJob
+from relay.wire.job_tracking import Cancellation, FailJob, JobInterrupted, JobStatus, RetryJob
 from relay.wire.names import to_segment
 
 __all__ = [
+    "AsyncBackend",
     "Backend",
     "Cancellation",
     "CreatedRoom",

@@ -8,8 +8,8 @@ from datetime import datetime
 from typing import Any, Final
 
 from relay.backend._drivers import execute
-from relay.backend.api import _body_field, _enqueue_fields
-from relay.backend.transport import _encode_request
+from relay.backend._http import encode_request
+from relay.backend._operations import body_field, enqueue_fields
 from relay.errors import ConfigError
 from relay.wire.names import check_name
 from relay.wire.typed.stored_values import check_stored_value
@@ -53,12 +53,12 @@ class Outbox:
     def publish(self, channel: str, value: Any, *, partition: int = 0, **options: Any) -> Any:
         """Publish a message to a channel's subscribers."""
         check_name(channel)
-        return self._insert("publish", partition, channel=channel, **_body_field(value), **options)
+        return self._insert("publish", partition, channel=channel, **body_field(value), **options)
 
     def push(self, name: str, value: Any = b"", *, partition: int = 0, **options: Any) -> Any:
         """Send a direct message called ``name``, for example with ``user="ann"``."""
         check_name(name)
-        return self._insert("push", partition, name=name, **_body_field(value), **options)
+        return self._insert("push", partition, name=name, **body_field(value), **options)
 
     def enqueue(
         self,
@@ -74,11 +74,11 @@ class Outbox:
         """Add a message to a queue. ``delay_s`` counts from now, not from the commit."""
         if options.pop("track", False):
             raise ConfigError("a job has no handle before it is stored; call Backend.enqueue after the commit instead")
-        fields = _enqueue_fields(queue, name, delay_s, deliver_at)
-        return self._insert("enqueue", partition, **fields, **_body_field(value), **options)
+        fields = enqueue_fields(queue, name, delay_s, deliver_at)
+        return self._insert("enqueue", partition, **fields, **body_field(value), **options)
 
     def _insert(self, method: str, partition: int, /, **fields: Any) -> Awaitable[None] | None:
-        payload = _encode_request(fields).decode()
+        payload = encode_request(fields).decode()
         check_stored_value(fields.get("body"))
         template = f"INSERT INTO {self._table} {_VALUES}"
         return execute(self._connection, template, method=method, payload=payload, partition=partition)

@@ -25,6 +25,7 @@ import msgspec
 from relay.backend._signals import is_sigterm_taken, stopping_on_signals
 from relay.backend._threads import FreshThreads, PooledThreads
 from relay.backend.api import Backend
+from relay.backend.async_api import AsyncBackend
 from relay.errors import ConfigError, RelayError
 from relay.util.decimal_context import call_with_own_decimal_context
 from relay.util.error_text import format_message
@@ -180,7 +181,7 @@ class Worker:
     Args:
         backend: Signs the worker's tokens, so it needs a ``secret``.
         urls: The nodes' client addresses, as further positional arguments. The default is the WebSocket at ``/ws``
-            below the back end's URL.
+            below each of the back end's URLs.
         user: The worker's user name. Choose one that none of your users can have.
         shutdown_s: How long running jobs may continue after ``stop``. Unfinished ones then return to their queues,
             without counting as failures.
@@ -188,13 +189,18 @@ class Worker:
     """
 
     def __init__(
-        self, backend: Backend, *urls: str, user: str = "relay:worker", shutdown_s: float = 20.0, **settings: Any
+        self,
+        backend: Backend | AsyncBackend,
+        *urls: str,
+        user: str = "relay:worker",
+        shutdown_s: float = 20.0,
+        **settings: Any,
     ) -> None:
         if "urls" in settings:
             raise ConfigError("give the URLs as positional arguments: Worker(backend, url, other_url)")
 
         self._backend = backend
-        self._urls = urls or (backend._transport.websocket_url,)
+        self._urls = urls or tuple(endpoint.websocket_url for endpoint in backend._transport.settings.endpoints)
         self._user = user
         self._shutdown_s = shutdown_s
         self._settings = settings

@@ -30,12 +30,14 @@ DIALING_NAMES = frozenset(
         *("create_default_context", "_create_unverified_context", "PROTOCOL_TLS_CLIENT"),
         # Libraries that connect by themselves
         *("confluent_kafka", "paho", "psycopg", "KazooClient", "OTLPSpanExporter", "requests", "urllib3", "httpx"),
+        "aiohttp",
     )
 )
 LIBRARIES = ("confluent_kafka", "paho", "psycopg", "requests", "urllib3", "httpx", "treq")
 """These count only where they are imported, because they are also ordinary words."""
 
 EXCEPTIONS = {
+    "relay.backend.async_transport": ({"aiohttp"}, "asyncio"),
     "relay.backend.transport": ({"HTTPConnection", "HTTPSConnection"}, "it blocks, and must not import Twisted"),
     "relay.bridges.brokers.kafka": ({"confluent_kafka"}, "librdkafka has its own sockets"),
     "relay.bridges.brokers.mqtt": ({"paho"}, "paho has its own sockets"),

@@ -68,7 +68,7 @@ CLIENT_SECTIONS: Final = {
 BACKEND: Final = """\
 # Back-end library
 
-The classes and functions of `relay.backend`, for synchronous applications. See the guides to
+The classes and functions of `relay.backend`, for web applications and their workers. See the guides to
 [back ends](../guides/backend.md) and [Django](../guides/django.md).
 """
 TESTING: Final = """\
@@ -155,6 +155,7 @@ INTERNAL: Final = {
 """Members without a leading underscore that only relay itself uses."""
 CONSTRUCTED: Final = (
     "ApplicationError",
+    "AsyncBackend",
     "Backend",
     "Grid",
     "Outbox",

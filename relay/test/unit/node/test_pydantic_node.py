@@ -10,7 +10,7 @@ from twisted.logger import capturedLogs, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.app import PluginSettings
-from relay.backend.transport import _encode_request
+from relay.backend._http import encode_request
 from relay.config import Config
 from relay.errors import BadBody, ConfigError
 from relay.node.checks.plugin_settings import convert_settings
@@ -71,7 +71,7 @@ class ClientTests(InProcessCase):
 
 class BackendTests(SynchronousTestCase):
     def test_model_is_sent_as_json(self):
-        self.assertEqual(json.loads(_encode_request({"body": ORDER})), {"body": {"howMany": 2}})
+        self.assertEqual(json.loads(encode_request({"body": ORDER})), {"body": {"howMany": 2}})
 
 
 class Tally(BaseModel):

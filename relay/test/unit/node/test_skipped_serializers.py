@@ -10,7 +10,7 @@ from pydantic import Field, PlainSerializer, SecretStr, field_serializer, model_
 from zope.interface import implementer
 
 from relay.app import Context
-from relay.backend.transport import _encode_request
+from relay.backend._http import encode_request
 from relay.interfaces import IRelayPlugin
 from relay.rooms import Room
 from relay.test.support.fixtures.in_process import InProcessCase
@@ -121,7 +121,7 @@ class PlaceTests(WarningCase):
         self.assertEqual(self.take_warnings(), [WARNING])
 
     def test_request_of_a_back_end(self):
-        _encode_request({"channel": "cards", "body": CARD})
+        encode_request({"channel": "cards", "body": CARD})
         self.assertEqual(self.take_warnings(), [WARNING])
 
 

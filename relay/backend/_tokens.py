@@ -1,0 +1,91 @@
+"""Signs the tokens with which clients connect and subscribe."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import jwt
+
+from relay.errors import ConfigError
+from relay.wire.names import check_name, check_pattern
+
+TOKEN_LIFETIME_S: Final = 600.0
+SECRET_BYTES_MIN: Final = 32
+"""The minimum length of an HS256 secret that a node accepts."""
+
+
+class TokenSigner:
+    """The methods of both back ends that make no request."""
+
+    def __init__(self, secret: str | bytes, algorithm: str, audience: str, issuer: str) -> None:
+        self._secret = secret.encode() if isinstance(secret, str) else secret
+        if 0 < len(self._secret) < SECRET_BYTES_MIN:
+            raise ConfigError(f"secret: it has {len(self._secret)} bytes, but at least {SECRET_BYTES_MIN} are needed")
+        self._algorithm = algorithm
+        self._claims = {name: value for name, value in (("aud", audience), ("iss", issuer)) if value}
+
+    def token(
+        self,
+        user: str,
+        *,
+        permissions: Mapping[str, Sequence[str] | Mapping[str, Sequence[str]]] | None = None,
+        lifetime_s: float = TOKEN_LIFETIME_S,
+        **claims: Any,
+    ) -> str:
+        """Sign a token with which a client connects as ``user``. This makes no request.
+
+        Args:
+            permissions: The name patterns that are allowed for each action, such as ``{"subscribe": ["team.42.**"]}``.
+                They replace the permissions in the node's configuration, and have the same form, including sections
+                such as ``{"deny": {"subscribe": ["team.42.staff"]}}``.
+            claims: Other claims, such as ``realm`` or ``subscriptions``.
+        """
+        if not self._secret:
+            raise ConfigError("signing a token needs Backend(secret=...), with the secret of the node's auth.jwt entry")
+        if not isinstance(user, str) or not user:
+            raise ConfigError(f"user: expected a non-empty string, not {user!r}; convert a numeric ID with str()")
+        if permissions is not None:
+            claims["permissions"] = _validate_permissions(permissions)
+
+        now = time.time()
+        # iat keeps its fraction, so that log_out can tell apart the tokens of one second.
+        standard_claims = {"sub": user, "iat": now, "exp": int(now + lifetime_s), "jti": secrets.token_urlsafe(9)}
+        try:
+            return jwt.encode(standard_claims | self._claims | claims, self._secret, self._algorithm)
+        except (jwt.PyJWTError, NotImplementedError, ValueError) as error:
+            raise ConfigError(f"cannot sign with this secret and the algorithm {self._algorithm}: {error}") from None
+
+    def subscription_token(
+        self, user: str, channel: str, *, publish: bool = False, lifetime_s: float = TOKEN_LIFETIME_S, **claims: Any
+    ) -> str:
+        """Sign a token that admits ``user`` to one private channel, with its history and presence.
+
+        Args:
+            publish: Whether the user may also publish to the channel.
+        """
+        check_name(channel)
+        permissions = {"publish": [channel]} if publish else None
+        return self.token(user, permissions=permissions, lifetime_s=lifetime_s, channel=channel, **claims)
+
+
+def _validate_permissions(permissions: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+    """Check the patterns in ``permissions``. Only the node knows which lists exist, since it may be newer."""
+    validated: dict[str, Any] = {}
+    for name, value in permissions.items():
+        if isinstance(value, Mapping):
+            validated[name] = _validate_permissions(value, f"{prefix}{name}.")
+        else:
+            validated[name] = _validate_patterns(prefix + name, value)
+    return validated
+
+
+def _validate_patterns(action: str, patterns: Sequence[str]) -> list[str]:
+    # A string is a sequence too: "room.*" would become one pattern per character, including "*".
+    if isinstance(patterns, str):
+        raise ConfigError(f"permissions: {action} needs a list of patterns, such as [{patterns!r}]")
+    for pattern in patterns:
+        check_pattern(pattern)
+    return list(patterns)
