@@ -21,6 +21,7 @@ _RUNNING = pytest.StashKey["RelayServer"]()
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Declare the plugin's settings in pytest's configuration file."""
     parser.addini("relay_config", "configuration file for relay_server, relative to the root directory")
+    parser.addini("relay_key_name", "name of the entry of api.keys whose rights relay_server.backend has")
     parser.addini("relay_scope", "scope of relay_server: function, class, module or session", default="function")
 
 
@@ -40,7 +41,8 @@ def relay_server(pytestconfig: pytest.Config, relay_settings: dict[str, Any]) ->
     from relay.testing import RelayServer
 
     file = pytestconfig.getini("relay_config")
-    with RelayServer(relay_settings, config=pytestconfig.rootpath / file if file else None) as server:
+    config = pytestconfig.rootpath / file if file else None
+    with RelayServer(relay_settings, config=config, key_name=pytestconfig.getini("relay_key_name")) as server:
         pytestconfig.stash[_RUNNING] = server
         yield server
         del pytestconfig.stash[_RUNNING]

@@ -10,14 +10,14 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Mapping
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Final, Self
 
-from relay.backend import Backend
+from relay.backend import AsyncBackend, Backend
 from relay.config.loader.parsers import read_file
 from relay.testing import _process, watchdog
-from relay.testing.settings import environment, for_test, stop_deadline_s, waits_for_plugins
+from relay.testing.settings import environment, for_test, stop_deadline_s, waits_for_plugins, with_known_key
 from relay.util import platforms
 from relay.util.ports import free_port
 
@@ -43,6 +43,8 @@ class RelayServer:
         config: The application's configuration file. Its listeners, data directory and log file are replaced. If the
             first ``auth.jwt`` entry has a secret in plain text, that secret is kept. Otherwise the entry's key is
             replaced with a random secret, so that tests can sign tokens.
+        key_name: The name of the entry of ``api.keys`` that your back end uses in production. ``api_key`` and the
+            back ends then have exactly that entry's rights. Its hash is replaced, so tests need no production key.
         env: Extra environment variables for the node, such as secrets that the file refers to.
         start_timeout_s: How long to wait until the node is ready.
         wait_for_plugins: Whether ``start`` also waits until the plugins have started and the components have joined.
@@ -52,9 +54,10 @@ class RelayServer:
         url: The WebSocket URL, for clients.
         tcp_url: The URL of the TCP listener.
         http_url: The base URL of the HTTP API and the browser client, without a final slash.
-        api_key: An API key with the ``admin`` role.
+        api_key: An API key with the rights of ``key_name``, or without that with the ``admin`` role.
         secret: The HS256 secret with which the node verifies tokens.
         backend: A ``Backend`` that has this node's URL, API key and secret.
+        admin_backend: A ``Backend`` with the ``admin`` role, with which a test can prepare and inspect the node.
         directory: The temporary directory, which holds the log and the data. ``close`` deletes it.
     """
 
@@ -63,6 +66,7 @@ class RelayServer:
         settings: Mapping[str, Any] | None = None,
         *,
         config: str | os.PathLike[str] | None = None,
+        key_name: str = "",
         env: Mapping[str, str] | None = None,
         start_timeout_s: float = 60.0,
         wait_for_plugins: bool | None = None,
@@ -74,20 +78,26 @@ class RelayServer:
         self.directory = Path(tempfile.gettempdir(), f"relay-test-{secrets.token_hex(8)}")
         self.api_key = f"relay_{secrets.token_urlsafe(32)}"
         tree = for_test(file, settings or {}, self.directory / "data", (self._port, tcp_port), self.api_key)
+        admin_key = self.api_key
+        if key_name:
+            self.api_key = f"relay_{secrets.token_urlsafe(32)}"
+            tree = with_known_key(tree, key_name, self.api_key)
 
         issuer = tree["auth"]["jwt"][0]
         self.secret: str = issuer["secret"]
         self.url = f"ws://127.0.0.1:{self._port}{tree['listeners'][0]['websocket'].get('path', '/ws')}"
         self.tcp_url = f"tcp://127.0.0.1:{tcp_port}"
         self.http_url = f"http://127.0.0.1:{self._port}"
-        self.backend = Backend(
-            self.http_url,
-            api_key=self.api_key,
-            secret=self.secret,
-            audience=issuer.get("audience", ""),
-            issuer=issuer.get("issuer", ""),
-            timeout_s=30.0,
-        )
+        self.__backend_options = {
+            "secret": self.secret,
+            "audience": issuer.get("audience", ""),
+            "issuer": issuer.get("issuer", ""),
+            "timeout_s": 30.0,
+        }
+        self.backend = Backend(self.http_url, api_key=self.api_key, **self.__backend_options)
+        self.admin_backend = self.backend
+        if key_name:
+            self.admin_backend = Backend(self.http_url, api_key=admin_key, **self.__backend_options)
         self._user_claim: str = issuer.get("user_claim", "sub")
 
         # The node can import whatever the test can, such as a plugin in the application's source tree.
@@ -101,6 +111,11 @@ class RelayServer:
         self._watchdog: subprocess.Popen[bytes] | None = None
         self._node: subprocess.Popen[bytes] | None = None
         self._final_log = ""
+
+    @cached_property
+    def async_backend(self) -> AsyncBackend:
+        """The asynchronous counterpart of ``backend``. It needs the extra ``async-backend``."""
+        return AsyncBackend(self.http_url, api_key=self.api_key, **self.__backend_options)
 
     def token(self, user: str, **options: Any) -> str:
         """Sign a connection token for ``user``. The options are those of ``Backend.token``."""
@@ -116,7 +131,7 @@ class RelayServer:
         Raises:
             NotFound: If there is no such room.
         """
-        return list(self.backend.request("room.reload", room=room)["problems"])
+        return list(self.admin_backend.request("room.reload", room=room)["problems"])
 
     @property
     def log(self) -> str:
@@ -156,6 +171,7 @@ class RelayServer:
     def stop(self) -> None:
         """Stop the node gracefully but keep its data, for example to test how an application handles an outage."""
         self.backend.close()
+        self.admin_backend.close()
         if self._node is not None:
             _process.terminate(self._node, self._stop_timeout_s)
 

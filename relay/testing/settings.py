@@ -57,8 +57,7 @@ def for_test(file: Settings, extra: Mapping[str, Any], data: Path, ports: tuple[
     settings["listeners"] = _listeners(file.get("listeners") or [], extra.get("listeners", []), ports)
 
     api = settings.get("api") or {}
-    key_hash = f"sha256${hashlib.sha256(api_key.encode()).hexdigest()}"
-    key = {"name": "relay.testing", "role": "admin", "hash": key_hash, "confined": False}
+    key = {"name": "relay.testing", "role": "admin", "hash": _hash_of(api_key), "confined": False}
     settings["api"] = {"this_machine": "nobody", **api, "keys": [*api.get("keys", []), key]}
 
     auth = settings.get("auth") or {}
@@ -67,6 +66,22 @@ def for_test(file: Settings, extra: Mapping[str, Any], data: Path, ports: tuple[
     if not auth:
         settings["auth"]["order"] = ["jwt"]
     return settings
+
+
+def with_known_key(settings: Settings, name: str, api_key: str) -> Settings:
+    """Return the result of ``for_test``, changed so that ``api_key`` is the entry of ``api.keys`` called ``name``."""
+    *keys, admin_key = settings["api"]["keys"]
+    names = [str(key.get("name")) for key in keys]
+    if name not in names:
+        raise ConfigError(f"key_name: api.keys has no key called {name!r}; it has {', '.join(names) or 'none'}")
+
+    index = names.index(name)
+    keys[index] = {**keys[index], "hash": _hash_of(api_key)}
+    return merge(settings, {"api": {"keys": [*keys, admin_key]}})
+
+
+def _hash_of(api_key: str) -> str:
+    return f"sha256${hashlib.sha256(api_key.encode()).hexdigest()}"
 
 
 def _listeners(configured: list[Settings], extra: list[Settings], ports: tuple[int, int]) -> list[Settings]:

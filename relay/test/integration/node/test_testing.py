@@ -48,6 +48,43 @@ def test_fails(relay_server):
     offsets = [relay_server.backend.publish(channel, 1).offset for channel in ("extra", "other")]
     assert offsets != [1, 0], "settings applied"
 """
+KEYS = """
+api:
+  this_machine: admin
+  keys:
+    - {name: shop, role: publish, names: ["board.*"], may_log_out: true}
+"""
+KEY_TESTS = """
+import asyncio
+import pytest
+from relay.errors import Denied, NotFound
+
+def test_permitted_name(relay_server):
+    assert relay_server.backend.publish("board.1", 1).offset == 1
+
+def test_other_name(relay_server):
+    with pytest.raises(Denied):
+        relay_server.backend.publish("news", 1)
+
+def test_user_outside_the_names(relay_server):
+    with pytest.raises(Denied):
+        relay_server.backend.log_out("bob")
+
+def test_role(relay_server):
+    with pytest.raises(Denied):
+        relay_server.backend.request("session.list")
+
+def test_async_backend(relay_server):
+    with pytest.raises(Denied):
+        asyncio.run(relay_server.async_backend.publish("news", 1))
+
+def test_admin_backend(relay_server):
+    assert relay_server.admin_backend.request("session.list")["sessions"] == []
+
+def test_migration_is_not_denied(relay_server):
+    with pytest.raises(NotFound):
+        relay_server.migrate_room("race.1")
+"""
 ENDLESS_PLUGIN = """
 from zope.interface import implementer
 from relay.app import Context
@@ -80,6 +117,11 @@ class ServerCase(SynchronousTestCase):
 
 
 class RelayServerTests(ServerCase):
+    def test_unknown_key_name_is_refused(self):
+        self.config.write_text(CONFIG + KEYS)
+        error = self.assertRaises(errors.ConfigError, RelayServer, config=self.config, key_name="backend")
+        self.assertIn("no key called 'backend'; it has shop", str(error))
+
     def test_application_file_applies_without_its_ports_and_paths(self):
         """The file's permissions apply, but not its ports, paths or key, nor the developer's variables."""
 
@@ -148,10 +190,10 @@ def is_running(pid):
 
 
 class PluginTests(ServerCase):
-    def test_pytest_fixture_runs_node_and_shows_its_log(self):
-        (self.directory / "test_app.py").write_text(TESTS)
-        (self.directory / "pytest.ini").write_text("[pytest]\nrelay_config = relay.yaml\n")
-        output = subprocess.run(
+    def run_pytest(self, tests, *options):
+        (self.directory / "test_app.py").write_text(tests)
+        (self.directory / "pytest.ini").write_text("\n".join(["[pytest]", "relay_config = relay.yaml", *options]))
+        return subprocess.run(
             [sys.executable, "-m", "pytest", "-p", "relay"],
             cwd=self.directory,
             capture_output=True,
@@ -159,6 +201,13 @@ class PluginTests(ServerCase):
             timeout=WAIT_S,
             env=os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
         ).stdout
+
+    def test_fixture_has_the_rights_of_the_named_key(self):
+        self.config.write_text(CONFIG + KEYS)
+        self.assertIn(" 7 passed in ", self.run_pytest(KEY_TESTS, "relay_key_name = shop", "relay_scope = module"))
+
+    def test_pytest_fixture_runs_node_and_shows_its_log(self):
+        output = self.run_pytest(TESTS)
         for words in ("1 failed, 1 passed", "AssertionError: settings applied", "/live", "- relay log -", "is running"):
             self.assertIn(words, output)
         self.assertFalse(is_running(output.partition("\npid ")[2].split()[0]))
