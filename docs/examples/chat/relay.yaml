@@ -14,6 +14,13 @@ auth:
     - algorithms: [HS256]
       secret: {env: TOKEN_KEY}
 
+api:
+  keys:
+    - name: backend
+      role: publish
+      # No key has this hash. The start script replaces it with that of a new key.
+      hash: sha256$0000000000000000000000000000000000000000000000000000000000000000
+
 channels:
   - pattern: "room.*"
     history: {kind: durable, messages_max: 10000, age_s_max: 2592000}   # 30 days

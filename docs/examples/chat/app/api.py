@@ -12,7 +12,7 @@ from pydantic import BaseModel, StringConstraints
 
 from app import directory
 from app.realtime import MENTIONS_QUEUE, get_relay
-from relay.backend import Backend
+from relay.backend import AsyncBackend
 from relay.errors import RelayError
 
 app = FastAPI(title="Chat")
@@ -27,7 +27,7 @@ def current_user(x_demo_user: Annotated[str, Header()] = "") -> str:
 
 
 User = Annotated[str, Depends(current_user)]
-Relay = Annotated[Backend, Depends(get_relay)]
+Relay = Annotated[AsyncBackend, Depends(get_relay)]
 
 
 def room_channel(room: str, user: User) -> str:
@@ -66,13 +66,13 @@ class Draft(BaseModel):
 
 
 @app.post("/api/rooms/{room}/messages")
-def send_message(room: str, draft: Draft, user: User, channel: Channel, relay: Relay) -> dict[str, int]:
+async def send_message(room: str, draft: Draft, user: User, channel: Channel, relay: Relay) -> dict[str, int]:
     key = f"{user}:{draft.id}"
     message = {"id": key, "room": room, "author": user, "text": draft.text}
     try:
-        published = relay.publish(channel, message, idempotency_key=key)
+        published = await relay.publish(channel, message, idempotency_key=key)
         if "@" in draft.text:
-            relay.enqueue(MENTIONS_QUEUE, message, idempotency_key=key)
+            await relay.enqueue(MENTIONS_QUEUE, message, idempotency_key=key)
     except RelayError as error:
         log.exception("cannot send a message to %s", channel)
         raise HTTPException(503, "The message may not have been sent. Try again.") from error

@@ -3,12 +3,13 @@
 import os
 from functools import cache
 
-from relay.backend import Backend
+from relay.backend import AsyncBackend
 
 MENTIONS_QUEUE = "jobs.mentions"
 
 
 @cache
-def get_relay() -> Backend:
-    """Return this process's Backend, which signs tokens and calls relay's HTTP API."""
-    return Backend(os.environ["RELAY_HTTP_URL"], api_key=os.environ["RELAY_API_KEY"], secret=os.environ["TOKEN_KEY"])
+def get_relay() -> AsyncBackend:
+    """Return this process's AsyncBackend, which signs tokens and calls relay's HTTP API."""
+    url = os.environ["RELAY_HTTP_URL"]
+    return AsyncBackend(url, api_key=os.environ["RELAY_API_KEY"], secret=os.environ["TOKEN_KEY"])

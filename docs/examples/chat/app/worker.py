@@ -7,7 +7,7 @@ import re
 
 from app import directory
 from app.realtime import MENTIONS_QUEUE, get_relay
-from relay.backend import Backend
+from relay.backend import AsyncBackend
 from relay.client import Client, Delivery, connect
 
 PERMISSIONS = {"consume": [MENTIONS_QUEUE], "push": ["**"], "unmetered": ["**"]}
@@ -21,7 +21,7 @@ async def notify(client: Client, job: Delivery) -> None:
             await client.push("mention", message, user=user, level=2, idempotency_key=message["id"])
 
 
-async def work(url: str, relay: Backend) -> None:
+async def work(url: str, relay: AsyncBackend) -> None:
     """Handle jobs until the task is cancelled, or relay ends the consumer for good."""
     async with await connect(url, token=lambda: relay.token("chat.worker", permissions=PERMISSIONS)) as client:
         ended = asyncio.Queue[BaseException | None]()

@@ -23,7 +23,7 @@ def anyio_backend():
 @pytest.fixture
 def post(relay_server, monkeypatch):
     """Return a function that sends a request to the back end as a user."""
-    monkeypatch.setitem(app.dependency_overrides, get_relay, lambda: relay_server.backend)
+    monkeypatch.setitem(app.dependency_overrides, get_relay, lambda: relay_server.async_backend)
     http = TestClient(app)
     return lambda user, path, body=None: http.post(f"/api/{path}", json=body, headers={"X-Demo-User": user})
 
@@ -66,7 +66,7 @@ def test_a_retried_message_is_stored_once(post):
 async def test_only_members_are_notified(relay_server, post):
     post("ann", "rooms/payroll/messages", draft("@bob must not see this"))
     post("ann", "rooms/design/messages", draft("@bob please review"))
-    working = asyncio.create_task(worker.work(relay_server.url, relay_server.backend))
+    working = asyncio.create_task(worker.work(relay_server.url, relay_server.async_backend))
     try:
         async with await connect(relay_server.url, token=post("bob", "token").json()) as bob:
             first = await asyncio.wait_for(anext(aiter(bob.consume("$inbox"))), 10)
