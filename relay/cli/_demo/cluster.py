@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -93,6 +94,13 @@ class Cluster:
         process = self._processes.pop(node)
         process.kill()
         process.wait()
+
+    def save_logs(self) -> Path:
+        """Copy the logs to a directory that outlasts the demo, and return it. The data and secrets are left out."""
+        target = Path(tempfile.mkdtemp(prefix="relay-demo-logs-"))
+        for log in self.directory.glob("*.log"):
+            shutil.copy(log, target)
+        return target
 
     def _write_configuration(self) -> None:
         """Write what ``relay init --nodes 3`` would, with a durable channel, a port for tunnels and a plugin."""

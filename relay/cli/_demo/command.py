@@ -18,7 +18,7 @@ def demo() -> None:
     keeps failing. Everything uses free ports on 127.0.0.1.
 
     Enter kills the leader, shows how the cluster recovers, and starts the node again. Ctrl-C stops the nodes and
-    deletes their files.
+    deletes their files. If the demo fails, it keeps the logs and says where.
     """
     platforms.require_posix("the demo's cluster")
 

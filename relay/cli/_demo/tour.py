@@ -42,7 +42,9 @@ async def run_until_stopped() -> None:
         presentation.cancel()
         await asyncio.wait([presentation], timeout=STOP_TIMEOUT_S)
         if presentation.done() and not presentation.cancelled():
-            presentation.result()  # It ends by itself only with an error.
+            # It ends by itself only with an error.
+            echo(f"The demo has failed. Its logs are kept in {cluster.save_logs()}", err=True)
+            presentation.result()
     echo("\nStopped the nodes and deleted their files.", multiline=True)
 
 
