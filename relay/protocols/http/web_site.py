@@ -6,6 +6,7 @@ from collections.abc import Callable
 from http import HTTPStatus
 from typing import Any
 
+from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 from twisted.web.http import HTTPChannel
 from twisted.web.resource import IResource
@@ -128,8 +129,16 @@ class _ListenerChannel(HTTPChannel):
         self.callLater = pending.listener_context.clock.callLater  # type: ignore[method-assign, assignment]  # as Site does
         self.timeOut = settings.idle_timeout_s  # type: ignore[assignment]  # Twisted declares it as None
         self.totalHeadersSize = settings.request_bytes_max
+        self._abort_call: IDelayedCall | None = None
+
+    def timeoutConnection(self) -> None:  # noqa: N802 - Twisted's name
+        """Close an idle connection as Twisted does, but without a line in the log, because that is routine."""
+        self._abort_call = self.pending.listener_context.clock.callLater(self.abortTimeout, self.forceAbortClient)
+        self.loseConnection()  # type: ignore[no-untyped-call]  # Twisted's is untyped
 
     def connectionLost(self, reason: Failure) -> None:  # type: ignore[override]  # HTTPChannel has no default either
         self.pending.listener_context.remove_connection(self.pending.host)
         self.site.channels.discard(self)
+        if self._abort_call is not None and self._abort_call.active():
+            self._abort_call.cancel()
         super().connectionLost(reason)  # type: ignore[no-untyped-call]  # Twisted's is untyped
