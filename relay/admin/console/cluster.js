@@ -153,6 +153,7 @@ function health(found, views) {
     ["Node", "", ({ node }) => h("span", { class: "cell" }, node ? nodeLabel(node) : "This node")],
     ["State", "", ({ view }) => h("span", {}, h("span", { class: view && ["ready", ""].includes(view.health.state) ? "dot" : "dot bad" }), " ", view ? view.health.state || "up" : "no answer",
       ...(view?.health.problems ?? []).map(({ kind, message }) => h("span", { class: "bad", title: message }, ` · ${kind}`)))],
+    ["ID", "", known((each) => h("code", {}, each.id || "–"))],
     ["Version", "", known((each) => each.version)],
     ["Uptime", "number", known((each) => duration(each.uptime_s * 1000))],
     ["Sessions", "number", known((each) => count(each.sessions))],

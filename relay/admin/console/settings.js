@@ -10,6 +10,9 @@ import { several } from "./format.js";
 import { chooser } from "./nodes.js";
 import { Polled } from "./reader.js";
 
+/** Return whether the operator has changed a setting. Older nodes report no `default_value`. @param {SettingShown} setting */
+const isChanged = (setting) => (setting.default_value ? setting.value !== setting.default_value : !setting.default);
+
 export class Settings extends Polled {
   /** @param {URLSearchParams} state */
   constructor(state) {
@@ -53,8 +56,8 @@ export class Settings extends Polled {
     if (part) this.state.set("q", part);
     else this.state.delete("q");
     replaceAddress(`#/settings${this.state.size ? `?${this.state}` : ""}`);
-    const rows = this.all.filter((each) => (part || !this.only.checked || !each.default) && `${each.path} ${each.value} ${each.about}`.toLowerCase().includes(part));
-    const changed = this.all.filter((each) => !each.default).length;
+    const rows = this.all.filter((each) => (part || !this.only.checked || isChanged(each)) && `${each.path} ${each.value} ${each.about}`.toLowerCase().includes(part));
+    const changed = this.all.filter(isChanged).length;
     put(this.under, this.file ? h("span", {}, "Loaded from ", h("code", {}, this.file)) : "This node has no configuration file to check or reload", ` · ${changed} of ${several(this.all.length, "setting")} changed from the default`);
     /** @type {Map<string, SettingShown[]>} */
     const sections = new Map();
@@ -64,7 +67,7 @@ export class Settings extends Polled {
     }
     put(this.body, ...[...sections].map(([name, settings]) => h("section", { class: "card" }, h("h2", {}, name || "General"), h("dl", { class: "settings" }, ...settings.map((each) => h("div", {},
       h("dt", {}, h("code", {}, name ? each.path.slice(name.length + 1) : each.path), each.about && h("small", {}, ...marked(each.about))),
-      h("dd", { class: each.default ? "none" : "" }, h("code", { dir: "auto" }, each.value))))))), !rows.length && h("p", { class: "empty" }, part ? "No matching settings." : "All settings have their default values."));
+      h("dd", { class: isChanged(each) ? "" : "none" }, h("code", { dir: "auto" }, each.value))))))), !rows.length && h("p", { class: "empty" }, part ? "No matching settings." : "All settings have their default values."));
   }
 
   /** @param {ConfigChanges} found @param {string} nothing */

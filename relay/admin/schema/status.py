@@ -23,6 +23,8 @@ ADVISORY_KINDS: Final = ("application", "capacity", "threads")
 
 They can last while all nodes work, and scripts wait for ``well`` before they restart the next node.
 """
+_REDUCED_TOLERANCE: Final = "writes may stop if a node fails now"
+"""What it means for users that a group lacks one of its replicas."""
 
 
 class AskStatus(Request, frozen=True, kw_only=True):
@@ -121,7 +123,7 @@ def _all_group_problems(views: dict[str, ClusterShown]) -> Iterator[str]:
         else:
             missing = sorted(numbers - groups_by_node[node].keys())
             if missing:
-                yield f"node {node} does not have the groups {_join(missing)} yet"
+                yield f"{_REDUCED_TOLERANCE}: node {node} does not have the groups {_join(missing)} yet"
             for group in groups_by_node[node].values():
                 yield from _group_problems(node, group, membership)
 
@@ -129,8 +131,10 @@ def _all_group_problems(views: dict[str, ClusterShown]) -> Iterator[str]:
         replicas = _replicas_of(number, groups_by_node)
         committed = max(replica.committed for replica in replicas.values())
         for node, replica in replicas.items():
-            if committed - replica.applied > BEHIND_MAX:
-                yield f"node {node} is {committed - replica.applied} entries behind in group {number}"
+            lag = committed - replica.applied
+            if lag > BEHIND_MAX:
+                cause = f"node {node} is {lag} entries behind in group {number}"
+                yield f"{_describe_contents(replica)} may be delayed: {cause}"
 
 
 def _replicas_of(number: int, groups_by_node: dict[str, dict[int, GroupSeen]]) -> dict[str, GroupSeen]:
@@ -140,18 +144,29 @@ def _replicas_of(number: int, groups_by_node: dict[str, dict[int, GroupSeen]]) -
 def _group_problems(node: str, group: GroupSeen, membership: GroupSeen) -> Iterator[str]:
     where = f"group {group.group} on node {node}"
     if not group.voters:
-        yield f"{where} is waiting for its first snapshot"
+        yield f"{_REDUCED_TOLERANCE}: {where} is waiting for its first snapshot"
         return
     if not group.leader:
-        yield f"{where} has no leader and cannot accept writes"
+        yield f"{_describe_contents(group)} may be delayed or refused: {where} has no leader and cannot accept writes"
 
     replaced = sorted({*group.voters, *group.outgoing} - set(membership.voters))
     if replaced:
-        yield f"{where} still counts node {_join(replaced)}, which is no longer a voter: do not stop another node yet"
+        cause = f"{where} still counts node {_join(replaced)}, which is no longer a voter"
+        yield f"{_REDUCED_TOLERANCE}: {cause}: do not stop another node yet"
 
     uncounted = sorted(set(membership.voters) - set(group.voters))
     if uncounted:
-        yield f"{where} does not count the voter {_join(uncounted)} yet: do not stop another node yet"
+        cause = f"{where} does not count the voter {_join(uncounted)} yet"
+        yield f"{_REDUCED_TOLERANCE}: {cause}: do not stop another node yet"
+
+
+def _describe_contents(group: GroupSeen) -> str:
+    """Return what users do that depends on ``group``."""
+    if group.key_group:
+        return f"requests for the key group {group.key_group}"
+    if group.group == KEYS:
+        return "requests for keys and locks"
+    return "some durable messages and jobs"
 
 
 def _join(numbers: Iterable[object]) -> str:

@@ -146,6 +146,18 @@ def default_at(path: Path, version: int) -> Tree:
     return schema.as_written(schema.default(setting))
 
 
+def default_in_version(path: Path, original: object, version: int) -> object:
+    """Return what ``version`` makes of ``original``, which is the default at ``path`` in version 0."""
+    name = row_name(path)
+    rows = _rows_of(version)
+    if name in rows:
+        return copy.deepcopy(rows[name])
+    if isinstance(original, dict):
+        prefix = f"{name}."
+        return original | {row.removeprefix(prefix): value for row, value in rows.items() if row.startswith(prefix)}
+    return original
+
+
 def is_default(config: Config, path: Path, value: object) -> bool:
     """Return whether ``config`` would have ``value`` at ``path`` if that setting were left out."""
     return bool(schema.as_written(value) == default_at(path, config.defaults_version))

@@ -36,6 +36,7 @@ from relay.node.checks.warnings import log_config_notes
 from relay.node.command_line import CommandLineOverrides
 from relay.node.core import CoreService
 from relay.node.embedded import RelayService
+from relay.node.health import HealthService
 from relay.node.listeners import ListenersService
 from relay.node.plugins import add_config_directory_to_path
 from relay.node.process import systemd_notify
@@ -258,7 +259,11 @@ class Node(RelayService):
     def _finish_startup(self) -> None:
         """Finish start-up once the reactor runs: log warnings, print the banner and tune garbage collection."""
         assert self.parts is not None
-        log.info("node {node} is running (pid {pid})", node=self.parts[CoreService].node_id, pid=os.getpid())
+        name = self.parts[HealthService].node_name
+        if self.config.cluster is not None and self.config.cluster.node:
+            name = f"{name} ({self.config.cluster.node})"  # as in the console
+        node_id = self.parts[CoreService].node_id
+        log.info("node {node} is running (pid {pid}) as {name}", node=node_id, pid=os.getpid(), name=name)
         log_config_notes(self.config, self.path)
         if not COMPILED:
             log.info(WITHOUT_EXTENSION)

@@ -42,6 +42,14 @@ class ClusterConsoleTests(SynchronousTestCase):
         sign_in(self.tab, self.nodes[1], "sessions")
         self.tab.wait(lambda: sorted(self.tab.texts("tbody td.node")) == ["n1 (1)", "n2 (2)", "n3 (3)"])
 
+    def test_log_and_console_give_the_same_name_for_each_id(self):
+        sign_in(self.tab, self.nodes[1], "cluster")
+        self.tab.wait(lambda: len(self.tab.texts("td[data-title=ID] code")) == 3)
+        names = self.tab.texts("[data-part=health] tbody .cell")
+        ids = self.tab.texts("td[data-title=ID]")
+        for node, name, node_id in zip(self.nodes.values(), names, ids, strict=True):
+            self.assertIn(f"node {node_id} is running (pid {node.pid}) as {name}", node.log)
+
     def test_trace_adds_up_the_deliveries_of_all_nodes(self):
         clients = self.connect_to_each_node()
         for client in clients:

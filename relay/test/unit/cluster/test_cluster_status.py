@@ -66,6 +66,17 @@ class HealthTests(SynchronousTestCase):
             status(View(node="1", sees=structs.replace(sees, groups=(), begun=False))), "not bootstrapped"
         )
 
+    def test_problem_of_a_group_begins_with_its_effect_on_users(self):
+        for fault, effect in (
+            ({"leader": ""}, "some durable messages and jobs may be delayed or refused"),
+            ({"leader": "", "key_group": "carts"}, "requests for the key group carts may be delayed or refused"),
+            ({"applied": 0}, "some durable messages and jobs may be delayed"),
+            ({"voters": ()}, "writes may stop if a node fails now"),
+            ({"voters": ("1", "2", "9")}, "writes may stop if a node fails now"),
+        ):
+            troubles = status(view("1", **fault)).troubles
+            self.assertEqual({trouble.partition(":")[0] for trouble in troubles}, {effect})
+
     def test_nodes_on_redis_are_called_by_name(self):
         overload = NodeProblem(kind="overload", message="the node is overloaded")
         first = View(node="17", sees=ClusterShown(by="redis"), health=NodeHealth(name="web-a", problems=(overload,)))
