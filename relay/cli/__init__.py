@@ -11,6 +11,7 @@ Commands:
     restart_check                       the program with which a running node checks that it could restart
     new, project_template/              ``relay new``
     init, raft_init, _config_generator  ``relay init`` and ``relay cluster init``
+    production                          ``relay production``
     config, config_check, config_docs   ``relay config``, and the configuration reference
     openapi                             ``relay openapi``
     key, key_insertion, tokens          ``relay key`` and ``relay token``

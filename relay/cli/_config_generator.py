@@ -162,11 +162,8 @@ class Node:
     @property
     def link_listener(self) -> str:
         """The endpoint on which this node accepts the other nodes."""
-        interface = LOOPBACK if self.host == "localhost" else self.host
-        if isIPAddress(interface) or isIPv6Address(interface):
-            return f"tcp:{self.link_port}:interface={_escape_host(interface)}"
-        # A host name cannot select an interface. Such a cluster always has a secret, which authenticates its links.
-        return f"tcp:{self.link_port}"
+        # A cluster that listens on all interfaces always has a secret, which authenticates its links.
+        return listening_endpoint(self.host, self.link_port)
 
     @property
     def link_address(self) -> str:
@@ -193,12 +190,21 @@ class Node:
         }
 
 
+def listening_endpoint(host: str, port: int) -> str:
+    """Return the endpoint that listens at ``host``. A host name cannot select an interface, so it gets all of them."""
+    interface = LOOPBACK if host == "localhost" else host
+    if isIPAddress(interface) or isIPv6Address(interface):
+        return f"tcp:{port}:interface={_escape_host(interface)}"
+    return f"tcp:{port}"
+
+
 def new_secret() -> str:
     """Return a random secret for signing tokens, or for the links of a cluster."""
     return secrets.token_urlsafe(SECRET_BYTES)
 
 
-def _new_api_key() -> str:
+def new_api_key() -> str:
+    """Return a random API key."""
     return PREFIX + secrets.token_urlsafe(KEY_BYTES)
 
 
@@ -206,8 +212,8 @@ def _new_api_key() -> str:
 class ApiKeys:
     """Newly generated API keys. A configuration holds only their hashes."""
 
-    backend: str = field(default_factory=_new_api_key)
-    operator: str = field(default_factory=_new_api_key)
+    backend: str = field(default_factory=new_api_key)
+    operator: str = field(default_factory=new_api_key)
 
 
 def header(name: str, version: int = 0) -> str:

@@ -100,7 +100,7 @@ def init(file: str, redis_url: str | None, hosts: tuple[str, ...], node_count: i
         sections.append(_shared_cluster_section(path, peers, keeps_secrets_apart))
     if replaces_sample:
         path.unlink()
-    _create_private_file(path, "\n".join(sections))
+    create_private_file(path, "\n".join(sections))
 
     echo(f"wrote {written}")
     _keep_data_out_of_git(path.parent, may_write=bool(version))
@@ -242,16 +242,21 @@ def _would_git_track(path: Path, is_directory: bool = False) -> bool:
 def write_ignored_secret(config_path: Path, secret: str, purpose: str = "jwt") -> Path:
     """Write ``secret`` to a new file that git ignores, near the configuration, and return its path."""
     directory = config_path.parent / SECRETS_DIRECTORY
-    directory.mkdir(mode=0o700, exist_ok=True)
-    (directory / ".gitignore").write_text("*\n", "utf-8")
+    make_ignored_directory(directory)
 
     # The name is unique, because another configuration may still use an earlier secret.
     path = directory / f"{purpose}-{secrets.token_hex(4)}"
-    _create_private_file(path, f"{secret}\n")
+    create_private_file(path, f"{secret}\n")
     return path
 
 
-def _create_private_file(path: Path, text: str) -> None:
+def make_ignored_directory(directory: Path) -> None:
+    """Create a private directory whose files git ignores, unless it exists."""
+    directory.mkdir(mode=0o700, exist_ok=True)
+    (directory / ".gitignore").write_text("*\n", "utf-8")
+
+
+def create_private_file(path: Path, text: str) -> None:
     """Create a file that only its owner can read, because anyone who has the secret can create tokens."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | platforms.O_BINARY, 0o600)
     with open(descriptor, "w", encoding="utf-8") as file:

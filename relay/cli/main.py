@@ -48,6 +48,7 @@ SECTIONS: Final = {
         "demo": ("relay.cli._demo.command:demo", "Try a temporary three-node cluster with some traffic."),
         "new": ("relay.cli.new:new", "Start a project with a plugin, a page and tests."),
         "init": ("relay.cli.init:init", "Write a starter configuration with a new secret."),
+        "production": ("relay.cli.production.command:production", "Write the files that deploy a project."),
         "run": ("relay.cli.server:run", "Run a node in the foreground."),
         "config": ("relay.cli.config:config", "Check and print configurations."),
         "openapi": ("relay.cli.openapi:openapi", "Describe the plugins' procedures in OpenAPI."),

@@ -101,6 +101,18 @@ def read(path: str | None, environ: Mapping[str, str]) -> Config:
     return with_fabrica_variables(_validate(tree, source), environ)
 
 
+def read_settings(path: str) -> Tree:
+    """Return only the settings that a valid file has, each in its standard form. Raises ``ConfigError``."""
+    tree, source = _with_variables(_read_local(path), {})
+    _validate(copy.deepcopy(tree), source)
+    return tree
+
+
+def validate_settings(settings: Tree, source: str) -> Config:
+    """Convert ``settings`` without changing them or resolving their secrets. Raises ``ConfigError``."""
+    return _validate(copy.deepcopy(settings), lambda path: source)
+
+
 def changes_in_newest_defaults(path: str | None, environ: Mapping[str, str]) -> dict[str, Tree]:
     """Return the settings that the newest ``defaults_version`` would change, with their new values."""
     changes = versioned_defaults.changes_in_newest_version(_read_merged(path, environ).tree)
@@ -130,7 +142,7 @@ def effective_value(settings: Tree, environ: Mapping[str, str], setting_path: Pa
     """Return one setting's value, from its variable, ``settings`` or the defaults, without validating anything."""
     variables = variables_for(environ, ("defaults_version",), setting_path)
     tree = _with_variables(_Layer(settings, dotted), variables).tree
-    value = _value_at(tree, setting_path)
+    value = value_at(tree, setting_path)
     return versioned_defaults.default_at(setting_path, versioned_defaults.version_of(tree)) if value is None else value
 
 
@@ -284,7 +296,7 @@ def _read_merged(
     def source(setting_path: Path) -> str:
         for length in range(len(setting_path), 0, -1):
             for layer in (file, remote):
-                if _value_at(layer.tree, setting_path[:length]) is not None:
+                if value_at(layer.tree, setting_path[:length]) is not None:
                     return layer.source(setting_path)
         return file.source(setting_path)
 
@@ -295,8 +307,8 @@ def _read_merged(
 def _read_remote(file: _Layer, environ: Mapping[str, str], tab_errors: list[str] | None) -> _Layer | None:
     """Read the cached copy of the registry's configuration. Return None if there is none."""
     local = _with_registry_variables(file, environ).tree
-    key = _value_at(local, ("registry", "config_key"))
-    data = _value_at(local, ("data",)) or Config().data
+    key = value_at(local, ("registry", "config_key"))
+    data = value_at(local, ("data",)) or Config().data
     if not (key and isinstance(key, str) and isinstance(data, str)):
         return None
 
@@ -315,10 +327,10 @@ def _keep_queue_limits_strict(tree: Tree) -> None:
     Any other value turns it off by itself, but this one cannot be told from the default once the tree is converted.
     """
     default = Config().slow.queue_bytes_max
-    listeners = _value_at(tree, ("listeners",))
+    listeners = value_at(tree, ("listeners",))
     owners = [tree, *listeners] if isinstance(listeners, list) else [tree]
     for owner in owners:
-        if _value_at(owner, ("slow", "queue_bytes_max")) == default:
+        if value_at(owner, ("slow", "queue_bytes_max")) == default:
             owner["slow"].setdefault("burst_bytes_max", default)
 
 
@@ -337,7 +349,7 @@ def remote_config_source(path: str | None, environ: Mapping[str, str]) -> tuple[
     Raises ``ConfigError`` if these settings are invalid.
     """
     tree, source = _with_registry_variables(_read_local(path), environ)
-    if not _value_at(tree, ("registry", "config_key")):
+    if not value_at(tree, ("registry", "config_key")):
         return None
     tree = {name: tree[name] for name in ("data", "registry") if name in tree}
     try:
@@ -349,7 +361,7 @@ def remote_config_source(path: str | None, environ: Mapping[str, str]) -> tuple[
     return config.registry, config.data
 
 
-def _value_at(tree: Tree, setting_path: Path) -> Tree:
+def value_at(tree: Tree, setting_path: Path) -> Tree:
     """Return the value at a path in ``tree``, or None if there is none."""
     for step in setting_path:
         try:

@@ -1,4 +1,4 @@
-"""Runs the files in ``docs/examples/production``, ``deploy/systemd`` and ``deploy/monitoring`` with the real programs.
+"""Runs the files of ``relay production``, ``deploy/systemd`` and ``deploy/monitoring`` with the real programs.
 
 Only ports, paths and the waiting times of Prometheus are changed.
 """
@@ -27,42 +27,48 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.bench.certificates import make_certificate
 from relay.cli.main import cli
+from relay.cli.production.host_files import render_nginx
 from relay.client import aio
 from relay.client.options import ClientOptions, TlsFiles
 from relay.errors import Expired, Unauthenticated
 from relay.test.support.deployment import run_relay, status_of
-from relay.test.support.paths import DATA, DEPLOY, DOCS, EXAMPLES
+from relay.test.support.paths import DATA, DEPLOY, DOCS
 from relay.test.support.requirements import require
-from relay.test.support.servers.front_proxy import FrontProxy
+from relay.test.support.servers.front_proxy import start_nginx
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.prometheus import Prometheus
 from relay.util.ports import free_port
 
-PRODUCTION = EXAMPLES / "production"
+PROJECT = f"""
+listeners:
+  - {{name: web, address: "127.0.0.1:8080", protocols: [http, websocket]}}
+  - {{name: local, address: "127.0.0.1:8000", protocols: [relay]}}
+auth:
+  jwt:
+    - name: app
+      algorithms: [HS256]
+      secret: {{env: TOKEN_KEY}}
+      permissions: {{publish: ["room.*"], subscribe: ["room.*"], presence: ["room.*"]}}
+api:
+  keys: [{{name: backend, hash: sha256${"0" * 64}, session_listeners: [local]}}]
+channels: [{{pattern: "room.*", history: {{kind: durable}}}}]
+log: {{format: json}}
+"""
 MONITORING = DEPLOY / "monitoring"
 SYSTEMD = DEPLOY / "systemd"
 
 
-def start_nginx(test, node):
-    """Start the example's nginx in front of ``node``, and return its TLS port and its certificate."""
+def start_tls_proxy(test, node):
+    """Start nginx with the generated file in front of ``node``, and return its TLS port and its certificate."""
     port = free_port()
-    plain = free_port()
     certificate, key = make_certificate(str(node.folder))
-    live = "/etc/letsencrypt/live/relay.example.org"
-    proxy = FrontProxy(
-        "nginx",
-        "../production/nginx.conf",
-        {
-            "listen 80;": f"listen 127.0.0.1:{plain};",
-            "listen 443 ssl;": f"listen 127.0.0.1:{port} ssl;",
-            f"{live}/fullchain.pem": certificate,
-            f"{live}/privkey.pem": key,
-            "127.0.0.1:8080": f"127.0.0.1:{node.web}",
-        },
-        "-c {file}",
-    )
-    test.addCleanup(proxy.close)
-    proxy.start(port)
+    replacements = {
+        "listen 80;": f"listen 127.0.0.1:{free_port()};",
+        "listen 443 ": f"listen 127.0.0.1:{port} ",
+        "/fullchain.pem": certificate,
+        "/privkey.pem": key,
+    }
+    start_nginx(test, render_nginx("relay.example.org", "", [f"127.0.0.1:{node.web}"]), replacements, port)
     return port, certificate
 
 
@@ -70,12 +76,16 @@ class ProductionTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.folder = Path(tempfile.mkdtemp(prefix="relay-production-"))
         self.addCleanup(shutil.rmtree, self.folder)
-        self.key = self.folder / "token-key"
-        command = [sys.executable, str(PRODUCTION / "configure.py"), str(self.folder)]
-        printed = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-        self.backend, self.operator = re.findall(r"relay_[\w-]{43}", printed)
-        with (self.folder / "relay.yaml").open("a") as file:
-            file.write((DEPLOY / "defaults-2.yaml").read_text())
+        file = self.folder / "relay.yaml"
+        file.write_text(PROJECT + (DEPLOY / "defaults-2.yaml").read_text())
+        command = ["production", str(file), "--name=relay.example.org", "--origin=https://app.example.org"]
+        CliRunner().invoke(cli, command, catch_exceptions=False)
+
+        generated = self.folder / "production"
+        file.write_text((generated / "node1.yaml").read_text().replace("file: production/", f"file: {generated}/"))
+        self.key = generated / "secrets/auth.jwt.app.secret"
+        self.backend = (generated / "api-keys/backend").read_text()
+        self.operator = (generated / "api-keys/operator").read_text()
         self.admin = free_port()
 
     def start_node(self) -> NodeProcess:
@@ -91,14 +101,13 @@ class ProductionTests(SynchronousTestCase):
         node.config = config
         return node.start()
 
-    def token(self, *words: str) -> str:
-        """Return a token from the example's script."""
-        command = [sys.executable, str(PRODUCTION / "make_token.py"), str(self.key), *words]
-        return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
+    def token(self, user: str, lifetime_s: int = 3600) -> str:
+        """Sign a token as a back end would with its own library."""
+        return jwt.encode({"sub": user, "exp": int(time.time()) + lifetime_s}, self.key.read_text())
 
     def test_node_behind_nginx_enforces_tokens(self) -> None:
         node = self.start_node()
-        port, certificate = start_nginx(self, node)
+        port, certificate = start_tls_proxy(self, node)
         url = f"wss://127.0.0.1:{port}/ws"
         options = ClientOptions(tls=TlsFiles(ca=certificate))
 
@@ -110,7 +119,7 @@ class ProductionTests(SynchronousTestCase):
                 self.assertEqual(
                     (published.offset, (await anext(room)).value, room.members[0].user), (1, "hello", "ann")
                 )
-            for token, error in (("", Unauthenticated), (self.token("ann", "-1"), Expired)):
+            for token, error in (("", Unauthenticated), (self.token("ann", -3600), Expired)):
                 with self.assertRaises(error):
                     await aio.connect(url, token=token, options=options)
 
@@ -277,7 +286,7 @@ class ChecklistTests(SynchronousTestCase):
         self.addCleanup(self.prometheus.close)
         self.prometheus.start()
         self.node.start()
-        self.port, self.certificate = start_nginx(self, self.node)
+        self.port, self.certificate = start_tls_proxy(self, self.node)
 
         self.check_alerts_use_existing_metrics()
         self.check_healthy_node_raises_no_alert()

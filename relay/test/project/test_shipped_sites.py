@@ -228,8 +228,8 @@ class DeploymentTests(SiteCase):
         complaints = [line for line in result.stderr.splitlines() if unit.name in line]
         self.assertEqual((result.returncode, complaints), (0, []))
 
-    @covers("docs/examples/production/relay.yaml", "deploy/defaults-2.yaml")
-    def test_production_example(self):
+    @covers("relay/cli/production/nodes.py")
+    def test_production(self):
         recipes.production(self.site)
         self.live(is_new=True)
 
@@ -238,7 +238,7 @@ class DeploymentTests(SiteCase):
         recipes.image(self.site, is_new=False)
         self.live()
 
-    @covers("deploy/docker/compose.yaml")
+    @covers("deploy/docker/compose.yaml", "deploy/defaults-2.yaml")
     def test_compose(self):
         recipes.compose(self.site, "deploy/docker/compose.yaml")
         self.live(is_new=True)
@@ -267,7 +267,7 @@ class DeploymentTests(SiteCase):
         self.live()
 
     def test_upgraded_unit_chooses_no_defaults(self):
-        recipes.production(self.site, is_new=False)
+        recipes.upgraded_unit(self.site)
         self.assert_defaults(is_new=False)
 
     @covers("deploy/defaults-1.yaml")
@@ -308,7 +308,7 @@ class CoverageTests(SynchronousTestCase):
         suffixes = (".yaml", ".yml", ".toml", ".json", ".xml", ".service")
         candidates = [*ROOT.glob("relay.*"), *DEPLOY.rglob("*"), *EXAMPLES.rglob("*")]
         paths = [path for path in candidates if path.suffix in suffixes]
-        generator_call = re.compile(r"(node|project)_sections\(")
+        generator_call = re.compile(r"(node|project)_sections\(|def configure_nodes")
         paths += [path for path in PACKAGE.glob("cli/**/*.py") if generator_call.search(path.read_text("utf-8"))]
         names = {path.relative_to(ROOT).as_posix() for path in paths}
         shipped = {name for name in names if not NOT_CONFIGURATIONS.search(name)}

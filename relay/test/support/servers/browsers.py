@@ -51,11 +51,11 @@ document.head.append(script);
 
 
 class Tab:
-    """One browser that shows the demo page."""
+    """One browser that shows the demo page. ``arguments`` are added to Chromium's command line."""
 
-    def __init__(self) -> None:
+    def __init__(self, *arguments: str) -> None:
         options = Options()
-        for argument in QUIET:
+        for argument in (*QUIET, *arguments):
             options.add_argument(argument)
         options.binary_location = require("chromium")
         options.set_capability("goog:loggingPrefs", {"browser": "ALL"})

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import tempfile
 from pathlib import Path
 
+from relay.cli.production.host_files import render_nginx
 from relay.test.support.paths import EXAMPLES
 from relay.test.support.requirements import require
 from relay.test.support.servers.server_process import ServerProcess, is_listening
@@ -19,7 +21,7 @@ class FrontProxy(ServerProcess):
     """A reverse proxy in front of a node.
 
     Args:
-        example: The configuration file, relative to ``PROXY_EXAMPLES``.
+        example: The configuration file, absolute or relative to ``PROXY_EXAMPLES``.
         replacements: The text to replace in that file, such as ports. Each key must occur exactly once.
         arguments: The program's arguments, with ``{file}`` in place of the configuration file.
     """
@@ -55,13 +57,25 @@ class FrontProxy(ServerProcess):
         super().close()
 
 
-def start_balancer(case, node_ports):
-    """Run nginx with the file for two nodes until the test ends, and return its port."""
-    port = free_port()
-    replacements = {"listen 80;": f"listen 127.0.0.1:{port};"}
-    for number, node_port in enumerate(node_ports, 1):
-        replacements[f":808{number}"] = f":{node_port}"
-    proxy = FrontProxy("nginx", "nginx-two-nodes.conf", replacements, "-c {file}")
+def start_nginx(case, text, replacements, port):
+    """Run nginx with a file of ``relay production`` until the test ends."""
+    with tempfile.NamedTemporaryFile("w", suffix=".conf") as file:
+        file.write(text)
+        file.flush()
+        proxy = FrontProxy("nginx", file.name, replacements, "-c {file}")
     case.addCleanup(proxy.close)
     proxy.start(port)
+
+
+def start_balancer(case, node_ports):
+    """Run nginx with the generated file, but without TLS, until the test ends. Return its port."""
+    port = free_port()
+    text = render_nginx("chat.example.org", "", [f"127.0.0.1:{node_port}" for node_port in node_ports])
+    replacements = {
+        "listen 80;": f"listen 127.0.0.1:{free_port()};",
+        "listen 443 ssl http2;": f"listen 127.0.0.1:{port};",
+        "ssl_certificate /fullchain.pem;": "",
+        "ssl_certificate_key /privkey.pem;": "",
+    }
+    start_nginx(case, text, replacements, port)
     return port

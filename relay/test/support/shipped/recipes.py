@@ -61,11 +61,15 @@ def systemd(site):
     _add_unit(site)
 
 
-def production(site, is_new=True):
-    page = "examples/production/README.md"
-    site.shell(command_in(page, "python3 docs/examples/production/configure.py"))
-    if is_new:
-        site.shell(command_in(page, "cat"))
+def production(site):
+    site.shell("relay new etc")
+    site.shell(command_in("deployment/production.md", "relay production"), "etc")
+    site.shell("cp production/node1.yaml relay.yaml", "etc")
+    _add_unit(site)
+
+
+def upgraded_unit(site):
+    site.shell("mkdir etc && relay init etc/relay.yaml")
     _add_unit(site)
 
 

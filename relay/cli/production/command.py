@@ -1,0 +1,111 @@
+"""Declares ``relay production``, and runs its steps."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import click
+from msgspec.structs import replace
+
+from relay.cli.exit_codes import exit_status
+from relay.cli.production.directory import Directory
+from relay.cli.production.host_files import render_host_files
+from relay.cli.production.nodes import configure_nodes
+from relay.cli.production.project import Project
+from relay.cli.production.secret_files import SecretFiles
+from relay.cli.production.site import Site
+from relay.cli.production.steps import describe_steps
+from relay.cli.terminal import echo
+from relay.config._redis_url import parse_redis_url
+from relay.config.loader.load import value_at
+from relay.errors import ConfigError
+
+
+@click.command()
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path), default="relay.yaml")
+@click.option("--name", metavar="HOST", help="The public host name, such as chat.example.org.")
+@click.option("--host", "hosts", multiple=True, metavar="HOST", help="A node's private address; repeat for each node.")
+@click.option("--redis", "redis_url", metavar="URL", help="Keep all state in this Redis instead of in a cluster.")
+@click.option("--origin", "origins", multiple=True, metavar="URL", help="Another site whose pages may connect.")
+@click.option("--proxy", "proxies", multiple=True, metavar="IP", help="nginx's address, if it is not a --host.")
+@click.option(
+    "--certificates", metavar="DIRECTORY", help="Where nginx has fullchain.pem and privkey.pem, without certbot."
+)
+@click.option("--join", "joining", multiple=True, metavar="HOST", help="Add a node to the running cluster.")
+@click.option("--reset", is_flag=True, help="Forget the earlier options, and how the cluster was founded.")
+@click.option("--new-secrets", is_flag=True, help="Replace the secrets and API keys whose files are missing.")
+@click.option("--force", is_flag=True, help="Overwrite generated files that have been edited.")
+def production(**options: Any) -> int:
+    """Write the production set-up for the project in FILE (by default relay.yaml), and print the remaining steps.
+
+    The directory "production" beside FILE gets each node's configuration, new secrets, and the files for nginx and
+    systemd. FILE is not changed, and no host is contacted. Several hosts form a cluster, unless you give --redis.
+
+    Run the command again after you have changed FILE. It remembers the options and keeps the secrets.
+
+    \b
+    relay production --name chat.example.org
+    relay production --name chat.example.org --host 10.0.0.1 --host 10.0.0.2 --host 10.0.0.3
+    """
+    try:
+        _write_setup(**options)
+    except ConfigError as error:
+        # The usual handler would join the lines of a list.
+        echo(f"relay: {error}", err=True, multiline=True)
+        return exit_status(error)
+    return 0
+
+
+def _write_setup(
+    file: Path, redis_url: str | None, reset: bool, new_secrets: bool, force: bool, **options: Any
+) -> None:
+    project = Project(file)
+    directory = Directory(file.parent)
+    previous = directory.previous
+    site = _apply_options(Site() if reset else previous.site, redis_url, options)
+    site.update_membership(value_at(project.settings, ("cluster", "data_groups")))
+    if previous.digests and _store_of(site) != _store_of(previous.site):
+        project.notes.append(
+            f"the data was in {_store_of(previous.site)}, and is now expected in {_store_of(site)}; "
+            'if the site has run, first read "Changing the hosts" in docs/deployment/production.md'
+        )
+
+    secrets = SecretFiles(file.parent)
+    files = configure_nodes(project, site, secrets, redis_url)
+    files |= render_host_files(project, site)
+    if not new_secrets:
+        secrets.refuse_to_replace(previous.secrets)
+    if not force:
+        directory.refuse_to_lose_edits(files)
+
+    directory.path.mkdir(exist_ok=True)
+    secrets.save()
+    directory.write(files, site, secrets.generated)
+
+    echo(f"wrote {', '.join(files)} in {directory.path}")
+    for note in project.notes:
+        echo(f"note: {note}", err=True)
+    echo(f"\n{describe_steps(site, secrets)}", multiline=True)
+    echo("\nThe manual explains these steps, and updates, in docs/deployment/production.md.", multiline=True)
+
+
+def _apply_options(remembered: Site, redis_url: str | None, options: dict[str, Any]) -> Site:
+    """Return a checked site, in which each option that was given replaces the ``remembered`` one."""
+    site = replace(remembered, **{name: value for name, value in options.items() if value})
+    if options["hosts"]:
+        site.joining = options["joining"]
+    if redis_url is not None:
+        try:
+            parse_redis_url(redis_url)
+        except ValueError as error:
+            raise ConfigError(f"--redis: {error}") from None
+        site.uses_redis = True
+    site.check()
+    return site
+
+
+def _store_of(site: Site) -> str:
+    if site.uses_redis:
+        return "Redis"
+    return "one node" if site.cluster is None else "a cluster"

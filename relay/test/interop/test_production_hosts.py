@@ -1,0 +1,206 @@
+"""Takes the project of ``relay new`` through ``relay production`` to hosts in network namespaces.
+
+The generated configurations run unchanged, on their own ports. The test and its browsers are on a further machine.
+"""
+
+import contextlib
+import re
+import socket
+import subprocess
+import tempfile
+from pathlib import Path
+
+from click.testing import CliRunner
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.bench.certificates import make_certificate
+from relay.cli.main import cli
+from relay.test.support.deployment import status_of
+from relay.test.support.faults.network import Network
+from relay.test.support.polling import wait_until
+from relay.test.support.requirements import require
+from relay.test.support.servers.browsers import Tab
+from relay.test.support.servers.front_proxy import start_nginx
+from relay.test.support.servers.server_process import ServerProcess, is_listening
+from relay.test.support.shipped.hosts import Host
+
+NAME = "chat.example.org"
+VISITOR = 9
+"""The number of the machine on which the test runs."""
+RECORD_MESSAGES = """
+window.shown = [];
+new MutationObserver((changes) => {
+  for (const { addedNodes } of changes) addedNodes.forEach((item) => shown.push(item.lastChild.textContent));
+}).observe(document.querySelector("#messages"), { childList: true });
+"""
+KEEP_CHATTING = """
+const form = document.forms.say;
+window.acknowledged = [];
+window.chatting = (async () => {
+  for (let number = 0; !window.isDone; number++) {
+    const text = form.text.value = `${arguments[0]} ${number}`;
+    await form.onsubmit(new Event("submit"));
+    if (!form.text.value) acknowledged.push(text); // The page puts a message that has failed back into the field.
+    await new Promise((resolve) => setTimeout(resolve, 250));
+  }
+})();
+"""
+
+
+class HostTests(SynchronousTestCase):
+    def setUp(self):
+        require("namespaces", "nginx", "curl")
+        self.folder = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="relay-hosts-")))
+        certificate, key = make_certificate(str(self.folder), NAME)
+        self.certificate = Path(certificate).rename(self.folder / "fullchain.pem")
+        Path(key).rename(self.folder / "privkey.pem")
+
+        self.network = self.enterContext(contextlib.closing(Network()))
+        self.network.add(VISITOR)
+        self.enterContext(self.network.entered(VISITOR))
+
+        self.relay("new", str(self.folder / "shop"))
+        self.enterContext(contextlib.chdir(self.folder / "shop"))
+        self.edit_project("chat, history: {}", "chat, history: {kind: durable}")
+
+    def relay(self, *arguments):
+        result = CliRunner().invoke(cli, arguments, standalone_mode=False, catch_exceptions=False)
+        self.assertFalse(result.return_value, result.output)
+        return result.stdout.strip()
+
+    def edit_project(self, old, new):
+        file = Path("relay.yaml")
+        self.assertIn(old, file.read_text())
+        file.write_text(file.read_text().replace(old, new))
+
+    def generate(self, *options):
+        """Run ``relay production``, and return the printed command for each host."""
+        return re.findall(r"tar -cf .*", self.relay("production", *options))
+
+    def go_live(self, count, *options):
+        self.hosts = [self.enterContext(contextlib.closing(Host(self.network, n))) for n in range(1, count + 1)]
+        addresses = [f"--host={host.address}" for host in self.hosts] if count > 1 else []
+        self.install(self.generate(f"--name={NAME}", f"--certificates={self.folder}", *addresses, *options))
+        with self.network.entered(1):
+            start_nginx(self, Path("production/nginx.conf").read_text(), {}, 443)
+
+    def install(self, commands):
+        """Install each host in turn. The output includes that of ``relay config check``, which must have no warning."""
+        for host, command in zip(self.hosts, commands, strict=True):
+            ready = f"node {host.number} is ready"
+            expected = ["/etc/relay/relay.next.yaml: valid", f"waiting until {ready}", ready]
+            self.assertEqual(host.install(command), (0, expected))
+
+    def token(self, user, file="production/node1.yaml"):
+        return self.relay("token", "create", user, f"--config={file}")
+
+    def request(self, path, credential="", *options):
+        """Send a request through nginx, and return the status and the body."""
+        command = ["curl", "-sS", "--noproxy", "*", "--max-time", "60", "--path-as-is", "--write-out", "%{http_code}"]
+        command += ["--cacert", self.certificate, "--resolve", f"{NAME}:443:{self.hosts[0].address}", *options]
+        if credential:
+            command += ["--header", f"Authorization: Bearer {credential}"]
+        output = subprocess.check_output([*command, f"https://{NAME}{path}"], text=True)
+        return int(output[-3:]), output[:-3]
+
+    def check_privacy(self):
+        secret = "/production/secrets/auth.jwt.own.secret"
+        for path in ("/console", "/metrics", "/_relay_ready", "/relay.yaml", "/chat.py", secret, f"/..{secret}"):
+            status, _ = self.request(path)
+            self.assertIn(status, (400, 404), path)
+        for credential in ("", self.token("ann", "relay.yaml")):
+            status, _ = self.request("/events?channel=chat&format=poll", credential)
+            self.assertEqual(status, 401)
+
+        for host in self.hosts:
+            for port in (9080, 8000):
+                self.assertRaises(ConnectionRefusedError, socket.create_connection, (host.address, port))
+            with self.network.entered(host.number):
+                self.assertEqual(status_of(9080, "/console"), 200)
+            for name in ("relay-secrets", "production/api-keys"):
+                self.assertFalse((host.folder / "etc/relay" / name).exists(), name)
+
+    def publish(self, text):
+        key = Path("production/api-keys/backend").read_text()
+        status, body = self.request("/api/v1/publish/chat", key, "--data", text)
+        self.assertEqual(status, 200, body)
+
+    def assert_last_message(self, text):
+        _, body = self.request("/events?channel=chat&format=poll&last=1", self.token("ann"))
+        self.assertIn(text, body)
+
+    def open_chat(self, user):
+        rule = f"--host-resolver-rules=MAP {NAME} {self.hosts[0].address}"
+        tab = self.enterContext(contextlib.closing(Tab(rule, "--no-proxy-server", "--ignore-certificate-errors")))
+        tab.driver.get(f"https://{NAME}/#token={self.token(user)}")
+        wait_until(tab.one("#say").is_displayed, lambda: tab.texts("[role=status]"), interval_s=0.2)
+        tab.driver.execute_script(RECORD_MESSAGES)
+        return tab
+
+    def wait_for(self, tab, expression):
+        script = f"return {expression}"
+        wait_until(lambda: tab.driver.execute_script(script), expression, interval_s=0.2)
+
+    def wait_for_more_messages(self, *tabs):
+        for tab in tabs:
+            count = tab.driver.execute_script("return acknowledged.length")
+            self.wait_for(tab, f"acknowledged.length > {count + 2}")
+
+    def check_nothing_is_lost(self, ann, bob):
+        """Stop the chat. Both pages must have shown every acknowledged message once, in the history's order."""
+        stop = "window.isDone = true; return chatting.then(() => acknowledged)"
+        acknowledged = ann.driver.execute_script(stop) + bob.driver.execute_script(stop)
+        self.publish('{"author": "shop", "text": "closed"}')
+        for tab in (ann, bob):
+            self.wait_for(tab, "shown.includes('closed')")
+
+        shown = ann.driver.execute_script("return shown")
+        self.assertEqual(bob.driver.execute_script("return shown"), shown)
+        self.assertEqual([text for text in acknowledged if shown.count(text) != 1], [])
+        ann.driver.refresh()
+        wait_until(lambda: ann.texts("#messages p") == shown[-20:], "the history", interval_s=0.2)
+
+    def test_three_nodes_lose_nothing_in_a_kill_and_a_rolling_restart(self):
+        self.go_live(3)
+        self.check_privacy()
+        ann = self.open_chat("ann")
+        bob = self.open_chat("bob")
+        ann.driver.execute_script(KEEP_CHATTING, "ann")
+        bob.driver.execute_script(KEEP_CHATTING, "bob")
+        self.wait_for_more_messages(ann, bob)
+
+        host_of_bob = next(host for host in self.hosts if "'bob'" in host.log)
+        host_of_bob.kill()
+        self.wait_for_more_messages(ann, bob)
+        host_of_bob.restart()
+        with self.network.entered(host_of_bob.number):
+            host_of_bob.wait_until(lambda: status_of(9080, "/readyz") == 200, interval_s=0.2)
+
+        self.edit_project("subscribe: [chat,", "subscribe: [news, chat,")
+        self.install(self.generate())
+        self.wait_for_more_messages(ann, bob)
+        self.check_nothing_is_lost(ann, bob)
+        status, _ = self.request("/events?channel=news&format=poll&wait_s=0.1", self.token("ann"))
+        self.assertEqual(status, 200)
+
+    def test_one_node_keeps_running_if_an_update_is_broken(self):
+        self.go_live(1)
+        self.check_privacy()
+        self.publish("hello")
+
+        self.edit_project("chat:ChatPlugin", "chat:Misspelt")
+        [command] = self.generate()
+        status, lines = self.hosts[0].install(command)
+        self.assertEqual(status, 2, lines)
+        self.assert_last_message("hello")
+
+    def test_two_nodes_share_a_history_in_redis(self):
+        redis = self.enterContext(contextlib.closing(ServerProcess("redis")))
+        command = [require("redis-server"), "--requirepass", "swordfish", "--appendonly", "yes"]
+        redis.launch(command, lambda: is_listening(6379))
+        self.go_live(2, f"--redis=redis://:swordfish@{self.network.address(VISITOR)}/1")
+        self.check_privacy()
+
+        self.publish("hello")
+        self.hosts[0].kill()
+        self.assert_last_message("hello")
