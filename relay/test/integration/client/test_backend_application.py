@@ -416,6 +416,18 @@ class LogoutTests(SynchronousTestCase):
         self.assertRaises(errors.Unauthenticated, while_connected, earlier)
         while_connected(later)
 
+    def test_earlier_subscription_token_is_of_no_use_after_a_new_login(self):
+        earlier = node().backend.subscription_token("ann", "chat.team")
+
+        async def subscribe():
+            async with await connect(node().url, token=node().token("ann", permissions={})) as client:
+                await client.subscribe("chat.team", token=earlier)
+
+        asyncio.run(subscribe())
+        self.backend.log_out("ann")
+        with self.assertRaisesRegex(errors.RelayError, "revoked"):
+            asyncio.run(subscribe())
+
     def test_client_with_whole_second_tokens_reconnects(self):
         issued = []
 
