@@ -246,7 +246,8 @@ def write_ignored_secret(config_path: Path, secret: str, purpose: str = "jwt") -
 
     # The name is unique, because another configuration may still use an earlier secret.
     path = directory / f"{purpose}-{secrets.token_hex(4)}"
-    create_private_file(path, f"{secret}\n")
+    # There is no final newline, because a back end that reads the file would sign with it, and the node would not.
+    create_private_file(path, secret)
     return path
 
 

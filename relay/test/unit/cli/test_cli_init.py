@@ -99,6 +99,11 @@ class NewProjectTests(InitCase):
         self.assertEqual(path.parent.name, "relay-secrets")
         self.assertEqual(path.stat().st_mode & 0o777, 0o600)
 
+    def test_secret_is_the_whole_content_of_its_file(self):
+        self.new()
+        [path] = self.directory.glob("relay-secrets/jwt-*")
+        self.assertEqual(path.read_text(), load(str(self.file), {}).auth.jwt[0].secret)
+
     def test_nothing_is_written_if_a_file_is_in_the_way(self):
         (self.directory / "test_chat.py").write_text("mine")
         self.assertIn("test_chat.py already exists", str(self.new().exception))

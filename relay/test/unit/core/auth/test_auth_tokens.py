@@ -88,6 +88,16 @@ class ClaimsTests(TokenTestCase):
             token = sign_raw(claims)
             self.assertIn(named, self.refused(token, token_bytes_max=100_000), claims)
 
+    def test_refusal_names_the_setting_that_would_accept_the_token(self):
+        for setting, claims, options in [
+            ("user_claim", {"user_id": 17}, {}),
+            ("audience of", {"sub": "ann", "aud": "shop"}, {"audience": "relay"}),
+            ("leeway_s", {"sub": "ann", "nbf": NOW + 60}, {}),
+            ("leeway_s", {"sub": "ann", "iat": NOW + 60}, {"age_s_max": 600}),
+            ("age_s_max", {"sub": "ann"}, {"age_s_max": 600}),
+        ]:
+            self.assertIn(setting, self.refused(sign(claims), **options))
+
     def test_claims_that_are_no_object(self):
         for payload in (b"[]", b"5", b"{", b"\xff", b"[" * 100_000):
             token = jwt.api_jws.PyJWS().encode(payload, SECRET, "HS256")
@@ -187,6 +197,9 @@ class TimesTests(TokenTestCase):
 
 
 class SignatureTests(TokenTestCase):
+    def test_secret_with_the_newline_of_its_file_is_explained(self):
+        self.assertRegex(self.declined(sign({"sub": "ann"}, key=f"{SECRET}\n")), "secret of auth.jwt.*newline")
+
     def test_all_algorithms_verify(self):
         self.assertEqual(self.identify(sign({"sub": "ann"})).user, "ann")
         for kind in ("RS256", "ES256", "EdDSA"):
