@@ -23,9 +23,10 @@ _FIND: Final = BulkStatement(
 )
 _WRITE: Final = BulkStatement("REPLACE INTO keys VALUES {rows}", 6)
 _OLDEST: Final = (
-    "SELECT realm, owner, key FROM keys INDEXED BY keys_by_age WHERE until_ms <= ? ORDER BY until_ms LIMIT ?"
+    "SELECT key, realm, owner FROM keys INDEXED BY keys_by_age WHERE until_ms <= ? ORDER BY until_ms LIMIT ?"
 )
-_REMOVE: Final = f"DELETE FROM keys WHERE (realm, owner, key) IN ({_OLDEST})"
+# The text column must come first. Otherwise SQLite searches by the two numbers alone, and scans all of an owner's keys.
+_REMOVE: Final = f"DELETE FROM keys WHERE (key, realm, owner) IN ({_OLDEST})"
 _FOREVER_MS: Final = 1 << 62
 
 

@@ -29,9 +29,14 @@ if TYPE_CHECKING:
     from relay.store.sqlite.writer import SqliteWriter
 
 _REPLACE: Final = BulkStatement("REPLACE INTO last_values VALUES {rows}", 6)
-_REMOVE: Final = BulkStatement("DELETE FROM last_values WHERE (realm, channel) IN (VALUES {rows})", 2)
+# SQLite searches by the whole primary key only if the list has the table's own columns, with the text first.
+_MATCHING: Final = (
+    "SELECT l.channel, l.realm FROM (VALUES {rows}) w"
+    " CROSS JOIN last_values l ON l.realm = w.column1 AND l.channel = w.column2"
+)
+_REMOVE: Final = BulkStatement(f"DELETE FROM last_values WHERE (channel, realm) IN ({_MATCHING})", 2)
 _REMOVE_EXPIRED: Final = BulkStatement(
-    "DELETE FROM last_values WHERE (realm, channel, expires_ms) IN (VALUES {rows})", 3
+    f"DELETE FROM last_values WHERE (channel, realm) IN ({_MATCHING} AND l.expires_ms = w.column3)", 3
 )
 """Deletes expired last values.
 

@@ -434,9 +434,9 @@ class Trimmer:
             return 0
 
         realm, count = row
-        oldest = "SELECT realm, user FROM users INDEXED BY users_by_age WHERE realm = ? ORDER BY seen_ms LIMIT ?"
-        sql = f"DELETE FROM users WHERE (realm, user) IN ({oldest})"
-        return execute(sql, (realm, min(rows_max, count - users_max))).rowcount
+        oldest = "SELECT user FROM users INDEXED BY users_by_age WHERE realm = ? ORDER BY seen_ms LIMIT ?"
+        sql = f"DELETE FROM users WHERE realm = ? AND user IN ({oldest})"
+        return execute(sql, (realm, realm, min(rows_max, count - users_max))).rowcount
 
 
 def prune(
