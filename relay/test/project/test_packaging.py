@@ -487,7 +487,7 @@ for module in pkgutil.walk_packages(relay.__path__, "relay."):
     try:
         importlib.import_module(module.name)
     except ModuleNotFoundError as error:
-        optional = ("aioquic", "aiortc", "celery", "channels", "opentelemetry", "pydantic_core")
+        optional = ("aiohttp", "aioquic", "aiortc", "celery", "channels", "opentelemetry", "pydantic_core")
         assert error.name in optional, (module.name, error)
 
 async def main(http_url, api_key, secret, *urls):
