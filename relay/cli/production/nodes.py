@@ -18,7 +18,7 @@ from relay.cli.production.site import ADMIN_PORT, Site
 from relay.config import Listener
 from relay.config.loader.load import validate_settings
 from relay.config.loader.parsers import Tree
-from relay.config.loader.versioned_defaults import NEWEST_VERSION
+from relay.config.loader.versioned_defaults import NEWEST_VERSION, version_of
 from relay.config.loader.yaml_versions import TAG_PREFIX, type_in_1_2
 from relay.errors import ConfigError
 from relay.node.endpoints import parse_endpoint
@@ -164,7 +164,7 @@ def _note_weak_settings(project: Project, site: Site) -> None:
             f"the history of {', '.join(patterns)} is in memory, and can be lost with a node; "
             f"to keep it, write `history: {{kind: durable}}` in {project.file.name}"
         )
-    if config.defaults_version < NEWEST_VERSION:
+    if version_of(project.settings) < NEWEST_VERSION:
         project.notes.append(f"a site is safer with `defaults_version: {NEWEST_VERSION}`: docs/reference/defaults.md")
     if config.user_budget is None:
         project.notes.append("without a `user_budget`, one user can fill a node: docs/deployment/overload.md")

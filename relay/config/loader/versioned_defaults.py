@@ -146,10 +146,10 @@ def default_at(path: Path, version: int) -> Tree:
     return schema.as_written(schema.default(setting))
 
 
-def default_in_version(path: Path, original: object, version: int) -> object:
-    """Return what ``version`` makes of ``original``, which is the default at ``path`` in version 0."""
+def default_for(config: Config, path: Path, original: object) -> object:
+    """Return the default at ``path`` in the version that ``config`` has chosen. ``original`` is that of version 0."""
     name = row_name(path)
-    rows = _rows_of(version)
+    rows = _rows_of(config.defaults_version)
     if name in rows:
         return copy.deepcopy(rows[name])
     if isinstance(original, dict):
