@@ -16,7 +16,17 @@ from relay.config.loader import plugin_values
 from relay.config.types import SecretRef
 from relay.node.checks.guards.sections import walk_sections
 
-_NEVER_COPIED: Final = (".git", ".venv", "venv", ".env", ".env.*", "__pycache__", "relay-data", DEVELOPMENT_SECRETS)
+_NEVER_COPIED: Final = (
+    ".git",
+    ".venv",
+    "venv",
+    ".env",
+    ".env.*",
+    "__pycache__",
+    ".*_cache",
+    "relay-data",
+    DEVELOPMENT_SECRETS,
+)
 
 
 def render_host_files(project: Project, site: Site) -> dict[str, str]:

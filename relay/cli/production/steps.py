@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 from relay.cli._config_generator import Node
 from relay.cli.production.secret_files import KEYS_DIRECTORY, SECRETS_DIRECTORY, SecretFiles
 from relay.cli.production.site import ADMIN_PORT, DIRECTORY, Site
+
+STAGING_DIRECTORY: Final = "/etc/relay-next"
+"""Where a host unpacks and checks the project, so that a broken update cannot keep its node from restarting."""
 
 Step = list[str]
 """An instruction, followed by its commands or files."""
@@ -54,7 +58,8 @@ def _start_nodes(site: Site) -> Iterator[Step]:
 
 
 def _install_command(node: Node) -> str:
-    remote = f"mkdir -p /etc/relay && cd /etc/relay && tar -xof - && sh {DIRECTORY}/install.sh {node.number}"
+    unpack = f"rm -rf {STAGING_DIRECTORY} && mkdir {STAGING_DIRECTORY} && cd {STAGING_DIRECTORY} && tar -xof -"
+    remote = f"{unpack} && sh {DIRECTORY}/install.sh {node.number}"
     return f"tar -cf - -X {DIRECTORY}/exclude . | ssh root@{node.host} '{remote}'"
 
 

@@ -88,7 +88,7 @@ class HostTests(SynchronousTestCase):
         """Install each host in turn. The output includes that of ``relay config check``, which must have no warning."""
         for host, command in zip(self.hosts, commands, strict=True):
             ready = f"node {host.number} is ready"
-            expected = ["/etc/relay/relay.next.yaml: valid", f"waiting until {ready}", ready]
+            expected = ["/etc/relay-next/relay.yaml: valid", f"waiting until {ready}", ready]
             self.assertEqual(host.install(command), (0, expected))
 
     def token(self, user, file="production/node1.yaml"):
@@ -192,6 +192,16 @@ class HostTests(SynchronousTestCase):
         [command] = self.generate()
         status, lines = self.hosts[0].install(command)
         self.assertEqual(status, 2, lines)
+        self.assert_last_message("hello")
+
+        self.edit_project("chat:Misspelt", "chat:ChatPlugin")
+        Path("chat.py").write_text("import missing_library\n")
+        [command] = self.generate()
+        status, lines = self.hosts[0].install(command)
+        self.assertEqual(status, 2, lines)
+        self.hosts[0].restart()
+        with self.network.entered(1):
+            self.hosts[0].wait_until(lambda: status_of(9080, "/readyz") == 200, interval_s=0.2)
         self.assert_last_message("hello")
 
     def test_two_nodes_share_a_history_in_redis(self):

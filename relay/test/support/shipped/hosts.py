@@ -38,7 +38,7 @@ class Host(ServerProcess):
         pack, unpack, script, number = re.fullmatch(r"(.*) \| ssh \S+ '(.*) && sh (\S+) (\d+)'", command).groups()
         subprocess.run(["sh", "-ec", f"{pack} | ({self._relocate(unpack)})"], check=True)
 
-        text = SYSTEM_COMMANDS + self._relocate((self.folder / "etc/relay" / script).read_text())
+        text = SYSTEM_COMMANDS + self._relocate((self.folder / "etc/relay-next" / script).read_text())
         arguments = self._network.inside(self.number, ["sh", "-c", text, script, number])
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         lines = []
