@@ -84,6 +84,7 @@ The classes of `relay.testing`, which runs a real node for your tests, and the p
 | `relay_server` | fixture | A running [`RelayServer`](#relaytestingrelayserver). |
 | `relay_settings` | fixture | The server's `settings`, empty by default. Override it to change them. |
 | `relay_config` | ini option | The server's `config` file, relative to pytest's root directory. |
+| `relay_key_name` | ini option | The entry of `api.keys` whose rights `relay_server.backend` has. |
 | `relay_scope` | ini option | The scope of both fixtures: `function` (the default), `class`, `module` or `session`. |
 """
 PLUGIN: Final = """\
