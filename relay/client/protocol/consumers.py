@@ -103,6 +103,8 @@ class Consumers:
             self._requests.forget(entry.request)
             entry.request = None
             server_knows = False
+        elif not is_unconfirmed:
+            entry.request = None  # If a lost session drops the request, the two would remain as a reference cycle.
 
         if server_knows:
             self._requests.leave(Message(kinds.UNCONSUME, entry.queue), waiter, now)

@@ -207,10 +207,11 @@ async def follow_job(scene):
     await scene.peer.cancel_job(job.handle)
 
 
-@operation(REQUESTS, Client="consume", Consumption="confirmed stop")
+@operation(REQUESTS, Client="consume", Consumption="confirmed set_credits stop")
 async def consume(scene):
     consumption = scene.client.consume(scene.name(), ignore)
     await scene.attempt(consumption.confirmed)
+    consumption.set_credits(2)
     await scene.attempt(consumption.stop)
 
 
