@@ -220,7 +220,8 @@ class DockerTests(DeployCase):
             self.assertEqual(expanded, f"/usr/src/relay{suffix}\n")
         row = re.search(r"^\| `EXTRAS` .*", (DOCS / "deployment" / "docker.md").read_text(), re.MULTILINE)[0]
         defined = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-        self.assertEqual(set(re.findall(r"`([a-z-]+)`", row)), defined.keys() - {"test", "fuzz", "celery", "channels"})
+        not_for_nodes = {"test", "fuzz", "celery", "channels", "async-backend"}
+        self.assertEqual(set(re.findall(r"`([a-z-]+)`", row)), defined.keys() - not_for_nodes)
 
     def test_build_context_is_an_allowlist(self):
         first, *rules = re.findall(r"^[^#\n].*", (ROOT / ".dockerignore").read_text(), re.MULTILINE)
