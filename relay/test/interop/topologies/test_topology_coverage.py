@@ -15,6 +15,7 @@ BEHAVIOURS_BY_GUIDE = {
     "authentication": [admin.issued_token_is_valid_until_revoked, changes.new_node_knows_revocations],
     "backend": [features.back_end_reaches_a_websocket],
     "backpressure": [features.throttled_subscriber_gets_the_newest_state],
+    "celery-and-channels": [steady.job_is_stored_once, steady.histories_are_identical, steady.patterns_match],
     "custom-protocols": [features.custom_protocol_gets_publications],
     "direct-messages": [steady.push_reaches_all_sessions, steady.inbox_reaches_its_user],
     "django": [features.back_end_reaches_a_websocket, steady.lists_and_kicks_cover_all_sessions],
