@@ -5,8 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"iter"
-
-	"relay.invalid/relay/internal/wire"
 )
 
 // Call calls a procedure and returns its reply. With [ToUser] or [ToSession], it calls that client instead.
@@ -14,12 +12,12 @@ import (
 // The provider sees the context's deadline, and its own context is cancelled if the caller gives up. If the provider
 // streams its results, Call returns the last one.
 func (c *Client) Call(ctx context.Context, name string, value any, opts ...MessageOption) (*Message, error) {
-	o, err := newOutgoing(wire.Pull, name, value, opts)
+	o, err := newOutgoing(kindPull, name, value, opts)
 	if err != nil {
 		return nil, err
 	}
-	var partial *wire.Frame
-	o.noAck, o.more = false, func(f *wire.Frame) { partial = f }
+	var partial *wireFrame
+	o.noAck, o.more = false, func(f *wireFrame) { partial = f }
 	reply, err := c.roundTrip(ctx, o)
 	if err != nil {
 		return nil, err
@@ -30,7 +28,7 @@ func (c *Client) Call(ctx context.Context, name string, value any, opts ...Messa
 	return newMessage(reply), nil
 }
 
-func isEmpty(reply *wire.Frame) bool { return len(reply.Body) == 0 && Codec(reply.Codec) == CodecRaw }
+func isEmpty(reply *wireFrame) bool { return len(reply.Body) == 0 && Codec(reply.Codec) == CodecRaw }
 
 // CallStream is like [Client.Call], but iterates over all results that the provider sends. An error ends the
 // iteration, and leaving the loop early cancels the call. The deadline applies to the call as a whole.
@@ -40,8 +38,8 @@ func (c *Client) CallStream(
 	return func(yield func(*Message, error) bool) {
 		ctx, cancel := c.withTimeout(ctx)
 		defer cancel()
-		results := newMailbox[*wire.Frame](defaultBufferMessages, defaultBufferBytes)
-		o, err := newOutgoing(wire.Pull, name, value, opts)
+		results := newMailbox[*wireFrame](defaultBufferMessages, defaultBufferBytes)
+		o, err := newOutgoing(kindPull, name, value, opts)
 		if err == nil {
 			c.streamTo(results, o)
 			o.deadline, _ = ctx.Deadline()
@@ -71,14 +69,14 @@ func (c *Client) CallStream(
 var errEndOfStream = errors.New("end of stream")
 
 // streamTo makes a call put its replies into a mailbox, and close that when the call ends.
-func (c *Client) streamTo(results *mailbox[*wire.Frame], o *outgoing) {
+func (c *Client) streamTo(results *mailbox[*wireFrame], o *outgoing) {
 	o.noAck = false
-	o.more = func(f *wire.Frame) {
+	o.more = func(f *wireFrame) {
 		if !results.offer(f, len(f.Body)+frameOverhead) {
 			c.abandonLocked(o, wrap(ErrCancelled, fmt.Errorf("%w: too many results are unread", ErrSlowConsumer)))
 		}
 	}
-	o.done = func(f *wire.Frame, err error) {
+	o.done = func(f *wireFrame, err error) {
 		if err == nil {
 			if err = errEndOfStream; !isEmpty(f) {
 				results.force(f)

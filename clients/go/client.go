@@ -7,8 +7,6 @@ import (
 	"math/rand/v2"
 	"sync"
 	"time"
-
-	"relay.invalid/relay/internal/wire"
 )
 
 const (
@@ -277,34 +275,34 @@ func (c *Client) report(err error) {
 }
 
 // dispatchLocked handles a session frame from the server.
-func (c *Client) dispatchLocked(f *wire.Frame) {
+func (c *Client) dispatchLocked(f *wireFrame) {
 	if f.Unsupported {
 		c.rejectLocked(f)
 		return
 	}
 	switch f.Kind {
-	case wire.Event:
+	case kindEvent:
 		c.eventLocked(f)
-	case wire.Joined, wire.Left, wire.Updated, wire.Occupied, wire.Vacated:
+	case kindJoined, kindLeft, kindUpdated, kindOccupied, kindVacated:
 		c.presenceLocked(f)
-	case wire.Reply, wire.Error:
+	case kindReply, kindError:
 		c.responseLocked(f)
-	case wire.Pull:
+	case kindPull:
 		c.callLocked(f)
-	case wire.Cancel:
+	case kindCancel:
 		if request := c.calls[f.Seq]; request != nil {
 			request.cancel()
 			request.finishLocked(errorFrame(f.Seq, &Error{Code: ErrCancelled, Message: "the caller cancelled"}))
 		}
-	case wire.Push:
+	case kindPush:
 		c.pushLocked(f)
-	case wire.Unsubscribe, wire.Unregister, wire.Unconsume:
+	case kindUnsubscribe, kindUnregister, kindUnconsume:
 		if i := c.interests[interestKey{f.Kind, f.Name}]; i != nil {
 			i.revokeLocked(errorFromFrame(f))
 		}
-	case wire.Bind:
+	case kindBind:
 		c.bindNoticeLocked(f)
-	case wire.Refresh:
+	case kindRefresh:
 		c.confirmLocked(f)
 		c.refreshLocked(f)
 	default:
@@ -313,16 +311,16 @@ func (c *Client) dispatchLocked(f *wire.Frame) {
 }
 
 // confirmLocked sends an empty reply, if the server's frame asks for one.
-func (c *Client) confirmLocked(f *wire.Frame) {
+func (c *Client) confirmLocked(f *wireFrame) {
 	if f.Seq != 0 {
-		c.sendInternalLocked(&wire.Frame{Kind: wire.Reply, Seq: f.Seq}, nil)
+		c.sendInternalLocked(&wireFrame{Kind: kindReply, Seq: f.Seq}, nil)
 	}
 }
 
 // rejectLocked handles a frame that uses a part of the protocol that this client does not know.
-func (c *Client) rejectLocked(f *wire.Frame) {
+func (c *Client) rejectLocked(f *wireFrame) {
 	err := rejection(ErrUnsupported, "the Go client does not support this frame of kind %d; upgrade it", f.Kind)
-	if f.Kind == wire.Reply || f.Kind == wire.Error {
+	if f.Kind == kindReply || f.Kind == kindError {
 		if o := c.requests[f.Seq]; o != nil {
 			err.NotDone = false
 			c.finishLocked(o, nil, err)

@@ -7,8 +7,6 @@ import (
 	"math/rand/v2"
 	"sync"
 	"time"
-
-	"relay.invalid/relay/internal/wire"
 )
 
 const (
@@ -61,12 +59,12 @@ type connection struct {
 	wake      chan struct{} // wakes the writer
 
 	// The fields below are guarded by Client.mu.
-	control  []*wire.Frame // frames that bypass the outbox
+	control  []*wireFrame // frames that bypass the outbox
 	lastPing uint32
-	probe    uint32        // the seq of an unanswered ping that asks for an acknowledgement, or 0
-	probed   uint64        // the number of frames that had been sent before that ping
-	goodbye  *goodbye      // set to make the writer send a goodbye and exit
-	closing  []*wire.Frame // frames to send before that goodbye
+	probe    uint32       // the seq of an unanswered ping that asks for an acknowledgement, or 0
+	probed   uint64       // the number of frames that had been sent before that ping
+	goodbye  *goodbye     // set to make the writer send a goodbye and exit
+	closing  []*wireFrame // frames to send before that goodbye
 }
 
 // run serves connections until the client closes.
@@ -180,7 +178,7 @@ func (c *Client) attempt(ctx context.Context, server server) (*connection, failu
 	hello, isFirst := c.helloLocked(), c.session.generation == 0
 	c.mu.Unlock()
 	err = conn.write(hello)
-	var response *wire.Frame
+	var response *wireFrame
 	if stop() && err == nil {
 		givesUp := func() bool { return c.ctx.Err() != nil || (isFirst && caller.Err() != nil) }
 		response, err = conn.awaitWelcome(ctx, givesUp)
@@ -191,7 +189,7 @@ func (c *Client) attempt(ctx context.Context, server server) (*connection, failu
 	failed := failure{err: err}
 	if err == nil {
 		c.mu.Lock()
-		if response.Kind == wire.Goodbye {
+		if response.Kind == kindGoodbye {
 			failed = c.goodbyeLocked(response)
 		} else if c.ctx.Err() == nil { // Otherwise, serve only says goodbye.
 			failed.err = c.welcomeLocked(conn, server, response)
@@ -207,14 +205,14 @@ func (c *Client) attempt(ctx context.Context, server server) (*connection, failu
 
 // awaitWelcome returns the server's welcome or goodbye, or closes the connection if ctx is done first. If the
 // application gives up, it says goodbye, or else the session that the hello has opened would wait for a resume.
-func (conn *connection) awaitWelcome(ctx context.Context, givesUp func() bool) (*wire.Frame, error) {
+func (conn *connection) awaitWelcome(ctx context.Context, givesUp func() bool) (*wireFrame, error) {
 	closed := make(chan struct{})
 	stop := context.AfterFunc(ctx, func() {
 		defer close(closed)
 		defer conn.close()
 		if givesUp() {
 			defer time.AfterFunc(closeTimeout, conn.close).Stop()
-			conn.write(jsonFrame(wire.Goodbye, "", goodbye{Reason: reasonNormal, Name: "normal"}))
+			conn.write(jsonFrame(kindGoodbye, "", goodbye{Reason: reasonNormal, Name: "normal"}))
 		}
 	})
 	response, err := conn.readWelcome()
@@ -225,13 +223,13 @@ func (conn *connection) awaitWelcome(ctx context.Context, givesUp func() bool) (
 	return response, err
 }
 
-func (conn *connection) readWelcome() (*wire.Frame, error) {
+func (conn *connection) readWelcome() (*wireFrame, error) {
 	for {
 		f, err := conn.read()
 		switch {
 		case err != nil:
 			return nil, fmt.Errorf("the handshake failed; check that the URL is that of a relay listener: %w", err)
-		case f.Kind == wire.Welcome || f.Kind == wire.Goodbye:
+		case f.Kind == kindWelcome || f.Kind == kindGoodbye:
 			return f, nil
 		case f.Kind.InSession():
 			return nil, rejection(ErrProtocol, "the server sent a frame of kind %d before its welcome", f.Kind)
@@ -239,7 +237,7 @@ func (conn *connection) readWelcome() (*wire.Frame, error) {
 	}
 }
 
-func (c *Client) goodbyeLocked(f *wire.Frame) failure {
+func (c *Client) goodbyeLocked(f *wireFrame) failure {
 	var bye goodbye
 	if err := readBody(f, &bye); err != nil {
 		return failure{err: err}
@@ -288,14 +286,14 @@ func (c *Client) serve(conn *connection) failure {
 func (c *Client) readLoop(conn *connection) failure {
 	for {
 		f, err := conn.read()
-		if err != nil && !errors.Is(err, wire.ErrMalformed) && !errors.Is(err, wire.ErrTooLarge) {
+		if err != nil && !errors.Is(err, errMalformedFrame) && !errors.Is(err, errFrameTooLarge) {
 			return failure{err: err}
 		}
-		if errors.Is(err, wire.ErrTooLarge) {
+		if errors.Is(err, errFrameTooLarge) {
 			err = fmt.Errorf("%w (the client's option MaxFrameBytes)", err)
 		}
 		c.mu.Lock()
-		if err == nil && f.Kind == wire.Goodbye {
+		if err == nil && f.Kind == kindGoodbye {
 			lost := c.goodbyeLocked(f)
 			c.mu.Unlock()
 			return lost
@@ -332,9 +330,9 @@ func (c *Client) writeLoop(ctx context.Context, conn *connection) {
 	for {
 		c.mu.Lock()
 		bye := conn.goodbye
-		var batch []*wire.Frame
+		var batch []*wireFrame
 		if bye != nil {
-			batch = append(conn.closing, jsonFrame(wire.Goodbye, "", bye))
+			batch = append(conn.closing, jsonFrame(kindGoodbye, "", bye))
 		} else {
 			batch = c.nextBatchLocked(conn)
 		}
@@ -380,7 +378,7 @@ func (c *Client) watch(ctx context.Context, conn *connection) error {
 			return fmt.Errorf("the server sent nothing for %s", silence.Round(time.Millisecond))
 		case silence >= conn.heartbeat:
 			c.mu.Lock()
-			c.reportCountLocked(conn, wire.Ping, conn.nextPing())
+			c.reportCountLocked(conn, kindPing, conn.nextPing())
 			c.mu.Unlock()
 		}
 	}

@@ -6,8 +6,6 @@ import (
 	"fmt"
 	"slices"
 	"time"
-
-	"relay.invalid/relay/internal/wire"
 )
 
 const (
@@ -85,7 +83,7 @@ type jobKey struct{ offset, acceptedAt uint64 }
 // job is a message that has been delivered but not settled.
 type job struct {
 	jobKey
-	frame      *wire.Frame
+	frame      *wireFrame
 	generation int       // the session that holds the lease, guarded by Client.mu
 	deadline   time.Time // when its handler reaches HandlerTimeout
 }
@@ -114,7 +112,7 @@ func (c *Client) Consume(
 	if handler == nil || q.opts.concurrency <= 0 || q.opts.timeout <= 0 {
 		return nil, errors.New("relay: Consume needs a handler, and a positive Concurrency and HandlerTimeout")
 	}
-	q.interest = c.newInterest(q, wire.Unconsume, queue)
+	q.interest = c.newInterest(q, kindUnconsume, queue)
 	if err := q.establish(ctx, func() { c.consumers[queue] = q }); err != nil {
 		return nil, err
 	}
@@ -124,17 +122,17 @@ func (c *Client) Consume(
 // Stop ends the deliveries. Handlers that are already running continue, and their messages are still settled.
 func (q *Consumer) Stop(ctx context.Context) error { return q.leave(ctx) }
 
-func (q *Consumer) joinFrame() *wire.Frame {
-	f := &wire.Frame{Kind: wire.Consume, Name: q.name}
-	f.SetUint(wire.FieldCredits, uint64(q.opts.concurrency))
+func (q *Consumer) joinFrame() *wireFrame {
+	f := &wireFrame{Kind: kindConsume, Name: q.name}
+	f.SetUint(fieldCredits, uint64(q.opts.concurrency))
 	if q.opts.lease > 0 {
-		f.SetUint(wire.FieldLeaseMS, millis(q.opts.lease))
+		f.SetUint(fieldLeaseMS, millis(q.opts.lease))
 	}
 	return f
 }
 
-func (q *Consumer) joined(*wire.Frame) error { return nil }
-func (q *Consumer) recovers(error) bool      { return false }
+func (q *Consumer) joined(*wireFrame) error { return nil }
+func (q *Consumer) recovers(error) bool     { return false }
 
 func (q *Consumer) ended(error) {
 	delete(q.client.consumers, q.name)
@@ -146,8 +144,8 @@ func (q *Consumer) ended(error) {
 	q.waiting = nil
 }
 
-func (c *Client) deliveryLocked(f *wire.Frame) {
-	queue, key := f.Text(wire.FieldQueue), jobKey{f.Uint(wire.FieldOffset), f.Uint(wire.FieldAcceptedAt)}
+func (c *Client) deliveryLocked(f *wireFrame) {
+	queue, key := f.Text(fieldQueue), jobKey{f.Uint(fieldOffset), f.Uint(fieldAcceptedAt)}
 	q := c.consumers[queue]
 	switch {
 	case q != nil && q.jobs[key] != nil:
@@ -156,7 +154,7 @@ func (c *Client) deliveryLocked(f *wire.Frame) {
 	case q == nil || q.leaving:
 		c.releaseLocked(queue, key.offset)
 	case slices.Contains(q.finished, key):
-		c.settleLocked(&wire.Frame{Kind: wire.Ack, Name: queue}, key.offset)
+		c.settleLocked(&wireFrame{Kind: kindAck, Name: queue}, key.offset)
 	default:
 		j := &job{jobKey: key, frame: f, generation: c.session.generation}
 		q.jobs[key] = j
@@ -187,18 +185,18 @@ func (q *Consumer) startLocked() {
 func (q *Consumer) process(j *job) {
 	c := q.client
 	ctx, cancel := context.WithDeadline(c.ctx, j.deadline)
-	if lease := fromMillis(j.frame.Uint(wire.FieldLeaseMS)); lease > 0 {
+	if lease := fromMillis(j.frame.Uint(fieldLeaseMS)); lease > 0 {
 		go q.renew(ctx, cancel, j, lease/3)
 	}
-	err := q.handler(ctx, &Delivery{newMessage(j.frame), int(j.frame.Uint(wire.FieldDeliveries))})
+	err := q.handler(ctx, &Delivery{newMessage(j.frame), int(j.frame.Uint(fieldDeliveries))})
 	cancel()
-	settlement := &wire.Frame{Kind: wire.Ack, Name: q.name}
+	settlement := &wireFrame{Kind: kindAck, Name: q.name}
 	if err != nil {
 		nack := &nackError{}
 		errors.As(err, &nack)
 		body := nack.body
 		body.Reason = fmt.Sprintf("%.*s", maxReasonRunes, err.Error())
-		settlement = jsonFrame(wire.Nack, q.name, body)
+		settlement = jsonFrame(kindNack, q.name, body)
 	}
 
 	c.mu.Lock()
@@ -221,7 +219,7 @@ func (q *Consumer) process(j *job) {
 func (q *Consumer) renew(ctx context.Context, lost func(), j *job, interval time.Duration) {
 	c := q.client
 	pending := false // guarded by c.mu
-	renewed := func(reply *wire.Frame, err error) {
+	renewed := func(reply *wireFrame, err error) {
 		pending = false
 		var body struct {
 			Missing []uint64 `json:"missing"`
@@ -239,8 +237,8 @@ func (q *Consumer) renew(ctx context.Context, lost func(), j *job, interval time
 		c.mu.Lock()
 		if !pending && c.session.renewsLeases && j.generation == c.session.generation {
 			pending = true
-			f := &wire.Frame{Kind: wire.Renew, Name: q.name}
-			f.SetUint(wire.FieldOffset, j.offset)
+			f := &wireFrame{Kind: kindRenew, Name: q.name}
+			f.SetUint(fieldOffset, j.offset)
 			c.sendInternalLocked(f, renewed)
 		}
 		c.mu.Unlock()
@@ -249,9 +247,9 @@ func (q *Consumer) renew(ctx context.Context, lost func(), j *job, interval time
 
 // closingFramesLocked returns the frames that precede the goodbye: the unsent acks and nacks, and for each consumer the
 // messages that its handlers have. The server takes back the others, which may be in flight, without counting them.
-func (c *Client) closingFramesLocked() (frames []*wire.Frame) {
+func (c *Client) closingFramesLocked() (frames []*wireFrame) {
 	for _, o := range c.outbox.queue {
-		if o.frame.Kind == wire.Ack || o.frame.Kind == wire.Nack {
+		if o.frame.Kind == kindAck || o.frame.Kind == kindNack {
 			frames = append(frames, o.frame)
 		}
 	}
@@ -262,18 +260,18 @@ func (c *Client) closingFramesLocked() (frames []*wire.Frame) {
 				keep = append(keep, j.offset)
 			}
 		}
-		frames = append(frames, jsonFrame(wire.Unconsume, name, map[string][]uint64{"keep": keep}))
+		frames = append(frames, jsonFrame(kindUnconsume, name, map[string][]uint64{"keep": keep}))
 	}
 	return frames
 }
 
 // releaseFramesLocked returns the frames that give back the messages whose handlers an orderly close interrupts, without
 // counting them. Each goes to the front of its queue, so the latest comes first.
-func (c *Client) releaseFramesLocked() (frames []*wire.Frame) {
+func (c *Client) releaseFramesLocked() (frames []*wireFrame) {
 	for _, j := range slices.Backward(c.runningJobs) {
 		if j.generation == c.session.generation && time.Now().Before(j.deadline) {
-			f := jsonFrame(wire.Nack, j.frame.Text(wire.FieldQueue), nackBody{Released: true, Shutdown: true})
-			f.SetUint(wire.FieldOffset, j.offset)
+			f := jsonFrame(kindNack, j.frame.Text(fieldQueue), nackBody{Released: true, Shutdown: true})
+			f.SetUint(fieldOffset, j.offset)
 			frames = append(frames, f)
 		}
 	}
@@ -282,16 +280,16 @@ func (c *Client) releaseFramesLocked() (frames []*wire.Frame) {
 
 // releaseLocked returns a message to its queue without counting the delivery.
 func (c *Client) releaseLocked(queue string, offset uint64) {
-	c.settleLocked(jsonFrame(wire.Nack, queue, nackBody{Released: true}), offset)
+	c.settleLocked(jsonFrame(kindNack, queue, nackBody{Released: true}), offset)
 }
 
 // settleLocked sends an ack or nack. It asks for a response so that Drain can wait until the result is stored.
-func (c *Client) settleLocked(f *wire.Frame, offset uint64) {
-	f.SetUint(wire.FieldOffset, offset)
-	c.sendInternalLocked(f, func(_ *wire.Frame, err error) {
-		if f.Kind == wire.Nack && len(f.Body) > 0 && errors.Is(err, ErrBadBody) {
+func (c *Client) settleLocked(f *wireFrame, offset uint64) {
+	f.SetUint(fieldOffset, offset)
+	c.sendInternalLocked(f, func(_ *wireFrame, err error) {
+		if f.Kind == kindNack && len(f.Body) > 0 && errors.Is(err, ErrBadBody) {
 			// The queue has refused the delay. Its backoff applies instead, or the message would keep its credit.
-			c.settleLocked(&wire.Frame{Kind: wire.Nack, Name: f.Name}, offset)
+			c.settleLocked(&wireFrame{Kind: kindNack, Name: f.Name}, offset)
 		}
 		if err != nil && !errors.Is(err, errSessionLost) {
 			c.report(fmt.Errorf("cannot settle message %d of queue %q: %w", offset, f.Name, err))

@@ -10,8 +10,6 @@ import (
 	"runtime"
 	"strings"
 	"sync"
-
-	"relay.invalid/relay/internal/wire"
 )
 
 // Code is an error code of the protocol. docs/reference/errors.md explains each one.
@@ -180,12 +178,12 @@ type errorBody struct {
 }
 
 // errorFromFrame converts an error frame, or a frame with which the server ends a subscription.
-func errorFromFrame(f *wire.Frame) *Error {
+func errorFromFrame(f *wireFrame) *Error {
 	err := newClientError(Error{
-		Code:      Code(min(max(f.Uint(wire.FieldError), uint64(ErrInternal)), math.MaxUint32)),
+		Code:      Code(min(max(f.Uint(fieldError), uint64(ErrInternal)), math.MaxUint32)),
 		Message:   string(f.Body),
-		Temporary: f.Has(wire.FieldTemporary),
-		NotDone:   f.Has(wire.FieldOutcome) && f.Uint(wire.FieldOutcome) == 0,
+		Temporary: f.Has(fieldTemporary),
+		NotDone:   f.Has(fieldOutcome) && f.Uint(fieldOutcome) == 0,
 	})
 	var body errorBody
 	if Codec(f.Codec) == CodecJSON && json.Unmarshal(f.Body, &body) == nil {
@@ -195,8 +193,8 @@ func errorFromFrame(f *wire.Frame) *Error {
 }
 
 // errorFrame builds the response that fails the server's request seq.
-func errorFrame(seq uint32, e *Error) *wire.Frame {
-	f := &wire.Frame{Kind: wire.Error, Seq: seq, Codec: uint8(CodecText)}
+func errorFrame(seq uint32, e *Error) *wireFrame {
+	f := &wireFrame{Kind: kindError, Seq: seq, Codec: uint8(CodecText)}
 	f.Body = []byte(strings.ToValidUTF8(e.Message, "?"))
 	if e.Data != nil {
 		if body, err := json.Marshal(errorBody{e.Message, e.Data}); err == nil {
@@ -205,15 +203,15 @@ func errorFrame(seq uint32, e *Error) *wire.Frame {
 			f.Body = fmt.Appendf(f.Body, " (the error's Data is not valid JSON: %v)", err)
 		}
 	}
-	f.SetUint(wire.FieldError, uint64(e.Code))
+	f.SetUint(fieldError, uint64(e.Code))
 	if e.Code == 0 {
-		f.SetUint(wire.FieldError, uint64(ErrApplication))
+		f.SetUint(fieldError, uint64(ErrApplication))
 	}
 	if e.NotDone {
-		f.SetUint(wire.FieldOutcome, 0)
+		f.SetUint(fieldOutcome, 0)
 	}
 	if e.Temporary {
-		f.Set(wire.Field{ID: wire.FieldTemporary})
+		f.Set(wireField{ID: fieldTemporary})
 	}
 	return f
 }

@@ -5,8 +5,6 @@ import (
 	"context"
 	"iter"
 	"time"
-
-	"relay.invalid/relay/internal/wire"
 )
 
 const defaultHistoryLimit = 100
@@ -66,7 +64,7 @@ func (c *Client) History(ctx context.Context, channel string, q HistoryQuery) (*
 		q.After, q.Before, toUnixMilli(q.Since), q.Tags, q.Backwards, cmp.Or(q.Limit, defaultHistoryLimit), q.Epoch,
 	}
 	var end historyEnd
-	frames, err := c.query(ctx, jsonFrame(wire.History, channel, request), &end)
+	frames, err := c.query(ctx, jsonFrame(kindHistory, channel, request), &end)
 	if err != nil {
 		return nil, err
 	}

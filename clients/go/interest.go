@@ -5,13 +5,11 @@ import (
 	"errors"
 	"fmt"
 	"time"
-
-	"relay.invalid/relay/internal/wire"
 )
 
 // interestKey identifies an interest by its name and the kind of frame that ends it.
 type interestKey struct {
-	leaveKind wire.Kind
+	leaveKind frameKind
 	name      string
 }
 
@@ -19,9 +17,9 @@ type interestKey struct {
 // methods are called with Client.mu held.
 type interestOwner interface {
 	// joinFrame returns the request that establishes the interest on the server.
-	joinFrame() *wire.Frame
+	joinFrame() *wireFrame
 	// joined handles the reply to that request, before the interest's state reflects it.
-	joined(reply *wire.Frame) error
+	joined(reply *wireFrame) error
 	// recovers reports whether the owner will join again by itself after this rejection.
 	recovers(err error) bool
 	// ended is called once, when the interest is over.
@@ -44,7 +42,7 @@ type interest struct {
 	timer       *time.Timer
 }
 
-func (c *Client) newInterest(owner interestOwner, leaveKind wire.Kind, name string) *interest {
+func (c *Client) newInterest(owner interestOwner, leaveKind frameKind, name string) *interest {
 	i := &interest{interestKey: interestKey{leaveKind, name}, client: c, owner: owner}
 	i.ctx, i.cancel = context.WithCancelCause(context.Background())
 	return i
@@ -90,7 +88,7 @@ func (i *interest) joinLocked() {
 		return
 	}
 	i.joins++
-	i.client.sendInternalLocked(i.owner.joinFrame(), func(reply *wire.Frame, err error) {
+	i.client.sendInternalLocked(i.owner.joinFrame(), func(reply *wireFrame, err error) {
 		i.joins--
 		switch {
 		case i.ctx.Err() != nil || errors.Is(err, errSessionLost):
@@ -143,7 +141,7 @@ func (i *interest) failLocked(err error) {
 		i.client.report(fmt.Errorf("%q has ended: %w", i.name, err))
 	}
 	if i.active {
-		i.client.sendInternalLocked(&wire.Frame{Kind: i.leaveKind, Name: i.name}, func(*wire.Frame, error) {})
+		i.client.sendInternalLocked(&wireFrame{Kind: i.leaveKind, Name: i.name}, func(*wireFrame, error) {})
 	}
 	i.endLocked(err)
 }
@@ -155,8 +153,8 @@ func (i *interest) leaveLocked() {
 		return
 	}
 	i.leaving = true
-	f := &wire.Frame{Kind: i.leaveKind, Name: i.name}
-	i.client.sendInternalLocked(f, func(*wire.Frame, error) { i.endLocked(ErrClosed) })
+	f := &wireFrame{Kind: i.leaveKind, Name: i.name}
+	i.client.sendInternalLocked(f, func(*wireFrame, error) { i.endLocked(ErrClosed) })
 }
 
 // leave ends the interest, and waits for the server's response if the client is connected.

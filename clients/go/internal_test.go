@@ -12,8 +12,6 @@ import (
 	"net/http"
 	"testing"
 	"time"
-
-	"relay.invalid/relay/internal/wire"
 )
 
 func TestMatches(t *testing.T) {
@@ -74,7 +72,7 @@ type scriptedServer struct {
 	t *testing.T
 }
 
-func (s scriptedServer) expect(kind wire.Kind) *wire.Frame {
+func (s scriptedServer) expect(kind frameKind) *wireFrame {
 	s.t.Helper()
 	f, err := s.read()
 	if err != nil || f.Kind != kind {
@@ -98,9 +96,9 @@ func TestStaleHistoryPage(t *testing.T) {
 	}()
 
 	s := accept()
-	s.write(jsonFrame(wire.Welcome, "", map[string]string{"session": "s1", "secret": "x"}))
-	end := jsonFrame(wire.Reply, "", map[string]any{"epoch": "e", "stale": true})
-	end.Seq = s.expect(wire.History).Seq
+	s.write(jsonFrame(kindWelcome, "", map[string]string{"session": "s1", "secret": "x"}))
+	end := jsonFrame(kindReply, "", map[string]any{"epoch": "e", "stale": true})
+	end.Seq = s.expect(kindHistory).Seq
 	s.write(end)
 	if page := <-pages; page == nil || !page.Stale {
 		t.Errorf("got %+v, want a stale page", page)
@@ -122,9 +120,9 @@ func TestHistoryAllReportsAnEmptyStalePage(t *testing.T) {
 	}()
 
 	s := accept()
-	s.write(jsonFrame(wire.Welcome, "", map[string]string{"session": "s1", "secret": "x"}))
-	end := jsonFrame(wire.Reply, "", map[string]any{"epoch": "e", "stale": true})
-	end.Seq = s.expect(wire.History).Seq
+	s.write(jsonFrame(kindWelcome, "", map[string]string{"session": "s1", "secret": "x"}))
+	end := jsonFrame(kindReply, "", map[string]any{"epoch": "e", "stale": true})
+	end.Seq = s.expect(kindHistory).Seq
 	s.write(end)
 	if !<-isStale {
 		t.Error("OnStale was not called")
@@ -144,10 +142,10 @@ func scriptedDialer(t *testing.T) (Option, func() scriptedServer) {
 		t.Cleanup(func() { conn.Close() })
 		conn.SetDeadline(time.Now().Add(time.Minute))
 		reader := bufio.NewReader(conn)
-		io.CopyN(io.Discard, reader, int64(len(wire.Preface)))
+		io.CopyN(io.Discard, reader, int64(len(streamPreface)))
 		s := scriptedServer{&stream{raw: conn, conn: conn, reader: reader, limit: 1 << 20}, t}
-		s.expect(wire.Hello)
-		s.write(&wire.Frame{Kind: wire.Pong}) // This returns when the client is waiting for the welcome.
+		s.expect(kindHello)
+		s.write(&wireFrame{Kind: kindPong}) // This returns when the client is waiting for the welcome.
 		return s
 	}
 }
@@ -158,7 +156,7 @@ func TestCancelledConnectSaysGoodbye(t *testing.T) {
 	go Connect(ctx, "tcp://server.invalid", dialer, OnError(nil))
 	s := accept()
 	cancel()
-	s.expect(wire.Goodbye)
+	s.expect(kindGoodbye)
 }
 
 func TestCloseBeforeWelcomeSaysGoodbye(t *testing.T) {
@@ -171,11 +169,11 @@ func TestCloseBeforeWelcomeSaysGoodbye(t *testing.T) {
 		}
 	}()
 	first := accept()
-	first.write(jsonFrame(wire.Welcome, "", map[string]string{"session": "s1", "secret": "x"}))
+	first.write(jsonFrame(kindWelcome, "", map[string]string{"session": "s1", "secret": "x"}))
 	first.close()
 	second := accept()
 	close(closing)
-	second.expect(wire.Goodbye)
+	second.expect(kindGoodbye)
 }
 
 func TestGroupEventBeforeTheReplyIsKept(t *testing.T) {
@@ -195,10 +193,10 @@ func TestGroupEventBeforeTheReplyIsKept(t *testing.T) {
 	}()
 
 	s := accept()
-	s.write(jsonFrame(wire.Welcome, "", map[string]string{"session": "s1", "secret": "x"}))
-	event := &wire.Frame{Kind: wire.Event, Name: "news"}
-	event.SetText(wire.FieldGroup, "$group.g.news")
-	s.write(event, &wire.Frame{Kind: wire.Reply, Seq: s.expect(wire.Subscribe).Seq})
+	s.write(jsonFrame(kindWelcome, "", map[string]string{"session": "s1", "secret": "x"}))
+	event := &wireFrame{Kind: kindEvent, Name: "news"}
+	event.SetText(fieldGroup, "$group.g.news")
+	s.write(event, &wireFrame{Kind: kindReply, Seq: s.expect(kindSubscribe).Seq})
 	if <-events == nil {
 		t.Error("the event was lost")
 	}
@@ -217,10 +215,10 @@ func TestUnknownAndInvalidFrames(t *testing.T) {
 		conn := <-conns
 		conn.SetDeadline(time.Now().Add(time.Minute))
 		reader := bufio.NewReader(conn)
-		io.CopyN(io.Discard, reader, int64(len(wire.Preface)))
+		io.CopyN(io.Discard, reader, int64(len(streamPreface)))
 		s := scriptedServer{&stream{raw: conn, conn: conn, reader: reader, limit: 1 << 20}, t}
 		var h hello
-		if err := readBody(s.expect(wire.Hello), &h); err != nil {
+		if err := readBody(s.expect(kindHello), &h); err != nil {
 			t.Fatal(err)
 		}
 		return s, h
@@ -236,28 +234,28 @@ func TestUnknownAndInvalidFrames(t *testing.T) {
 	}()
 
 	s, _ := accept()
-	s.write(jsonFrame(wire.Welcome, "", map[string]string{"session": "s1", "secret": "x", "novelty": "y"}))
-	for _, f := range []*wire.Frame{{Kind: 90, Seq: 1}, {Kind: wire.Pull, Seq: 2, Flags: 0x100}} {
-		s.write(&wire.Frame{Kind: 15}, &wire.Frame{Kind: 91}, f)
-		if got := s.expect(wire.Error); got.Seq != f.Seq || errorFromFrame(got).Code != ErrUnsupported {
+	s.write(jsonFrame(kindWelcome, "", map[string]string{"session": "s1", "secret": "x", "novelty": "y"}))
+	for _, f := range []*wireFrame{{Kind: 90, Seq: 1}, {Kind: kindPull, Seq: 2, Flags: 0x100}} {
+		s.write(&wireFrame{Kind: 15}, &wireFrame{Kind: 91}, f)
+		if got := s.expect(kindError); got.Seq != f.Seq || errorFromFrame(got).Code != ErrUnsupported {
 			t.Errorf("got %+v", got)
 		}
 	}
-	s.write(&wire.Frame{Kind: wire.Pong, Fields: []wire.Field{{ID: wire.FieldSkipped, Uint: 10}}})
-	s.write(&wire.Frame{Kind: wire.Ping, Seq: 7})
-	if got := s.expect(wire.Pong); got.Seq != 7 || got.Uint(wire.FieldReceived) != 14 {
+	s.write(&wireFrame{Kind: kindPong, Fields: []wireField{{ID: fieldSkipped, Uint: 10}}})
+	s.write(&wireFrame{Kind: kindPing, Seq: 7})
+	if got := s.expect(kindPong); got.Seq != 7 || got.Uint(fieldReceived) != 14 {
 		t.Errorf("got %+v, want a count of 4 frames and 10 skipped ones", got)
 	}
 
-	s.write(&wire.Frame{Kind: wire.Pong, Fields: []wire.Field{{ID: wire.FieldReceived, Uint: 99}}})
-	s.expect(wire.Goodbye)
+	s.write(&wireFrame{Kind: kindPong, Fields: []wireField{{ID: fieldReceived, Uint: 99}}})
+	s.expect(kindGoodbye)
 	s.close()
 	s, h := accept()
 	defer s.close()
 	if h.Resume != nil {
 		t.Error("the client tried to resume after an impossible count")
 	}
-	s.write(jsonFrame(wire.Goodbye, "", goodbye{Reason: 99, Name: "novel"}))
+	s.write(jsonFrame(kindGoodbye, "", goodbye{Reason: 99, Name: "novel"}))
 	var reason *CloseError
 	if err := <-closed; !errors.As(err, &reason) || reason.Reason != "novel" {
 		t.Errorf("closed with %v", err)
@@ -266,7 +264,7 @@ func TestUnknownAndInvalidFrames(t *testing.T) {
 
 // TestTruncatedWebSocketMessage cuts the connection at every byte of a message.
 func TestTruncatedWebSocketMessage(t *testing.T) {
-	frame, err := (&wire.Frame{Kind: wire.Event, Name: "a", Body: make([]byte, 600)}).Append(nil)
+	frame, err := (&wireFrame{Kind: kindEvent, Name: "a", Body: make([]byte, 600)}).Append(nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -279,7 +277,7 @@ func TestTruncatedWebSocketMessage(t *testing.T) {
 				accept := sha1.Sum([]byte(request.Header.Get("Sec-WebSocket-Key") + "258EAFA5-E914-47DA-95CA-C5AB0DC85B11"))
 				fmt.Fprintf(far, "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"+
 					"Sec-WebSocket-Protocol: %s\r\nSec-WebSocket-Accept: %s\r\n\r\n%s",
-					wire.Subprotocol, base64.StdEncoding.EncodeToString(accept[:]), message[:size])
+					binarySubprotocol, base64.StdEncoding.EncodeToString(accept[:]), message[:size])
 			}
 		}()
 		s := server{scheme: "ws", address: "node.invalid", path: "/"}
@@ -290,7 +288,7 @@ func TestTruncatedWebSocketMessage(t *testing.T) {
 		_, err = ws.read()
 		ws.close()
 		// A malformed frame would make the client abandon its session.
-		if (err == nil) != (size == len(message)) || errors.Is(err, wire.ErrMalformed) {
+		if (err == nil) != (size == len(message)) || errors.Is(err, errMalformedFrame) {
 			t.Errorf("after %d of %d bytes, the error is %v", size, len(message), err)
 		}
 	}

@@ -6,8 +6,6 @@ import (
 	"fmt"
 	"maps"
 	"time"
-
-	"relay.invalid/relay/internal/wire"
 )
 
 // Codec describes the format of a body. The values from 64 to 127 belong to applications.
@@ -102,113 +100,113 @@ type Message struct {
 	Retained bool
 }
 
-func newMessage(f *wire.Frame) *Message {
+func newMessage(f *wireFrame) *Message {
 	return &Message{
 		Name:     f.Name,
 		Payload:  Payload{Codec(f.Codec), f.Body},
 		Position: positionOf(f),
-		From:     Sender{f.Text(wire.FieldFromUser), f.Text(wire.FieldFromDevice), f.Text(wire.FieldFromSession)},
-		Metadata: f.Map(wire.FieldMetadata),
-		Tags:     f.Map(wire.FieldTags),
-		Time:     fromUnixMilli(int64(f.Uint(wire.FieldAcceptedAt))),
-		Retained: f.Kind == wire.Event && f.Flags&wire.FlagRetained != 0,
+		From:     Sender{f.Text(fieldFromUser), f.Text(fieldFromDevice), f.Text(fieldFromSession)},
+		Metadata: f.Map(fieldMetadata),
+		Tags:     f.Map(fieldTags),
+		Time:     fromUnixMilli(int64(f.Uint(fieldAcceptedAt))),
+		Retained: f.Kind == kindEvent && f.Flags&flagRetained != 0,
 	}
 }
 
-func positionOf(f *wire.Frame) Position {
-	return Position{f.Uint(wire.FieldOffset), f.Text(wire.FieldEpoch)}
+func positionOf(f *wireFrame) Position {
+	return Position{f.Uint(fieldOffset), f.Text(fieldEpoch)}
 }
 
 // MessageOption configures a publication, push, call or queue message.
 type MessageOption func(*outgoing)
 
-func textOption(id wire.FieldID, value string) MessageOption {
+func textOption(id fieldID, value string) MessageOption {
 	return func(o *outgoing) { o.frame.SetText(id, value) }
 }
 
-func uintOption(id wire.FieldID, value uint64) MessageOption {
+func uintOption(id fieldID, value uint64) MessageOption {
 	return func(o *outgoing) { o.frame.SetUint(id, value) }
 }
 
-func mapOption(id wire.FieldID, value map[string]string) MessageOption {
-	return func(o *outgoing) { o.frame.Set(wire.Field{ID: id, Map: maps.Clone(value)}) }
+func mapOption(id fieldID, value map[string]string) MessageOption {
+	return func(o *outgoing) { o.frame.Set(wireField{ID: id, Map: maps.Clone(value)}) }
 }
 
 // ToUser addresses a push to all sessions of a user, or a call to the newest one.
-func ToUser(user string) MessageOption { return textOption(wire.FieldUser, user) }
+func ToUser(user string) MessageOption { return textOption(fieldUser, user) }
 
 // ToDevice narrows [ToUser] to one of the user's devices.
-func ToDevice(device string) MessageOption { return textOption(wire.FieldDevice, device) }
+func ToDevice(device string) MessageOption { return textOption(fieldDevice, device) }
 
 // ToSession addresses a push or call to one session.
-func ToSession(session string) MessageOption { return textOption(wire.FieldSession, session) }
+func ToSession(session string) MessageOption { return textOption(fieldSession, session) }
 
 // ToAll addresses a push to every session in the realm.
-func ToAll() MessageOption { return func(o *outgoing) { o.frame.Set(wire.Field{ID: wire.FieldAll}) } }
+func ToAll() MessageOption { return func(o *outgoing) { o.frame.Set(wireField{ID: fieldAll}) } }
 
 // ToLabel restricts a push or call to the providers that registered with this label.
-func ToLabel(label string) MessageOption { return textOption(wire.FieldLabel, label) }
+func ToLabel(label string) MessageOption { return textOption(fieldLabel, label) }
 
 // Durable stores a push in the user's inbox until one of the user's sessions consumes it from [Inbox].
-func Durable() MessageOption { return uintOption(wire.FieldLevel, 1) }
+func Durable() MessageOption { return uintOption(fieldLevel, 1) }
 
 // Named sets the name of a queue message, which is otherwise the name of the queue.
 func Named(name string) MessageOption { return func(o *outgoing) { o.frame.Name = name } }
 
 // Metadata attaches headers to a message.
 func Metadata(metadata map[string]string) MessageOption {
-	return mapOption(wire.FieldMetadata, metadata)
+	return mapOption(fieldMetadata, metadata)
 }
 
 // Tags attaches tags by which subscribers can select publications. See [MatchTags].
-func Tags(tags map[string]string) MessageOption { return mapOption(wire.FieldTags, tags) }
+func Tags(tags map[string]string) MessageOption { return mapOption(fieldTags, tags) }
 
 // IdempotencyKey makes it safe to repeat a queue message, or a publication to a channel with history. The server
 // stores it only once.
-func IdempotencyKey(key string) MessageOption { return textOption(wire.FieldIdempotencyKey, key) }
+func IdempotencyKey(key string) MessageOption { return textOption(fieldIdempotencyKey, key) }
 
 // OrderingKey makes a queue deliver the messages with this key one at a time, and a sticky procedure send the calls
 // with this key to the same provider.
-func OrderingKey(key string) MessageOption { return textOption(wire.FieldOrderingKey, key) }
+func OrderingKey(key string) MessageOption { return textOption(fieldOrderingKey, key) }
 
 // Conflate allows the server to drop this message for a slow receiver when a newer one has the same key.
 func Conflate(key string) MessageOption {
 	return func(o *outgoing) {
-		o.frame.Flags |= wire.FlagLatest
-		o.frame.SetText(wire.FieldConflationKey, key)
+		o.frame.Flags |= flagLatest
+		o.frame.SetText(fieldConflationKey, key)
 	}
 }
 
 // TTL discards the message if it has not been delivered in time.
-func TTL(ttl time.Duration) MessageOption { return uintOption(wire.FieldTTLMS, millis(ttl)) }
+func TTL(ttl time.Duration) MessageOption { return uintOption(fieldTTLMS, millis(ttl)) }
 
 // DeliverAt delays a queue message until the given time.
-func DeliverAt(t time.Time) MessageOption { return uintOption(wire.FieldDeliverAt, toUnixMilli(t)) }
+func DeliverAt(t time.Time) MessageOption { return uintOption(fieldDeliverAt, toUnixMilli(t)) }
 
 // Priority sets the priority of a queue message: 0 is delivered first, 1 is the default, and 2 is last.
-func Priority(priority uint8) MessageOption { return uintOption(wire.FieldPriority, uint64(priority)) }
+func Priority(priority uint8) MessageOption { return uintOption(fieldPriority, uint64(priority)) }
 
 // Retain makes a publication the channel's last value (retained message). An empty body clears the value.
-func Retain() MessageOption { return func(o *outgoing) { o.frame.Flags |= wire.FlagRetained } }
+func Retain() MessageOption { return func(o *outgoing) { o.frame.Flags |= flagRetained } }
 
 // NoEcho keeps a publication from being delivered to the client that publishes it.
-func NoEcho() MessageOption { return func(o *outgoing) { o.frame.Flags |= wire.FlagNoEcho } }
+func NoEcho() MessageOption { return func(o *outgoing) { o.frame.Flags |= flagNoEcho } }
 
 // NoCount lets the server confirm a publication, or a push to a user, once it has handed the message on to the other
 // nodes. That costs less than waiting for their counts. The [Receipt] reports those nodes as Unsure.
-func NoCount() MessageOption { return func(o *outgoing) { o.frame.Flags |= wire.FlagNoCount } }
+func NoCount() MessageOption { return func(o *outgoing) { o.frame.Flags |= flagNoCount } }
 
 // NoAck makes Publish, Push and Enqueue return an empty [Receipt] as soon as the message is in the send buffer.
 // A rejection is reported to the [OnError] callback. Use [Client.Flush] to wait until the server has the messages.
 func NoAck() MessageOption { return func(o *outgoing) { o.noAck = true } }
 
 // newOutgoing builds a frame that carries an application's value.
-func newOutgoing(kind wire.Kind, name string, value any, opts []MessageOption) (*outgoing, error) {
+func newOutgoing(kind frameKind, name string, value any, opts []MessageOption) (*outgoing, error) {
 	body, err := encode(value)
 	if err != nil {
 		return nil, err
 	}
-	o := &outgoing{frame: &wire.Frame{Kind: kind, Name: name, Codec: uint8(body.Codec), Body: body.Data}}
+	o := &outgoing{frame: &wireFrame{Kind: kind, Name: name, Codec: uint8(body.Codec), Body: body.Data}}
 	for _, opt := range opts {
 		opt(o)
 	}
@@ -216,16 +214,16 @@ func newOutgoing(kind wire.Kind, name string, value any, opts []MessageOption) (
 }
 
 // jsonFrame builds a frame with one of the protocol's own bodies, whose types can always be encoded.
-func jsonFrame(kind wire.Kind, name string, body any) *wire.Frame {
+func jsonFrame(kind frameKind, name string, body any) *wireFrame {
 	data, err := json.Marshal(body)
 	if err != nil {
 		panic(fmt.Sprintf("relay: cannot encode %T: %v", body, err))
 	}
-	return &wire.Frame{Kind: kind, Name: name, Codec: uint8(CodecJSON), Body: data}
+	return &wireFrame{Kind: kind, Name: name, Codec: uint8(CodecJSON), Body: data}
 }
 
 // readBody decodes one of the protocol's own bodies. An empty body counts as an empty object.
-func readBody(f *wire.Frame, body any) error {
+func readBody(f *wireFrame, body any) error {
 	if len(f.Body) == 0 {
 		return nil
 	}

@@ -4,8 +4,6 @@ import (
 	"fmt"
 	"slices"
 	"time"
-
-	"relay.invalid/relay/internal/wire"
 )
 
 // sendWindowBytes limits the frames that have been sent but not acknowledged. Further ones wait in the queue.
@@ -13,7 +11,7 @@ const sendWindowBytes = 1 << 20
 
 // outgoing is a session frame on its way to the server, together with the callbacks for its responses.
 type outgoing struct {
-	frame    *wire.Frame // must not change once it is sent
+	frame    *wireFrame // must not change once it is sent
 	size     int
 	number   uint64    // the order in which frames were first queued
 	deadline time.Time // for a call, when the caller gives up; for a NoAck message, when its TTL ends
@@ -22,8 +20,8 @@ type outgoing struct {
 	sent     bool
 	unread   bool // whether the server's goodbye has shown that it did not handle the frame
 
-	more func(*wire.Frame)        // receives the replies that precede the final one
-	done func(*wire.Frame, error) // receives the result; nil if no response is expected
+	more func(*wireFrame)        // receives the replies that precede the final one
+	done func(*wireFrame, error) // receives the result; nil if no response is expected
 }
 
 // outbox holds the frames that the server has not acknowledged, so that they can be sent or resent.
@@ -81,7 +79,7 @@ func (b *outbox) next() *outgoing {
 	if b.held && !b.queue[0].bound {
 		// Responses overtake, because a plugin may call the client to find out who its user is.
 		index = slices.IndexFunc(b.queue, func(o *outgoing) bool {
-			return o.frame.Kind == wire.Reply || o.frame.Kind == wire.Error
+			return o.frame.Kind == kindReply || o.frame.Kind == kindError
 		})
 	}
 	if index < 0 {
@@ -98,12 +96,12 @@ func (b *outbox) next() *outgoing {
 }
 
 // take appends the frames that must be resent, and then as many new ones as the window allows.
-func (b *outbox) take(batch []*wire.Frame) []*wire.Frame {
+func (b *outbox) take(batch []*wireFrame) []*wireFrame {
 	for o := b.next(); o != nil; o = b.next() {
 		if !o.deadline.IsZero() {
 			remaining := time.Until(o.deadline)
-			if o.frame.Kind == wire.Pull {
-				o.frame.SetUint(wire.FieldDeadlineMS, millis(remaining))
+			if o.frame.Kind == kindPull {
+				o.frame.SetUint(fieldDeadlineMS, millis(remaining))
 			} else if remaining <= 0 {
 				continue
 			}

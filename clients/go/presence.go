@@ -7,8 +7,6 @@ import (
 	"errors"
 	"strings"
 	"time"
-
-	"relay.invalid/relay/internal/wire"
 )
 
 // Member is a session that has subscribed to a channel by name.
@@ -61,8 +59,8 @@ const (
 	Vacated  PresenceKind = "vacated"
 )
 
-var presenceKinds = map[wire.Kind]PresenceKind{
-	wire.Joined: Joined, wire.Left: Left, wire.Updated: Updated, wire.Occupied: Occupied, wire.Vacated: Vacated,
+var presenceKinds = map[frameKind]PresenceKind{
+	kindJoined: Joined, kindLeft: Left, kindUpdated: Updated, kindOccupied: Occupied, kindVacated: Vacated,
 }
 
 // PresenceEvent is a change in a channel's members. See [OnPresence].
@@ -93,7 +91,7 @@ func (c *Client) Presence(ctx context.Context, channel string) (Presence, error)
 		Count   int          `json:"count"`
 		Members []memberBody `json:"members"`
 	}
-	_, err := c.query(ctx, &wire.Frame{Kind: wire.Presence, Name: channel}, &body)
+	_, err := c.query(ctx, &wireFrame{Kind: kindPresence, Name: channel}, &body)
 	return Presence{body.Count, newMembers(body.Members...)}, err
 }
 
@@ -104,8 +102,8 @@ func (c *Client) UserPresence(ctx context.Context, user string) (UserPresence, e
 		Sessions int   `json:"sessions"`
 		LastSeen int64 `json:"last_seen"`
 	}
-	f := &wire.Frame{Kind: wire.Presence}
-	f.SetText(wire.FieldUser, user)
+	f := &wireFrame{Kind: kindPresence}
+	f.SetText(fieldUser, user)
 	_, err := c.query(ctx, f, &body)
 	return UserPresence{body.Online, body.Sessions, fromUnixMilli(body.LastSeen)}, err
 }
@@ -135,7 +133,7 @@ func (s *Subscription) SetInfo(ctx context.Context, info any) error {
 	var failed error
 	answered := false
 	s.joins++
-	c.sendInternalLocked(s.joinFrame(), func(_ *wire.Frame, err error) {
+	c.sendInternalLocked(s.joinFrame(), func(_ *wireFrame, err error) {
 		s.joins--
 		answered, failed = true, err
 		if errors.Is(err, errSessionLost) {
@@ -169,9 +167,9 @@ func initialPresence(name string, reply *subscribed) *PresenceEvent {
 	}
 }
 
-func (c *Client) presenceLocked(f *wire.Frame) {
+func (c *Client) presenceLocked(f *wireFrame) {
 	event := &PresenceEvent{Kind: presenceKinds[f.Kind], Channel: f.Name}
-	aboutMember := f.Kind == wire.Joined || f.Kind == wire.Left || f.Kind == wire.Updated
+	aboutMember := f.Kind == kindJoined || f.Kind == kindLeft || f.Kind == kindUpdated
 	if aboutMember {
 		var body memberBody
 		if err := readBody(f, &body); err != nil {
@@ -183,7 +181,7 @@ func (c *Client) presenceLocked(f *wire.Frame) {
 	for _, s := range c.subscriptions.match(f.Name) {
 		watchesMembers := s.name == f.Name && !strings.HasPrefix(s.name, "$user.")
 		isWanted := aboutMember == watchesMembers || (aboutMember && s.opts.patternMembers)
-		if s.active && s.opts.Presence && isWanted && (f.Kind != wire.Updated || s.opts.Updates) {
+		if s.active && s.opts.Presence && isWanted && (f.Kind != kindUpdated || s.opts.Updates) {
 			s.offerLocked(item{presence: event}, len(f.Body))
 		}
 	}

@@ -6,8 +6,6 @@ import (
 	"fmt"
 	"runtime/debug"
 	"slices"
-
-	"relay.invalid/relay/internal/wire"
 )
 
 // CallHandler answers a call. Each call has its own goroutine, and ctx is done when the caller's deadline passes, the
@@ -31,11 +29,11 @@ type Request struct {
 // Send sends a partial result, which the caller reads with [Client.CallStream]. It blocks while the send buffer is
 // full, and fails with [ErrCancelled] if the call has ended.
 func (r *Request) Send(ctx context.Context, value any) error {
-	o, err := newOutgoing(wire.Reply, "", value, nil)
+	o, err := newOutgoing(kindReply, "", value, nil)
 	if err != nil {
 		return err
 	}
-	o.bound, o.frame.Seq, o.frame.Flags = true, r.seq, wire.FlagMore
+	o.bound, o.frame.Seq, o.frame.Flags = true, r.seq, flagMore
 	c := r.client
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -50,7 +48,7 @@ func (r *Request) Send(ctx context.Context, value any) error {
 }
 
 // finishLocked sends the final response, unless the call has already ended.
-func (r *Request) finishLocked(response *wire.Frame) {
+func (r *Request) finishLocked(response *wireFrame) {
 	c := r.client
 	if c.calls[r.seq] != r {
 		return
@@ -119,7 +117,7 @@ func (c *Client) Register(
 	for _, opt := range opts {
 		opt(&r.opts)
 	}
-	r.interest = c.newInterest(r, wire.Unregister, name)
+	r.interest = c.newInterest(r, kindUnregister, name)
 	if err := r.establish(ctx, func() { c.providers.add(name, handler) }); err != nil {
 		return nil, err
 	}
@@ -129,9 +127,9 @@ func (c *Client) Register(
 // Unregister stops providing the procedure. Calls that are already running are still answered.
 func (r *Registration) Unregister(ctx context.Context) error { return r.leave(ctx) }
 
-func (r *Registration) joinFrame() *wire.Frame   { return jsonFrame(wire.Register, r.name, r.opts) }
-func (r *Registration) joined(*wire.Frame) error { r.contested = false; return nil }
-func (r *Registration) ended(error)              { r.client.providers.remove(r.name) }
+func (r *Registration) joinFrame() *wireFrame   { return jsonFrame(kindRegister, r.name, r.opts) }
+func (r *Registration) joined(*wireFrame) error { r.contested = false; return nil }
+func (r *Registration) ended(error)             { r.client.providers.remove(r.name) }
 
 // recovers retries after a conflict, because the server may still attribute the name to this client's previous session.
 func (r *Registration) recovers(err error) bool {
@@ -174,7 +172,7 @@ func (c *Client) busyLocked() *Error {
 	return err
 }
 
-func (c *Client) callLocked(f *wire.Frame) {
+func (c *Client) callLocked(f *wireFrame) {
 	handler, refusal := c.handlerLocked(f.Name), c.busyLocked()
 	if handler == nil {
 		refusal = rejection(ErrNoProvider, "this client does not provide %s", f.Name)
@@ -186,8 +184,8 @@ func (c *Client) callLocked(f *wire.Frame) {
 	}
 	request := &Request{Message: newMessage(f), client: c, seq: f.Seq}
 	var ctx context.Context
-	if f.Has(wire.FieldDeadlineMS) {
-		ctx, request.cancel = context.WithTimeout(c.ctx, fromMillis(f.Uint(wire.FieldDeadlineMS)))
+	if f.Has(fieldDeadlineMS) {
+		ctx, request.cancel = context.WithTimeout(c.ctx, fromMillis(f.Uint(fieldDeadlineMS)))
 	} else {
 		ctx, request.cancel = context.WithCancel(c.ctx)
 	}
@@ -210,7 +208,7 @@ func (c *Client) callLocked(f *wire.Frame) {
 }
 
 // notifyProviderLocked runs a call handler for a push.
-func (c *Client) notifyProviderLocked(handler CallHandler, f *wire.Frame) {
+func (c *Client) notifyProviderLocked(handler CallHandler, f *wireFrame) {
 	if err := c.busyLocked(); err != nil {
 		c.report(fmt.Errorf("dropped the push %q: %w", f.Name, err))
 		return
@@ -237,13 +235,13 @@ func (c *Client) reportPanic(name string) {
 }
 
 // responseFrame converts what a handler returned.
-func responseFrame(seq uint32, value any, err error) *wire.Frame {
+func responseFrame(seq uint32, value any, err error) *wireFrame {
 	if err == nil {
 		body, err := encode(value)
 		if err != nil {
 			return errorFrame(seq, wrap(ErrInternal, err))
 		}
-		return &wire.Frame{Kind: wire.Reply, Seq: seq, Codec: uint8(body.Codec), Body: body.Data}
+		return &wireFrame{Kind: kindReply, Seq: seq, Codec: uint8(body.Codec), Body: body.Data}
 	}
 	failed := wrap(ErrApplication, err)
 	switch {

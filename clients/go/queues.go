@@ -2,8 +2,6 @@ package relay
 
 import (
 	"context"
-
-	"relay.invalid/relay/internal/wire"
 )
 
 // Inbox is the name of the user's private queue, which holds [Durable] pushes.
@@ -11,8 +9,8 @@ const Inbox = "$inbox"
 
 // Enqueue adds a value to a queue, and waits until the server has stored it.
 func (c *Client) Enqueue(ctx context.Context, queue string, value any, opts ...MessageOption) (Receipt, error) {
-	target := func(o *outgoing) { o.frame.SetText(wire.FieldQueue, queue) }
-	return c.post(ctx, wire.Push, queue, value, append([]MessageOption{target}, opts...))
+	target := func(o *outgoing) { o.frame.SetText(fieldQueue, queue) }
+	return c.post(ctx, kindPush, queue, value, append([]MessageOption{target}, opts...))
 }
 
 // QueueInfo describes the state of a queue.
@@ -41,7 +39,7 @@ type queueRequest struct {
 }
 
 func (c *Client) manageQueue(ctx context.Context, queue string, request queueRequest, body any) error {
-	reply, err := c.roundTrip(ctx, &outgoing{frame: jsonFrame(wire.Queue, queue, request)})
+	reply, err := c.roundTrip(ctx, &outgoing{frame: jsonFrame(kindQueue, queue, request)})
 	if err != nil {
 		return err
 	}

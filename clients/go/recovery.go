@@ -7,8 +7,6 @@ import (
 	"slices"
 	"strings"
 	"time"
-
-	"relay.invalid/relay/internal/wire"
 )
 
 const (
@@ -42,15 +40,15 @@ func (cur *cursor) restart(epoch string) { cur.oldEpoch, cur.Position = cur.Epoc
 type reader struct {
 	sub     *Subscription
 	cursors map[string]*cursor
-	page    []*wire.Frame // fetched events that have not been delivered
-	behind  []string      // the channels whose history must be fetched
-	blocked *wire.Frame   // an event that follows a gap, and waits for it to be filled
+	page    []*wireFrame // fetched events that have not been delivered
+	behind  []string     // the channels whose history must be fetched
+	blocked *wireFrame   // an event that follows a gap, and waits for it to be filled
 }
 
 func (r *reader) next(ctx context.Context) (*Message, error) {
 	s := r.sub
 	for {
-		var f *wire.Frame
+		var f *wireFrame
 		var err error
 		switch {
 		case s.discarding.Load():
@@ -76,7 +74,7 @@ func (r *reader) next(ctx context.Context) (*Message, error) {
 }
 
 // receive processes one item from the mailbox, and returns an event if that is ready for delivery.
-func (r *reader) receive(ctx context.Context) (*wire.Frame, error) {
+func (r *reader) receive(ctx context.Context) (*wireFrame, error) {
 	s := r.sub
 	var idle time.Duration
 	if r.cursors[s.name] != nil {
@@ -93,7 +91,7 @@ func (r *reader) receive(ctx context.Context) (*wire.Frame, error) {
 		if s.tracksPositions() {
 			r.behind = slices.Sorted(maps.Keys(r.cursors))
 		}
-	case !f.Has(wire.FieldOffset) || f.Flags&wire.FlagRetained != 0 || !s.tracksPositions():
+	case !f.Has(fieldOffset) || f.Flags&flagRetained != 0 || !s.tracksPositions():
 		return f, nil
 	default:
 		return r.sequence(f, false), nil
@@ -103,7 +101,7 @@ func (r *reader) receive(ctx context.Context) (*wire.Frame, error) {
 
 // sequence returns f if it is the channel's next event. It returns nil if f is a duplicate, or must wait for a gap to
 // be filled. If that has already been tried, f is accepted after the gap.
-func (r *reader) sequence(f *wire.Frame, filled bool) *wire.Frame {
+func (r *reader) sequence(f *wireFrame, filled bool) *wireFrame {
 	at, cur := positionOf(f), r.cursors[f.Name]
 	switch {
 	case cur == nil:
@@ -182,12 +180,12 @@ func (r *reader) fetch(ctx context.Context) error {
 }
 
 // requestPage reads the history after a position. It waits out disconnections, and retries temporary errors.
-func (r *reader) requestPage(ctx context.Context, channel string, after Position) ([]*wire.Frame, historyEnd, error) {
+func (r *reader) requestPage(ctx context.Context, channel string, after Position) ([]*wireFrame, historyEnd, error) {
 	s, c := r.sub, r.sub.client
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(s.ctx, cancel)()
-	request := jsonFrame(wire.History, channel, historyRequest{
+	request := jsonFrame(kindHistory, channel, historyRequest{
 		After: after.Offset, Epoch: after.Epoch, Limit: backfillPageSize,
 	})
 	for tries := 1; ; tries++ {

@@ -6,8 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"time"
-
-	"relay.invalid/relay/internal/wire"
 )
 
 // deadlineFieldBytes is the most that the deadline adds to a call when it is sent.
@@ -28,23 +26,23 @@ type Receipt struct {
 
 // Publish sends a value to the subscribers of a channel, and waits for the server's confirmation.
 func (c *Client) Publish(ctx context.Context, channel string, value any, opts ...MessageOption) (Receipt, error) {
-	return c.post(ctx, wire.Publish, channel, value, opts)
+	return c.post(ctx, kindPublish, channel, value, opts)
 }
 
 // Push sends a one-way direct message. [ToUser], [ToSession] or [ToAll] selects the receivers. Without one of them,
 // the message goes to a provider of the procedure name.
 func (c *Client) Push(ctx context.Context, name string, value any, opts ...MessageOption) (Receipt, error) {
-	return c.post(ctx, wire.Push, name, value, opts)
+	return c.post(ctx, kindPush, name, value, opts)
 }
 
-func (c *Client) post(ctx context.Context, kind wire.Kind, name string, v any, opts []MessageOption) (Receipt, error) {
+func (c *Client) post(ctx context.Context, kind frameKind, name string, v any, opts []MessageOption) (Receipt, error) {
 	o, err := newOutgoing(kind, name, v, opts)
 	if err != nil {
 		return Receipt{}, err
 	}
 	if o.noAck {
-		if o.frame.Has(wire.FieldTTLMS) && !o.frame.Has(wire.FieldDeliverAt) {
-			o.deadline = time.Now().Add(fromMillis(o.frame.Uint(wire.FieldTTLMS)))
+		if o.frame.Has(fieldTTLMS) && !o.frame.Has(fieldDeliverAt) {
+			o.deadline = time.Now().Add(fromMillis(o.frame.Uint(fieldTTLMS)))
 		}
 		return Receipt{}, c.send(ctx, o)
 	}
@@ -54,9 +52,9 @@ func (c *Client) post(ctx context.Context, kind wire.Kind, name string, v any, o
 	}
 	return Receipt{
 		Position: positionOf(reply),
-		Reached:  int(reply.Uint(wire.FieldReached)),
-		Repeated: reply.Has(wire.FieldRepeated),
-		Unsure:   int(reply.Uint(wire.FieldUnsure)),
+		Reached:  int(reply.Uint(fieldReached)),
+		Repeated: reply.Has(fieldRepeated),
+		Unsure:   int(reply.Uint(fieldUnsure)),
 	}, nil
 }
 
@@ -121,14 +119,14 @@ func (c *Client) admitLocked(ctx context.Context, o *outgoing) error {
 func (c *Client) measureLocked(o *outgoing) error {
 	var scratch [256]byte
 	head, err := o.frame.AppendHead(scratch[:0])
-	if errors.Is(err, wire.ErrName) {
+	if errors.Is(err, errFrameName) {
 		return rejection(ErrBadName, "%v", err)
 	}
 	if err != nil {
 		return rejection(ErrBadBody, "%v", err)
 	}
 	o.size = len(head) + len(o.frame.Body)
-	if o.frame.Kind == wire.Pull {
+	if o.frame.Kind == kindPull {
 		o.size += deadlineFieldBytes
 	}
 	return c.checkSizeLocked(o)
@@ -162,7 +160,7 @@ func (c *Client) wakeWriterLocked() {
 
 // sendInternalLocked queues a frame that belongs to the current session, such as a response or a subscribe request.
 // It bypasses the limits, because the number of such frames is bounded by the things that they refer to.
-func (c *Client) sendInternalLocked(f *wire.Frame, done func(*wire.Frame, error)) {
+func (c *Client) sendInternalLocked(f *wireFrame, done func(*wireFrame, error)) {
 	o := &outgoing{frame: f, bound: true, done: done}
 	err := c.measureLocked(o)
 	if c.ctx.Err() != nil {
@@ -179,7 +177,7 @@ func (c *Client) sendInternalLocked(f *wire.Frame, done func(*wire.Frame, error)
 }
 
 // finishLocked completes a request.
-func (c *Client) finishLocked(o *outgoing, reply *wire.Frame, err error) {
+func (c *Client) finishLocked(o *outgoing, reply *wireFrame, err error) {
 	delete(c.requests, o.frame.Seq)
 	c.broadcastLocked()
 	o.done(reply, err)
@@ -192,8 +190,8 @@ func (c *Client) abandonLocked(o *outgoing, err *Error) {
 	}
 	if !o.sent {
 		c.outbox.withdraw(o)
-	} else if o.frame.Kind == wire.Pull {
-		c.sendInternalLocked(&wire.Frame{Kind: wire.Cancel, Seq: o.frame.Seq}, nil)
+	} else if o.frame.Kind == kindPull {
+		c.sendInternalLocked(&wireFrame{Kind: kindCancel, Seq: o.frame.Seq}, nil)
 	}
 	c.finishLocked(o, nil, err)
 }
@@ -204,16 +202,16 @@ func (c *Client) abandon(o *outgoing, cause error) {
 	c.abandonLocked(o, interrupted(cause, o.sent))
 }
 
-func (c *Client) responseLocked(f *wire.Frame) {
+func (c *Client) responseLocked(f *wireFrame) {
 	o := c.requests[f.Seq]
 	switch {
-	case f.Kind == wire.Error && f.Seq == 0:
+	case f.Kind == kindError && f.Seq == 0:
 		c.report(fmt.Errorf("the server rejected a message to %q: %w", f.Name, errorFromFrame(f)))
 	case o == nil || !o.sent:
 		// The request was abandoned.
-	case f.Kind == wire.Error:
+	case f.Kind == kindError:
 		c.finishLocked(o, nil, errorFromFrame(f))
-	case f.Flags&wire.FlagMore == 0:
+	case f.Flags&flagMore == 0:
 		c.publishedLocked(o.frame, f)
 		c.finishLocked(o, f, nil)
 	case o.more != nil:
@@ -222,17 +220,17 @@ func (c *Client) responseLocked(f *wire.Frame) {
 }
 
 // roundTrip sends a request and waits for its final response.
-func (c *Client) roundTrip(ctx context.Context, o *outgoing) (*wire.Frame, error) {
+func (c *Client) roundTrip(ctx context.Context, o *outgoing) (*wireFrame, error) {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
-	var reply *wire.Frame
+	var reply *wireFrame
 	var failed error
 	finished := make(chan struct{})
-	o.done = func(f *wire.Frame, err error) {
+	o.done = func(f *wireFrame, err error) {
 		reply, failed = f, err
 		close(finished)
 	}
-	if o.frame.Kind == wire.Pull {
+	if o.frame.Kind == kindPull {
 		o.deadline, _ = ctx.Deadline()
 	}
 	if err := c.send(ctx, o); err != nil {
@@ -248,13 +246,13 @@ func (c *Client) roundTrip(ctx context.Context, o *outgoing) (*wire.Frame, error
 
 // query performs a request that is safe to repeat in a new session. It decodes the final reply into body, and returns
 // the replies that preceded it.
-func (c *Client) query(ctx context.Context, f *wire.Frame, body any) ([]*wire.Frame, error) {
+func (c *Client) query(ctx context.Context, f *wireFrame, body any) ([]*wireFrame, error) {
 	ctx, cancel := c.withTimeout(ctx)
 	defer cancel()
 	for {
-		var parts []*wire.Frame
+		var parts []*wireFrame
 		attempt := *f
-		collect := func(part *wire.Frame) { parts = append(parts, part) }
+		collect := func(part *wireFrame) { parts = append(parts, part) }
 		reply, err := c.roundTrip(ctx, &outgoing{frame: &attempt, more: collect})
 		if err == nil {
 			return parts, readBody(reply, body)

@@ -2,8 +2,6 @@ package relay
 
 import (
 	"slices"
-
-	"relay.invalid/relay/internal/wire"
 )
 
 const (
@@ -49,7 +47,7 @@ func (c *Client) checkSenderLocked(w *welcome) {
 func (s *sender) inherited(o *outgoing) bool { return !o.bound && o.number <= s.lastInherited }
 
 // bindNoticeLocked handles the server's report of the session's user.
-func (c *Client) bindNoticeLocked(f *wire.Frame) {
+func (c *Client) bindNoticeLocked(f *wireFrame) {
 	var notice bindNotice
 	if err := readBody(f, &notice); err != nil {
 		c.report(err)

@@ -2,8 +2,6 @@ package relay
 
 import (
 	"slices"
-
-	"relay.invalid/relay/internal/wire"
 )
 
 const (
@@ -67,7 +65,7 @@ type session struct {
 	unreported     int // the bytes received since the server was last sent the count
 }
 
-func (c *Client) helloLocked() *wire.Frame {
+func (c *Client) helloLocked() *wireFrame {
 	h := hello{
 		Version: "1.0", Client: "relay-go/1", Instance: c.instance, Features: []string{"resume", "renew", featureBind},
 		Realm: c.opts.realm, User: c.opts.user, Device: c.opts.device, Password: c.opts.password,
@@ -79,11 +77,11 @@ func (c *Client) helloLocked() *wire.Frame {
 	if s := &c.session; s.secret != "" {
 		h.Resume = &resume{s.ID, s.secret, s.received}
 	}
-	return jsonFrame(wire.Hello, "", h)
+	return jsonFrame(kindHello, "", h)
 }
 
 // welcomeLocked makes conn the current connection, and resumes the session or starts a new one.
-func (c *Client) welcomeLocked(conn *connection, server server, f *wire.Frame) error {
+func (c *Client) welcomeLocked(conn *connection, server server, f *wireFrame) error {
 	var w welcome
 	if err := readBody(f, &w); err != nil {
 		return err
@@ -163,36 +161,36 @@ func (c *Client) startSessionLocked() {
 }
 
 // receiveLocked handles any frame but a goodbye. An error means that the server has violated the protocol.
-func (c *Client) receiveLocked(conn *connection, f *wire.Frame) error {
+func (c *Client) receiveLocked(conn *connection, f *wireFrame) error {
 	s := &c.session
 	if f.Kind.InSession() {
 		s.received++
 		s.unreported += len(f.Body) + frameOverhead
 		if s.secret != "" && s.ackBytes > 0 && s.unreported >= s.ackBytes/2 {
-			c.reportCountLocked(conn, wire.Pong, 0)
+			c.reportCountLocked(conn, kindPong, 0)
 		}
 		c.dispatchLocked(f)
 		return nil
 	}
-	if f.Kind != wire.Ping && f.Kind != wire.Pong {
+	if f.Kind != kindPing && f.Kind != kindPong {
 		return nil
 	}
-	if skipped := f.Uint(wire.FieldSkipped); skipped > 0 {
+	if skipped := f.Uint(fieldSkipped); skipped > 0 {
 		s.received += skipped
 		for _, sub := range c.subscriptions.byName {
 			sub.requestCheckLocked()
 		}
 	}
-	if f.Kind == wire.Ping {
-		c.reportCountLocked(conn, wire.Pong, f.Seq)
+	if f.Kind == kindPing {
+		c.reportCountLocked(conn, kindPong, f.Seq)
 	}
 	count := c.outbox.acknowledged
-	if f.Kind == wire.Pong && f.Seq != 0 && f.Seq == conn.probe {
+	if f.Kind == kindPong && f.Seq != 0 && f.Seq == conn.probe {
 		// A server that does not resume sessions sends no count, but its pong follows what preceded the ping.
 		conn.probe, count = 0, max(count, conn.probed)
 	}
-	if s.secret != "" && f.Has(wire.FieldReceived) {
-		count = f.Uint(wire.FieldReceived)
+	if s.secret != "" && f.Has(fieldReceived) {
+		count = f.Uint(fieldReceived)
 	}
 	notify(conn.wake)
 	c.broadcastLocked()
@@ -200,7 +198,7 @@ func (c *Client) receiveLocked(conn *connection, f *wire.Frame) error {
 }
 
 // reportCountLocked sends a ping or pong with the number of frames received.
-func (c *Client) reportCountLocked(conn *connection, kind wire.Kind, seq uint32) {
+func (c *Client) reportCountLocked(conn *connection, kind frameKind, seq uint32) {
 	if len(conn.control) == maxPongs {
 		shift(&conn.control) // The writer is blocked, and newer counts supersede older ones.
 	}
@@ -208,22 +206,22 @@ func (c *Client) reportCountLocked(conn *connection, kind wire.Kind, seq uint32)
 	notify(conn.wake)
 }
 
-func (c *Client) countFrameLocked(kind wire.Kind, seq uint32) *wire.Frame {
-	f := &wire.Frame{Kind: kind, Seq: seq}
+func (c *Client) countFrameLocked(kind frameKind, seq uint32) *wireFrame {
+	f := &wireFrame{Kind: kind, Seq: seq}
 	if c.session.secret != "" {
-		f.SetUint(wire.FieldReceived, c.session.received)
+		f.SetUint(fieldReceived, c.session.received)
 	}
 	c.session.unreported = 0
 	return f
 }
 
 // nextBatchLocked returns the frames that the writer should send now.
-func (c *Client) nextBatchLocked(conn *connection) []*wire.Frame {
+func (c *Client) nextBatchLocked(conn *connection) []*wireFrame {
 	batch := c.outbox.take(conn.control)
 	conn.control = nil
 	if conn.probe == 0 && c.outbox.needsAcknowledgement() {
 		conn.probe, conn.probed = conn.nextPing(), c.outbox.sent()
-		batch = append(batch, c.countFrameLocked(wire.Ping, conn.probe))
+		batch = append(batch, c.countFrameLocked(kindPing, conn.probe))
 	}
 	c.broadcastLocked()
 	return batch

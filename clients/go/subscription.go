@@ -11,8 +11,6 @@ import (
 	"strings"
 	"sync/atomic"
 	"time"
-
-	"relay.invalid/relay/internal/wire"
 )
 
 const (
@@ -155,7 +153,7 @@ type subscribed struct {
 // item is an entry in a subscription's mailbox. At most one field is set. If none is, the subscription must check the
 // history for missed events.
 type item struct {
-	message  *wire.Frame
+	message  *wireFrame
 	presence *PresenceEvent
 }
 
@@ -192,7 +190,7 @@ func (c *Client) newSubscription(name string, opts []SubscribeOption) *Subscript
 	for _, opt := range opts {
 		opt(&s.opts)
 	}
-	s.interest = c.newInterest(s, wire.Unsubscribe, name)
+	s.interest = c.newInterest(s, kindUnsubscribe, name)
 	s.mailbox = newMailbox[item](s.opts.maxMessages, s.opts.maxBytes)
 	s.reader = reader{sub: s, cursors: map[string]*cursor{}}
 	return s
@@ -257,7 +255,7 @@ func (c *Client) HandlePush(pattern string, handler func(*Message)) (*Subscripti
 // listenLocked creates a subscription that exists only in the client.
 func (c *Client) listenLocked(name string, handler func(*Message)) *Subscription {
 	s := c.newSubscription(name, nil)
-	s.local, s.leaveKind = true, wire.Push
+	s.local, s.leaveKind = true, kindPush
 	s.runHandlerLocked(handler)
 	return s
 }
@@ -323,7 +321,7 @@ func (s *Subscription) Unsubscribe(ctx context.Context) error {
 	return nil
 }
 
-func (s *Subscription) joinFrame() *wire.Frame {
+func (s *Subscription) joinFrame() *wireFrame {
 	isTokenNew := s.fetchedOn != nil && s.fetchedOn == s.client.conn
 	s.mayBeRevoked = !s.active && !isTokenNew
 	body := s.opts
@@ -331,10 +329,10 @@ func (s *Subscription) joinFrame() *wire.Frame {
 		// From now on, the reader fetches whatever it misses from the history.
 		body.Since, body.Last, body.SinceTime, body.Retained = nil, 0, 0, false
 	}
-	return jsonFrame(wire.Subscribe, s.name, body)
+	return jsonFrame(kindSubscribe, s.name, body)
 }
 
-func (s *Subscription) joined(reply *wire.Frame) error {
+func (s *Subscription) joined(reply *wireFrame) error {
 	var body subscribed
 	if err := readBody(reply, &body); err != nil {
 		return err
@@ -397,9 +395,9 @@ func (s *Subscription) requestCheckLocked() {
 	}
 }
 
-func (c *Client) eventLocked(f *wire.Frame) {
+func (c *Client) eventLocked(f *wireFrame) {
 	var subs []*Subscription
-	if group := f.Text(wire.FieldGroup); group == "" {
+	if group := f.Text(fieldGroup); group == "" {
 		subs = c.subscriptions.match(f.Name)
 	} else if s := c.subscriptions.byName[group]; s != nil {
 		subs = append(subs, s)
@@ -410,7 +408,7 @@ func (c *Client) eventLocked(f *wire.Frame) {
 	for _, s := range subs {
 		// The server sends an event once per session, so it may be meant for another subscription only. But a group's
 		// event, which in a cluster can precede the reply, goes to nobody else.
-		if (s.active || f.Has(wire.FieldGroup)) && (f.Flags&wire.FlagRetained == 0 || s.opts.Retained) {
+		if (s.active || f.Has(fieldGroup)) && (f.Flags&flagRetained == 0 || s.opts.Retained) {
 			s.offerLocked(item{message: f}, len(f.Body))
 		}
 	}
@@ -420,20 +418,20 @@ func (c *Client) eventLocked(f *wire.Frame) {
 }
 
 // isOnlyReceiverOf reports whether an event belongs to the subscription's replay, and is older than all patterns.
-func (s *Subscription) isOnlyReceiverOf(f *wire.Frame) bool {
-	isReplayed := f.Has(wire.FieldAcceptedAt) && !f.Has(wire.FieldGroup) && f.Flags&wire.FlagRetained == 0
-	return isReplayed && f.Uint(wire.FieldAcceptedAt) < s.patternsSince
+func (s *Subscription) isOnlyReceiverOf(f *wireFrame) bool {
+	isReplayed := f.Has(fieldAcceptedAt) && !f.Has(fieldGroup) && f.Flags&flagRetained == 0
+	return isReplayed && f.Uint(fieldAcceptedAt) < s.patternsSince
 }
 
 // publishedLocked tells the subscriptions the position of a publication with NoEcho, which would otherwise look like a
 // gap. The stand-in event is never delivered, because it is the client's own.
-func (c *Client) publishedLocked(request, reply *wire.Frame) {
-	if request.Kind != wire.Publish || request.Flags&wire.FlagNoEcho == 0 ||
-		!reply.Has(wire.FieldOffset) || reply.Has(wire.FieldRepeated) {
+func (c *Client) publishedLocked(request, reply *wireFrame) {
+	if request.Kind != kindPublish || request.Flags&flagNoEcho == 0 ||
+		!reply.Has(fieldOffset) || reply.Has(fieldRepeated) {
 		return
 	}
-	f := &wire.Frame{Kind: wire.Event, Name: request.Name, Flags: wire.FlagNoEcho, Fields: slices.Clone(reply.Fields)}
-	f.SetText(wire.FieldFromSession, c.session.ID)
+	f := &wireFrame{Kind: kindEvent, Name: request.Name, Flags: flagNoEcho, Fields: slices.Clone(reply.Fields)}
+	f.SetText(fieldFromSession, c.session.ID)
 	for _, s := range c.subscriptions.match(f.Name) {
 		if s.active && !s.selective() {
 			s.offerLocked(item{message: f}, 0)
@@ -442,8 +440,8 @@ func (c *Client) publishedLocked(request, reply *wire.Frame) {
 }
 
 // pushLocked passes a push to a consumer, the matching push handlers or a provider.
-func (c *Client) pushLocked(f *wire.Frame) {
-	if f.Has(wire.FieldQueue) {
+func (c *Client) pushLocked(f *wireFrame) {
+	if f.Has(fieldQueue) {
 		c.deliveryLocked(f)
 		return
 	}
@@ -473,20 +471,20 @@ func (s *Subscription) tracksPositions() bool {
 
 // wants applies the subscription's filters to an event. The server does so too, but not to events from the history or
 // to those that it sends for another subscription.
-func (s *Subscription) wants(f *wire.Frame) bool {
-	tags := f.Map(wire.FieldTags)
+func (s *Subscription) wants(f *wireFrame) bool {
+	tags := f.Map(fieldTags)
 	for key, want := range s.opts.Tags {
 		if got, ok := tags[key]; !ok || got != want {
 			return false
 		}
 	}
-	if f.Kind == wire.Push || (!s.opts.SkipOwn && f.Flags&wire.FlagNoEcho == 0) {
+	if f.Kind == kindPush || (!s.opts.SkipOwn && f.Flags&flagNoEcho == 0) {
 		return true
 	}
 	s.client.mu.Lock()
 	defer s.client.mu.Unlock()
 	own := &s.client.session
 	sameDevice := own.Device != "" &&
-		f.Text(wire.FieldFromUser) == own.User && f.Text(wire.FieldFromDevice) == own.Device
-	return !slices.Contains(own.ids, f.Text(wire.FieldFromSession)) && !(s.opts.SkipOwn && sameDevice)
+		f.Text(fieldFromUser) == own.User && f.Text(fieldFromDevice) == own.Device
+	return !slices.Contains(own.ids, f.Text(fieldFromSession)) && !(s.opts.SkipOwn && sameDevice)
 }

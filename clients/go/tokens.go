@@ -6,8 +6,6 @@ import (
 	"fmt"
 	"strings"
 	"time"
-
-	"relay.invalid/relay/internal/wire"
 )
 
 // retryDelay is the pause before the client repeats an internal operation that failed temporarily.
@@ -111,7 +109,7 @@ func (c *Client) discardTokenLocked() bool {
 }
 
 // refreshLocked responds to the server's request for a new token.
-func (c *Client) refreshLocked(f *wire.Frame) {
+func (c *Client) refreshLocked(f *wireFrame) {
 	var body expiry
 	if err := readBody(f, &body); err != nil {
 		c.report(err)
@@ -170,7 +168,7 @@ func (c *Client) Refresh(ctx context.Context, token string) error {
 	c.credentials.offered = token
 	c.mu.Unlock()
 	var reply expiry
-	_, err := c.query(ctx, jsonFrame(wire.Refresh, "", map[string]string{"token": token}), &reply)
+	_, err := c.query(ctx, jsonFrame(kindRefresh, "", map[string]string{"token": token}), &reply)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	// The request can time out during an outage, after which the client may need its token all the more.

@@ -13,16 +13,14 @@ import (
 	"time"
 
 	"github.com/coder/websocket"
-
-	"relay.invalid/relay/internal/wire"
 )
 
 const ioBufferBytes = 32 << 10
 
 // transport carries frames. One goroutine may read while another writes, and any may call close to interrupt them.
 type transport interface {
-	read() (*wire.Frame, error)
-	write(frames ...*wire.Frame) error
+	read() (*wireFrame, error)
+	write(frames ...*wireFrame) error
 	close()
 }
 
@@ -67,7 +65,7 @@ func openTransport(ctx context.Context, s server, o *options, a *activity) (tran
 		t, err = openWebSocket(ctx, raw, conn, s, o)
 	default:
 		reader := bufio.NewReaderSize(conn, ioBufferBytes)
-		t = &stream{raw: raw, conn: conn, reader: reader, limit: o.maxFrameBytes, buffer: []byte(wire.Preface)}
+		t = &stream{raw: raw, conn: conn, reader: reader, limit: o.maxFrameBytes, buffer: []byte(streamPreface)}
 	}
 	if err != nil {
 		raw.Close()
@@ -97,9 +95,9 @@ type stream struct {
 	buffer []byte
 }
 
-func (s *stream) read() (*wire.Frame, error) { return wire.Read(s.reader, s.limit) }
+func (s *stream) read() (*wireFrame, error) { return readFrame(s.reader, s.limit) }
 
-func (s *stream) write(frames ...*wire.Frame) (err error) {
+func (s *stream) write(frames ...*wireFrame) (err error) {
 	for i, f := range frames {
 		if s.buffer, err = f.AppendPrefixed(s.buffer); err != nil {
 			return err
@@ -142,32 +140,32 @@ func openWebSocket(ctx context.Context, raw, conn net.Conn, s server, o *options
 		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
 	}
 	ws, _, err := websocket.Dial(ctx, s.scheme+"://"+s.address+s.path, &websocket.DialOptions{
-		HTTPClient: client, HTTPHeader: o.header, Subprotocols: []string{wire.Subprotocol},
+		HTTPClient: client, HTTPHeader: o.header, Subprotocols: []string{binarySubprotocol},
 	})
 	if err != nil {
 		return nil, err
 	}
 	t := &webSocket{raw: raw, conn: ws}
-	if ws.Subprotocol() != wire.Subprotocol {
+	if ws.Subprotocol() != binarySubprotocol {
 		t.close()
-		return nil, fmt.Errorf("the server does not offer the subprotocol %s; check the URL's path", wire.Subprotocol)
+		return nil, fmt.Errorf("the server does not offer the subprotocol %s; check the URL's path", binarySubprotocol)
 	}
 	ws.SetReadLimit(int64(o.maxFrameBytes))
 	return t, nil
 }
 
-func (w *webSocket) read() (*wire.Frame, error) {
+func (w *webSocket) read() (*wireFrame, error) {
 	_, data, err := w.conn.Read(context.Background())
 	if errors.Is(err, websocket.ErrMessageTooBig) {
-		return nil, fmt.Errorf("%w: %v", wire.ErrTooLarge, err)
+		return nil, fmt.Errorf("%w: %v", errFrameTooLarge, err)
 	}
 	if err != nil {
 		return nil, err
 	}
-	return wire.Decode(data)
+	return decodeFrame(data)
 }
 
-func (w *webSocket) write(frames ...*wire.Frame) (err error) {
+func (w *webSocket) write(frames ...*wireFrame) (err error) {
 	for _, f := range frames {
 		if w.buffer, err = f.Append(w.buffer[:0]); err != nil {
 			return err

@@ -1,4 +1,4 @@
-package wire
+package relay
 
 import (
 	"bytes"
@@ -19,7 +19,7 @@ func (h *hexBytes) UnmarshalText(text []byte) (err error) {
 }
 
 type vectorMessage struct {
-	Kind   Kind
+	Kind   frameKind
 	Codec  uint8
 	Flags  uint16
 	Seq    uint32
@@ -38,11 +38,11 @@ type vector struct {
 	Limit          int  `json:"frame_bytes_max"`
 }
 
-var vectorErrors = map[string]error{"protocol": ErrMalformed, "too_large": ErrTooLarge}
+var vectorErrors = map[string]error{"protocol": errMalformedFrame, "too_large": errFrameTooLarge}
 
 // loadVectors returns the vectors for the binary encoding. The others are for JSON, which this client does not speak.
 func loadVectors(t testing.TB) (frames, streams []vector) {
-	data, err := os.ReadFile("../../../../docs/protocol-vectors.json")
+	data, err := os.ReadFile("../../docs/protocol-vectors.json")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -71,8 +71,8 @@ func loadVectors(t testing.TB) (frames, streams []vector) {
 }
 
 // asInVectors returns a field's value in the notation of the vectors file.
-func asInVectors(field Field) any {
-	switch schema[field.ID].typ {
+func asInVectors(field wireField) any {
+	switch fieldSchema[field.ID].typ {
 	case typeUint:
 		return field.Uint
 	case typeOutcome:
@@ -93,14 +93,14 @@ func asInVectors(field Field) any {
 	return field.Text
 }
 
-func checkFrame(t *testing.T, got *Frame, want vectorMessage) {
+func checkFrame(t *testing.T, got *wireFrame, want vectorMessage) {
 	t.Helper()
 	if got.Kind != want.Kind || got.Codec != want.Codec || got.Flags != want.Flags || got.Seq != want.Seq ||
 		got.Name != want.Name || !bytes.Equal(got.Body, want.Body) || len(got.Fields) != len(want.Fields) {
 		t.Fatalf("decoded %+v, want %+v", got, want)
 	}
 	for _, field := range got.Fields {
-		name, value := schema[field.ID].name, asInVectors(field)
+		name, value := fieldSchema[field.ID].name, asInVectors(field)
 		expected := reflect.New(reflect.TypeOf(value))
 		if err := json.Unmarshal(want.Fields[name], expected.Interface()); err != nil {
 			t.Fatalf("%s: %v", name, err)
@@ -115,7 +115,7 @@ func TestFrameVectors(t *testing.T) {
 	frames, _ := loadVectors(t)
 	for _, v := range frames {
 		t.Run(v.Name, func(t *testing.T) {
-			f, err := Decode(*v.Binary)
+			f, err := decodeFrame(*v.Binary)
 			if !errors.Is(err, vectorErrors[v.Error]) {
 				t.Fatalf("got the error %v, want %q", err, v.Error)
 			}
@@ -140,7 +140,7 @@ func TestStreamVectors(t *testing.T) {
 			r := bytes.NewReader(*v.Stream)
 			var encoded []byte
 			for _, want := range v.Messages {
-				f, err := Read(r, v.Limit)
+				f, err := readFrame(r, v.Limit)
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -149,7 +149,7 @@ func TestStreamVectors(t *testing.T) {
 					t.Fatalf("encoded as %x, %v", encoded, err)
 				}
 			}
-			_, err := Read(r, v.Limit)
+			_, err := readFrame(r, v.Limit)
 			if err == io.EOF || err == io.ErrUnexpectedEOF {
 				err = nil
 			}
@@ -160,14 +160,14 @@ func TestStreamVectors(t *testing.T) {
 	}
 }
 
-// FuzzDecode checks that Decode never panics, and that whatever it accepts survives a round trip.
+// FuzzDecode checks that decodeFrame never panics, and that whatever it accepts survives a round trip.
 func FuzzDecode(f *testing.F) {
 	frames, _ := loadVectors(f)
 	for _, v := range frames {
 		f.Add([]byte(*v.Binary))
 	}
 	f.Fuzz(func(t *testing.T, data []byte) {
-		first, err := Decode(data)
+		first, err := decodeFrame(data)
 		if err != nil || first.Unsupported {
 			return
 		}
@@ -175,7 +175,7 @@ func FuzzDecode(f *testing.F) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if second, err := Decode(encoded); err != nil || !reflect.DeepEqual(first, second) {
+		if second, err := decodeFrame(encoded); err != nil || !reflect.DeepEqual(first, second) {
 			t.Fatalf("%+v became %+v, %v", first, second, err)
 		}
 	})

@@ -1,5 +1,9 @@
-// Package wire implements the binary encoding of the relay protocol, as specified in docs/reference/protocol.md.
-package wire
+// This file implements the binary encoding of the relay protocol, as specified in docs/reference/protocol.md.
+//
+// It is not a package of its own, because importing one would tie the client to its module path. Programs use a
+// checkout through a replace directive, and must keep compiling when that path changes.
+
+package relay
 
 import (
 	"encoding/binary"
@@ -14,10 +18,10 @@ import (
 )
 
 const (
-	// Preface is what a client sends first on a stream transport.
-	Preface = "\xd2RLY"
-	// Subprotocol is the WebSocket subprotocol of the binary encoding.
-	Subprotocol = "relay.v1.bin"
+	// streamPreface is what a client sends first on a stream transport.
+	streamPreface = "\xd2RLY"
+	// binarySubprotocol is the WebSocket subprotocol of the binary encoding.
+	binarySubprotocol = "relay.v1.bin"
 
 	headerSize  = 12
 	criticalBit = 0x80
@@ -25,63 +29,63 @@ const (
 )
 
 var (
-	// ErrMalformed is wrapped by the errors for frames that violate the encoding.
-	ErrMalformed = errors.New("malformed frame")
-	// ErrTooLarge is wrapped by the error for a frame that exceeds the reader's limit.
-	ErrTooLarge = errors.New("frame too large")
-	// ErrName is the error for a frame whose name cannot be encoded.
-	ErrName = errors.New("a name must be at most 255 bytes of UTF-8")
+	// errMalformedFrame is wrapped by the errors for frames that violate the encoding.
+	errMalformedFrame = errors.New("malformed frame")
+	// errFrameTooLarge is wrapped by the error for a frame that exceeds the reader's limit.
+	errFrameTooLarge = errors.New("frame too large")
+	// errFrameName is the error for a frame whose name cannot be encoded.
+	errFrameName = errors.New("a name must be at most 255 bytes of UTF-8")
 )
 
 func malformed(format string, args ...any) error {
-	return fmt.Errorf("%w: %s", ErrMalformed, fmt.Sprintf(format, args...))
+	return fmt.Errorf("%w: %s", errMalformedFrame, fmt.Sprintf(format, args...))
 }
 
-// Field is one field of a frame. Its type determines which of the values is used.
-type Field struct {
-	ID   FieldID
+// wireField is one field of a frame. Its type determines which of the values is used.
+type wireField struct {
+	ID   fieldID
 	Uint uint64            // uint and outcome
 	Text string            // text, bytes and filters
 	Map  map[string]string // map
 }
 
-// Frame is one unit of the protocol.
-type Frame struct {
-	Kind   Kind
+// wireFrame is one unit of the protocol.
+type wireFrame struct {
+	Kind   frameKind
 	Codec  uint8
 	Flags  uint16
 	Seq    uint32
 	Name   string
-	Fields []Field
+	Fields []wireField
 	Body   []byte
 
-	// Unsupported is set by Decode if the frame has a critical flag or field that this package does not know.
+	// Unsupported is set by decodeFrame if the frame has a critical flag or field that this package does not know.
 	Unsupported bool
 }
 
-func (f *Frame) get(id FieldID) Field {
+func (f *wireFrame) get(id fieldID) wireField {
 	for _, field := range f.Fields {
 		if field.ID == id {
 			return field
 		}
 	}
-	return Field{}
+	return wireField{}
 }
 
 // Has reports whether the frame has the field.
-func (f *Frame) Has(id FieldID) bool { return f.get(id).ID == id }
+func (f *wireFrame) Has(id fieldID) bool { return f.get(id).ID == id }
 
 // Uint returns the value of a uint or outcome field, or 0 if it is absent.
-func (f *Frame) Uint(id FieldID) uint64 { return f.get(id).Uint }
+func (f *wireFrame) Uint(id fieldID) uint64 { return f.get(id).Uint }
 
 // Text returns the value of a text, bytes or filters field, or "" if it is absent.
-func (f *Frame) Text(id FieldID) string { return f.get(id).Text }
+func (f *wireFrame) Text(id fieldID) string { return f.get(id).Text }
 
 // Map returns the value of a map field, or nil if it is absent.
-func (f *Frame) Map(id FieldID) map[string]string { return f.get(id).Map }
+func (f *wireFrame) Map(id fieldID) map[string]string { return f.get(id).Map }
 
 // Set adds a field, or replaces the one with the same ID.
-func (f *Frame) Set(field Field) {
+func (f *wireFrame) Set(field wireField) {
 	for i := range f.Fields {
 		if f.Fields[i].ID == field.ID {
 			f.Fields[i] = field
@@ -92,15 +96,15 @@ func (f *Frame) Set(field Field) {
 }
 
 // SetUint sets a uint or outcome field.
-func (f *Frame) SetUint(id FieldID, value uint64) { f.Set(Field{ID: id, Uint: value}) }
+func (f *wireFrame) SetUint(id fieldID, value uint64) { f.Set(wireField{ID: id, Uint: value}) }
 
 // SetText sets a text field.
-func (f *Frame) SetText(id FieldID, value string) { f.Set(Field{ID: id, Text: value}) }
+func (f *wireFrame) SetText(id fieldID, value string) { f.Set(wireField{ID: id, Text: value}) }
 
 // AppendHead appends everything that precedes the body. It fails if the name or a field cannot be encoded.
-func (f *Frame) AppendHead(dst []byte) ([]byte, error) {
+func (f *wireFrame) AppendHead(dst []byte) ([]byte, error) {
 	if len(f.Name) > math.MaxUint8 || !utf8.ValidString(f.Name) {
-		return nil, ErrName
+		return nil, errFrameName
 	}
 	dst = append(dst, byte(f.Kind), f.Codec)
 	dst = binary.BigEndian.AppendUint16(dst, f.Flags)
@@ -113,8 +117,8 @@ func (f *Frame) AppendHead(dst []byte) ([]byte, error) {
 		dst = append(dst, byte(field.ID), 0, 0)
 		valueAt := len(dst)
 		var err error
-		if dst, err = appendValue(dst, field); err != nil {
-			return nil, fmt.Errorf("%s: %w", schema[field.ID].name, err)
+		if dst, err = appendFieldValue(dst, field); err != nil {
+			return nil, fmt.Errorf("%s: %w", fieldSchema[field.ID].name, err)
 		}
 		binary.BigEndian.PutUint16(dst[valueAt-2:], uint16(len(dst)-valueAt))
 	}
@@ -126,8 +130,8 @@ func (f *Frame) AppendHead(dst []byte) ([]byte, error) {
 	return dst, nil
 }
 
-func appendValue(dst []byte, field Field) ([]byte, error) {
-	switch schema[field.ID].typ {
+func appendFieldValue(dst []byte, field wireField) ([]byte, error) {
+	switch fieldSchema[field.ID].typ {
 	case typeUint, typeOutcome:
 		for i := max(1, (bits.Len64(field.Uint)+7)/8) - 1; i >= 0; i-- {
 			dst = append(dst, byte(field.Uint>>(8*i)))
@@ -153,7 +157,7 @@ func appendValue(dst []byte, field Field) ([]byte, error) {
 }
 
 // Append appends the encoded frame, without the length prefix of stream transports.
-func (f *Frame) Append(dst []byte) ([]byte, error) {
+func (f *wireFrame) Append(dst []byte) ([]byte, error) {
 	dst, err := f.AppendHead(dst)
 	if err != nil {
 		return nil, err
@@ -162,7 +166,7 @@ func (f *Frame) Append(dst []byte) ([]byte, error) {
 }
 
 // AppendPrefixed appends the encoded frame with the length prefix of stream transports.
-func (f *Frame) AppendPrefixed(dst []byte) ([]byte, error) {
+func (f *wireFrame) AppendPrefixed(dst []byte) ([]byte, error) {
 	start := len(dst)
 	dst, err := f.Append(append(dst, 0, 0, 0, 0))
 	if err != nil {
@@ -172,15 +176,15 @@ func (f *Frame) AppendPrefixed(dst []byte) ([]byte, error) {
 	return dst, nil
 }
 
-// Read reads one length-prefixed frame of at most limit bytes.
-func Read(r io.Reader, limit int) (*Frame, error) {
+// readFrame reads one length-prefixed frame of at most limit bytes.
+func readFrame(r io.Reader, limit int) (*wireFrame, error) {
 	var prefix [4]byte
 	if _, err := io.ReadFull(r, prefix[:]); err != nil {
 		return nil, err
 	}
 	size := binary.BigEndian.Uint32(prefix[:])
 	if int64(size) > int64(limit) {
-		return nil, fmt.Errorf("%w: %d bytes, and the limit is %d", ErrTooLarge, size, limit)
+		return nil, fmt.Errorf("%w: %d bytes, and the limit is %d", errFrameTooLarge, size, limit)
 	}
 	if size < headerSize {
 		return nil, malformed("%d bytes are less than a header", size)
@@ -189,11 +193,11 @@ func Read(r io.Reader, limit int) (*Frame, error) {
 	if _, err := io.ReadFull(r, data); err != nil {
 		return nil, err
 	}
-	return Decode(data)
+	return decodeFrame(data)
 }
 
-// Decode decodes one frame. The frame's body refers to data.
-func Decode(data []byte) (*Frame, error) {
+// decodeFrame decodes one frame. The frame's body refers to data.
+func decodeFrame(data []byte) (*wireFrame, error) {
 	if len(data) < headerSize {
 		return nil, malformed("%d bytes are less than a header", len(data))
 	}
@@ -202,8 +206,8 @@ func Decode(data []byte) (*Frame, error) {
 	if bodyAt > len(data) {
 		return nil, malformed("the name and fields are longer than the frame")
 	}
-	f := &Frame{
-		Kind:  Kind(data[0]),
+	f := &wireFrame{
+		Kind:  frameKind(data[0]),
 		Codec: data[1],
 		Flags: binary.BigEndian.Uint16(data[2:]),
 		Seq:   binary.BigEndian.Uint32(data[4:]),
@@ -214,9 +218,9 @@ func Decode(data []byte) (*Frame, error) {
 		return nil, malformed("the name is not UTF-8")
 	}
 	f.Unsupported = f.Flags&criticalFlags != 0
-	var seen [len(schema)]bool
+	var seen [len(fieldSchema)]bool
 	for rest := data[fieldsAt:bodyAt]; len(rest) > 0; {
-		id, critical := FieldID(rest[0]&^criticalBit), rest[0]&criticalBit != 0
+		id, critical := fieldID(rest[0]&^criticalBit), rest[0]&criticalBit != 0
 		value, after, ok := cutValue(rest[1:])
 		if !ok {
 			return nil, malformed("field %d is cut off", id)
@@ -225,13 +229,13 @@ func Decode(data []byte) (*Frame, error) {
 			return nil, malformed("field %d is invalid or repeated", id)
 		}
 		seen[id], rest = true, after
-		if schema[id].typ == typeUnknown {
+		if fieldSchema[id].typ == typeUnknown {
 			f.Unsupported = f.Unsupported || critical
 			continue
 		}
-		field, ok := decodeValue(id, value)
+		field, ok := decodeFieldValue(id, value)
 		if !ok {
-			return nil, malformed("the field %s has an invalid value", schema[id].name)
+			return nil, malformed("the field %s has an invalid value", fieldSchema[id].name)
 		}
 		f.Fields = append(f.Fields, field)
 	}
@@ -250,9 +254,9 @@ func cutValue(data []byte) (value, rest []byte, ok bool) {
 	return data[2:end], data[end:], true
 }
 
-func decodeValue(id FieldID, value []byte) (field Field, ok bool) {
+func decodeFieldValue(id fieldID, value []byte) (field wireField, ok bool) {
 	field.ID = id
-	switch typ := schema[id].typ; typ {
+	switch typ := fieldSchema[id].typ; typ {
 	case typeUint, typeOutcome:
 		for _, b := range value {
 			field.Uint = field.Uint<<8 | uint64(b)
