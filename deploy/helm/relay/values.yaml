@@ -82,7 +82,7 @@ resources:                              # buffers get a quarter of the memory li
   requests: {cpu: 500m, memory: 512Mi}
 
 readinessPath: ""                       # empty: /readyz, or /readyz?exclude=disk outside a cluster
-# The time for a stop. If the image's tag is 0.7.0, 0.8.0 or the chart's appVersion, the chart derives timing.stop_max_s from it.
+# The time for a stop. If the image's tag names a release from 0.7.0 to the chart's appVersion, the chart derives timing.stop_max_s from it.
 # With a tag of your own, set config.timing.stop_max_s to 5 seconds less.
 terminationGracePeriodSeconds: 60
 
