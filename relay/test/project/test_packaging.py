@@ -151,13 +151,6 @@ class WheelTests(SynchronousTestCase):
         expected = {name for name in package if name.startswith("relay/test/") or not name.endswith((".c", ".h"))}
         self.assertEqual(shipped ^ expected, set())
 
-    def test_description_has_no_relative_links(self):
-        with zipfile.ZipFile(build_wheel(CC="false")) as archive:
-            [name] = [name for name in archive.namelist() if name.endswith(".dist-info/METADATA")]
-            _, _, description = archive.read(name).decode().partition("\n\n")
-        self.assertIn("twistd relay --config=relay.yaml", description)
-        self.assertNotRegex(description, r"\]\((?!https://)")
-
     def test_installed_tests_run_or_skip_with_the_reason(self) -> None:
         installed = self.install(CC="false")
         without_hypothesis = (
@@ -462,7 +455,7 @@ def build_client_wheel() -> Path:
     """Build the client's source distribution inside the main one, and a wheel from that without a compiler."""
     directory = scratch_directory()
     with tarfile.open(build_sdist()[0]) as archive:
-        wanted = re.compile(r"[^/]+/(LICENSE|clients/python/|relay/(?!test/))")
+        wanted = re.compile(r"[^/]+/(clients/python/|relay/(?!test/))")
         for member in archive:
             if member.isfile() and wanted.match(member.name):
                 (directory / member.name).parent.mkdir(parents=True, exist_ok=True)
@@ -554,6 +547,33 @@ class ClientDistributionTests(SynchronousTestCase):
             self.assertEqual(client[field], server[field])
         self.assertLessEqual(set(client["dependencies"]), set(server["dependencies"]))
         self.assertLessEqual(client["optional-dependencies"].items(), server["optional-dependencies"].items())
+
+
+def read_metadata(wheel, name):
+    with zipfile.ZipFile(wheel) as archive:
+        [path] = [path for path in archive.namelist() if path.endswith(f".dist-info/{name}")]
+        return archive.read(path).decode()
+
+
+class IndexPageTests(SynchronousTestCase):
+    """What a package index shows of each package."""
+
+    def test_descriptions_have_an_example_and_no_relative_links(self):
+        descriptions = {
+            "twistd relay --config=relay.yaml": read_metadata(build_wheel(CC="false"), "METADATA"),
+            "from relay.client import connect": read_metadata(build_client_wheel(), "METADATA"),
+            'from "relay-messaging"': (ROOT / "relay/client/browser/README.md").read_text("utf-8"),
+        }
+        for example, description in descriptions.items():
+            self.assertIn(example, description)
+            self.assertNotRegex(description, r"\]\((?!https://)")
+
+    def test_each_package_has_the_licence(self):
+        licence = (ROOT / "LICENSE").read_text("utf-8")
+        for wheel in (build_wheel(CC="false"), build_client_wheel()):
+            self.assertEqual(read_metadata(wheel, "licenses/LICENSE"), licence)
+        for directory in ("clients/go", "relay/client/browser"):
+            self.assertEqual((ROOT / directory / "LICENSE").read_text("utf-8"), licence)
 
 
 class VersionTests(SynchronousTestCase):
