@@ -51,3 +51,16 @@ class WorkflowTests(SynchronousTestCase):
         steps = yaml.safe_load(WORKFLOW.read_text("utf-8"))["jobs"]["test"]["steps"]
         (step,) = (step for step in steps if step.get("run") == ".ci/run")
         self.assertEqual(step["env"]["PYTHON"], "/usr/local/bin/python${{ matrix.python }}")
+
+    def test_only_jobs_that_the_owner_has_enabled_get_credentials(self):
+        workflow = yaml.safe_load(WORKFLOW.with_name("release.yml").read_text("utf-8"))
+        jobs = workflow["jobs"]
+        uploads = {name for name, job in jobs.items() if "permissions" in job or "{{ secrets." in str(job)}
+
+        self.assertEqual(workflow["permissions"], {"contents": "read"})
+        self.assertEqual(uploads, {"publish-python", "publish-npm", "publish-image"})
+        for name in uploads:
+            self.assertRegex(jobs[name]["if"], r"^vars\.\w+ (== 'true'|!= '')$")
+            self.assertEqual(jobs[name]["needs"], "ready")
+        self.assertEqual(jobs["ready"]["if"], "github.event_name == 'push'")
+        self.assertEqual(set(jobs["ready"]["needs"]), jobs.keys() - uploads - {"ready"})
