@@ -13,8 +13,8 @@ DISTRIBUTIONS: Final = ("relay-messaging", "relay-messaging-client")
 def install_hint(extra: str) -> str:
     """Return instructions for installing one of relay's extras, for use at the end of an error message.
 
-    The suggested pip command lists the extra's libraries instead of naming relay. relay is not published on a package
-    index, so a package with that name could come from anyone.
+    The suggested pip command lists the extra's libraries instead of naming relay. relay may have been installed from
+    a checkout, and the package of that name on the user's index could come from anyone.
     """
     for distribution in DISTRIBUTIONS:
         with suppress(PackageNotFoundError):

@@ -1,7 +1,7 @@
 # See docs/deployment/kubernetes.md.
 
 image:
-  # Required. No image is published: build deploy/docker/Dockerfile and push it to your own registry.
+  # Required. Build deploy/docker/Dockerfile and push it to your own registry.
   repository: ""
   tag: ""                               # empty: the chart's appVersion
   pullPolicy: IfNotPresent

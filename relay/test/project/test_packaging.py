@@ -586,7 +586,7 @@ class VersionTests(SynchronousTestCase):
 
 
 class InstallHintTests(SynchronousTestCase):
-    """relay is not on a package index, so nothing may suggest installing it by name."""
+    """Until relay is published, its name on an index could belong to anyone."""
 
     def test_hint_names_the_libraries(self) -> None:
         for extra, libraries in project(ROOT)["optional-dependencies"].items():
@@ -601,5 +601,7 @@ class InstallHintTests(SynchronousTestCase):
 
     def test_no_installation_by_name(self) -> None:
         by_name = re.compile(r"""(?<!un)(install|add) ['"]?relay-messaging(?![^'"\n]* @ )""")
-        files = [ROOT / "README.md", *(ROOT / "docs").glob("*/*.md"), *(each.path for each in modules().values())]
+        files = [each.path for each in modules().values()]
+        if "urls" not in project(ROOT):  # bin/set-address has not run.
+            files += [ROOT / "README.md", *(ROOT / "docs").glob("*/*.md")]
         self.assertEqual([str(file) for file in files if by_name.search(file.read_text())], [])

@@ -76,6 +76,7 @@ EXTENDED_MODULES = frozenset(
         "test_secret_change",
         "test_sent_traces",
         "test_service_manager",
+        "test_set_address",
         "test_shipped_sites",
         "test_site_access_model",
         "test_slot_nodes",

@@ -27,6 +27,7 @@ from relay.test.support.fixtures.redis_acls import (
     ACL_1_0_RC1,
     LOGIN,
 )
+from relay.test.support.go_module import module_path
 from relay.test.support.paths import DATA, ROOT
 from relay.test.support.requirements import require
 from relay.test.support.servers import browsers
@@ -222,6 +223,8 @@ class GuideTests:
         self.start_without_configuration()
         self.save_sample("main.go")
         self.output_of(go, "mod", "init", "hello")
+        # The client's own tests import it by its current path, which "go mod tidy" would otherwise download.
+        self.output_of(go, "mod", "edit", f"-replace={module_path(ROOT)}={ROOT}/clients/go")
         self.assertEqual(self.run_sample("go-client.sh"), "ann in room.1: hello\n")
 
 

@@ -9,6 +9,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from relay.test.support.go_module import with_module_path
 from relay.test.support.installing import scratch_directory
 from relay.test.support.paths import PACKAGE
 from relay.test.support.requirements import require
@@ -28,8 +29,11 @@ def driver_command(language, sources):
         command = [require("node"), "--experimental-websocket", "--no-warnings", HERE / "driver.mjs", modules]
         return command if sources == CURRENT_SOURCES else [*command, "earlier"]
 
+    go = require("go-1.23", "checkout")
     program = Path(tempfile.mkdtemp(dir=scratch_directory())) / "go-driver"
-    build = [require("go-1.23", "checkout"), "build", "-o", program, HERE / "driver.go"]
+    source = program.with_name("driver.go")
+    source.write_text(with_module_path((HERE / "driver.go").read_text("utf-8"), sources), "utf-8")
+    build = [go, "build", "-o", program, source]
     subprocess.run(build, cwd=sources / "clients" / "go", env={**os.environ, "GOWORK": "off"}, check=True, timeout=600)
     return [program]
 
