@@ -29,6 +29,7 @@ IRRELEVANT_SETTINGS = {
     "disable-pip-version-check",
     "no-cache-dir",
     "no-input",
+    "quiet",
     "require-virtualenv",
     "retries",
     "root-user-action",
@@ -39,7 +40,8 @@ IRRELEVANT_SETTINGS = {
 
 def read_pip_settings() -> dict[str, str]:
     """Return the settings that ``pip install`` takes from its files and its environment variables."""
-    listing = subprocess.run([*PIP, "config", "list"], stdout=subprocess.PIPE, text=True, check=True).stdout
+    environment = os.environ | {"PIP_QUIET": "0"}  # A quiet pip lists nothing.
+    listing = subprocess.check_output([*PIP, "config", "list"], env=environment, text=True)
     settings = {}
     for section in SECTIONS:
         for line in listing.splitlines():

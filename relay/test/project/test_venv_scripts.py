@@ -109,6 +109,11 @@ class ScriptTests:
         self.variables["UV_INDEX"] = "http://127.0.0.1/other"
         self.assertIn("installed with uv from [http://127.0.0.1/mirror]", self.install())
 
+    def test_index_of_a_quiet_pip_is_respected(self):
+        configuration = "[global]\nquiet = 1\nindex-url = http://127.0.0.1/mirror\n"
+        self.variables["PIP_CONFIG_FILE"] = str(self.write("pip.conf", configuration))
+        self.assertIn("installed with uv from [http://127.0.0.1/mirror]", self.install())
+
     def test_pip_installs_if_uv_cannot_be_given_one_of_its_settings(self):
         self.variables["PIP_EXTRA_INDEX_URL"] = "http://127.0.0.1/private"
         output = self.install()
