@@ -209,6 +209,32 @@ const checks = {
     assert.equal(ann.subscriptions.tree.children.size, 0);
   },
 
+  async "a subscription that a callback makes gets the event that caused it"(ann) {
+    const heard = [];
+    let subscribing;
+    await ann.subscribe("found.*", ({ name }) => {
+      heard.push("pattern");
+      subscribing ??= ann.subscribe(name, () => heard.push("name"));
+    });
+    await ann.publish("found.a", 1);
+    await until("the event arrives", () => subscribing);
+    await subscribing;
+    assert.deepEqual(heard, ["pattern", "name"]);
+  },
+
+  async "a subscription that a callback makes gets the change of presence that caused it"(ann, bob) {
+    const heard = [];
+    let subscribing;
+    const onJoined = ({ user }) => {
+      if (user === "bob") subscribing ??= ann.subscribe("met.*", ignore, { onJoined: (member) => heard.push(member.user) });
+    };
+    await ann.subscribe("met.a", ignore, { presence: true, onJoined });
+    await bob.subscribe("met.a", ignore, { presence: true });
+    await until("bob joins", () => subscribing);
+    await subscribing;
+    assert.deepEqual(heard, ["bob"]);
+  },
+
   async "a new listener gets nothing of its predecessor"(ann, bob) {
     const old = await ann.subscribe("replaced");
     ann.socket.onmessage = null;
