@@ -171,8 +171,6 @@ type Subscription struct {
 
 	// The fields below are guarded by Client.mu, and start and recovered do not change once Subscribe has returned.
 	overflowReported time.Time
-	fetchedOn        *connection // the connection during which the token was renewed, if any
-	mayBeRevoked     bool        // whether a refusal may be due to the token's revocation, so that a new one can help
 	start            Position
 	recovered        bool
 	patternsSince    uint64 // replayed events from before this Unix time in ms are not for the client's patterns
@@ -322,8 +320,6 @@ func (s *Subscription) Unsubscribe(ctx context.Context) error {
 }
 
 func (s *Subscription) joinFrame() *wireFrame {
-	isTokenNew := s.fetchedOn != nil && s.fetchedOn == s.client.conn
-	s.mayBeRevoked = !s.active && !isTokenNew
 	body := s.opts
 	if s.established {
 		// From now on, the reader fetches whatever it misses from the history.
@@ -337,7 +333,6 @@ func (s *Subscription) joined(reply *wireFrame) error {
 	if err := readBody(reply, &body); err != nil {
 		return err
 	}
-	s.mayBeRevoked = false
 	if body.ExpiresInMS != nil && s.opts.tokenSource != nil {
 		lifetime := fromMillis(*body.ExpiresInMS)
 		s.afterLocked(lifetime-min(lifetime/3, time.Minute), func() { notify(s.tokenDue) })
@@ -358,8 +353,7 @@ func (s *Subscription) joined(reply *wireFrame) error {
 }
 
 func (s *Subscription) recovers(err error) bool {
-	hasTokenEnded := errors.Is(err, ErrExpired) || (s.mayBeRevoked && isRefusal(err))
-	if s.opts.tokenSource == nil || !hasTokenEnded {
+	if s.opts.tokenSource == nil || !errors.Is(err, ErrExpired) {
 		return false
 	}
 	notify(s.tokenDue)

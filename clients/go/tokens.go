@@ -197,7 +197,7 @@ func (s *Subscription) renewTokens() {
 		switch {
 		case s.ctx.Err() != nil:
 		case err == nil:
-			s.opts.Token, s.fetchedOn = token, c.conn
+			s.opts.Token = token
 			s.joinLocked()
 		case isRefusal(err):
 			s.failLocked(err)

@@ -26,7 +26,6 @@ import msgspec
 
 from relay._aliases import renamed_parameters
 from relay.client.options import ClientOptions
-from relay.client.protocol.credentials import TOKEN_REJECTIONS
 from relay.client.protocol.deadlines import Deadline, Deadlines
 from relay.client.protocol.effects import Effect, Ended, Reject, Renewed, Resolve, TokenExpired
 from relay.client.protocol.requests import Request, Requests, outcome_of
@@ -74,11 +73,6 @@ class _Entry(msgspec.Struct, Generic[Options], eq=False):
     expired: bool = False  # Whether it is waiting for a listener's new token.
     is_muted: bool = True  # A muted entry is not in the table of patterns.
     precedes_seats: bool = False  # Whether the latest request was sent before the client had rejoined its rooms.
-
-
-def _may_blame_token(entry: _Entry[Options], error: RelayError) -> bool:
-    """Return whether a new token could help. The one that restores a subscription may have been revoked meanwhile."""
-    return isinstance(error, Expired) or (entry.confirmed is None and isinstance(error, TOKEN_REJECTIONS))
 
 
 def rank(pattern: str) -> tuple[bool, int, bool]:
@@ -477,7 +471,7 @@ class InterestRegistry(Generic[Options]):
         elif isinstance(result, Denied) and entry.precedes_seats:
             self._sync_after_seats(entry, now)
             return
-        elif _may_blame_token(entry, result) and self._request_new_token(entry, result):
+        elif isinstance(result, Expired) and self._request_new_token(entry, result):
             return
         else:
             for interest in interests:

@@ -78,20 +78,41 @@ class TokenFunctionTests(EndedTokenCase):
     async def test_login_token_in_a_new_session(self, app, ending_class):
         await self.assert_replaces_in_new_session(app, app.login, ending_class)
 
-    @in_clients(*ALL, variants=ENDINGS)
-    async def test_subscription_token_in_a_new_session(self, app, ending_class):
+    @in_clients(*ALL)
+    async def test_expired_subscription_token_in_a_new_session(self, app):
+        await self.assert_replaces_in_new_session(app, app.channel_tokens, Expiry)
+
+    @in_clients("python", "go", variants=(Revocation, KeyChange))
+    async def test_refused_subscription_token_in_a_new_session_is_final(self, app, ending_class):
+        """Programs remove users by revocation, and the node refuses the token of a changed key with the same code."""
+        ending = await self.start(app, app.channel_tokens, ending_class)
+        await lose_session(app)
+        await ending.happen()
+        app.go_online()
+        await app.until(lambda: app.events["ended"] or app.channel_tokens.issued > 1)
+        self.assertEqual((app.events["ended"], app.channel_tokens.issued), ([errors.Unauthenticated.code], 1))
+
+    @in_clients("javascript", variants=(Revocation, KeyChange))
+    async def test_javascript_fetches_a_subscription_token_for_each_session(self, app, ending_class):
         await self.assert_replaces_in_new_session(app, app.channel_tokens, ending_class)
 
     @in_clients(*ALL)
-    async def test_replacement_that_ends_during_an_outage_is_replaced_too(self, app):
+    async def test_replacement_that_expires_during_an_outage_is_replaced_too(self, app):
+        await self.assert_replaces_replacement(app, KeyChange, Expiry)  # No scheduled renewal comes to its aid.
+
+    @in_clients("javascript")
+    async def test_replacement_that_is_revoked_during_an_outage_is_replaced_too(self, app):
+        await self.assert_replaces_replacement(app, Expiry, Revocation)
+
+    async def assert_replaces_replacement(self, app, first_class, second_class):
         endpoint = app.channel_tokens
-        first = await self.start(app, endpoint, Expiry)
+        first = await self.start(app, endpoint, first_class)
         endpoint.state = "down"
         await first.happen()
         await app.until(lambda: endpoint.failures or app.events["ended"])
         await app.go_offline()
 
-        second = await prepare(app, Revocation)
+        second = await prepare(app, second_class)
         await second.happen()
         endpoint.overrides = second.overrides
         endpoint.state = "up"
@@ -101,22 +122,37 @@ class TokenFunctionTests(EndedTokenCase):
 
     @in_clients(*NOT_GO, variants=("connected", "new session"))
     async def test_fixed_token_of_a_later_listener_does_not_end_the_subscription(self, app, moment):
+        await self.assert_replaces_fixed_token(app, moment, Expiry)
+
+    @in_clients("javascript")
+    async def test_revoked_token_of_a_later_listener_is_replaced_in_a_new_session(self, app):
+        await self.assert_replaces_fixed_token(app, "new session", Revocation)
+
+    async def assert_replaces_fixed_token(self, app, moment, ending_class):
         await app.connect()
         await app.subscribe_with_tokens()
-        ending = await prepare(app, Revocation if moment == "new session" else Expiry)
+        ending = await prepare(app, ending_class)
         await app.run("subscribe", name=app.name, token=sign(app.name, channel=app.name, **ending.overrides))
         if moment == "new session":
             await lose_session(app)
         await ending.happen()
         await self.assert_continues(app, listeners=2)
 
-    @in_clients(*ALL)
+    @in_clients("javascript")
     async def test_subscription_ends_if_the_new_token_is_rejected_too(self, app):
         ending = await self.start(app, app.channel_tokens, Revocation)
         app.channel_tokens.overrides = ending.overrides
         await lose_session(app)
         await ending.happen()
         app.go_online()
+        await app.until(lambda: app.events["ended"])
+        self.assertEqual(app.channel_tokens.issued, 2)
+
+    @in_clients("python")
+    async def test_subscription_ends_if_the_new_token_has_expired(self, app):
+        ending = await self.start(app, app.channel_tokens, KeyChange)
+        app.channel_tokens.lifetime_s = -60
+        await ending.happen()
         await app.until(lambda: app.events["ended"])
         self.assertEqual(app.channel_tokens.issued, 2)
 
