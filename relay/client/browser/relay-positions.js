@@ -82,7 +82,11 @@ export class Positions {
       track.heardAt = performance.now();
       this._take(track, message);
     } else {
-      if (this.client._listens(message.name)) this._track(message.name, message.epoch ?? "", message.offset);
+      if (this.client._listens(message.name)) {
+        const added = this._track(message.name, message.epoch ?? "", message.offset);
+        // A subscription by name has had its replay, even if its position has been evicted since.
+        added.isNamed = Boolean(this.client.subscriptions.get(message.name)?.isActive);
+      }
       this._deliver(message);
     }
   }

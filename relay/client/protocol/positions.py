@@ -113,7 +113,9 @@ class Positions:
         cursor = self._cursors.get(message.name)
         if cursor is None:
             if self._subscriptions.listeners(message.name):
-                self._add_cursor(message.name, message.get(kinds.EPOCH, ""), message.get(kinds.OFFSET), now)
+                cursor = self._add_cursor(message.name, message.get(kinds.EPOCH, ""), message.get(kinds.OFFSET), now)
+                # A subscription by name has had its replay, even if its position has been evicted since.
+                cursor.is_named = self._subscriptions.is_confirmed(message.name)
             self._deliver(message)
         else:
             cursor.heard_at = now

@@ -368,6 +368,11 @@ class InterestRegistry(Generic[Options]):
             change.deadline.cancel()
             self._effects.append(Reject(change.waiter, NotFound("the subscription has ended", outcome="unknown")))
 
+    def is_confirmed(self, name: str) -> bool:
+        """Return whether the server has accepted exactly this name or pattern in the current session."""
+        entry = self._entries.get(name)
+        return entry is not None and entry.confirmed is not None
+
     def awaits_token(self, name: str) -> bool:
         """Return whether a subscription is interrupted until a listener replaces its expired token."""
         entry = self._entries.get(name)

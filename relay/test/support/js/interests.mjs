@@ -300,6 +300,20 @@ const checks = {
     assert.ok(!frames.some(({ kind }) => kind === "ack"));
   },
 
+  async "a position that was evicted and found again prevents a second replay"(ann) {
+    ann.options.positionsMax = 1;
+    const values = [];
+    await ann.subscribe("kept.evicted", ({ value }) => values.push(value), { last: 10 });
+    await ann.subscribe("kept.evicting.*", ignore);
+    await ann.publish("kept.evicting.a", 0);
+    await ann.publish("kept.evicted", 1);
+    await until("the first event arrives", () => values.length);
+    await reset(ann);
+    await ann.publish("kept.evicted", 2);
+    await until("the second event arrives", () => values.includes(2));
+    assert.deepEqual(values, [1, 2]);
+  },
+
   async "closing says which requests were never sent"(ann) {
     mute(ann);
     const sent = ann.publish("closing", 1);

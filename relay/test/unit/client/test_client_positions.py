@@ -7,7 +7,7 @@ from twisted.trial import unittest
 from relay.client.protocol.effects import Deliver, Recovered
 from relay.test.support.fixtures.client import ClientHarness
 from relay.wire import kinds
-from relay.wire.handshake import HistoryEnd, Position, Subscribed, SubscribeOptions, write
+from relay.wire.handshake import HistoryEnd, Position, Subscribed, SubscribeOptions, read, write
 from relay.wire.message import Message
 
 TAGS = {"city": "berlin"}
@@ -21,6 +21,19 @@ class PositionTests(unittest.TestCase):
         positions.confirmed("c", filtered, write(kinds.REPLY, Subscribed(None, 0, "-empty"), 1), 0.0)
         positions.confirmed("c", SubscribeOptions(), write(kinds.REPLY, Subscribed(None, 3, "e1"), 2), 0.0)
         self.assertEqual(positions.position("c"), Position(3, "e1"))
+
+    def test_position_that_was_evicted_and_found_again_prevents_a_second_replay(self):
+        client = ClientHarness(positions_max=1).start()
+        client.join("c.a", "listener", last=10)
+        client.reply(client.last(kinds.SUBSCRIBE), Subscribed(True, 0, "e"))
+        client.core.positions.confirmed("other", SubscribeOptions(), write(kinds.REPLY, Subscribed(None, 0, "e")), 0.0)
+        self.assertIsNone(client.core.positions.position("c.a"))
+
+        client.deliver(publication(1))
+        client.lose()
+        client.reconnect()
+        options = read(client.last(kinds.SUBSCRIBE), SubscribeOptions)
+        self.assertEqual((options.since, options.last), (Position(1, "e"), 0))
 
 
 def publication(offset, tags=TAGS, kind=kinds.EVENT, **header):
