@@ -31,6 +31,8 @@ const SECRET_CHARS_MIN = 16;
 const KEY_CHARS = 43;
 const MESSAGE_CHARS_MAX = 400;
 const BAD_BODY = 14;
+/** Only the client of 1.0.0rc1 needs this file. Other sites may lack it, so bundlers must not follow its import. */
+const INTERESTS_MODULE = "./relay-core-interests.js";
 
 /** Throw this in a handler to make its job a dead letter, without further attempts. Its followers see `message`. */
 export class FailJob extends Error {
@@ -497,7 +499,8 @@ export class Queues {
   constructor(client) {
     this.client = client;
     this.consumers = client._consumers; // queue -> Consumer
-    this._Consumer = defineConsumer(client._consumers.Interest);
+    const { Interest } = client._consumers; // The client of 1.0.0rc1 does not provide it.
+    this._Consumer = Interest && defineConsumer(Interest);
     this._waitingCount = 0; // The jobs that are being labelled, or are waiting behind one that is.
     this._lastTurn = Promise.resolve();
     this._running = new Set(); // The deliveries whose handlers are running, also for consumers that have stopped.
@@ -544,6 +547,11 @@ export class Queues {
     }
     if (track && explicit) {
       throw new RequestError("track sends the return value with the acknowledgement, so it excludes explicit", 2, false, "not_done");
+    }
+    // With a current client, nothing is awaited here, so the request keeps its place among the program's others.
+    if (!this._Consumer) {
+      const { Interest } = await import(/* webpackIgnore: true */ /* @vite-ignore */ INTERESTS_MODULE);
+      this._Consumer = defineConsumer(Interest);
     }
     this.client._checkNotClosed();
     const table = this.client._consumers; // A framework such as Vue may have wrapped `this.consumers` in a proxy.

@@ -60,6 +60,7 @@ class MixedVersionTests(SynchronousTestCase):
         mixtures = {
             "new entry files beside 0.8": old | current_files("relay.js", "relay-queues.js"),
             "entry files of 0.8": current | {name: old[name] for name in ("relay.js", "relay-queues.js")},
+            "new relay-queues.js beside rc1": candidate | current_files("relay-queues.js"),
             "relay.js of rc1": current | {"relay.js": candidate["relay.js"]},
             "relay-queues.js of rc1": current | {"relay-queues.js": candidate["relay-queues.js"]},
         }
