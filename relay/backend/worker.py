@@ -200,7 +200,7 @@ class Worker:
             raise ConfigError("give the URLs as positional arguments: Worker(backend, url, other_url)")
 
         self._backend = backend
-        self._urls = urls or tuple(endpoint.websocket_url for endpoint in backend._transport.settings.endpoints)
+        self._urls = urls
         self._user = user
         self._shutdown_s = shutdown_s
         self._settings = settings
@@ -305,7 +305,8 @@ class Worker:
 
         settings: dict[str, Any] = {"token": self._sign_token, "keep_trying": True, "on_state": _ConnectionLog()}
         settings |= self._settings
-        connecting = asyncio.create_task(connect(*self._urls, **settings))
+        urls = self._urls or [endpoint.websocket_url for endpoint in self._backend._transport.settings.endpoints]
+        connecting = asyncio.create_task(connect(*urls, **settings))
         try:
             await _wait_until(lambda: connecting.done() or self._is_stopping)
         except asyncio.CancelledError:

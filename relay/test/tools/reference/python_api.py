@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from typing import Any, Final, NamedTuple, is_typeddict
 
 import relay.backend
+import relay.backend.results
 import relay.client
 import relay.testing
 from relay.errors import RelayError
@@ -211,7 +212,10 @@ def _definitions(module: str) -> dict[str, ast.ClassDef | Function]:
 
 
 def _definition(found: Any) -> ast.ClassDef | Function:
-    return _definitions(found.__module__)[found.__name__]
+    # The back end's results name their former module, for the sake of pickles.
+    is_result = getattr(relay.backend.results, found.__name__, None) is found
+    module = relay.backend.results.__name__ if is_result else found.__module__
+    return _definitions(module)[found.__name__]
 
 
 class AttributeRow(NamedTuple):
