@@ -239,15 +239,18 @@ def _would_git_track(path: Path, is_directory: bool = False) -> bool:
     return result.returncode != 0
 
 
-def write_ignored_secret(config_path: Path, secret: str, purpose: str = "jwt") -> Path:
-    """Write ``secret`` to a new file that git ignores, near the configuration, and return its path."""
+def write_ignored_secret(config_path: Path, secret: str, purpose: str = "jwt", end: str = "\n") -> Path:
+    """Write ``secret`` to a new file that git ignores, near the configuration, and return its path.
+
+    Args:
+        end: What follows the secret. Scripts use the shell's ``read``, which fails without a final newline.
+    """
     directory = config_path.parent / SECRETS_DIRECTORY
     make_ignored_directory(directory)
 
     # The name is unique, because another configuration may still use an earlier secret.
     path = directory / f"{purpose}-{secrets.token_hex(4)}"
-    # There is no final newline, because a back end that reads the file would sign with it, and the node would not.
-    create_private_file(path, secret)
+    create_private_file(path, secret + end)
     return path
 
 

@@ -96,7 +96,8 @@ def new(directory: Path, version: int) -> None:
 
 def _write_configuration(path: Path, version: int, keys: ApiKeys) -> None:
     """Write the configuration, and its secret to a file of its own, so that the project can be committed."""
-    secret_file = init.write_ignored_secret(path, generator.new_secret())
+    # There is no final newline, because a back end that reads the file would sign with it, and the node would not.
+    secret_file = init.write_ignored_secret(path, generator.new_secret(), end="")
     sections = [
         generator.header(path.name, version),
         generator.project_sections(init.reference_to(secret_file), keys, version),

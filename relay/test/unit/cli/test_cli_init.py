@@ -139,6 +139,15 @@ class NewProjectTests(InitCase):
         self.assertEqual((self.directory / ".gitignore").read_text(), "mine")
 
 
+class SecretFileTests(InitCase):
+    def test_each_file_is_a_whole_line_for_the_shell(self):
+        subprocess.run([require("git"), "init", "--quiet"], cwd=self.directory, check=True)
+        self.init(*HOSTS)
+        files = self.directory.glob("relay-secrets/*-*")
+        endings = {path.name.partition("-")[0]: path.read_text()[-1] for path in files}
+        self.assertEqual(endings, {"jwt": "\n", "cluster": "\n"})
+
+
 class DataDirectoryTests(InitCase):
     def setUp(self):
         super().setUp()
