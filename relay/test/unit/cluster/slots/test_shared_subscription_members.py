@@ -179,25 +179,32 @@ class RedeliveryTests(GroupCase):
         self.end_session("ann")
         self.assertEqual(self.received(carl), [b"1", b"2"])
 
-    def send_to_a_member_that_takes_two(self):
+    def send_to_a_member_that_takes_two(self, expiry_s=3600):
         """Leave the messages 1 and 2 in flight, the second with QoS 2. The third has not been sent."""
-        ann = self.member(1, "ann", properties={RECEIVE_MAX: 2})
+        ann = self.member(1, "ann", expiry_s, properties={RECEIVE_MAX: 2})
         self.send(b"1")
         self.send(b"2", b"3", qos=2)
         self.assertEqual(self.received(ann), [b"1", b"2"])
 
     def test_only_a_begun_qos2_delivery_stays_with_the_session(self):
-        self.send_to_a_member_that_takes_two()
+        self.send_to_a_member_that_takes_two(BRIEF_S)
         carl = self.member(3, "carl")
         self.end_session("ann")
         self.assertEqual(self.received(carl), [b"1", b"3"])
 
-    def test_adopted_session_hands_its_share_on(self):
+    def test_stored_session_hands_qos2_to_a_neighbour(self):
         self.send_to_a_member_that_takes_two()
+        carl = self.member(1, "carl")
+        self.end_session("ann")
+        self.assertEqual(self.received(carl), [b"1", b"3"])
+
+    def test_adopted_session_hands_its_qos1_share_on(self):
+        self.send_to_a_member_that_takes_two()
+        self.send(b"4")
         self.crash_node_of("ann")
         carl = self.member(3, "carl")
         self.end_session("ann")
-        self.assertEqual(self.received(carl), [b"1", b"3"])
+        self.assertEqual(self.received(carl), [b"1", b"4"])
 
     def test_outdated_copy_hands_nothing_on(self):
         self.disconnect(self.member(1, "ann"))
@@ -243,3 +250,70 @@ class RedeliveryTests(GroupCase):
         carl = self.member(3, "carl")
         self.end_session("ann")
         self.assertEqual(self.received(carl), [])
+
+
+class CopiedSessionTests(GroupCase):
+    """A QoS 2 message waits in the stored session of ``ann`` on node 1, which another node then adopts."""
+
+    def setUp(self):
+        super().setUp()
+        self.disconnect(self.member(1, "ann"))
+        self.send(b"1", qos=2)
+
+    def cut_off_original(self):
+        self.all.partition(1)
+        self.all.until(lambda: len(self.holders("ann")) == 2)
+        self.all.run(1)
+
+    def end_original(self):
+        core = self.all.cores[1]
+        (session,) = (session for session in core.hub.sessions.values() if session.device == "ann")
+        core.sessions.close(session, kinds.KICKED)
+
+    def crash_before_the_end_is_stored(self):
+        self.end_original()
+        self.all.run(0.001)
+        self.all.kill(1)
+        self.all.until(lambda: self.holders("ann"))
+
+    def reconnect(self, node):
+        return self.connected(node, "ann", level=V5, clean=False, properties={SESSION_EXPIRY: 3600})
+
+    def test_both_copies_end_during_a_partition(self):
+        members = [self.connected(node, f"member{node}", level=V5) for node in (1, 2, 3)]
+        for member in members:
+            self.exchange(member, subscribe(1, "$share/g/t", options=2, level=V5))
+        self.cut_off_original()
+        self.end_session("ann")
+        self.assertEqual([self.received(member) for member in members], [[b"1"], [], []])
+
+    def test_client_continues_on_the_copy_of_an_ended_session(self):
+        carl = self.member(3, "carl")
+        self.crash_before_the_end_is_stored()
+        ann = self.reconnect(*self.holders("ann"))
+        self.assertEqual((self.received(ann), self.received(carl)), ([b"1"], []))
+
+    def test_copy_of_an_ended_session_migrates(self):
+        carl = self.member(3, "carl")
+        self.crash_before_the_end_is_stored()
+        ann = self.reconnect(2 if self.holders("ann") == [3] else 3)
+        self.assertEqual(self.received(ann), [b"1"])
+        self.end_session("ann")
+        self.assertEqual(self.received(carl), [])
+
+    def test_original_ends_while_the_client_continues_on_the_copy(self):
+        carl = self.member(3, "carl")
+        self.cut_off_original()
+        ann = self.reconnect(2)
+        self.end_original()
+        self.all.join(1)
+        self.all.run(2)
+        self.assertEqual((self.received(ann), self.received(carl)), ([b"1"], []))
+
+    def test_copy_hands_on_only_what_came_after_its_adoption(self):
+        self.crash_node_of("ann")
+        self.all.run(1)
+        self.send(b"2", qos=2)
+        carl = self.member(*self.holders("ann"), "carl")
+        self.end_session("ann")
+        self.assertEqual(self.received(carl), [b"2"])
