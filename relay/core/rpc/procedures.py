@@ -19,7 +19,7 @@ from relay.core.authorization import authorize
 from relay.core.budgets.backlogs import paused_outbox
 from relay.core.internode.outbound import CANNOT_RECEIVE, NOT_CONNECTED, able_to_receive, resolve_receivers
 from relay.core.realm import Procedure, Registration, procedure_key
-from relay.core.rpc.disconnected_providers import verified_user, yields_to
+from relay.core.rpc.disconnected_providers import Successor, as_successor, yields_to
 from relay.core.rpc.load_balancing import (
     BOUND,
     POLICIES,
@@ -405,7 +405,7 @@ class ProcedureRouter:
         procedure = session.realm.procedures.get(key)
         has_local_conflict = procedure is not None and is_conflict(procedure.policy, options.policy)
         if has_local_conflict and not self.has_remote_conflict(session.realm, key, options.policy):
-            self.displace_disconnected(session.realm, key, verified_user(session))
+            self.displace_disconnected(session.realm, key, as_successor(session))
 
         self.add_provider(session, name, prefix, options)
         if self._hub.remote_nodes is None:
@@ -451,13 +451,13 @@ class ProcedureRouter:
         peers = self._hub.remote_nodes
         return peers is not None and is_conflict(peers.provider_policy(realm.name, key), policy)
 
-    def displace_disconnected(self, realm: Realm, key: str, user: str) -> None:
-        """End this process's registrations of a procedure if they all yield to ``user``.
+    def displace_disconnected(self, realm: Realm, key: str, successor: Successor | None) -> None:
+        """End this process's registrations of a procedure if they all yield to ``successor``.
 
         The notice waits in each session's resume buffer, so a client that returns learns of its loss.
         """
         procedure = realm.procedures.get(key)
-        if procedure is None or not yields_to(procedure, user):
+        if procedure is None or not yields_to(procedure, successor):
             return
         error = errors.Conflict(f"another session of this user registered {procedure.name} while this one was away")
         for provider in list(procedure.providers):

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from twisted.internet.defer import Deferred
 
 from relay.core.realm import procedure_key
-from relay.core.rpc.disconnected_providers import verified_user, yields_to
+from relay.core.rpc.disconnected_providers import Successor, as_successor, yields_to
 from relay.wire import kinds
 from relay.wire.handshake import RegisterOptions, read
 
@@ -25,6 +25,9 @@ REVOKE_PROVIDERS: Final = "procedures.revoke_providers"
 WOULD_YIELD: Final = "procedures.would_yield"
 DISPLACE_DISCONNECTED: Final = "procedures.displace_disconnected"
 
+YieldRequest = tuple[str, str, Successor | None]
+"""The realm's name, the procedure's key, and the session that wants to register it."""
+
 
 class RemoteTakeover:
     """Asks the other processes to revoke a procedure's providers, and does so when they ask."""
@@ -36,8 +39,8 @@ class RemoteTakeover:
     def serve(self, requests: PeerRequests) -> None:
         """Answer the requests of the other processes."""
         requests.register(REVOKE_PROVIDERS, tuple[str, str], self._revoke_for_peer)
-        requests.register(WOULD_YIELD, tuple[str, str, str], self._would_yield)
-        requests.register(DISPLACE_DISCONNECTED, tuple[str, str, str], self._displace_for_peer)
+        requests.register(WOULD_YIELD, YieldRequest, self._would_yield)
+        requests.register(DISPLACE_DISCONNECTED, YieldRequest, self._displace_for_peer)
 
     def is_needed(self, session: Session, message: Message) -> bool:
         """Return whether a register request may replace providers in another process."""
@@ -67,12 +70,12 @@ class RemoteTakeover:
         key = _key_of(message)
         policy = read(message, RegisterOptions).policy
         has_conflict = self._procedures.has_remote_conflict(session.realm, key, policy)
-        return has_conflict and yields_to(session.realm.procedures.get(key), verified_user(session))
+        return has_conflict and yields_to(session.realm.procedures.get(key), as_successor(session))
 
     async def _displace_disconnected(self, requests: PeerRequests, session: Session, key: str) -> None:
         assert self._hub.remote_nodes is not None
         nodes = requests.peers(self._hub.remote_nodes.provider_nodes(session.realm.name, key))
-        request = (session.realm.name, key, verified_user(session))
+        request = (session.realm.name, key, as_successor(session))
 
         # If one process keeps a provider, the registration will be refused, and so must not remove the others'.
         answers = await requests.call_each(nodes, WOULD_YIELD, request, bool)
@@ -89,17 +92,17 @@ class RemoteTakeover:
         self._procedures.revoke_providers(realm, key)
         return self._wait_until_announced()
 
-    def _would_yield(self, request: tuple[str, str, str]) -> bool:
-        realm_name, key, user = request
+    def _would_yield(self, request: YieldRequest) -> bool:
+        realm_name, key, successor = request
         realm = self._hub.realms.get(realm_name)
-        return realm is None or yields_to(realm.procedures.get(key), user)
+        return realm is None or yields_to(realm.procedures.get(key), successor)
 
-    def _displace_for_peer(self, request: tuple[str, str, str]) -> Deferred[None]:
-        realm_name, key, user = request
+    def _displace_for_peer(self, request: YieldRequest) -> Deferred[None]:
+        realm_name, key, successor = request
         realm = self._hub.realms.get(realm_name)
         if realm is not None:
             # This decides again, because a provider may have resumed since ``_would_yield``.
-            self._procedures.displace_disconnected(realm, key, user)
+            self._procedures.displace_disconnected(realm, key, successor)
         return self._wait_until_announced()
 
     def _wait_until_announced(self) -> Deferred[None]:

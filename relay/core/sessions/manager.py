@@ -139,6 +139,7 @@ class SessionManager:
         # If the replaced session was the realm's only one, the realm was removed with it.
         realm = hub.realms.setdefault(identity.realm, realm)
         session = self._create_session(identity, realm, device, reserved_id_of(hello))
+        session.began_s = hub.clock.seconds()
         session.is_in_process = connection.is_in_process
         session.is_offline = _is_observer(session)
         timing = hub.config.timing

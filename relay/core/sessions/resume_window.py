@@ -17,7 +17,7 @@ EXTENSION_S_MAX: Final = 120.0
 class ResumeWindow(TimerEntry):
     """Calls ``on_expired`` after ``window_s``, not counting the time in which the node may have kept the client out."""
 
-    __slots__ = ("_busy_s", "_held_until_s", "_hub", "_latest_s", "_on_expired")
+    __slots__ = ("_busy_s", "_held_until_s", "_hub", "_latest_s", "_on_expired", "opened_s")
 
     def __init__(self, hub: Hub, window_s: float, on_expired: Callable[[], object]) -> None:
         super().__init__()
@@ -25,7 +25,8 @@ class ResumeWindow(TimerEntry):
         self._on_expired = on_expired
         self._busy_s = hub.overload.busy_s
         self._held_until_s = 0.0
-        self._latest_s = hub.clock.seconds() + window_s + EXTENSION_S_MAX
+        self.opened_s = hub.clock.seconds()
+        self._latest_s = self.opened_s + window_s + EXTENSION_S_MAX
         hub.wheel.add(self, window_s)
 
     def hold(self, seconds: float) -> None:

@@ -143,6 +143,7 @@ class Session:
         "__weakref__",
         "_end",
         "acked",
+        "began_s",
         "budget_owner",
         "device",
         "ended",
@@ -208,6 +209,8 @@ class Session:
         self.identity = identity
         self.sender = sender_of(realm.name, identity.user, id_, device)
         self.started_at = started_at
+        self.began_s: float | None = None
+        """The reactor's time at the session's first login, or None if it has since migrated or been restored."""
         self._end = end
         self.peer: IPeer | None = None
         self.http_headers: ForwardedHeaders = ()

@@ -116,14 +116,17 @@ async def restarted_service_replaces_its_disconnected_session(fleet):
     endings = []
     old = await balancer.client(user)
     await old.register(procedure, lambda call: "old", on_end=endings.append)
-    new = await fleet.a.client(user)
-    assert await fails_with(Conflict, new.register(procedure, lambda call: "new"))
+    rival = await fleet.a.client(user)
+    assert await fails_with(Conflict, rival.register(procedure, lambda call: "rival"))
+    await rival.close()  # A user may have only two sessions.
 
     balancer.is_down = True
     balancer.cut_connections()
     caller = await fleet.c.client()
     await until(lambda: fails_with(NoProvider, _call_despite_loss(caller, procedure)))
-    assert await fails_with(Conflict, caller.register(procedure, lambda call: "stranger"))
+    stranger = await fleet.c.client()
+    assert await fails_with(Conflict, stranger.register(procedure, lambda call: "stranger"))
+    new = await fleet.a.client(user)
     await new.register(procedure, lambda call: "new")
     assert_equal((await caller.call(procedure)).value, "new")
 

@@ -1,6 +1,7 @@
 """The manual's rule for who may replace the only provider of a procedure, and a machine that checks it.
 
 - A disconnected provider yields to a session of the same user in the same realm that may register the procedure.
+- That session must have begun after the provider's connection closed.
 - A guest neither yields nor displaces anybody, whatever its name.
 - A provider that resumes is told if it has lost its registration, and only then.
 """
@@ -21,9 +22,20 @@ from relay.test.support.access.strategies import choice, numbers
 from relay.test.support.polling import wait_until
 from relay.test.support.samples import wamp_codes as wamp
 
-CONDITIONS = ("disconnection", "same user", "same realm", "permission", "provider's login", "rival's login", "names")
+CONDITIONS = (
+    "disconnection",
+    "new session",
+    "same user",
+    "same realm",
+    "permission",
+    "provider's login",
+    "rival's login",
+    "names",
+)
 PROTOCOLS = ("relay", "wamp")
 QUESTION = "replacement of a provider"
+HEAD_START_S = 0.2
+"""How long a standby has been logged in, at least, when the provider disconnects."""
 
 
 class Rivalry(NamedTuple):
@@ -100,6 +112,7 @@ class ProviderMachine(RuleBasedStateMachine):
     @rule(rivalry=rivalries)
     def register_rival(self, rivalry):
         lacks = rivalry.lacks
+        is_standby = lacks == "new session"
         name = f"shop{secrets.token_hex(8)}"
         user = "" if lacks == "names" else name
         is_provider_guest = lacks in ("provider's login", "names")
@@ -118,12 +131,20 @@ class ProviderMachine(RuleBasedStateMachine):
             cleanup.callback(rival.disconnect)
             provider.log_in(self.nodes[rivalry.provider_node], provider_login)
             assert provider.provide(name)
+            if is_standby:
+                rival.log_in(self.nodes[rivalry.rival_node], rival_login)
+                time.sleep(HEAD_START_S)
             if lacks != "disconnection":
                 provider.disconnect()
                 wait_until(lambda: not self.nodes.is_connected(name), "the node to see the connection close")
+            if not is_standby:
+                rival.log_in(self.nodes[rivalry.rival_node], rival_login)
 
-            rival.log_in(self.nodes[rivalry.rival_node], rival_login)
-            self.compare("registration of a rival", lacks in ("", "same realm"), rival.provide(name), rivalry)
+            asked_at = time.monotonic()
+            is_registered = rival.provide(name)
+            if is_standby and is_registered and time.monotonic() - asked_at >= HEAD_START_S:
+                return  # The standby seems younger by the request's time in transit, so either answer is right.
+            self.compare("registration of a rival", lacks in ("", "same realm"), is_registered, rivalry)
             if lacks != "disconnection":
                 assert provider.resume(self.nodes[rivalry.rival_node]), rivalry
             self.compare(QUESTION, not lacks, not provider.withdraw(name), rivalry)

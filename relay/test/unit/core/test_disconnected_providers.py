@@ -79,6 +79,43 @@ class YieldingTestsMixin:
         self.provide(self.new_node, "round_robin")
         self.assertIn("price", old.session.registrations)
 
+    def assert_standby_is_refused(self, standby, old):
+        self.assertEqual(self.register(standby), Conflict.code)
+        self.assertIn("price", old.session.registrations)
+
+    def test_standby_is_refused(self):
+        old = self.provide()
+        standby = self.connect(self.new_node)
+        old.disconnect()
+        self.cluster.settle(0.5)
+        self.assert_standby_is_refused(standby, old)
+
+    def test_standby_that_has_resumed_is_refused(self):
+        standby = self.connect(self.new_node)
+        old = self.leave_provider()
+        self.assertTrue(standby.migrate_to(self.new_node).resumed)
+        self.assert_standby_is_refused(standby, old)
+
+    def test_standby_that_has_migrated_is_refused(self):
+        self.cluster.cores[3].set_clock(60)
+        standby = self.connect(3)
+        old = self.leave_provider()
+        self.assertTrue(standby.migrate_to(self.new_node).resumed)
+        self.assert_standby_is_refused(standby, old)
+
+    def test_standby_from_an_earlier_outage_is_refused(self):
+        old = self.leave_provider()
+        standby = self.connect(self.new_node)
+        old.resume_on(1)
+        old.disconnect()
+        self.assert_standby_is_refused(standby, old)
+
+    def test_restarted_service_may_register_late(self):
+        self.leave_provider()
+        new = self.connect(self.new_node)
+        self.cluster.settle(2)
+        self.assertIsNone(self.register(new))
+
     def test_connected_provider_stays(self):
         self.assert_refused(self.provide())
 
@@ -144,6 +181,11 @@ class SameNodeTests(YieldingTestsMixin, ProviderCase):
 class OtherNodeTests(YieldingTestsMixin, ProviderCase):
     new_node = 2
 
+    def test_clocks_of_the_nodes_may_differ(self):
+        self.cluster.cores[1].set_clock(60)
+        self.leave_provider()
+        self.provide(self.new_node)
+
     def test_provider_on_an_old_node_stays(self):
         self.assert_refused(self.leave_provider(OLD_NODE))
 
@@ -161,7 +203,7 @@ class OtherNodeTests(YieldingTestsMixin, ProviderCase):
         old = self.leave_provider()
         old.resume_on(1)
         requests = self.cluster.cores[2].hub.peer_requests
-        answer = requests.call(1, DISPLACE_DISCONNECTED, ("default", "price", "shop"), None)
+        answer = requests.call(1, DISPLACE_DISCONNECTED, ("default", "price", ("shop", 0.0)), None)
         self.cluster.settle(0.1)
         self.successResultOf(answer)
         self.assertIn("price", old.session.registrations)
