@@ -41,6 +41,7 @@ from relay.node.checks.config import check, problems
 from relay.node.checks.costly_models import costly_model_warnings
 from relay.node.checks.declarations import declaration_warnings
 from relay.node.checks.plugin_settings import located_settings_problems
+from relay.node.checks.redis import redis_warnings
 from relay.node.checks.warnings import log_guard_warnings, log_yaml_warnings
 from relay.node.command_line import CommandLineOverrides
 from relay.node.core import CoreService
@@ -284,6 +285,8 @@ class RelayService(MultiService):
     def _log_startup_warnings(self) -> None:
         log_guard_warnings(self.config)
         log_yaml_warnings(self.config, self.path)
+        for text in redis_warnings(self.config):
+            log.warn("{text}", text=text)
         if self.config.handlers.working_directory:
             log.warn("handlers.working_directory has no effect in an embedded node; change the directory yourself")
 
