@@ -134,6 +134,8 @@ jobs:
           merge-multiple: true
           path: dist/
       - uses: pypa/gh-action-pypi-publish@release/v1
+        with:
+          skip-existing: true  # So that an interrupted upload can be repeated.
 
   publish-npm:
     if: vars.PUBLISH_NPM == 'true'

@@ -103,6 +103,7 @@ class SetAddressTests(SynchronousTestCase):
         before = self.contents()
         for url in (
             "shop/relay",
+            f"{ADDRESS}.",
             f"{ADDRESS}/tree/main",
             "https://git.example:8443/a",
             "https://me:pw@git.example/a/b",

@@ -8,6 +8,7 @@ Each release has a mixin here. ``test_released_manuals`` runs the last one, and 
 """
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -224,7 +225,8 @@ class GuideTests:
         self.save_sample("main.go")
         self.output_of(go, "mod", "init", "hello")
         # The client's own tests import it by its current path, which "go mod tidy" would otherwise download.
-        self.output_of(go, "mod", "edit", f"-replace={module_path(ROOT)}={ROOT}/clients/go")
+        published = shutil.copytree(ROOT / "clients/go", self.node.folder / "published")
+        self.output_of(go, "mod", "edit", f"-replace={module_path(ROOT)}={published}")
         self.assertEqual(self.run_sample("go-client.sh"), "ann in room.1: hello\n")
 
 
