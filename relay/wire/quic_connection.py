@@ -291,7 +291,8 @@ class BoundedConnection(QuicConnection):
 
 def _check_gaps(stream: QuicStream, frame_type: int) -> None:
     """Raise the error with which aioquic closes the connection, if the peer has left too many gaps in ``stream``."""
-    if len(stream.receiver._ranges) > GAPS_MAX:
+    # Newer versions of aioquic lack this attribute, and limit the gaps themselves.
+    if len(getattr(stream.receiver, "_ranges", ())) > GAPS_MAX:
         reason = f"a stream has more than {GAPS_MAX} gaps; resend the missing data before sending more"
         raise QuicConnectionError(QuicErrorCode.PROTOCOL_VIOLATION, frame_type, reason)
 

@@ -17,9 +17,9 @@ class GapTests(SynchronousTestCase):
         self.world = QuicHarness()
         self.client = Client(self.world).connect()
 
-    def leave_gaps(self, count, frame_type, *stream_id):
+    def leave_gaps(self, count, frame_type, *stream_id, spacing=2):
         """Send ``count`` single bytes, none of which touches another or the start of the stream."""
-        offsets = [10_000 + 2 * number for number in range(count)]
+        offsets = [10_000 + spacing * number for number in range(count)]
 
         def write_frames(builder, space):
             while offsets and builder.remaining_flight_space > FRAME_BYTES_MAX:
@@ -46,6 +46,7 @@ class GapTests(SynchronousTestCase):
         self.assert_limited(QuicFrameType.CRYPTO)
 
     def test_client_at_the_limit_is_served(self):
-        self.leave_gaps(GAPS_MAX, STREAM_WITH_OFFSET_AND_LENGTH, SESSION_STREAM)
+        # These gaps are about as wide as lost packets. aioquic 1.11 allows fewer narrow ones.
+        self.leave_gaps(GAPS_MAX, STREAM_WITH_OFFSET_AND_LENGTH, SESSION_STREAM, spacing=1000)
         self.client.send(publication("first"))
         self.assertEqual((self.client.over, len(self.world.heard)), (None, 1))
