@@ -70,6 +70,16 @@ class StoredCard(PlainCard):
     limit: int | None
 
 
+@dataclasses.dataclass
+class InitializedCard:
+    number: str
+    bank: str
+    limit: int
+
+    def __post_init__(self):
+        mask_card(self)
+
+
 def card_with(number_type):
     return pydantic.create_model("Card", __base__=PlainCard, number=(number_type, ...))
 
@@ -246,6 +256,13 @@ class NestingTests(ValidatorCase):
             mask_number = field_validator("number")(mask)
 
         self.assertNotIn(NUMBER, str(self.send(holder_of(DataclassCard), {"card": MISFIT, "age": 1})))
+
+    def test_standard_dataclass_that_fits_in_a_row_that_does_not(self):
+        self.assertEqual(self.send(holder_of(InitializedCard), {"card": FITTING}), {"card": MASKED})
+
+    def test_standard_dataclass_that_does_not_fit(self):
+        sent = self.send(holder_of(InitializedCard), {"card": MISFIT, "age": 1})
+        self.assertEqual(sent, {"card": WITHOUT_VALUES, "age": 1})
 
     def test_row_in_a_struct(self):
         page = msgspec.defstruct("Page", [("cards", list[Card])])

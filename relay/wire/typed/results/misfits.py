@@ -43,6 +43,14 @@ def serialize_field(shape: RecordShape, values: dict[str, Any], name: str) -> An
     return output
 
 
+def convert_if_fitting(shape: RecordShape, row: Any) -> Any:
+    """Return the instance that pydantic and the class's initializer make of ``row``, or ``row`` if they refuse it."""
+    try:
+        return _validate(shape, row)
+    except Exception:  # noqa: BLE001 - see the module's docstring
+        return row
+
+
 def is_withheld(shape: RecordShape, field: Field | None) -> bool:
     """Return whether a row that has missed its validators loses ``field``. None stands for an undeclared key."""
     if shape.has_validator:

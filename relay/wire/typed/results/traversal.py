@@ -294,6 +294,9 @@ class Traversal:
             return misfits.serialize_value(shape, value)
         if is_model_class(type(value)):
             return (yield from self._visit_model(shape, value))
+        if self._misses_validators(shape, value) and shape.validator is None and dataclasses.is_dataclass(shape.cls):
+            # pydantic has refused only the enclosing value, and this row may fit.
+            value = misfits.convert_if_fitting(shape, value)
 
         entries = _entries_of(value)
         if entries is None and isinstance(value, ARRAY_TYPES):
