@@ -125,7 +125,7 @@ class HistoryConfirmer:
         for batch in self._unanswered:
             waiters.append(Deferred())
             batch.waiters.append(waiters[-1])
-        return gatherResults(waiters)
+        return gatherResults(waiters, consumeErrors=True)
 
     def confirm_page(self, key: ChannelKey, done: Callable[[HistoryResult], None], page: HistoryResult) -> None:
         """Call ``done`` with a page once it is confirmed, or with a page that has the error."""

@@ -141,16 +141,20 @@ class ShardSubscriber:
     def flush(self) -> Deferred[Any]:
         """Send the changes so far, and wait until each subscription has been confirmed or has failed."""
         busy = [shard for shard in self._shards.values() if shard.changed or shard.requested]
-        return gatherResults([self._await_batch(shard, needs_new_batch=bool(shard.changed)) for shard in busy])
+        waits = [self._await_batch(shard, needs_new_batch=bool(shard.changed)) for shard in busy]
+        return gatherResults(waits, consumeErrors=True)
 
     def drain(self) -> Deferred[Any]:
         """Like ``flush``, and also wait for all messages published so far. Redis answers a PING only after those."""
-        return gatherResults([self._await_batch(shard, needs_new_batch=True) for shard in list(self._shards.values())])
+        return self._drain(list(self._shards.values()))
 
     def drain_shard_of(self, channel: bytes) -> Deferred[Any]:
         """Like ``drain``, for only the connection that has ``channel``, if any."""
-        shards = [shard for shard in self._shards.values() if channel in shard.wanted]
-        return gatherResults([self._await_batch(shard, needs_new_batch=True) for shard in shards])
+        return self._drain([shard for shard in self._shards.values() if channel in shard.wanted])
+
+    def _drain(self, shards: list[_Shard]) -> Deferred[Any]:
+        waits = [self._await_batch(shard, needs_new_batch=True) for shard in shards]
+        return gatherResults(waits, consumeErrors=True)  # A caller's timeout cancels each of them.
 
     # --- connections ------------------------------------------------------------------------------------------------
 

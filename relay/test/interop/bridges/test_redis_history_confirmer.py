@@ -1,5 +1,6 @@
 """Tests for publications that wait for a real replica. The tests hand the broadcasts to the subscriber themselves."""
 
+import gc
 from types import SimpleNamespace
 
 from twisted.internet import reactor
@@ -59,6 +60,16 @@ class ConfirmerTests(RedisTestCase):
     async def test_channel_without_a_stored_session_does_not_wait(self):
         await self.broadcast(b"1", "b")
         self.assertEqual(self.delivered, [b"1"])
+
+    async def test_cancelled_wait_logs_no_error(self):
+        await self.broadcast(b"1")
+        drained = self.confirmer.drain()
+        drained.cancel()
+        self.failureResultOf(drained)
+        del drained
+        await self.settle()
+        gc.collect()
+        self.assertEqual(self.flushLoggedErrors(), [])
 
     async def test_other_messages_do_not_overtake(self):
         await self.broadcast(b"1")
