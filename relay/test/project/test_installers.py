@@ -17,6 +17,8 @@ from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import NodeProcess, inherited
 
 GIT_URL = f"git+{ROOT.as_uri()}"
+FIRST_START_S = 300.0
+"""These installations have no bytecode, so a node first compiles every module, while other tests use the processors."""
 SETTINGS = {
     **UNOPTIMIZED_BUILD,
     "CC": "cc",  # conda-forge's Python names a compiler of its own.
@@ -54,6 +56,7 @@ class InstallerChecks:
     def setUp(self):
         require("history", "python-headers")
         self.node = NodeProcess()
+        self.node.wait_s = FIRST_START_S
         self.addCleanup(self.node.close)
         self.folder = self.node.folder
 
