@@ -104,15 +104,20 @@ class Endpoint:
 
     async def api(self, operation, *, bearer=SECRET, expected_status=200, retry=False, **request):
         """Run an admin operation. With ``retry``, repeat it after temporary errors, until the step times out."""
-        headers = {"Authorization": f"Bearer {bearer}", "Content-Type": "application/json"}
-        data = json.dumps(request).encode()
         while True:
-            status, _, body = await http_request(self.port, f"/api/v1/{operation}", data, headers)
-            if not (retry and json.loads(body).get("temporary")):
+            status, answer = await self.try_api(operation, bearer=bearer, **request)
+            if not (retry and answer.get("temporary")):
                 break
             await asyncio.sleep(RETRY_S)
-        assert status == expected_status, (operation, status, body)
-        return json.loads(body)
+        assert status == expected_status, (operation, status, answer)
+        return answer
+
+    async def try_api(self, operation, *, bearer=SECRET, **request):
+        """Run an admin operation once, and return the HTTP status and the answer."""
+        headers = {"Authorization": f"Bearer {bearer}", "Content-Type": "application/json"}
+        data = json.dumps(request).encode()
+        status, _, body = await http_request(self.port, f"/api/v1/{operation}", data, headers)
+        return status, json.loads(body)
 
     async def open_connection(self):
         return await asyncio.open_connection(HOST, self.port)

@@ -383,10 +383,17 @@ async def job_is_either_cancelled_or_delivered(fleet):
     producer = await fleet.c.client()
     offsets = [(await producer.enqueue(queue, index)).offset for index in range(job_count)]
     outcomes = {}
+    repeated = set()
 
     async def cancel(index):
         endpoint = fleet.endpoints[index % len(fleet.endpoints)]
-        outcomes[index] = (await endpoint.api("queue.cancel", queue=queue, offset=offsets[index]))["outcome"]
+        request = {"queue": queue, "offset": offsets[index]}
+        status, answer = await endpoint.try_api("queue.cancel", **request)
+        assert status in (200, 503), (status, answer)
+        if status == 503:  # A cluster may change the queue's leader at any time.
+            repeated.add(index)
+            answer = await endpoint.api("queue.cancel", retry=True, **request)
+        outcomes[index] = answer["outcome"]
 
     # The worker starts on the next job just as that is being cancelled, after a delay that varies.
     await cancel(0)
@@ -405,6 +412,8 @@ async def job_is_either_cancelled_or_delivered(fleet):
     await cancel(job.value)
     assert_equal(outcomes[job.value], "running")
     cancelled = [index for index, outcome in outcomes.items() if outcome == "cancelled"]
+    # An attempt whose outcome was unknown may have removed the job.
+    cancelled += [index for index in repeated if outcomes[index] == "gone" and index not in delivered]
     assert_equal(sorted(cancelled + delivered), list(range(job.value + 1)))
 
 
