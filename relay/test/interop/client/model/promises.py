@@ -45,6 +45,16 @@ def may_overhear(program, pattern):
     return not is_undisturbed or program.session_count > 1
 
 
+def awaits_last_value(program, subscription):
+    """Return whether a subscription asks for the last value, or shares its name with an unanswered one that does."""
+    return any(
+        each.name == subscription.name
+        and each.arguments["replay"] == "retained"
+        and each.tick <= subscription.tick < each.settled_at
+        for each in program.sent("subscribe")
+    )
+
+
 def check_answers(player):
     """Each result, progress report and error belongs to its own call, in both directions."""
     program = player.program
@@ -79,7 +89,7 @@ def check_events(player):
         if not received:
             continue
         replay = subscription.arguments["replay"]
-        if replay == "retained" and subscription.name.endswith(".topic.a"):
+        if subscription.name.endswith(".topic.a") and awaits_last_value(player.program, subscription):
             # An event that was on its way to a pattern can precede the reply, and then comes again as the last value.
             received = [value for value, _ in itertools.groupby(received)]
         missed = [value for value in fed if value < received[-1] and value not in received]
