@@ -111,6 +111,59 @@ class ReturningUserTests(RoomCase):
         self.assertEqual(members.count(seat["member"]), 1)
 
 
+class OvertakenRejoinTests(RoomCase):
+    """Clients repeat a join with a key after a temporary error, and take any other conflict for success."""
+
+    count = 3
+
+    def lose_session(self, room_class):
+        """Let Ann lose her session, and return her seat."""
+        self.start(room_class)
+        ann = self.player("ann")
+        ann.join("game.a")
+        ann.client.send(kinds.GOODBYE, seq=0)
+        self.wait(0.1)
+        return ann.seat
+
+    def get_conflict(self, player, seat):
+        return self.assertRaises(errors.Conflict, player.join, "game.a", key=seat["key"])
+
+    def test_seat_can_be_reclaimed_once_the_other_is_free(self):
+        seat = self.lose_session(Game)
+        ann = self.player("ann", node=1)
+        ann.join("game.a")
+        self.assertTrue(self.get_conflict(ann, seat).temporary)
+
+        ann.call("leave", room="game.a", member=ann.seat["member"])
+        ann.join("game.a", key=seat["key"])
+        self.assertEqual(ann.seat["member"], seat["member"])
+
+    def test_repeated_rejoin_is_final(self):
+        seat = self.lose_session(Game)
+        ann = self.player("ann", node=1)
+        ann.join("game.a", key=seat["key"])
+        self.assertFalse(self.get_conflict(ann, seat).temporary)
+
+    def test_seat_that_its_user_has_regained_is_final(self):
+        seat = self.lose_session(Personal)
+        ann = self.player("ann", node=1)
+        ann.join("game.a")
+        self.assertFalse(self.get_conflict(ann, seat).temporary)
+
+    def test_spectator_of_a_personal_room_has_not_regained_the_seat(self):
+        seat = self.lose_session(Personal)
+        ann = self.player("ann", node=1)
+        ann.join("game.a", spectator=True)
+        self.assertTrue(self.get_conflict(ann, seat).temporary)
+
+    def test_second_join_without_a_key_is_final(self):
+        self.start(Game)
+        ann = self.player("ann")
+        ann.join("game.a")
+        error = self.assertRaises(errors.Conflict, ann.join, "game.a")
+        self.assertFalse(error.temporary)
+
+
 class Ranked(Game):
     def admit(self, member):
         if self.properties.setdefault("rank", member.info) != member.info:
