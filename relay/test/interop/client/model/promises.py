@@ -31,11 +31,15 @@ def may_expire(player, request):
     return count > (1 if replaces_first else 0)
 
 
-def may_overhear(program, pattern):
-    """Return whether a pattern may get older events that were on their way to another subscription.
+def may_overhear(player, pattern):
+    """Return whether a pattern may get older events that were on their way to its node or to another subscription.
 
-    That is so if the other one came first, or was given up, or if the pattern was restored in a new session.
+    A node of a cluster can learn of a publication after its confirmation. Events for another subscription reach the
+    pattern if that one came first, or was given up, or if the pattern was restored in a new session.
     """
+    if player.deployment.is_cluster:
+        return True
+    program = player.program
     others = [
         each for each in program.sent("subscribe") if each is not pattern and each.name.startswith(pattern.name[:-1])
     ]
@@ -100,7 +104,7 @@ def check_events(player):
             # A pattern recovers only the channels that it has already heard from.
             if any(value > received[0] for value in missed):
                 yield "events are missing", details
-            elif received[0] < subscription.tick and not may_overhear(player.program, subscription):
+            elif received[0] < subscription.tick and not may_overhear(player, subscription):
                 yield "a pattern gets another subscription's replay", details
         elif any(value > min(received[0], subscription.settled_at) for value in missed):
             yield "events are missing", details
