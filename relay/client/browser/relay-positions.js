@@ -73,12 +73,15 @@ export class Positions {
   // --- events --------------------------------------------------------------------------------------------------------
 
   event(message) {
-    if (message.offset === undefined || message.flags?.includes("retained")) {
+    if (message.offset === undefined) {
       this._deliver(message);
       return;
     }
     const track = this.tracks.get(message.name);
-    if (track) {
+    if (message.flags?.includes("retained")) {
+      if (track && this._overtakesBackfill(track, message)) track.lastValue = message;
+      else this._deliver(message);
+    } else if (track) {
       track.heardAt = performance.now();
       this._take(track, message);
     } else {
@@ -131,13 +134,27 @@ export class Positions {
   }
 
   _drop(track) {
+    this._releaseLastValue(track);
     this.tracks.delete(track.name);
     for (const message of track.held) this._deliver(message, track.replay);
     this._stop(track);
   }
 
   _stop(track) {
-    Object.assign(track, { filling: false, again: false, tries: 0, number: track.number + 1, held: [] });
+    Object.assign(track, { filling: false, again: false, tries: 0, number: track.number + 1, held: [], lastValue: null });
+  }
+
+  /** Returns whether a requested last value is newer than events that are still being fetched. */
+  _overtakesBackfill(track, lastValue) {
+    const isAhead = lastValue.epoch === track.epoch && lastValue.offset > track.offset;
+    return track.filling && isAhead && this.client.subscriptions.hasAskedForLastValue(track.name);
+  }
+
+  /** Delivers the last value that has waited for the backfill, unless those who asked for it have left. */
+  _releaseLastValue(track) {
+    const { lastValue } = track;
+    track.lastValue = null;
+    if (lastValue && this.client.subscriptions.hasAskedForLastValue(track.name)) this._deliver(lastValue);
   }
 
   _take(track, message) {
@@ -325,7 +342,10 @@ export class Positions {
       return false;
     }
     track.epoch = end.epoch ?? "";
-    for (const message of found) this._deliver({ ...message, kind: "event", seq: 0 });
+    for (const message of found) {
+      if (track.lastValue && message.offset > track.lastValue.offset) this._releaseLastValue(track);
+      this._deliver({ ...message, kind: "event", seq: 0 });
+    }
     track.offset = end.next || last;
     if (end.next) return true;
     if (track.away) this._tell(track, true);
@@ -351,6 +371,7 @@ export class Positions {
   }
 
   _resume(track) {
+    this._releaseLastValue(track);
     const { held, again } = track;
     this._stop(track);
     for (const message of held) this._take(track, message);

@@ -66,6 +66,7 @@ class BackfillCursor(msgspec.Struct, eq=False):
         is_unconfirmed: Whether that subscription has taken the position over from them, and has had no reply yet.
         number: Identifies the current backfill, so that stale responses can be ignored.
         held: Newly published events, which are buffered until the missed events before them have been fetched.
+        last_value: The channel's last value, while it waits for the missed events before it.
     """
 
     name: str
@@ -82,6 +83,7 @@ class BackfillCursor(msgspec.Struct, eq=False):
     is_named: bool = False
     is_unconfirmed: bool = False
     replay: SharedReplay | None = None
+    last_value: Message | None = None
 
     def stop_filling(self) -> None:
         """Abandon the current backfill and discard the buffered events."""
@@ -89,6 +91,7 @@ class BackfillCursor(msgspec.Struct, eq=False):
         self.tries = 0
         self.number += 1
         self.held = []
+        self.last_value = None
 
 
 class HistoryBackfill:

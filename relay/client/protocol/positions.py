@@ -61,6 +61,11 @@ def _has_unthrottled_listener(subscriptions: InterestRegistry[SubscribeOptions],
     return bool(subscriptions.chosen(name, lambda options: not options.max_rate))
 
 
+def _asks_for_last_value(subscriptions: InterestRegistry[SubscribeOptions], name: str) -> bool:
+    """Return whether any subscription has asked for the channel's last value."""
+    return bool(subscriptions.chosen(name, lambda options: options.retained))
+
+
 class Positions:
     """Delivers one client's events in order, and tracks its position in each channel.
 
@@ -106,12 +111,17 @@ class Positions:
             return
 
         # Fast path: a channel without history.
-        if message.fields is None or kinds.OFFSET not in message.fields or message.flags & kinds.RETAINED:
+        if message.fields is None or kinds.OFFSET not in message.fields:
             self._deliver(message)
             return
 
         cursor = self._cursors.get(message.name)
-        if cursor is None:
+        if message.flags & kinds.RETAINED:
+            if cursor is not None and self._overtakes_backfill(cursor, message):
+                cursor.last_value = message
+            else:
+                self._deliver(message)
+        elif cursor is None:
             if self._subscriptions.listeners(message.name):
                 cursor = self._add_cursor(message.name, message.get(kinds.EPOCH, ""), message.get(kinds.OFFSET), now)
                 # A subscription by name has had its replay, even if its position has been evicted since.
@@ -166,6 +176,7 @@ class Positions:
         return cursor
 
     def _remove_cursor(self, cursor: BackfillCursor) -> None:
+        self._release_last_value(cursor)
         for message in cursor.held:
             self._deliver(message)
         self._cursors.pop(cursor.name, None)
@@ -194,6 +205,18 @@ class Positions:
         elif offset > cursor.offset:
             cursor.held = [message]
             self._backfill.begin(cursor, now)
+
+    def _overtakes_backfill(self, cursor: BackfillCursor, last_value: Message) -> bool:
+        """Return whether a requested last value is newer than events that are still being fetched."""
+        is_ahead = last_value.get(kinds.EPOCH) == cursor.epoch and last_value.get(kinds.OFFSET) > cursor.offset
+        return cursor.filling and is_ahead and _asks_for_last_value(self._subscriptions, cursor.name)
+
+    def _release_last_value(self, cursor: BackfillCursor) -> None:
+        """Deliver the last value that has waited for the backfill, unless those who asked for it have left."""
+        last_value = cursor.last_value
+        cursor.last_value = None
+        if last_value is not None and _asks_for_last_value(self._subscriptions, cursor.name):
+            self._deliver(last_value)
 
     def _report_recovery(self, cursor: BackfillCursor, recovered: bool) -> None:
         cursor.away = False
@@ -329,6 +352,8 @@ class Positions:
 
         cursor.epoch = end.epoch
         for message in missed:
+            if cursor.last_value is not None and message.get(kinds.OFFSET) > cursor.last_value.get(kinds.OFFSET):
+                self._release_last_value(cursor)
             message.kind = kinds.EVENT
             message.seq = 0
             message.flags &= ~kinds.MORE
@@ -363,6 +388,7 @@ class Positions:
 
     def _finish_backfill(self, cursor: BackfillCursor, now: float) -> None:
         """Stop fetching a channel's missed events, and process the events that were buffered meanwhile."""
+        self._release_last_value(cursor)
         buffered = cursor.held
         needs_refetch = cursor.again
         cursor.stop_filling()

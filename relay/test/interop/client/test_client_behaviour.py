@@ -404,6 +404,31 @@ class OverlapTests(SynchronousTestCase):
         await app.run("subscribe", name=f"{app.name}.a", replay="retained")
         await self.assert_received(app, by_pattern=[1], by_name=[1])
 
+    async def miss_last_values(self, app, *values):
+        """Subscribe to a pattern with its last values, and lose the session while ``values`` are published."""
+        await app.connect()
+        await app.run("subscribe", name=f"{app.name}.*", replay="retained")
+        await self.publish(app, 1, flags=["retained"])
+        await app.until(lambda: app.events["event"])
+        await app.go_offline()
+        await app.end_session()
+        await self.publish(app, *values, flags=["retained"])
+
+    @in_clients("python", "javascript")  # Go does not ask for last values again.
+    async def test_last_value_does_not_overtake_missed_events(self, app):
+        await self.miss_last_values(app, 2, 3)
+        await self.publish(app, 4)
+        app.go_online()
+        await app.until(lambda: 4 in app.events["event"])
+        self.assertEqual(app.events["event"], [1, 2, 3, 3, 4])
+
+    @in_clients("python", "javascript")
+    async def test_last_value_follows_the_last_missed_event(self, app):
+        await self.miss_last_values(app, 2, 3)
+        app.go_online()
+        await app.until(lambda: app.events["event"].count(3) == 2)
+        self.assertEqual(app.events["event"], [1, 2, 3, 3])
+
     @in_clients(*ALL, variants=("last", "newest"))
     async def test_replay_in_a_new_session_is_separate_from_the_recovery_of_the_pattern(self, app, replay):
         await self.subscribe_to_pattern(app)

@@ -95,3 +95,47 @@ class FilteredRecoveryTests(unittest.TestCase):
         self.subscribe(max_rate=1)
         self.drop_frame()
         self.assertNotIn("history", self.client.sent_kinds())
+
+
+class WaitingLastValueTests(unittest.TestCase):
+    """A last value arrives while the client fetches the events before it."""
+
+    def setUp(self):
+        self.client = ClientHarness(positions_max=1).start()
+        self.client.join("c.*", "pattern")
+        self.client.reply(self.client.last(kinds.SUBSCRIBE), {})
+        self.client.deliver(publication(1))
+        self.client.join("c.a", "name", retained=True)
+        self.client.reply(self.client.last(kinds.SUBSCRIBE), Subscribed(None, 3, "e"))
+        self.request = self.client.last(kinds.HISTORY)
+        self.client.clear()
+        self.client.deliver(publication(3, flags=kinds.RETAINED))
+
+    def deliveries(self):
+        """Return the offset of each delivered message, and whether it is a last value."""
+        messages = [effect.message for effect in self.client.effects_of(Deliver)]
+        return [(message.get(kinds.OFFSET), bool(message.flags & kinds.RETAINED)) for message in messages]
+
+    def send_history(self, *offsets):
+        for offset in offsets:
+            self.client.deliver(publication(offset, kind=kinds.REPLY, flags=kinds.MORE, seq=self.request.seq))
+        self.client.reply(self.request, HistoryEnd(epoch="e", first=offsets[0], last=offsets[-1]))
+
+    def test_it_follows_the_missed_events(self):
+        self.send_history(2, 3)
+        self.assertEqual(self.deliveries(), [(2, False), (3, False), (3, True)])
+
+    def test_it_survives_a_failed_recovery(self):
+        self.send_history(3)
+        self.assertEqual(self.deliveries(), [(3, True)])
+
+    def test_it_survives_the_eviction_of_its_position(self):
+        self.client.join("d", "other")
+        self.client.reply(self.client.last(kinds.SUBSCRIBE), Subscribed(None, 0, "e"))
+        self.assertEqual(self.deliveries(), [(3, True)])
+
+    def test_pattern_does_not_inherit_it(self):
+        self.client.leave("c.a", "name")
+        self.client.reply(self.client.last(kinds.UNSUBSCRIBE), {})
+        self.send_history(2, 3)
+        self.assertEqual(self.deliveries(), [(2, False), (3, False)])
