@@ -96,6 +96,8 @@ class OutgoingMigration:
         self._missed: list[Message] = []
         """The messages that arrived after their source node's marker. They are needed only if the migration fails."""
         self._missed_bytes = 0
+        self._subscribed: frozenset[str] = frozenset()
+        """The names of the subscriptions in the initial state."""
         self._ticket = 0
         self._done = False
         self._sending = False
@@ -216,6 +218,7 @@ class OutgoingMigration:
 
         self._started = True
         self._ticket = self._migrations.departures.begin()
+        self._subscribed = frozenset(self._migrations.router.channels.names_of(self.session))
         self._reply(messages.step(messages.ENTER, self._initial_state()))
         self._until_s = self._migrations.hub.clock.seconds() + MARKER_TIMEOUT_S
         self._poll_markers()
@@ -270,6 +273,10 @@ class OutgoingMigration:
         must_be_exact = self._exact or positions.has_durable_pattern(session)
         if must_be_exact and not caught_up and not positions.are_all_known(migrations, session):
             self._refuse("its node lags behind the histories")
+            return
+        # Race with a removal that reached the new node before the initial state did. The next attempt omits it.
+        if not self._subscribed.issubset(migrations.router.channels.names_of(session)):
+            self._refuse("one of its subscriptions has ended meanwhile")
             return
 
         for subscription in session.subscriptions.values():

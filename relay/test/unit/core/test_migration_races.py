@@ -246,6 +246,37 @@ class MeanwhileTests(RaceTestCase):
         self.assertEqual(zoe.reply_to(zoe.seq).kind, kinds.REPLY)
 
 
+class RevocationTests(RaceTestCase):
+    """Only the old node revokes a subscription, which it has already described to the new one."""
+
+    def assert_stays_revoked(self, name):
+        self.ask(self.ann.client, kinds.SUBSCRIBE, name)
+        self.ask(self.ann.client, kinds.SUBSCRIBE, "other")
+        self.ann.disconnect()
+        release = self.stall_link(3, 1)
+        guest = self.start_resume(2)
+        self.bob.send(kinds.PUBLISH, "other", b"during", seq=0)
+        self.all.settle()
+
+        old = self.all.cores[1]
+        old.sessions.end_subscription(old.hub.sessions[self.ann.welcome.session], name, errors.Denied("removed"))
+        release()
+        self.all.settle(0.5)
+        self.assertEqual(self.resumed(guest), [True])
+        self.assertEqual([message.name for message in guest.inbox if message.kind == kinds.UNSUBSCRIBE], [name])
+
+        self.bob.send(kinds.PUBLISH, "room", b"secret", seq=0)
+        self.bob.send(kinds.PUBLISH, "other", b"after", seq=0)
+        self.all.settle()
+        self.assertEqual(self.bodies(guest, kinds.EVENT), [b"during", b"after"])
+
+    def test_subscription(self):
+        self.assert_stays_revoked("room")
+
+    def test_shared_subscription(self):
+        self.assert_stays_revoked("$group.workers.room")
+
+
 class HistoryTests(RaceTestCase):
     def setUp(self):
         super().setUp()
