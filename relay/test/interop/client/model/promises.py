@@ -37,12 +37,13 @@ def may_overhear(player, pattern):
     A node of a cluster can learn of a publication after its confirmation. Events for another subscription reach the
     pattern if that one came first, or was given up, or if the pattern was restored in a new session.
     """
-    if player.deployment.is_cluster:
-        return True
     program = player.program
     others = [
         each for each in program.sent("subscribe") if each is not pattern and each.name.startswith(pattern.name[:-1])
     ]
+    first_event = next(event for event in pattern.events if event.kind == "event")
+    if player.deployment.is_cluster and all(first_event.tick < each.tick for each in others):
+        return True  # No other subscription had been requested, so this was no replay.
     is_undisturbed = all(
         each.tick > pattern.settled_at and each.has_succeeded and not each.has_ended for each in others
     )
