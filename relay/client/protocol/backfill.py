@@ -63,7 +63,7 @@ class BackfillCursor(msgspec.Struct, eq=False):
         again: Whether new events were discarded because the buffer ``held`` was full. Another backfill fetches them.
         partial: Whether the subscription filters events.
         is_named: Whether a subscription by name has started at this position. Otherwise, only patterns have.
-        is_unconfirmed: Whether that subscription has taken the position over from them, and has had no reply yet.
+        lacks_last_value: Whether that subscription has to ask for the last value, although it has a position.
         number: Identifies the current backfill, so that stale responses can be ignored.
         held: Newly published events, which are buffered until the missed events before them have been fetched.
         last_value: The channel's last value, while it waits for the missed events before it.
@@ -81,7 +81,7 @@ class BackfillCursor(msgspec.Struct, eq=False):
     number: int = 0
     held: list[Message] = []
     is_named: bool = False
-    is_unconfirmed: bool = False
+    lacks_last_value: bool = False
     replay: SharedReplay | None = None
     last_value: Message | None = None
 
@@ -92,6 +92,13 @@ class BackfillCursor(msgspec.Struct, eq=False):
         self.number += 1
         self.held = []
         self.last_value = None
+
+    def mark_away(self) -> None:
+        """Leave the missed events, and the last value if it waits for them, to the next subscribe request."""
+        if self.last_value is not None:
+            self.lacks_last_value = True
+        self.stop_filling()
+        self.away = True
 
 
 class HistoryBackfill:

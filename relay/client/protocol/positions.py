@@ -153,8 +153,7 @@ class Positions:
         self._own_session_ids.append(session)
         self._backfill.fresh()
         for cursor in list(self._cursors.values()):
-            cursor.stop_filling()
-            cursor.away = True
+            cursor.mark_away()
             if not self._subscriptions.listeners(cursor.name):
                 del self._cursors[cursor.name]
 
@@ -162,8 +161,7 @@ class Positions:
         """Make the next subscribe request for a channel recover the events that are missed from now on."""
         cursor = self._cursors.get(name)
         if cursor is not None:
-            cursor.stop_filling()
-            cursor.away = True
+            cursor.mark_away()
 
     def _add_cursor(self, name: str, epoch: str, offset: int, now: float) -> BackfillCursor:
         if len(self._cursors) >= self._options.positions_max:
@@ -238,8 +236,9 @@ class Positions:
 
         # A new subscription without a replay of its own takes over the recovery of the patterns.
         if not cursor.is_named:
-            cursor.is_named = cursor.is_unconfirmed = True
-        retained = options.retained and cursor.is_unconfirmed  # Its request may have been lost with a session.
+            cursor.is_named = True
+            cursor.lacks_last_value = True  # This holds until the reply, since the request may be lost with a session.
+        retained = options.retained and cursor.lacks_last_value
         since = Position(cursor.offset, cursor.epoch)
         return msgspec.structs.replace(options, since=since, last=0, since_time=0, retained=retained)
 
@@ -266,6 +265,8 @@ class Positions:
         elif _asks_for_replay(sent) and is_same_history and not cursor.is_named:
             self._share_replay(cursor, Position(subscribed.offset, subscribed.epoch), now)
         elif _asks_for_replay(sent):
+            if not subscribed.recovered:
+                self._release_last_value(cursor)  # Otherwise, the replay has the same event.
             cursor.stop_filling()
             if cursor.away:
                 self._report_recovery(cursor, bool(subscribed.recovered) and cursor.is_named)
@@ -281,7 +282,7 @@ class Positions:
             self._fetch_missed_events(cursor, now)  # Subscribing again has cut a replay short.
         cursor.partial = is_part(sent)
         cursor.is_named = True
-        cursor.is_unconfirmed = False
+        cursor.lacks_last_value = False
 
     def _share_replay(self, cursor: BackfillCursor, start: Position, now: float) -> None:
         """Start a new subscription's replay, without making the patterns repeat or skip events."""
@@ -291,12 +292,15 @@ class Positions:
         patterns_after = max(cursor.offset, earlier.patterns_after)  # An earlier replay may have been cut short.
         cursor.replay = SharedReplay(start.epoch, start.offset, patterns_after, earlier.patterns_since)
 
+        last_value = cursor.last_value
         cursor.stop_filling()
         cursor.epoch = start.epoch
         cursor.offset = min(patterns_after, start.offset)
         cursor.heard_at = now
         if cursor.away or patterns_after < start.offset:
             self._fetch_after_loss(cursor, now)
+        if cursor.filling:
+            cursor.last_value = last_value  # Otherwise, the replay has the same event.
 
     def released(self, pattern: str) -> None:
         """Stop tracking the channels that match ``pattern`` and have no listeners left."""

@@ -443,3 +443,74 @@ class OverlapTests(SynchronousTestCase):
         app.go_online()
         await subscribing
         await self.assert_received(app, by_pattern=[1, 2, 3], by_name=[1, 2, 3] if replay == "last" else [3])
+
+
+class WaitingLastValueTests(SynchronousTestCase):
+    """A last value waits for a backfill, which is then abandoned. The channel's history keeps two events."""
+
+    async def publish(self, app, *values, **options):
+        for value in values:
+            await app.observer.publish(f"{app.name}.short", value, **options)
+
+    async def lose_session(self, app):
+        await app.go_offline()
+        await app.end_session()
+
+    async def receive_first_event(self, app, **options):
+        await app.connect()
+        await app.run("subscribe", name=f"{app.name}.*", **options)
+        await self.publish(app, 1)
+        await app.until(lambda: app.events["event"])
+
+    async def reconnect_and_stall(self, app):
+        """Let the client start a new session, and wait until it has tried to fetch the missed events."""
+
+        async def has_refused():
+            return (await app.observer.call("stalling.has_refused", f"{app.name}.short")).value
+
+        await app.observer.call("stalling.begin", f"{app.name}.short")
+        app.go_online()
+        await app.until(has_refused)
+
+    @in_clients("python", "javascript")
+    async def test_it_is_requested_again_in_a_new_session(self, app):
+        await self.receive_first_event(app)
+        await self.lose_session(app)
+        await self.publish(app, 2, flags=["retained"])
+        await self.publish(app, 3)
+        await self.reconnect_and_stall(app)
+        await app.run("subscribe", name=f"{app.name}.short", replay="newest and retained")
+        await app.run("ping")  # The last value follows the reply.
+
+        await self.lose_session(app)
+        await self.publish(app, 4, 5, flags=["retained"])
+        app.go_online()
+        await app.until(lambda: 5 in app.received[f"{app.name}.short"])
+
+    @in_clients("python", "javascript")
+    async def test_it_survives_a_subscription_by_name_that_fails_to_recover(self, app):
+        await self.receive_first_event(app, replay="retained")
+        await self.lose_session(app)
+        await self.publish(app, 2, 3, 4, flags=["retained"])
+        await self.reconnect_and_stall(app)
+
+        await app.run("subscribe", name=f"{app.name}.short")
+        await self.publish(app, 5)
+        await app.until(lambda: app.events["event"].count(5) == 2)
+        self.assertEqual(app.received[f"{app.name}.*"], [1, 4, 5])
+        self.assertEqual(app.received[f"{app.name}.short"], [5])
+
+    @in_clients("python", "javascript")
+    async def test_it_survives_the_replay_for_a_subscription_by_name(self, app):
+        await self.receive_first_event(app, replay="retained")
+        await self.lose_session(app)
+        await self.publish(app, 2, 3, flags=["retained"])
+        await self.reconnect_and_stall(app)
+
+        await app.run("subscribe", name=f"{app.name}.short", replay="newest")
+        await app.observer.call("stalling.end", f"{app.name}.short")
+        await app.until(lambda: 3 in app.events["event"])  # Another event would push 2 out of the history.
+        await self.publish(app, 4)
+        await app.until(lambda: app.events["event"].count(4) == 2)
+        self.assertEqual(app.received[f"{app.name}.*"], [1, 2, 3, 3, 4])
+        self.assertEqual(app.received[f"{app.name}.short"], [3, 4])

@@ -17,6 +17,7 @@ const REPLAYS = {
   newest: { last: 1 },
   since_time: { sinceTime: 1 },
   retained: { retained: true },
+  "newest and retained": { last: 1, retained: true },
 };
 const JOB_ENDINGS = {
   return: () => undefined,

@@ -19,6 +19,7 @@ REPLAYS = {
     "newest": {"last": 1},
     "since_time": {"since_time": 1},
     "retained": {"retained": True},
+    "newest and retained": {"last": 1, "retained": True},
 }
 
 

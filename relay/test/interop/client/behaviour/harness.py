@@ -32,9 +32,9 @@ def node():
     process = NodeProcess(
         {
             "auth": {"jwt": [issuer], "expiry_warning_s": 3},
-            "channels": [{"pattern": "**", "history": {}}],
+            "channels": [{"pattern": "*.short", "history": {"messages_max": 2}}, {"pattern": "**", "history": {}}],
             "queues": [{"pattern": "**", "deliveries_max": 1}],
-            "handlers": {"plugins": [f"{__package__}.plugin:Plugin", f"{__package__}.naming:Plugin"]},
+            "handlers": {"plugins": [f"{__package__}.{module}:Plugin" for module in ("plugin", "naming", "stalling")]},
         }
     )
     atexit.register(process.close)
