@@ -63,7 +63,7 @@ class BackfillCursor(msgspec.Struct, eq=False):
         again: Whether new events were discarded because the buffer ``held`` was full. Another backfill fetches them.
         partial: Whether the subscription filters events.
         is_named: Whether a subscription by name has started at this position. Otherwise, only patterns have.
-        lacks_last_value: Whether that subscription has to ask for the last value, although it has a position.
+        lacks_last_value: Whether the next request of that subscription has to ask for the last value again.
         number: Identifies the current backfill, so that stale responses can be ignored.
         held: Newly published events, which are buffered until the missed events before them have been fetched.
         last_value: The channel's last value, while it waits for the missed events before it.
@@ -94,7 +94,7 @@ class BackfillCursor(msgspec.Struct, eq=False):
         self.last_value = None
 
     def mark_away(self) -> None:
-        """Leave the missed events, and the last value if it waits for them, to the next subscribe request."""
+        """Abandon the backfill. The next subscribe request asks for its events, and for a waiting last value."""
         if self.last_value is not None:
             self.lacks_last_value = True
         self.stop_filling()

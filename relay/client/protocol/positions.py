@@ -265,8 +265,9 @@ class Positions:
         elif _asks_for_replay(sent) and is_same_history and not cursor.is_named:
             self._share_replay(cursor, Position(subscribed.offset, subscribed.epoch), now)
         elif _asks_for_replay(sent):
+            # A waiting last value may be discarded only if a replay follows, which contains the same event.
             if not subscribed.recovered:
-                self._release_last_value(cursor)  # Otherwise, the replay has the same event.
+                self._release_last_value(cursor)
             cursor.stop_filling()
             if cursor.away:
                 self._report_recovery(cursor, bool(subscribed.recovered) and cursor.is_named)
@@ -299,8 +300,9 @@ class Positions:
         cursor.heard_at = now
         if cursor.away or patterns_after < start.offset:
             self._fetch_after_loss(cursor, now)
+        # The last value waits for the new backfill. If there is none, the replay contains the same event.
         if cursor.filling:
-            cursor.last_value = last_value  # Otherwise, the replay has the same event.
+            cursor.last_value = last_value
 
     def released(self, pattern: str) -> None:
         """Stop tracking the channels that match ``pattern`` and have no listeners left."""
