@@ -28,7 +28,7 @@ PAGES = {
 """The page for each group that has its own part of the manual. All other groups are a part of "production"."""
 README_ROWS = {
     "say-crossbar": "WAMP call to a handler that publishes, on the site of `relay new` | Crossbar.io",
-    "say-fastapi": "The same, beside an endpoint without permissions or budgets | FastAPI",
+    "say-fastapi": "The same, compared with an endpoint without permissions or budgets | FastAPI",
     "call-fastapi": "Call to a handler with msgspec, 16 in flight | FastAPI",
     "call-pydantic-fastapi": "The same with pydantic, `@use_asyncio` and `validate_results` | FastAPI",
     "jobs-celery": "Jobs, one at a time, counting the producer and the worker | Celery, synced",
