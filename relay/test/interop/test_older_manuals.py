@@ -33,3 +33,7 @@ class Release7Tests(manuals.Manual7Tests, manuals.ReleaseCase):
 
 class Release8Tests(manuals.Manual8Tests, manuals.ReleaseCase):
     pass
+
+
+class Release9Tests(manuals.Manual9Tests, manuals.ReleaseCase):
+    pass

@@ -220,6 +220,12 @@ class Record9Tests(Record2Tests):
     record = "public9.json"
 
 
+class Record10Tests(Record2Tests):
+    """The names of version 1.0.0."""
+
+    record = "public10.json"
+
+
 class RecorderTests(SynchronousTestCase):
     """What the next release's record will contain."""
 

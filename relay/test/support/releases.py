@@ -12,7 +12,18 @@ from relay.test.campaigns import upgrade
 from relay.test.support.installing import UNOPTIMIZED_BUILD, scratch_directory
 from relay.test.support.paths import BENCH
 
-RELEASES = ("5983718", "f7e17f4", "74fe0f7d", "d7422b0b", "021dae59", "0ee5e3be", "bcab778b", "ad32bd94e", "31ce14d84")
+RELEASES = (
+    "5983718",
+    "f7e17f4",
+    "74fe0f7d",
+    "d7422b0b",
+    "021dae59",
+    "0ee5e3be",
+    "bcab778b",
+    "ad32bd94e",
+    "31ce14d84",
+    "43d07bcbd",
+)
 """The commit of each release, oldest first. The Go client came with the third."""
 
 

@@ -25,6 +25,7 @@ from relay.test.support.fixtures.redis_acls import (
     ACL_0_6,
     ACL_0_7,
     ACL_0_8,
+    ACL_1_0,
     ACL_1_0_RC1,
     LOGIN,
 )
@@ -337,3 +338,18 @@ class Manual9Tests(Manual8Tests):
     release = 9
     acl = ACL_1_0_RC1
     secret_file = "jwt-ec60b6b3"
+
+
+class Manual10Tests(Manual9Tests):
+    """Version 1.0.0."""
+
+    release = 10
+    acl = ACL_1_0
+    secret_file = "jwt-427bd650"
+
+    def test_moderation_plugin_refuses_a_subscription(self):
+        self.save_sample("moderation.py")
+        self.node.config["handlers"] = {"plugins": ["moderation:ChatModeration"]}
+        self.node.start()
+        result = self.run_command("relay", "subscribe", "room.staff")
+        self.assertIn("that room is for moderators", result.stderr)
