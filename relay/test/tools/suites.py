@@ -37,6 +37,7 @@ EXTENDED_MODULES = frozenset(
         "test_deploy",
         "test_direct_client",
         "test_doc_samples",
+        "test_doubts",
         "test_dynamic_members",
         "test_endings",
         "test_entry_points",
