@@ -189,6 +189,13 @@ def pages_of(listener: Listener) -> frozenset[str]:
     return frozenset(group for group, served in enabled.items() if served)
 
 
+def static_paths(pages: Collection[str]) -> list[str]:
+    """Return the paths of ``STATIC`` that a listener serves. ``pages`` is from ``pages_of``."""
+    return [
+        path for path, (name, _) in STATIC.items() if name.rpartition("/")[0] in pages or (pages and path == "icon.svg")
+    ]
+
+
 def build_site(
     pages: Collection[str],
     metrics: Handler | None,
@@ -204,14 +211,13 @@ def build_site(
     if metrics is not None:
         routes.append(Route("GET", "/metrics", metrics))
 
-    for path, (name, content_type) in STATIC.items():
-        group, _, _ = name.rpartition("/")
-        if group in pages or (pages and path == "icon.svg"):
-            content = read_static_file(name, websocket, has_site_login)
-            if path == "":
-                content = fill_landing_page(content, has_passwords)
-            handler = file(content, content_type, SECURITY)
-            routes.append(Route("GET", f"/{path}", _without_final_slash(handler) if path == "console" else handler))
+    for path in static_paths(pages):
+        name, content_type = STATIC[path]
+        content = read_static_file(name, websocket, has_site_login)
+        if path == "":
+            content = fill_landing_page(content, has_passwords)
+        handler = file(content, content_type, SECURITY)
+        routes.append(Route("GET", f"/{path}", _without_final_slash(handler) if path == "console" else handler))
     return Site([*routes, *api])
 
 

@@ -233,7 +233,7 @@ def node_sections(node: Node, version: int = 0, files: str = "") -> str:
     """
     web_settings = "" if version else f"{_VERBATIM_URIS}{_URIS_COMMENT}\n"
     if files:
-        web_settings += f"    http: {{files: {files}}}\n"
+        web_settings += f"    http: {{files: {files}, demo: false}}\n"
     return _NODE.format(
         data=node.data,
         pages="your pages" if files else "the demo app",

@@ -28,5 +28,5 @@ Valid settings with surprising effects:
     missing_access                   logins that are refused or useless for lack of permissions
     logouts                          users whom the keys cannot log out
     user_budget                      budgets that still let one user fill the store
-    secrets, published_directories   badly copied secrets, and the node's files among published ones
+    secrets, published_directories   badly copied secrets, and published files that are private or hidden
 """

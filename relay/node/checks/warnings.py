@@ -32,7 +32,7 @@ from relay.node.checks.logouts import logout_warnings
 from relay.node.checks.missing_access import refused_login_warnings
 from relay.node.checks.mqtt_histories import memory_history_warnings
 from relay.node.checks.per_node import per_node_warnings
-from relay.node.checks.published_directories import published_directory_warnings
+from relay.node.checks.published_directories import hidden_file_warnings, published_directory_warnings
 from relay.node.checks.redis import redis_warnings
 from relay.node.checks.secrets import secret_warnings
 from relay.node.checks.user_budget import budget_warnings
@@ -107,6 +107,8 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
     for text in budget_warnings(config):
         yield text, True
     for text in published_directory_warnings(config):
+        yield text, True
+    for text in hidden_file_warnings(config):
         yield text, True
     for text in component_warnings(config):
         yield text, True

@@ -48,10 +48,10 @@ def _listener_lines(config: Config, ticket: str, path: str) -> list[str]:
         serves_pages = "http" in listener.protocols or ADMIN in listener.protocols
         pages = pages_of(listener) if serves_pages else ()
 
-        if DEMO in pages:
-            has_own_page = listener.http.files and os.path.isfile(os.path.join(listener.http.files, "index.html"))
-            label = "your page" if has_own_page else "demo app"
-            lines.append(f"  {label:<12} {http_url}/")
+        if _has_own_page(listener):
+            lines.append(f"  your page    {http_url}/")
+        elif DEMO in pages:
+            lines.append(f"  demo app     {http_url}/")
         if CONSOLE_PAGES in pages:
             lines.append(f"  console      {http_url}/console{ticket}")
             if not ticket:
@@ -94,6 +94,12 @@ def local_address(listener: Listener) -> str:
     if address.kind == "tcp6" or ":" in host:
         return f"[{'::1' if host in ('', '::') else host}]:{port}"
     return f"{'127.0.0.1' if host in ANYWHERE else host}:{port}"
+
+
+def _has_own_page(listener: Listener) -> bool:
+    """Return whether the listener serves an ``index.html`` of the application's at ``/``."""
+    files = listener.http.files
+    return "http" in listener.protocols and bool(files) and os.path.isfile(os.path.join(files, "index.html"))
 
 
 def _sign_in_hint(config: Config, path: str) -> str:

@@ -19,6 +19,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
+import yaml
 from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -235,6 +236,32 @@ class PublishedFileTests(SynchronousTestCase):
         self.assertEqual(download("relay-jobs.js"), b"// ours")
         self.assertIn(b"followJob", download("relay-jobs.d.ts"))
         self.assertIn(b"class Queues", download("relay-queues.js"))
+
+    def start_new_project(self, *names):
+        """Start a node with the HTTP settings of ``relay new``, and with these files added to ``public``."""
+        node = NodeProcess().on_terminal()
+        self.addCleanup(node.close)
+        project = node.folder / "shop"
+        CliRunner().invoke(cli, ["new", str(project)], catch_exceptions=False)
+        for name in names:
+            (project / "public" / name).write_bytes(b"ours")
+        http = yaml.safe_load((project / "relay.yaml").read_text())["listeners"][0]["http"]
+        node.config["listeners"][0]["http"] = http | {"files": str(project / http["files"])}
+        return node.start()
+
+    def test_new_project_serves_its_files_that_are_named_like_the_demo_s(self):
+        node = self.start_new_project("page.js", "page.css")
+        for name in ("page.js", "page.css"):
+            with urllib.request.urlopen(node.page + name, timeout=WAIT_S) as response:
+                self.assertEqual(response.read(), b"ours")
+
+    def test_hidden_file_is_logged_at_the_start(self):
+        node = self.start_new_project("icon.svg")
+        node.wait_until(lambda: "public/icon.svg is not served" in node.log)
+
+    def test_banner_shows_the_own_page_without_the_demo(self):
+        node = self.start_new_project()
+        node.wait_until(lambda: f"your page    {node.page}" in node.log)
 
 
 class RunningTests(StartCase):

@@ -24,6 +24,7 @@ from relay.http import static_directory
 from relay.http.connection import HttpFactory
 from relay.http.site import Site
 from relay.node import core, data_layout, key_files
+from relay.node.checks.warnings import notes
 from relay.node.cluster import builder
 from relay.node.nat import files
 from relay.node.nat.proxy import service as proxy_service
@@ -264,6 +265,33 @@ class WarningTests(ProjectCase):
     def test_site_below_the_data_directory_gets_none(self):
         self.write("data/www/index.html")
         self.assertEqual(self.warnings(files=str(self.root / "data/www")), [])
+
+
+class HiddenFileTests(ProjectCase):
+    def warnings(self, *names, **http):
+        for name in names:
+            self.write(f"public/{name}")
+        http["files"] = str(self.root / "public")
+        self.configure(listeners=[{"address": "tcp:0", "protocols": ["http"], "http": http}])
+        return [text for text, is_warning in notes(self.config) if is_warning and "is not served" in text]
+
+    def test_file_of_the_demo_can_be_turned_off(self):
+        (warning,) = self.warnings("page.js")
+        self.assertIn(f"listeners[0].http.files: {self.root / 'public/page.js'} is not served", warning)
+        self.assertIn("at /page.js; set listeners[0].http.demo to false", warning)
+
+    def test_each_other_file_must_be_renamed(self):
+        warnings = self.warnings("relay.js", "icon.svg", "console/main.js")
+        remedies = [warning.partition(" at ")[2] for warning in warnings]
+        self.assertEqual(
+            remedies, [f"/{name}; rename your file" for name in ("relay.js", "icon.svg", "console/main.js")]
+        )
+
+    def test_files_that_are_served_get_none(self):
+        self.assertEqual(self.warnings("index.html", "game.js", "relay-jobs.js"), [])
+
+    def test_files_of_pages_that_are_turned_off_get_none(self):
+        self.assertEqual(self.warnings("page.js", "relay.js", "icon.svg", page=False), [])
 
 
 class RunningNodeTests(InProcessCase):
