@@ -9,6 +9,7 @@ connection or message.
     before_message     every message from a session; returns a replacement message, or None to leave it unchanged
     before_publish     every publication; returns a replacement message, or None
     before_subscribe   a subscription; receives the session, the name and the subscribe message
+    before_read        a way to the contents of a channel in the plugin's ``read_names``; see ``core.read_approvals``
 
 The other hooks are notifications, whose errors are only logged: ``after_message``, ``session_started``,
 ``session_lost``, ``session_resumed``, ``session_ended`` and ``tick``. ``tick`` runs once a second, or every ``tick_s``
@@ -45,9 +46,9 @@ from relay.hosting.host import Host
 from relay.hosting.invocation import Invocation, discard_reported
 from relay.hosting.limits import RunningLimit
 from relay.hosting.plugin_hook import PluginHook as PluginHook
+from relay.hosting.plugin_hook import ReadHook, SelectiveHook, create_hook_entry
 from relay.hosting.plugin_hook import Result as Result
 from relay.hosting.plugin_hook import ScopedHook as ScopedHook
-from relay.hosting.plugin_hook import SelectiveHook, create_hook_entry
 from relay.interfaces import INode, IPeer
 from relay.util.coroutines import APPLICATION_EXCEPTIONS, start_coroutine
 from relay.wire import kinds
@@ -61,6 +62,7 @@ HOOKS: Final = (
     "before_message",
     "after_message",
     "before_subscribe",
+    "before_read",
     "before_publish",
     "session_started",
     "session_lost",
@@ -68,7 +70,7 @@ HOOKS: Final = (
     "session_ended",
     "tick",
 )
-AWAITED: Final = ("accept", "before_message", "before_subscribe", "before_publish")
+AWAITED: Final = ("accept", "before_message", "before_subscribe", "before_read", "before_publish")
 """The hooks whose result the node waits for. The others run in the background for as long as they need."""
 MESSAGE_HOOKS: Final = ("before_message", "before_publish", "after_message")
 FAREWELL_SUFFIXES: Final = (".session_lost", ".session_ended")
@@ -92,6 +94,7 @@ class Hooks:
     Attributes:
         seconds: Time spent in each hook, by ``PLUGIN.HOOK`` label, for the metrics.
         errors: Number of errors in each hook, by the same label.
+        read_patterns: The channels that any plugin guards with ``before_read``.
         shares_contexts: Whether one message can reach the application's code more than once. The router then gives each
             message a ``MessageContext``.
     """
@@ -136,6 +139,12 @@ class Hooks:
         self.before_subscribe: Callable[[Session, str, Any], Awaitable[None] | None] | None = self._combine_checks(
             steps["before_subscribe"]
         )
+        self.before_read: Callable[[Session, str], Awaitable[None] | None] | None = self._combine_checks(
+            steps["before_read"]
+        )
+        self.read_patterns: tuple[str, ...] = tuple(
+            pattern for step in steps["before_read"] if isinstance(step, ReadHook) for pattern in step.patterns
+        )
 
         self.after_message: Callable[[Session, Message], None] | None = self._combine_notifications(
             steps["after_message"], is_about_message=True
@@ -152,7 +161,7 @@ class Hooks:
         )
 
         own = {hook for hook in HOOKS if any(not step.sees_in_process for step in steps[hook])}
-        has_pair = "after_message" in own and not own.isdisjoint(("before_publish", "before_subscribe"))
+        has_pair = "after_message" in own and not own.isdisjoint(("before_publish", "before_subscribe", "before_read"))
         self.shares_contexts = has_pair or "before_message" in own
         self._steps_by_hook = {getattr(self, hook): steps[hook] for hook in MESSAGE_HOOKS}
 
@@ -315,7 +324,9 @@ class Hooks:
             entry = create_hook_entry(self.host, self._timer, label, None if is_built_in else plugin)
             patterns = getattr(plugin, "message_names", None) if hook in MESSAGE_HOOKS else None
             selects_route = getattr(plugin, "_selects_route", None)
-            if selects_route is not None:
+            if hook == "before_read":
+                steps.append(ReadHook(label, function, self._timer, plugin.read_names, entry))
+            elif selects_route is not None:
                 steps.append(SelectiveHook(label, function, self._timer, selects_route, entry))
             elif patterns is None:
                 steps.append(PluginHook(label, function, self._timer, is_awaited, entry))

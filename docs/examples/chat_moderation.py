@@ -1,8 +1,9 @@
-"""A chat moderation plugin, with hooks that rewrite or reject publications and procedures for moderators.
+"""A chat moderation plugin, with hooks that guard a room and rewrite publications, and procedures for moderators.
 
 handlers: {plugins: ["chat_moderation:ChatModeration"]}      with this directory on PYTHONPATH
 
 room.*                 unwanted words are masked, and muted users cannot publish
+room.staff             only moderators can read or publish here, so nobody can subscribe to a pattern such as room.*
 moderation.rooms.mute  {"user": "eve", "seconds": 60} returns when the mute ends; moderators only
 moderation.rooms.muted returns the muted users
 """
@@ -23,6 +24,7 @@ from relay.wire.message import Message
 
 UNWANTED: Final = re.compile(r"\b(darn|heck)\b", re.IGNORECASE)
 MODERATORS: Final = frozenset({"root"})
+STAFF_ROOM: Final = "room.staff"
 MUTED_MAX: Final = 10_000
 NOT_A_MODERATOR: Final = 1403
 
@@ -62,6 +64,7 @@ class ChatModeration:
     """The plugin. It implements only the parts of ``IRelayPlugin`` that it needs."""
 
     name = "moderation"
+    read_names = (STAFF_ROOM, f"{STAFF_ROOM}.**")  # the channels that before_read guards
 
     def __init__(self) -> None:
         self._muted: dict[str, float] = {}
@@ -74,6 +77,9 @@ class ChatModeration:
         """Return a censored copy, or None to keep the message. This runs for every publication, so it must be fast."""
         if not message.name.startswith("room."):
             return None
+        is_staff_room = message.name == STAFF_ROOM or message.name.startswith(f"{STAFF_ROOM}.")
+        if is_staff_room and session.user not in MODERATORS:
+            raise Denied("that room is for moderators")
         # A client may be able to clear session.user with an empty bind, but never acting_user.
         if session.identity.acting_user in self._muted:
             raise Refused("you are muted")
@@ -87,9 +93,9 @@ class ChatModeration:
         # Messages are shared, so return a copy instead of modifying this one.
         return None if clean == text else msgspec.structs.replace(message, body=clean.encode())
 
-    def before_subscribe(self, session: Any, name: str, options: Message) -> None:
-        """Reject a subscription by raising. Otherwise, return None."""
-        if name.startswith("room.staff") and session.user not in MODERATORS:
+    def before_read(self, session: Any, channel: str) -> None:
+        """Refuse a channel's messages, history, last value and members by raising. Otherwise, return None."""
+        if session.user not in MODERATORS:
             raise Denied("that room is for moderators")
 
     def tick(self, now_s: float) -> None:

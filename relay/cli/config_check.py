@@ -33,6 +33,7 @@ from relay.node.checks.hook_names import misspelt_hook_warnings, misspelt_room_m
 from relay.node.checks.missing_access import omitted_permission_warnings
 from relay.node.checks.plugin_settings import located_settings_problems
 from relay.node.checks.preflight import IN_USE, check_ports, unwritable_directories
+from relay.node.checks.read_hooks import read_hook_warnings
 from relay.node.checks.rooms import check_checkpoints
 from relay.node.checks.singletons import singleton_problems
 from relay.node.checks.warnings import notes
@@ -95,6 +96,7 @@ def examine(
     warnings += omitted_permission_warnings(config, settings_left_to_version(file, environ))
     warnings += declaration_warnings(plugins, sys.modules.keys() - earlier_modules)
     warnings += [text for plugin in plugins for text in misspelt_hook_warnings(plugin)]
+    warnings += read_hook_warnings(config, plugins)
     with visit_working_directory(config), redirect_stdout(sys.stderr):
         warnings += find_discovery_failures(config.handlers)
     if checks_models:

@@ -30,6 +30,7 @@ Modules:
     identity, permissions         who a session is and what it may do
     authorization                 the one place that decides whether an action is allowed
     channel_access                what a session may learn about a channel
+    read_approvals                asks plugins and HTTP hooks whether a session may read a channel
     node_api                      the API for handlers and plugins
     observers, lifecycle_events   hooks for tracing and webhooks
     lifecycle_subjects            whether what a webhook has announced is still present

@@ -6,8 +6,8 @@
     WAMP's meta API                      ─▶ may_see_members
 
 Three things restrict access, in this order. A channel can be *closed* to a login by ``deny`` or ``user_channels``. The
-permissions must list the action. Finally, a subscribe hook may have to approve. This module says when that is needed,
-and ``relay.core.http_hooks`` makes the request.
+permissions must list the action. Finally, the application may have to approve, in an HTTP subscribe hook or a plugin's
+``before_read``. This module says when that is needed, and ``relay.core.read_approvals`` asks.
 
 A subscription that rests on anything but the login has a ``SubscriptionGrant`` that says why it was admitted. The
 check that admits a subscription is the same one that decides whether it may continue.
@@ -135,7 +135,8 @@ def check_subscription(session: Session, name: str, grant: SubscriptionGrant | N
 
     is_approved = grant is not None and grant.user == session.user and (is_by_server or _is_one_channel(name))
     if not is_approved and needs_approval(session, identity, name):
-        raise DeniedByHook(f"{name} needs the application's approval (http_hooks); subscribe to each channel again")
+        guard = guard_of(session, name)
+        raise DeniedByHook(f"{name} needs the application's approval ({guard}); subscribe to each channel again")
 
 
 def is_admitted(session: Session, name: str, grant: SubscriptionGrant | None) -> bool:
@@ -178,15 +179,32 @@ def may_recover(session: Session, channel: str) -> bool:
 # --- hooks ------------------------------------------------------------------------------------------------------------
 
 
-def subscribe_hook_for(session: Session, name: str) -> HttpHook | None:
-    """Return the first subscribe hook that covers any channel of a subscription to ``name``."""
-    hooks = session.hub.config.http_hooks
-    if not hooks or session.is_in_process:
-        return None
+def guard_of(session: Session, name: str) -> str:
+    """Return the kind of hook that covers any channel of a subscription to ``name``, for errors, or "" if none does."""
+    hub = session.hub
+    if not (hub.config.http_hooks or hub.hooks.read_patterns) or session.is_in_process:
+        return ""
     _, kind, channel = subscription_request(name)
     if kind != "channel" or channel.startswith("$"):
-        return None
-    for hook in hooks:
+        return ""
+    if _subscribe_hook_for(session, channel) is not None:
+        return "http_hooks"
+    return "before_read" if _plugin_decides(session, channel) else ""
+
+
+def http_hook_decides(session: Session, action: ReadAction, channel: str) -> bool:
+    """Return whether an HTTP hook is among those who decide about a request that needs an approval."""
+    hook = _subscribe_hook_for(session, channel)
+    return hook is not None and (hook.check_reads or action == "subscribe" or names.is_pattern(channel))
+
+
+def _plugin_decides(session: Session, channel: str) -> bool:
+    return any(intersect(pattern, channel) for pattern in session.hub.hooks.read_patterns)
+
+
+def _subscribe_hook_for(session: Session, channel: str) -> HttpHook | None:
+    """Return the first subscribe hook that covers ``channel``, or a part of it if it is a pattern."""
+    for hook in session.hub.config.http_hooks:
         if hook.event == "subscribe" and any(intersect(pattern, channel) for pattern in hook.names):
             return hook
     return None
@@ -194,7 +212,7 @@ def subscribe_hook_for(session: Session, name: str) -> HttpHook | None:
 
 def needs_approval(session: Session, identity: Identity, name: str) -> bool:
     """Return whether a hook must approve a subscription to ``name``, if the session's login is ``identity``."""
-    if subscribe_hook_for(session, name) is None:
+    if not guard_of(session, name):
         return False
     channel = subscription_request(name).name
     if names.is_pattern(channel):
@@ -205,11 +223,10 @@ def needs_approval(session: Session, identity: Identity, name: str) -> bool:
 
 def read_needs_approval(session: Session, action: ReadAction, channel: str) -> bool:
     """Return whether a hook must approve a request to read from ``channel``."""
-    hook = subscribe_hook_for(session, channel)
-    if hook is None or channel in session.subscriptions:
+    if channel in session.subscriptions or not needs_approval(session, session.identity, channel):
         return False
-    is_checked = hook.check_reads or action == "subscribe" or names.is_pattern(channel)
-    return is_checked and needs_approval(session, session.identity, channel)
+    name = subscription_request(channel).name  # WAMP's meta API also asks about shared subscriptions.
+    return _plugin_decides(session, name) or http_hook_decides(session, action, name)
 
 
 def pending_approvals(session: Session, identity: Identity) -> list[str]:

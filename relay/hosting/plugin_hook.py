@@ -168,9 +168,12 @@ class PluginHook:
 
     def _refuse_result(self, result: object, context: Context) -> RelayError:
         """Report a result that no hook may return, and return the error for the client."""
-        error = TypeError(f"a hook must return a Message or None, not {type(result).__name__}")
+        error = TypeError(self._describe_result(result))
         self._entry.report(error, context)
         return self._error_for_client(error, context)
+
+    def _describe_result(self, result: object) -> str:
+        return f"a hook must return a Message or None, not {type(result).__name__}"
 
     def _error_for_client(self, error: BaseException, context: Context) -> RelayError:
         if not isinstance(error, RelayError):
@@ -246,3 +249,31 @@ class SelectiveHook(PluginHook):
 
     def selects(self, kind: int, name: str) -> bool:
         return self._selects_route(kind, name)
+
+
+class ReadHook(PluginHook):
+    """A plugin's ``before_read``. It ignores the channels that ``patterns`` do not match."""
+
+    __slots__ = ("patterns",)
+
+    def __init__(
+        self, label: str, function: Callable[..., Any], timer: CallTimer, patterns: Iterable[str], entry: Entry
+    ) -> None:
+        super().__init__(label, function, timer, entry=entry)
+        self.patterns = tuple(patterns)
+
+    def applies_to(self, args: tuple[Any, ...]) -> bool:
+        channel = args[1]
+        return any(matches(pattern, channel) for pattern in self.patterns) and super().applies_to(args)
+
+    def _describe_result(self, result: object) -> str:
+        return f"before_read must return None to allow, or raise Denied to refuse, not return {type(result).__name__}"
+
+    def _error_for_client(self, error: BaseException, context: Context) -> RelayError:
+        if isinstance(error, RelayError):
+            return super()._error_for_client(error, context)
+        # As with an HTTP hook, a failure is temporary. A lasting error would end the subscription that a client is
+        # renewing, and drop the messages of a stored session, only because the application's database was down.
+        failure = Unavailable(f"the hook {self.label} has failed; try again", outcome="not_done")
+        failure.__cause__ = error
+        return failure

@@ -11,6 +11,7 @@ Modules:
     file_modes: Closes old data files to other users.
     sharing: Connects queues and sessions to other processes, for all deployments.
     storage, core, auth, http_hooks, handlers, rooms, admission, health, admin, listeners: Each defines one service.
+    read_hooks: The service with which plugins guard channels.
     room_checkpoints: Stores the checkpoints of game rooms in the keys.
     capacity: The service that reports shared limits that are nearly reached.
     endpoints, grpc, listener_control: Listener addresses, the gRPC methods, and run-time listener changes.

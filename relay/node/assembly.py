@@ -22,6 +22,7 @@ from relay.node.nat.direct import DirectPathService
 from relay.node.nat.files import FileService
 from relay.node.nat.proxy.service import ProxyService
 from relay.node.nat.tunnels.service import TunnelService
+from relay.node.read_hooks import ReadHookService
 from relay.node.restart_wait import RestartWaitService
 from relay.node.service import NodeService
 from relay.node.singletons.service import SingletonService
@@ -61,6 +62,7 @@ def service_classes(config: Config, deployment: Deployment | None = None) -> Ite
         from relay.node.http_hooks import HttpHookService
 
         yield HttpHookService
+    yield ReadHookService
     yield InProcessService
     yield HandlerService
     if config.components:

@@ -8,11 +8,11 @@ from twisted.web.iweb import IAgent
 
 from relay.core.http_hooks.calls import HookProvider
 from relay.core.http_hooks.endpoint import HttpEndpoint
-from relay.core.http_hooks.hook import HookClient, find_hook
+from relay.core.http_hooks.hook import HookClient, find_hook, request_approval
 from relay.core.http_hooks.plugin import HttpHooksPlugin
 from relay.core.http_hooks.refresh import SessionRefresher
-from relay.core.http_hooks.restored import settle_pending_approvals
 from relay.core.hub import Hub
+from relay.core.read_approvals import ReadApprovals
 from relay.core.sessions.manager import SessionManager
 from relay.node.core import CoreService
 from relay.node.hook_formats import hook_format
@@ -37,8 +37,9 @@ def install_http_hooks(hub: Hub, sessions: SessionManager, retrying_agent: IAgen
         endpoint = HttpEndpoint(settings, f"http_hooks[{index}]", agent, hub.clock)
         hooks.append(HookClient(settings, endpoint, hook_format(settings.format)))
 
-    hub.hooks.add(HttpHooksPlugin(hooks))
-    sessions.rights.settle_approvals = partial(settle_pending_approvals, hooks)
+    approvals = ReadApprovals(partial(request_approval, hooks))
+    hub.hooks.add(HttpHooksPlugin(hooks, approvals))
+    sessions.rights.settle_approvals = approvals.settle
     if find_hook(hooks, "call", "**") is not None:
         hub.fallback_provider = HookProvider(hooks, hub.fallback_provider)
     refresh_hook = find_hook(hooks, "refresh", "**")

@@ -30,6 +30,7 @@ from relay.hooks import HOOKS
 from relay.interfaces import IRelayPlugin
 from relay.node.checks.hook_names import misspelt_hook_warnings
 from relay.node.checks.plugin_settings import declaration_of
+from relay.node.checks.read_hooks import check_read_names, has_read_hook
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
 from relay.wire.names import check_pattern
 
@@ -128,18 +129,20 @@ def _load_plugin(reference: str) -> Any:
         raise ConfigError(f"handlers.plugins, {reference!r}: {type(error).__name__}: {error}") from error
 
 
-def _check_message_names(plugin: str, patterns: object) -> None:
+def _check_patterns(plugin: Any, attribute: str) -> None:
+    label = f"the plugin {plugin.name}: {attribute}"
+    patterns = getattr(plugin, attribute, None)
     if patterns is None:
         return
     if not isinstance(patterns, list | tuple | set | frozenset) or not all(
         isinstance(pattern, str) for pattern in patterns
     ):
-        raise ConfigError(f"the plugin {plugin}: message_names must be a list such as ['chat.**'], not {patterns!r}")
+        raise ConfigError(f"{label} must be a list such as ['chat.**'], not {patterns!r}")
     for pattern in patterns:
         try:
             check_pattern(pattern)
         except BadName as error:
-            raise ConfigError(f"the plugin {plugin}: message_names has the pattern {pattern!r}: {error}") from error
+            raise ConfigError(f"{label} has the pattern {pattern!r}: {error}") from error
 
 
 def _check_plugin(plugin: Any) -> None:
@@ -155,7 +158,10 @@ def _check_plugin(plugin: Any) -> None:
         )
 
     declaration_of(plugin)
-    _check_message_names(name, getattr(plugin, "message_names", None))
+    _check_patterns(plugin, "message_names")
+    if has_read_hook(plugin):
+        _check_patterns(plugin, "read_names")
+        check_read_names(plugin)
     for attribute in dir(plugin):
         if attribute.startswith(HOOK_PREFIXES) and attribute not in HOOKS:
             similar_names = difflib.get_close_matches(attribute, HOOKS, 1)

@@ -17,6 +17,7 @@ pinned_errors               the errors that released nodes and clients recognize
 _handler_errors             prepares a handler's error for its caller
 _masked_repr                keeps credentials out of the ``repr`` of structs
 _http_hooks                 the requests and responses of HTTP hooks
+_originals                  removes a WAMP client's original payload from a message that a hook has rewritten
 _server_filters             recognizes Centrifugo's filters for a subscriber, which relay refuses
 _client_claim               recognizes a subscription token that is for another session
 contracts                   interfaces of protocol adapters (dialects), encoders and filters

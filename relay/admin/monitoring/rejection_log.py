@@ -45,7 +45,10 @@ LOG_PERIOD_S: Final = 10.0
 
 RESERVED_NAME_TEXT: Final = "reserved for the server"
 _SETTING: Final = re.compile(r"\b[a-z_]+(?:\.[a-z_]+)+\b")
-HOOK_HINT: Final = "Your application decides about this request. Check the endpoint that `http_hooks` names for it."
+HOOK_HINT: Final = (
+    "Your application decides about this request. Check the endpoint that `http_hooks` names for it, or the plugin "
+    "whose `read_names` cover it."
+)
 _REVOKED: Final = re.compile(r"token was revoked|tokens were revoked|user has logged out")
 REVOKED_HINT: Final = (
     "The token was revoked, or its user was logged out, so the client needs a new token or login. A revocation applies "

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from relay import errors
 from relay.core.authorization import require, subscription_request
-from relay.core.channel_access import Reason, SubscriptionGrant, grant_of, is_admitted, subscribe_hook_for
+from relay.core.channel_access import Reason, SubscriptionGrant, grant_of, guard_of, is_admitted
 from relay.core.identity import Identity
 from relay.dialects.base import PersistentSessionState
 from relay.wire import names
@@ -46,8 +46,8 @@ def grant_for(session: Session, token: Identity, name: str) -> SubscriptionGrant
     if token.channel:
         if names.is_pattern(name) or name not in (token.channel, names.to_name(token.channel, ":")):
             raise errors.Denied(f"the subscription token is for the channel {token.channel}, not for {name}")
-    elif subscribe_hook_for(session, name) is not None:
-        raise errors.Denied(f"{name} needs approval (http_hooks); use a token with a `channel` claim, or no token")
+    elif guard := guard_of(session, name):
+        raise errors.Denied(f"{name} needs approval ({guard}); use a token with a `channel` claim, or no token")
     elif not name.startswith("$"):
         try:
             require(token.permissions, "subscribe", "channel", name)

@@ -9,9 +9,7 @@ import attrs
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
-from relay import errors
 from relay.config._http_hooks import HttpHook
-from relay.core.authorization import subscription_request
 from relay.core.http_hooks.endpoint import HttpEndpoint
 from relay.core.permissions import intersect
 from relay.dialects.payloads import is_json, require_json, text_or_raw
@@ -82,16 +80,12 @@ def find_hook(hooks: Iterable[HookClient], event: str, name: str) -> HookClient 
 
 
 async def request_approval(
-    hooks: Iterable[HookClient], session: Session, name: str, identity: Identity, peer: IPeer | None, data: bytes = b""
+    hooks: Iterable[HookClient], session: Session, channel: str, identity: Identity, peer: IPeer | None, data: bytes
 ) -> HookResponse:
-    """Ask the subscribe hook about a subscription for which ``needs_approval`` is true. Raises ``RelayError``."""
-    channel = subscription_request(name).name
+    """Ask the subscribe hook about a channel for which ``http_hook_decides`` is true. Raises ``RelayError``."""
     hook = find_hook(hooks, "subscribe", channel)
     assert hook is not None
     response = await hook.request_as(session, identity, peer, channel, data, detect_codec(data))
-
-    if session.user != identity.user:
-        raise errors.Denied(f"the session changed its user while the application decided about {channel}; try again")
     if response.info is None:
         return response
     return msgspec.structs.replace(response, info=hook.format.member_info(identity.info, response.info))

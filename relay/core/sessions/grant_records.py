@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import attrs
 import msgspec
 
-from relay.core.channel_access import Reason, SubscriptionGrant, login_allows, needs_approval, subscribe_hook_for
+from relay.core.channel_access import Reason, SubscriptionGrant, guard_of, login_allows, needs_approval
 from relay.core.sessions.identity_record import IdentityRecord
 
 if TYPE_CHECKING:
@@ -71,7 +71,7 @@ def restore_grant(
     pending = SubscriptionGrant(Reason.PENDING, session.user)
     if token_grant is not None:
         assert token_grant.token is not None
-        if token_grant.token.channel or subscribe_hook_for(session, name) is None:
+        if token_grant.token.channel or not guard_of(session, name):
             return token_grant
         # A token without a ``channel`` claim does not replace a hook.
         if reasons is None:

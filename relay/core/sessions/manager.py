@@ -113,7 +113,7 @@ class SessionManager:
         existing = _continued_session(realm, identity, device, connection.peer, hello)
         if existing is not None:
             if pending_approvals(existing, identity):  # The session arrived on this node during the login.
-                raise errors.Unavailable("the session's subscriptions need approval (http_hooks); reconnect")
+                raise errors.Unavailable("the session's subscriptions need the application's approval; reconnect")
             self.replace_identity(existing, identity)
             self.rights.end_removed_memberships(existing)
             self.rights.discard_undelivered(existing)

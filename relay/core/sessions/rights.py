@@ -68,7 +68,7 @@ class SessionRights:
         reviewers: The function that reviews each kind of credential. The key is the part of ``Identity.source`` before
             the colon. The function under the key "" handles all other kinds.
         admitters: Each returns an identity as if it had logged in on another connection, or raises ``Unauthenticated``.
-        settle_approvals: Asks the HTTP hooks, if there are any, about the pending subscriptions of a returning client.
+        settle_approvals: Asks the hooks, if there are any, about the pending subscriptions of a returning client.
     """
 
     def __init__(self, hub: Hub, router: Router, sessions: SessionManager) -> None:

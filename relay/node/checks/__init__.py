@@ -19,6 +19,7 @@ The application:
     plugin_settings, model_shapes    a plugin's settings, as a struct or a pydantic model
     components, singletons           the ``components`` section, and whether elections can be held
     declarations, hook_names         declarations and misspelt hooks that relay will not use
+    read_hooks                       the channels that plugins guard, or only appear to
 
 Valid settings with surprising effects:
     mqtt_histories                   memory histories that weaken MQTT's QoS in a cluster

@@ -15,8 +15,8 @@ from relay.config.auth import Auth
 from relay.core.auth.chain import AuthenticatorChain
 from relay.core.hub import Hub
 from relay.errors import Denied, NoProvider, Refused, Unauthenticated
-from relay.hooks import HOOKS, Hooks
 from relay.node.plugins import load_plugins
+from relay.node.read_hooks import install_read_hooks
 from relay.test.support.fakes_app import ThreadlessReactor
 from relay.test.support.fixtures.core import Core, FakeClient
 from relay.test.support.paths import EXAMPLES
@@ -35,9 +35,8 @@ class ExampleTestCase(SynchronousTestCase):
         handlers = Handlers(plugins=self.plugins, discover=False)
         self.loaded = load_plugins(handlers)
         self.core = Core(Config(handlers=handlers))
-        hooks = Hooks(self.core.clock, handlers.slow_operation_ms, self.loaded)
-        for name in HOOKS:
-            setattr(self.core.hooks, name, getattr(hooks, name))
+        self.core.hooks.use(self.loaded)
+        install_read_hooks(self.core.hub, self.core.sessions)
         self.application = Application(self.core.node, handlers, self.core.clock, self.core.hub.metrics)
         self.application.use(self.loaded)
         hub: Hub = self.core.hub
@@ -89,6 +88,11 @@ class ChatModerationTests(ExampleTestCase):
         self.assertEqual(self.code(self.eve.reply_to(seq)), Denied.code)
         seq = self.root.send(kinds.SUBSCRIBE, "room.staff")
         self.assertEqual(self.root.reply_to(seq).kind, kinds.REPLY)
+
+    def test_only_moderators_publish_in_the_staff_room(self):
+        for name in ("room.staff", "room.staff.typing"):
+            self.assertEqual(self.code(self.publish(self.eve, {"text": "hello"}, name)), Denied.code)
+            self.assertEqual(self.publish(self.root, {"text": "hello"}, name).kind, kinds.REPLY)
 
     def test_muted_user_stays_muted_without_a_name(self):
         self.root.send(kinds.PULL, "moderation.rooms.mute", {"user": "eve"})

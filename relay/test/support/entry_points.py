@@ -31,7 +31,7 @@ TRACED = {"traceparent": f"00-{TRACE_ID}-b7ad6b7169203331-01"}
 PAUSE_S = 0.02
 
 HANDLERS = ("call", "fast call", "push", "unknown", "stream")
-MESSAGE_HOOKS = ("before_message", "before_publish", "before_subscribe", "after_message")
+MESSAGE_HOOKS = ("before_message", "before_publish", "before_subscribe", "before_read", "after_message")
 SESSION_HOOKS = ("accept", "authenticate", "session_started", "session_lost", "session_resumed", "session_ended")
 PLUGIN_METHODS = ("tick", "start", "stop", "changed", "singleton")
 CLIENT_CALLBACKS = ("provider", "job", "subscription", "on_push", "on_end", "on_state", "on_unclaimed")
@@ -175,6 +175,7 @@ def create_plugins(script):
     class Shop:
         name = "shop"
         settings = PluginSettings(Settings)
+        read_names = ("staff.*",)
         changed = settings.changed(script.function("changed"))
 
         def routes(self):
@@ -429,6 +430,10 @@ class EntryPointCase(InProcessCase):
 
     async def _trigger_before_subscribe(self):
         subscription = await self.outside.subscribe(f"news.{next(self._numbers)}", nothing)
+        await subscription.unsubscribe()
+
+    async def _trigger_before_read(self):
+        subscription = await self.outside.subscribe(f"staff.{next(self._numbers)}", nothing)
         await subscription.unsubscribe()
 
     def _trigger_changed(self):

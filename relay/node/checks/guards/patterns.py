@@ -35,7 +35,7 @@ _ONLY_OWN_CHANNELS: Final = "grants nothing, and protects no channels of other u
 def pattern_warnings(config: Config) -> Iterator[str]:
     """Yield a warning for each pattern that does not match what it appears to."""
     separators = _channel_separators(config)
-    has_wamp = any("wamp" in listener.protocols for listener in config.listeners)
+    has_wamp = _has_wamp(config)
     for path, section in walk_sections(config):
         is_permit = isinstance(section, Permit | SubscriberPermit | DeniedChannels)
         for name in section.__struct_fields__:
@@ -49,6 +49,15 @@ def pattern_warnings(config: Config) -> Iterator[str]:
                     mistake = mistake or _ONLY_OWN_CHANNELS
                 if mistake:
                     yield f"{dotted(setting)}: `{pattern}` {mistake}"
+
+
+def channel_pattern_mistake(config: Config, pattern: str) -> str:
+    """Return what is wrong with a pattern of channels that has no placeholders, or "" if it appears to be right."""
+    return _describe_mistake(pattern, (), _channel_separators(config), _has_wamp(config))
+
+
+def _has_wamp(config: Config) -> bool:
+    return any("wamp" in listener.protocols for listener in config.listeners)
 
 
 def _patterns_in(value: object, path: Path) -> Iterator[tuple[Path, str]]:

@@ -81,7 +81,7 @@ MODULES_WITH_ENTRIES = {
 }
 
 TRACED = {*entry_points.HANDLERS, *entry_points.MESSAGE_HOOKS, "provider", "job", "subscription", "on_push"}
-TRACED -= {"fast call", "before_subscribe"}
+TRACED -= {"fast call", "before_subscribe", "before_read"}
 """The entry points that handle a message with a ``traceparent``. Neither WAMP nor the fast path carries one."""
 
 

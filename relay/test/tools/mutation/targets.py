@@ -17,6 +17,7 @@ TARGETS = (
     "core/channels/subscribe_access.py",
     "core/channels/subscription_grants.py",
     "core/http_hooks/*.py",
+    "core/read_approvals.py",
     "core/permissions.py",
     "core/queues/_job_*.py",
     "core/rpc/*_access.py",

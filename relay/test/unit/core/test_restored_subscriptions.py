@@ -12,11 +12,12 @@ from relay.core.authorization import session_may
 from relay.core.channel_access import NO_PERMISSIONS, SubscriptionGrant
 from relay.core.sessions.migration import outgoing
 from relay.core.sessions.persistence import CORE_PART, decode_core_state
+from relay.errors import Denied
 from relay.node.http_hooks import install_http_hooks
 from relay.test.support.clusters.migration import RaceTestCase
 from relay.test.support.clusters.stored_session_case import Qos2Case
 from relay.test.support.fakes_app import FakeAgent
-from relay.test.support.fixtures.channel_access import READER, ChannelAccessCase, access_config
+from relay.test.support.fixtures.channel_access import READER, ChannelAccessCase, Guard, access_config
 from relay.test.support.fixtures.credentials import token
 from relay.test.support.fixtures.mqtt import CONNACK, MqttNode, subscribe
 from relay.test.support.fixtures.session_store import FakeSessionStore
@@ -290,6 +291,57 @@ class NewHookTests(RestartCase):
 
 class NewHookForGroupTests(NewHookTests):
     filter = "$share/g/private/1"
+
+
+class NewPluginTests(RestartCase):
+    """The session subscribed to ``private/1`` before a plugin guarded that."""
+
+    def setUp(self):
+        super().setUp()
+        self.restart(http_hooks=[])
+        self.store_session("private/1", "news")
+        self.guard = Guard("private.*")
+        self.restart(http_hooks=[], plugins=[self.guard])
+        self.publish("private/1", "news")
+
+    def test_approval_delivers_everything(self):
+        self.log_in()
+        self.assert_continues_with("private/1", "news")
+        self.assertEqual(self.guard.asked, [("ann", "private.1")])
+
+    def test_approval_survives_a_restart(self):
+        self.log_in()
+        self.device.lose()
+        self.restart(http_hooks=[], plugins=[self.guard])
+        self.log_in()
+        self.assert_continues_with("private/1", "news")
+        self.assertEqual(self.guard.asked, [("ann", "private.1")])
+
+    def test_refusal_ends_only_that_subscription(self):
+        def refuse(session):
+            raise Denied("members only")
+
+        self.guard.decide = refuse
+        self.log_in()
+        self.publish("private/1")
+        self.assert_continues_with("news")
+
+    def test_nothing_is_lost_while_the_hook_fails(self):
+        self.guard.decide = lambda session: 1 / 0
+        self.log_in()
+        self.assertEqual(self.device.receive(), [SERVER_UNAVAILABLE])
+        self.flushLoggedErrors(ZeroDivisionError)
+        self.guard.decide = lambda session: None
+        self.log_in()
+        self.assert_continues_with("private/1", "news")
+
+    def test_hook_sees_the_new_login_and_its_connection(self):
+        seen = []
+        self.guard.decide = lambda session: seen.append((session.identity.meta, session.peer.dialect))
+        self.log_in(meta={"role": "staff"})
+        ((meta, dialect),) = seen
+        self.assertEqual(meta, {"role": "staff"})
+        self.assertIn("mqtt", dialect)
 
 
 class OldRecordTests(NewHookTests):

@@ -46,7 +46,7 @@ TABLE = {
 
 EXEMPT = {
     "It gets relay's own objects, and its result is sent to nobody.": (
-        "before_message before_publish before_subscribe after_message "
+        "before_message before_publish before_subscribe before_read after_message "
         "accept authenticate session_started session_lost session_resumed session_ended "
         "tick start stop singleton on_end on_state created admit joined step left closed"
     ),

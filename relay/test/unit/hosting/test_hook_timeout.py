@@ -17,6 +17,7 @@ class Stubborn:
     name = "shop"
 
     def __init__(self, hook):
+        self.read_names = ["news"] if hook == "before_read" else []
         self.is_armed = False
         self.cancellations = 0
         setattr(self, hook, self.hang)
@@ -59,7 +60,9 @@ class GuardTests(TimeoutCase):
     def request(self, hook):
         if hook in ("accept", "authenticate"):
             return self.open_outside()
-        return self.client.subscribe("news") if hook == "before_subscribe" else self.client.publish("news", 1)
+        if hook in ("before_subscribe", "before_read"):
+            return self.client.subscribe("news")
+        return self.client.publish("news", 1)
 
     def test_every_guard_refuses_when_its_time_runs_out(self):
         for plugin_class in (Stubborn, StubbornOnAsyncio):

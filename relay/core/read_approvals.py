@@ -1,0 +1,181 @@
+"""Asks the application whether a session may read a channel: first its plugins, and then its HTTP subscribe hook.
+
+``relay.core.channel_access`` says when an approval is needed. Permissions are checked first, so the application never
+sees a request that they deny.
+
+A subscription that was restored without an approval is asked about when its client returns, rather than at start-up.
+Only then are its cookies known, and a node with many stored sessions does not flood the application. Until then the
+subscription only fills the session's buffer.
+
+If a hook fails for one of the permitted names within a wider MQTT filter, the filter is refused. If another of its
+names has already been accepted, the connection is closed instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from msgspec import structs
+
+from relay import errors
+from relay.core.authorization import subscription_request
+from relay.core.channel_access import (
+    ReadAction,
+    authorize_read,
+    guard_of,
+    http_hook_decides,
+    needs_approval,
+    pending_approvals,
+    read_needs_approval,
+)
+from relay.wire import kinds, names
+from relay.wire._http_hooks import DeniedByHook, HookResponse
+from relay.wire._subscribe_fields import HOOK_DATA, HOOK_RESPONSE
+from relay.wire.handshake import SubscribeOptions, read
+from relay.wire.message import Message
+
+if TYPE_CHECKING:
+    from relay.core.channels.channels import Channels
+    from relay.core.identity import Identity
+    from relay.core.sessions.session import Session
+    from relay.interfaces import IPeer
+
+AskOverHttp = Callable[["Session", str, "Identity", "IPeer | None", bytes], Awaitable[HookResponse]]
+"""Asks the subscribe hook about a session, a channel, a login, its connection and the client's data for the hook."""
+
+READ_ACTIONS: Final[dict[int, ReadAction]] = {
+    kinds.HISTORY: "history",
+    kinds.PRESENCE: "presence",
+    kinds.LAST_VALUES: "subscribe",
+}
+
+
+class ReadApprovals:
+    """The built-in plugin that holds a subscription or a read until the application has approved it.
+
+    Args:
+        ask_over_http: None if the node has no HTTP hooks.
+    """
+
+    name = "read_approvals"
+
+    def __init__(self, ask_over_http: AskOverHttp | None = None) -> None:
+        self._ask_over_http = ask_over_http
+
+    def _selects_route(self, kind: int, name: str) -> bool:
+        """Leave every publication, push and call to the fast path. See ``relay.hooks``."""
+        return False
+
+    def before_message(self, session: Session, message: Message) -> Awaitable[Message | None] | None:
+        """Ask about ``message`` if it would reveal a guarded channel."""
+        if session.is_in_process:
+            return None
+        if message.kind == kinds.SUBSCRIBE:
+            return self._check_subscription(session, message)
+        if message.kind in READ_ACTIONS:
+            return self._check_read(session, message)
+        return None
+
+    async def settle(self, channels: Channels, session: Session, identity: Identity, peer: IPeer) -> None:
+        """Confirm or end each pending subscription of the session that ``peer`` wants to continue with ``identity``.
+
+        Raises:
+            Unavailable: If a hook fails. The answers so far are kept for the client's next attempt.
+        """
+
+        def still_pending() -> list[str]:
+            # Meanwhile, the session can end or start to migrate, and another connection can settle a subscription.
+            if session.ended or session.migration is not None:
+                raise errors.Unavailable("the session ended or moved while its subscriptions were checked; reconnect")
+            return pending_approvals(session, identity)
+
+        while pending := still_pending():
+            name = pending[0]
+            try:
+                approval = await self._ask(session, "subscribe", subscription_request(name).name, identity, peer)
+                if name in still_pending():
+                    channels.confirm(session, name, approval)
+            except errors.RelayError as error:
+                if error.temporary:
+                    raise errors.Unavailable(f"the subscription to {name} could not be checked: {error}") from None
+                if name in still_pending():
+                    channels.revoke(session, name, errors.Denied(str(error)))
+
+    async def _check_subscription(self, session: Session, message: Message) -> Message | None:
+        name = message.name
+        names.check_pattern(name)
+        # A subscription token is already the application's approval. ``grant_for`` rejects any other token.
+        if read(message, SubscribeOptions).token or not needs_approval(session, session.identity, name):
+            return None
+
+        channel = subscription_request(name).name
+        _check_before_asking(session, "subscribe", channel)
+        data = message.get(HOOK_DATA, b"")
+        response = await self._ask(session, "subscribe", channel, session.identity, session.peer, data)
+        return structs.replace(message, fields={**(message.fields or {}), HOOK_RESPONSE: response})
+
+    async def _check_read(self, session: Session, message: Message) -> None:
+        """Let a session read from a channel only if it is subscribed, or would be allowed to subscribe."""
+        if message.kind == kinds.PRESENCE and message.get(kinds.USER) is not None:
+            return
+        channel = message.name
+        action = READ_ACTIONS[message.kind]
+        names.check_pattern(channel)
+        if read_needs_approval(session, action, channel):
+            _check_before_asking(session, action, channel)
+            await self._ask(session, action, channel, session.identity, session.peer)
+
+    async def _ask(
+        self,
+        session: Session,
+        action: ReadAction,
+        channel: str,
+        identity: Identity,
+        peer: IPeer | None,
+        data: bytes = b"",
+    ) -> HookResponse:
+        """Return the approval of everybody who guards ``channel``, or raise the first refusal."""
+        before_read = session.hub.hooks.before_read
+        if before_read is not None:
+            deciding = before_read(_with_login(session, identity, peer), channel)
+            if deciding is not None:
+                await deciding
+
+        response = HookResponse()
+        if http_hook_decides(session, action, channel):
+            assert self._ask_over_http is not None
+            response = await self._ask_over_http(session, channel, identity, peer, data)
+
+        if session.user != identity.user:
+            raise errors.Denied(
+                f"the session changed its user while the application decided about {channel}; try again"
+            )
+        return response
+
+
+class _ReturningSession:
+    """Shows a plugin a stored session with the login and the connection that it will have if its client is admitted."""
+
+    def __init__(self, session: Session, identity: Identity, peer: IPeer | None) -> None:
+        self._session = session
+        self.identity = identity
+        self.peer = peer
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._session, name)
+
+
+def _with_login(session: Session, identity: Identity, peer: IPeer | None) -> Session:
+    if identity is session.identity and peer is session.peer:
+        return session
+    return cast("Session", _ReturningSession(session, identity, peer))
+
+
+def _check_before_asking(session: Session, action: ReadAction, channel: str) -> None:
+    """Raise ``Denied`` for a request that no approval could allow."""
+    names.refuse_own(channel)
+    if names.is_pattern(channel):
+        guard = guard_of(session, channel)
+        raise DeniedByHook(f"{channel} includes channels that need approval ({guard}); name each channel")
+    authorize_read(session, action, channel)

@@ -1,0 +1,95 @@
+"""Tests the errors and warnings about plugins that guard less than they appear to."""
+
+import json
+
+from twisted.logger import capturedLogs, formatEvent
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.config import Config, Handlers
+from relay.errors import ConfigError
+from relay.node.checks.read_hooks import read_hook_warnings
+from relay.node.plugins import load_plugins
+from relay.test.support.fixtures.in_process import InProcessCase
+from relay.test.support.scenarios.config_commands import CommandCase
+
+SITE = {"handlers": {"discover": False, "plugins": [f"{__name__}:Doorman"]}}
+WARNING = "the plugin doorman: before_subscribe does not protect a channel's contents"
+
+
+def hook(self, *arguments):
+    pass
+
+
+class Doorman:
+    name = "doorman"
+    before_subscribe = hook
+
+
+def load(**attributes):
+    plugin = type("Plugin", (), {"name": "shop", **attributes})()
+    return load_plugins(Handlers(discover=False), [plugin])
+
+
+def warnings_about(**attributes):
+    return list(read_hook_warnings(Config(), load(**attributes)))
+
+
+class ReadNamesTests(SynchronousTestCase):
+    def assert_refused(self, text, **attributes):
+        with self.assertRaisesRegex(ConfigError, text):
+            load(before_read=hook, **attributes)
+
+    def test_they_are_required(self):
+        self.assert_refused("needs the channels that it guards")
+
+    def test_they_must_not_be_empty(self):
+        self.assert_refused("needs the channels that it guards", read_names=[])
+
+    def test_one_string_is_not_a_list(self):
+        self.assert_refused("read_names must be a list", read_names="room.staff")
+
+    def test_invalid_pattern(self):
+        self.assert_refused("read_names has the pattern", read_names=["**.staff"])
+
+    def test_placeholder(self):
+        self.assert_refused("use \\* instead", read_names=["user.{user}.notes"])
+
+    def test_name_of_the_server(self):
+        self.assert_refused("belong to the server", read_names=["$user.*"])
+
+    def test_pattern_of_another_system(self):
+        (warning,) = warnings_about(before_read=hook, read_names=["staff.#"])
+        self.assertIn("did you mean `staff.**`?", warning)
+
+    def test_list_without_the_hook(self):
+        (warning,) = warnings_about(read_names=["staff.*"])
+        self.assertIn("guards nothing without the hook before_read", warning)
+
+    def test_method_of_that_name_in_a_plugin_without_the_hook(self):
+        self.assertEqual(warnings_about(read_names=hook), [])
+
+
+class BeforeSubscribeTests(SynchronousTestCase):
+    def test_warning_names_the_remedies(self):
+        (warning,) = warnings_about(before_subscribe=hook)
+        for remedy in ("before_read", "`deny`", "read_names = []"):
+            self.assertIn(remedy, warning)
+
+    def test_plugin_with_both_hooks(self):
+        self.assertEqual(warnings_about(before_subscribe=hook, before_read=hook, read_names=["staff.*"]), [])
+
+    def test_author_can_silence_it(self):
+        self.assertEqual(warnings_about(before_subscribe=hook, read_names=[]), [])
+
+
+class StartTests(InProcessCase):
+    def test_warning_is_logged_once(self):
+        with capturedLogs() as events:
+            self.start(**SITE)
+        self.assertEqual(sum(WARNING in formatEvent(event) for event in events), 1)
+
+
+class CheckTests(CommandCase):
+    def test_warning_is_reported_once(self):
+        report = json.loads(self.run_command("check", "--json", self.file(json.dumps(SITE))).stdout)
+        self.assertEqual(sum(WARNING in note for note in report["notes"]), 1)
