@@ -70,6 +70,7 @@ DATA_ENTRIES: Final = (
     "relay-*.backup",
     "relay-*.db",
     "revoked.jsonl",
+    "schedule-progress.json",
     "schedules.json",
     "source-sessions.shared",
     "source-topics.json",

@@ -29,7 +29,7 @@
     _job_commands   the admin API's commands for single jobs, which use ``_job_listing`` and ``_job_changes``
     reads           awaitable reads from the store, for those commands
     tracking        tracked jobs, with their handles, progress and results
-    schedules       recurring (cron) jobs, and ``schedule_records`` since when each has existed
+    schedules       recurring (cron) jobs, with ``schedule_records`` (their ages) and ``schedule_progress`` (last runs)
     metrics         per-queue counters
     migration       moves a session's consumers to another node
     cluster         access to queues whose leader is another node

@@ -10,22 +10,26 @@ The idempotency key consists of the schedule's name and the due time. After a re
 within the last ``missed_s`` seconds, and its schedule existed then. The store keeps the key for longer than that, so
 the job cannot run twice. Each job also remembers the last due time that it handled, so the job does not run again if
 the clock is set back. That time is forgotten only if the clock jumps back by more than ``CORRECTED_S``.
+
+A run that is too late is skipped, with a warning in the log. ``schedule_progress`` tells which runs those are.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 from zoneinfo import ZoneInfo
 
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from relay.config.schedules import Schedule
+from relay.core.queues.schedule_progress import ScheduleProgress
 from relay.core.queues.schedule_records import ScheduleRecords
 from relay.errors import ConfigError, Conflict, RelayError
 from relay.interfaces.records import QueuePut
+from relay.util.coroutines import start_coroutine
 from relay.wire import kinds
 from relay.wire.bodies import body_of
 from relay.wire.message import Message
@@ -102,18 +106,32 @@ class CronTimes:
         """Return the first time after ``now_s``, or None if none is found."""
         return self._first(now_s, backwards=False)
 
+    def format(self, at_s: float) -> str:
+        """Return a Unix time as the local time of the schedule's zone."""
+        return datetime.fromtimestamp(at_s, self._zone).isoformat(" ")
+
     def _first(self, from_s: float, *, backwards: bool) -> float | None:
         start = datetime.fromtimestamp(int(from_s), self._zone)
         match = next(self._iterate(self._cron, start, reverse=backwards), None)
         return match.timestamp() if match is not None else None
 
 
+class Advance(NamedTuple):
+    """A job has got as far as the due time ``last_s``, and will enqueue no run up to ``abandoned_s`` any more."""
+
+    abandoned_s: float
+    last_s: float
+
+
 class RecurringJob:
     """Runs one schedule. Due times up to ``done_s`` are treated as already handled."""
 
-    def __init__(self, config: Schedule, hub: Hub, put: Enqueuer, done_s: float) -> None:
+    def __init__(
+        self, config: Schedule, hub: Hub, put: Enqueuer, done_s: float, on_advance: Callable[[str, Advance], None]
+    ) -> None:
         self.config = config
         self._times = CronTimes(config.cron, config.timezone)
+        self._on_advance = on_advance
         self._hub = hub
         self._put = put
         self._done_s = done_s
@@ -131,6 +149,8 @@ class RecurringJob:
             self._done_s = last_s
             if now_s - last_s <= max(self.config.missed_s, LATE_S):
                 self._run(last_s)
+            else:
+                self._on_advance(self.config.name, Advance(last_s, last_s))
 
         if self._done_s < last_s:
             return  # enqueuing failed, and a retry is already scheduled
@@ -143,6 +163,25 @@ class RecurringJob:
         if since_s < last_s <= self._created_s == self._done_s:
             self._done_s = self._created_s = since_s
             self.check()
+
+    def abandon_earlier_runs(self) -> None:
+        """Announce that the runs before this job's creation, apart from one that it catches up on, will not happen."""
+        last_s = self._times.last(self._created_s)
+        self._on_advance(self.config.name, Advance(last_s, last_s))
+
+    def report_skipped_runs(self, after_s: float, until_s: float) -> None:
+        """Log a warning if any run was due after ``after_s``, up to and including ``until_s``."""
+        first_s = self._times.next(after_s)
+        if first_s is None or first_s > until_s:
+            return
+        first = self._times.format(first_s)
+        last = self._times.format(self._times.last(until_s))
+        log.warn(
+            "schedule {name}: skipped {runs}; only the latest run is made up, within missed_s ({missed_s:g} s)",
+            name=self.config.name,
+            runs=f"the run of {first}" if first == last else f"the runs from {first} to {last}",
+            missed_s=self.config.missed_s,
+        )
 
     def clock_set(self, by_s: float) -> None:
         """Recheck the schedule after the system clock jumped by ``by_s``."""
@@ -168,6 +207,8 @@ class RecurringJob:
             # A conflict means that the job already ran before a restart, with a different value.
             if put.error is not None and not isinstance(put.error, Conflict):
                 self._failed(at_s, put.error)
+            else:
+                self._on_advance(config.name, Advance(abandoned_s=at_s - 1, last_s=at_s))
 
         # User names cannot contain newlines, so this cannot collide with a user's key.
         key = f"$schedule\n{config.name}\n{int(at_s)}"
@@ -193,6 +234,7 @@ class Scheduler:
 
     Attributes:
         records: Since when each schedule has existed.
+        progress: How far each schedule has got.
     """
 
     def __init__(self, hub: Hub, put: Enqueuer) -> None:
@@ -204,6 +246,9 @@ class Scheduler:
         self._started_with: Sequence[Schedule] = ()
         self._started_s = 0.0
         self._is_sharing = False
+        self.progress = ScheduleProgress()
+        self._advances: dict[str, Advance] = {}
+        self._is_settling = False
         hub.clock_watch.listeners.append(self._clock_set)
 
     def start(self) -> None:
@@ -231,7 +276,7 @@ class Scheduler:
             if job is None or job.config != config:
                 if job is not None:
                     job.stop()
-                job = RecurringJob(config, self._hub, self._put, now_s)
+                job = RecurringJob(config, self._hub, self._put, now_s, self._job_advanced)
             self._running[config.name] = job
 
         for removed in previous.values():
@@ -254,6 +299,7 @@ class Scheduler:
         if tables is None:
             self._started_with = ()
             self.records.forget_removed()
+            self._abandon_earlier_runs()
         elif self.records.has_rows_to_share and not self._is_sharing:
             self._is_sharing = True
             sharing = Deferred.fromCoroutine(self._share(tables))
@@ -272,6 +318,54 @@ class Scheduler:
             self._is_sharing = False
         self._catch_up()
         self._started_with = ()
+        self._abandon_earlier_runs()
+
+    def _abandon_earlier_runs(self) -> None:
+        for job in self._running.values():
+            job.abandon_earlier_runs()
+
+    def _job_advanced(self, name: str, advance: Advance) -> None:
+        waiting = self._advances.get(name)
+        if waiting is not None:
+            # The run before this one may have been enqueued, and must not then count as abandoned.
+            was_enqueued = waiting.abandoned_s < waiting.last_s
+            abandoned_s = waiting.abandoned_s if was_enqueued else max(waiting.abandoned_s, advance.abandoned_s)
+            advance = Advance(abandoned_s, max(waiting.last_s, advance.last_s))
+        self._advances[name] = advance
+        if not self._is_settling:
+            self._is_settling = True
+            # The timer lets the schedules that are due together share one write.
+            self._hub.wheel.call_later(0, self._start_settling)
+
+    def _start_settling(self) -> None:
+        settling = start_coroutine(self._settle())
+        settling.addErrback(lambda failure: log.failure("recording the schedules' progress failed", failure))
+
+    async def _settle(self) -> None:
+        """Report the abandoned runs that no node has enqueued, and record how far the jobs have got."""
+        tables = self._hub.shared_tables
+        try:
+            if tables is not None:
+                await tables.synchronize()
+            for name in list(self._advances):
+                self._settle_job(name, self._advances[name], tables)
+                del self._advances[name]
+            self.progress.keep_only(self._running, tables)
+        except RelayError:
+            self._hub.wheel.call_later(SHARE_RETRY_S, self._start_settling)
+            return
+        self._is_settling = False
+        self.progress.save()
+
+    def _settle_job(self, name: str, advance: Advance, tables: ISynchronizedTables | None) -> None:
+        job = self._running.get(name)
+        if job is None:
+            return
+        settled_s = self.progress.settled_s(name, horizon_s=self._hub.clock_watch.now() + CORRECTED_S)
+        if settled_s is None:
+            settled_s = advance.last_s
+        job.report_skipped_runs(max(settled_s, self.records.since_s(name)), advance.abandoned_s)
+        self.progress.settle(name, max(settled_s, advance.last_s), tables)
 
     def _clock_set(self, by_s: float) -> None:
         for job in list(self._running.values()):

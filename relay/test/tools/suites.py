@@ -80,6 +80,7 @@ EXTENDED_MODULES = frozenset(
         "test_set_address",
         "test_shipped_sites",
         "test_site_access_model",
+        "test_skipped_runs",
         "test_slot_nodes",
         "test_stale_facts",
         "test_start",

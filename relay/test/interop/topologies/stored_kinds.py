@@ -487,6 +487,7 @@ NOT_CARRIED = {
     "file plugin-jobs-*.running": _OF_NODE,
     "file proxy": _OF_NODE,
     "file registry": _OF_NODE,
+    "file schedule-progress.json": _OF_NODE,
     "file schedules.json": _OF_NODE,
     "file source-sessions.shared": _OF_NODE,
     "file source-topics.json": _OF_NODE,
@@ -502,6 +503,7 @@ NOT_CARRIED = {
     "keys relay.internal.import.": _OF_CLUSTER,
     "keys relay.internal.key_groups": _OF_CLUSTER,
     "shared table journal": "the nodes derive it from their sessions",
+    "shared table schedule_progress": "only the log depends on it",
     "shared table schedules": "the nodes derive it from schedules.json",
 }
 """The places whose contents no ``Kind`` checks, each with the reason."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import datetime
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -13,10 +13,12 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.config import Config
 from relay.config.queues import QueueRule
 from relay.config.schedules import Schedule
+from relay.core.queues import schedule_progress
 from relay.core.queues.schedule_records import FILE_NAME
 from relay.core.queues.schedules import RETRY_S, SHARE_RETRY_S, CronTimes
 from relay.errors import ConfigError, Unavailable
 from relay.node.checks.config import problems
+from relay.test.support.fixtures.links import capture_log_lines
 from relay.test.support.fixtures.queue import QueueCore
 
 HOURLY = Schedule(name="clean", cron="0 * * * *", queue="jobs", value={"what": "all"})
@@ -67,6 +69,7 @@ class ScheduleCase(SynchronousTestCase):
         if before is not None:
             core.pass_time(before.now + away_s - core.now)
         core.queues.schedules.records.load(self.directory, self.is_new)
+        core.queues.schedules.progress.load(self.directory)
         self.is_new = False
         self.prepare(core)
         core.turn()
@@ -231,19 +234,29 @@ class SharedRows:
 
     def __init__(self):
         self.rows = {}
+        self.progress_rows = {}
         self.is_available = True
         self.records = None
+        self.progress = None
+
+    def attach(self, core):
+        self.records = core.queues.schedules.records
+        self.progress = core.queues.schedules.progress
+        core.add_collaborators(shared_tables=self)
 
     async def synchronize(self):
         if not self.is_available:
             raise Unavailable("there is no leader")
         for value in self.rows.values():
             self.records.row_changed(value, None)
+        for value in self.progress_rows.values():
+            self.progress.row_changed(value, None)
 
     def want(self, table, name, value):
-        self.rows[name] = value
+        rows = self.progress_rows if table == schedule_progress.TABLE else self.rows
+        rows[name] = value
         if value is None:
-            del self.rows[name]
+            del rows[name]
 
 
 class SharedScheduleTests(NewScheduleTests):
@@ -256,9 +269,8 @@ class SharedScheduleTests(NewScheduleTests):
         self.tables = SharedRows()
 
     def prepare(self, core):
-        self.tables.records = core.queues.schedules.records
+        self.tables.attach(core)
         self.tables.records.store_created_s = lambda: self.store_created_s
-        core.add_collaborators(shared_tables=self.tables)
 
     def restart_after_the_hour(self, core, *schedules):
         if self.tables.rows:
@@ -286,3 +298,126 @@ class SharedScheduleTests(NewScheduleTests):
     def test_age_of_a_store_with_records_does_not_count(self):
         self.store_created_s = self.hour - 3600
         self.assertEqual(self.jobs(self.restart_after_the_hour(self.started(YEARLY))), [])
+
+
+class SkippedRunTests(ScheduleCase):
+    def setUp(self):
+        super().setUp()
+        self.log = capture_log_lines(self)
+
+    def run_until(self, core, at_s):
+        """Let time pass until ``at_s`` seconds after the first full hour."""
+        core.pass_time(self.hour + at_s - core.hub.unix_time())
+        return core
+
+    def restart(self, core, at_s, *schedules):
+        core.pass_time(1)
+        core = self.started(*schedules, before=core, away_s=self.hour + at_s - core.hub.unix_time())
+        core.pass_time(1)
+        return core
+
+    def skipped(self):
+        return [line.partition(";")[0] for line in self.log if "skipped" in line]
+
+    def hour_text(self, number):
+        return f"{datetime.fromtimestamp(self.hour + 3600 * number, UTC):%Y-%m-%d %H}:00:00+00:00"
+
+    def assert_skipped(self, hour):
+        self.assertEqual(self.skipped(), [f"schedule clean: skipped the run of {self.hour_text(hour)}"])
+
+    def test_run_during_downtime_is_reported_once(self):
+        self.restart(self.restart(self.started(), 420), 600)
+        self.assert_skipped(0)
+
+    def test_run_that_is_made_up_is_not_reported(self):
+        self.restart(self.restart(self.started(), 120), 600)
+        self.assertEqual(self.skipped(), [])
+
+    def test_run_before_the_downtime_is_not_reported(self):
+        self.restart(self.run_until(self.started(), 5), 1800)
+        self.assertEqual(self.skipped(), [])
+
+    def test_runs_before_the_one_that_is_made_up_are_reported(self):
+        core = self.restart(self.started(), 7200 + 120)
+        self.assertEqual(len(self.jobs(core)), 1)
+        runs = f"the runs from {self.hour_text(0)} to {self.hour_text(1)}"
+        self.assertEqual(self.skipped(), [f"schedule clean: skipped {runs}"])
+
+    def test_run_while_the_host_was_suspended_is_reported(self):
+        core = self.run_until(self.started(), 5)
+        core.set_clock(3600 + 600)
+        core.pass_time(2)
+        self.assert_skipped(1)
+
+    def test_run_that_never_found_room_in_its_queue_is_reported(self):
+        core = self.started()
+        ann = core.connect("ann")
+        for _ in range(9):
+            core.put(ann)
+        self.run_until(core, 400)
+        self.assert_skipped(0)
+
+    def test_changed_schedule_has_skipped_nothing(self):
+        self.restart(self.started(), 1800, replace(HOURLY, cron="1 * * * *"))
+        self.assertEqual(self.skipped(), [])
+
+    def test_schedule_of_an_earlier_release_is_not_reported(self):
+        self.is_new = False
+        self.restart(QueueCore(), 1800)
+        self.assertEqual(self.skipped(), [])
+
+    def test_reports_resume_after_a_clock_that_was_far_ahead(self):
+        year_s = 365 * 86_400
+        core = self.started()
+        for jump_s in (year_s, -year_s):
+            core.set_clock(jump_s)
+            core.pass_time(2)
+        self.run_until(core, 5)
+        self.log.clear()
+        self.restart(core, 3600 + 420)
+        self.assert_skipped(1)
+
+
+class SharedSkippedRunTests(SkippedRunTests):
+    """The same rules hold if every node starts with an empty data directory, and only the tables last."""
+
+    def setUp(self):
+        super().setUp()
+        self.tables = SharedRows()
+
+    def prepare(self, core):
+        self.tables.attach(core)
+
+    def restart(self, core, at_s, *schedules):
+        core.pass_time(1)
+        if self.tables.rows:
+            self.replace_disk()
+        return super().restart(core, at_s, *schedules)
+
+    def test_run_of_another_node_is_not_reported(self):
+        stopped = self.started()
+        stopped.pass_time(1)
+        own_directory = self.directory
+        self.replace_disk()
+        other = self.run_until(self.started(before=stopped), 5)
+
+        self.directory = own_directory
+        self.started(before=other, away_s=1800).pass_time(1)
+        self.assertEqual(self.skipped(), [])
+
+    def test_report_waits_for_the_table(self):
+        core = self.run_until(self.started(), 5)
+        self.tables.is_available = False
+        core.set_clock(3600 + 600)
+        core.pass_time(5)
+        self.assertEqual(self.skipped(), [])
+        self.tables.is_available = True
+        core.pass_time(2 * SHARE_RETRY_S)
+        self.assert_skipped(1)
+
+    def test_row_of_a_removed_schedule_is_deleted(self):
+        core = self.run_until(self.started(), 5)
+        core.hub.reconfigure(Config(schedules=(YEARLY,)))
+        core.queues.schedules.reconfigure()
+        core.pass_time(1)
+        self.assertEqual(list(self.tables.progress_rows), ["other"])
