@@ -12,15 +12,16 @@ import hmac
 import json
 import os
 import sys
+import threading
 import time
 from collections import OrderedDict
-from http.server import BaseHTTPRequestHandler, HTTPServer
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 TOLERANCE_S = 300
 """Older signatures are rejected, to prevent replay attacks."""
 BODY_BYTES_MAX = 4_000_000
 SEEN_MAX = 100_000
-"""How many event IDs to remember for detecting duplicates."""
+"""How many event IDs to remember for detecting duplicates. To detect them after a restart too, use a database."""
 
 
 def genuine(secret: bytes, header: str, body: bytes, now: float) -> bool:
@@ -34,10 +35,12 @@ def genuine(secret: bytes, header: str, body: bytes, now: float) -> bool:
 
 
 class Receiver(BaseHTTPRequestHandler):
-    """Handles webhook requests. ``secret`` and ``seen`` are shared by all of them."""
+    """Handles webhook requests. ``secret``, ``seen`` and ``lock`` are shared by all of them."""
 
     protocol_version = "HTTP/1.1"
+    timeout = 60
     secret = b""
+    lock = threading.Lock()
     seen: OrderedDict[str, None] = OrderedDict()
 
     def do_POST(self) -> None:
@@ -52,12 +55,13 @@ class Receiver(BaseHTTPRequestHandler):
             self.answer(401)
             return
         for event in json.loads(body)["events"]:
-            if event["id"] in self.seen:
-                continue  # delivery is at least once, so an event can arrive twice
-            print(json.dumps(event), flush=True)
-            self.seen[event["id"]] = None
-            if len(self.seen) > SEEN_MAX:
-                self.seen.popitem(last=False)
+            with self.lock:
+                if event["id"] in self.seen:
+                    continue  # delivery is at least once, so an event can arrive twice
+                print(json.dumps(event), flush=True)
+                self.seen[event["id"]] = None
+                if len(self.seen) > SEEN_MAX:
+                    self.seen.popitem(last=False)
         self.answer(200)
 
     def answer(self, status: int) -> None:
@@ -73,7 +77,8 @@ class Receiver(BaseHTTPRequestHandler):
 def main() -> None:
     """Serve until interrupted."""
     Receiver.secret = os.environ["RELAY_WEBHOOK_SECRET"].encode()
-    server = HTTPServer(("127.0.0.1", int(sys.argv[1]) if len(sys.argv) > 1 else 9000), Receiver)
+    # Each connection has its own thread, so that one that has gone silent holds up no other.
+    server = ThreadingHTTPServer(("127.0.0.1", int(sys.argv[1]) if len(sys.argv) > 1 else 9000), Receiver)
     print(f"http://127.0.0.1:{server.server_port}/", flush=True)
     server.serve_forever()
 

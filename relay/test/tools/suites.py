@@ -15,6 +15,7 @@ EXTENDED_MODULES = frozenset(
         "test_application_endpoints",
         "test_authentication_samples",
         "test_backend_application",
+        "test_backend_doubts",
         "test_cli_client",
         "test_cli_config",
         "test_cli_demo",
