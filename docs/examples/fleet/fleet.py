@@ -67,17 +67,15 @@ class Fleet:
         return int(response.raise_for_status().json()["speed_max"])
 
     async def deliver(self, job: Delivery) -> None:
-        """Pass a command on to its device. If this raises an exception, the queue tries again later."""
+        """Store a command where its device finds it. If this raises an exception, the queue tries again later."""
         command = job.decode(Command)
-        published = await self.client.publish(f"fleet.{command.device}.commands", {"speed": command.speed})
-        if not published.reached:
-            raise ConnectionError(f"{command.device} is offline")
+        await self.client.publish(f"fleet.{command.device}.commands", {"speed": command.speed}, flags=["retained"])
 
     @singleton
     async def publish_summaries(self) -> None:
         """Tell the pages how the fleet is doing. However many nodes and workers there are, only one runs this."""
         while True:
-            latest = await self.client.last_values("fleet.*.telemetry", limit=1000)
+            latest = await self.client.last_values("fleet.*.telemetry", limit=1_000_000)
             low = [event.name.split(".")[1] for event in latest if self.needs_battery(event.body)]
             await self.client.publish("fleet.summary", {"devices": len(latest), "low": low}, flags=["retained"])
             await asyncio.sleep(self.options.summary_every_s)

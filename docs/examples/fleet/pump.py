@@ -14,8 +14,8 @@ state = {"speed": 0}
 client = Client(CallbackAPIVersion.VERSION2, client_id=name)
 client.username_pw_set(name, password)
 client.on_connect = lambda *_: client.subscribe(f"fleet/{name}/commands", qos=1)
-client.on_message = lambda client, userdata, message: state.update(json.loads(message.payload))
-client.connect("127.0.0.1", port)
+client.on_message = lambda client, userdata, message: state.update(json.loads(message.payload or "{}"))
+client.connect_async("127.0.0.1", port)  # This keeps trying while the node is down.
 client.loop_start()
 
 for battery in itertools.cycle(range(100, 0, -1)):

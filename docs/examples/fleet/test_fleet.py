@@ -35,7 +35,7 @@ class FleetTests(TestCase):
     async def test_command_waits_for_its_pump(self):
         await self.ann.call("fleet.commands.send", {"device": "pump-1", "speed": 50})
         pump = await self.log_in_as_pump()
-        commands = await pump.subscribe("fleet.pump-1.commands")
+        commands = await pump.subscribe("fleet.pump-1.commands", retained=True)
         self.assertEqual((await anext(commands)).value, {"speed": 50})
 
     async def test_invalid_commands_are_refused(self):

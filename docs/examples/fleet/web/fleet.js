@@ -13,6 +13,8 @@ login.onsubmit = (event) => {
     authmethods: ["ticket"],
     authid: login.elements.user.value,
     onchallenge: () => password,
+    max_retries: -1, // By default, Autobahn gives up after 15 attempts.
+    max_retry_delay: 10,
   });
   connection.onopen = showFleet;
   connection.onclose = (reason, details) => {
