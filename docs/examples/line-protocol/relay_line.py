@@ -24,7 +24,7 @@ class LineProtocol(DialectProtocol):
         for line in lines:
             match line.decode("utf-8", "replace").strip().split(" ", 2):
                 case ["HELLO", *token]:
-                    yield write(kinds.HELLO, Login(token="".join(token)))
+                    yield write(kinds.HELLO, Login(token="".join(token), silence_s=0))
                 case ["SUB", channel]:
                     yield Message(kinds.SUBSCRIBE, channel, seq=1)  # a seq requests a reply
                 case ["PUB", channel, text]:

@@ -41,7 +41,7 @@ class InstalledIntegrationTests(SynchronousTestCase):
     def enable_protocol(self):
         address = f"tcp:{self.node.stream}:"
         [listener] = [listener for listener in self.node.config["listeners"] if address in listener["address"]]
-        listener["protocols"] = ["http", "line"]
+        listener["protocols"] = ["http", "relay", "line"]
         self.node.write_config()
 
     def get_uptime(self, port):
@@ -85,6 +85,23 @@ class InstalledIntegrationTests(SynchronousTestCase):
             self.assertEqual([replies.readline(), replies.readline()], ["OK\n", "OK\n"])
             self.assertEqual([self.announce("wrong"), self.announce("right")], [403, 200])
             self.assertEqual(replies.readline(), "MSG news sale\n")
+
+    def test_client_that_only_listens_stays_connected(self):
+        self.node.config["timing"]["heartbeat_s"] = 1
+        self.node.config["protocol_settings"] = {"line": {"announce_key": "right"}}
+        self.enable_protocol()
+        self.node.start()
+        with socket.create_connection(("127.0.0.1", self.node.stream), WAIT_S) as line, line.makefile() as replies:
+            line.sendall(b"HELLO\nSUB news\n")
+            self.assertEqual([replies.readline(), replies.readline()], ["OK\n", "OK\n"])
+            self.wait_for_silence_to_end_a_later_session()
+            self.assertEqual(self.announce("right"), 200)
+            self.assertEqual(replies.readline(), "MSG news sale\n")
+
+    def wait_for_silence_to_end_a_later_session(self):
+        with socket.create_connection(("127.0.0.1", self.node.stream), WAIT_S) as silent, silent.makefile() as frames:
+            silent.sendall(b'{"kind":"hello"}\n')
+            self.assertIn("welcome", frames.read())
 
     def save_sample(self, page, marker, name):
         samples = re.findall(r"```python\n(.*?)```", (DOCS / "guides" / f"{page}.md").read_text("utf-8"), re.DOTALL)
