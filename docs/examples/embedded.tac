@@ -9,10 +9,11 @@ import secrets
 from twisted.application import internet, service
 from twisted.cred.checkers import InMemoryUsernamePasswordDatabaseDontUse
 from twisted.cred.portal import IRealm, Portal
+from twisted.internet.defer import CancelledError, Deferred
 from twisted.logger import ILogObserver, Logger, LogPublisher, textFileLogObserver
 from twisted.web.guard import BasicCredentialFactory, HTTPAuthSessionWrapper
 from twisted.web.resource import IResource, Resource
-from twisted.web.server import Site
+from twisted.web.server import NOT_DONE_YET, Site
 from twisted.web.static import Data
 from zope.interface import implementer
 
@@ -20,6 +21,7 @@ from relay.admin import AdminResource
 from relay.config.auth import Permit
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
+from relay.errors import RelayError
 from relay.service import IIdentity, PortalAuthenticator, RelayService
 
 WEB_PORT = int(os.environ.get("WEB_PORT", "8080"))
@@ -44,12 +46,24 @@ class ShopRealm:
 
 
 class OrderPage(Resource):
-    """Takes an order, and tells the staff about it."""
+    """Publishes an order to the staff, and thanks the customer once the channel's history has it."""
 
     def render_POST(self, request):
-        published = relay.publish("orders", {"item": request.content.read(100).decode(errors="replace")})
-        published.addErrback(lambda failure: log.failure("the staff was not told about an order", failure))
-        return b"Thank you!\n"
+        taking = Deferred.fromCoroutine(self.take_order(request))
+        taking.addErrback(lambda failure: failure.trap(CancelledError))
+        request.notifyFinish().addErrback(lambda failure: taking.cancel())
+        return NOT_DONE_YET
+
+    async def take_order(self, request):
+        try:
+            await relay.publish("orders", {"item": request.content.read(100).decode(errors="replace")})
+        except RelayError:
+            log.failure("an order may not have been stored")
+            request.setResponseCode(503)
+            request.write(b"Please try again.\n")
+        else:
+            request.write(b"Thank you!\n")
+        request.finish()
 
 
 # A new password for each run. A real application has a checker for its own database.
@@ -68,6 +82,8 @@ relay = RelayService.from_settings(
         "data": "relay-data",
         "listeners": [{"name": "clients", "address": f"tcp:{CLIENT_PORT}:interface=127.0.0.1"}],
         "auth": {"anonymous": {"enabled": False}},
+        # Staff who were away can read the orders of the last 30 days, up to 8 MiB of them.
+        "channels": [{"pattern": "orders", "history": {"kind": "durable", "messages_max": 0, "age_s_max": "30d"}}],
     }
 )
 relay.add_plugin(PortalAuthenticator(portal))

@@ -56,6 +56,9 @@ class PeersTests(SynchronousTestCase):
 class EmbeddedTests(ExampleCase):
     def setUp(self):
         super().setUp()
+        self.start()
+
+    def start(self):
         web = free_port()
         self.clients = free_port()
         self.url = f"http://127.0.0.1:{web}/"
@@ -106,6 +109,17 @@ class EmbeddedTests(ExampleCase):
         self.assertEqual(self.receive_order(user="bob", password=self.password), {"item": "one tea"})
         self.assertRaises(Unauthenticated, self.receive_order, user="bob", password="wrong")
         self.assertRaises(Unauthenticated, self.receive_order)
+
+    def test_order_that_no_staff_has_received_survives_a_crash(self):
+        async def read_orders():
+            async with await connect(f"tcp://127.0.0.1:{self.clients}", user="bob", password=self.password) as client:
+                return [event.value for event in (await client.history("orders")).events]
+
+        self.publish()
+        self.process.kill()
+        self.process.wait(WAIT_S)
+        self.start()
+        self.assertEqual(asyncio.run(read_orders()), [{"item": "one tea"}])
 
     def test_guard_gives_each_user_a_role(self):
         body = json.dumps({"channel": "orders", "text": "hello"}).encode()
