@@ -185,6 +185,11 @@ class ApplicationTests(TutorialCase):
         self.expect(ann, ".messages li p", ["@bob <b>ready</b>?", "Yes, @ann"])
         self.expect(ann, ".online li", ["ann", "bob"])
 
+        # Each mention is acknowledged when it arrives, so none may be dropped from the list.
+        for number in range(60):
+            self.post("cleo", "general", f"@bob {number}")
+        bob.wait(lambda: len(bob.texts(".mentions button")) == 60, TIMEOUT_S)
+
         # A user who switches rooms leaves the list of names.
         bob.one("nav button").click()
         self.expect(ann, ".online li", ["ann"])

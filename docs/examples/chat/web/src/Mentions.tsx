@@ -10,7 +10,7 @@ export function Mentions({ onOpen }: { onOpen: (room: string) => void }) {
 
   useEffect(() => {
     const consume = () => new Queues(relay).consume<Message>("$inbox", ({ value }) => {
-      setMentions((list) => [value, ...without(value.id)(list)].slice(0, 50));
+      setMentions((list) => [value, ...without(value.id)(list)]);
     });
     // The timer skips StrictMode's trial mount. The consumer ends when the provider closes the client.
     const timer = setTimeout(() => consume().catch(console.error));
