@@ -53,6 +53,7 @@ class DjangoExampleTests(SynchronousTestCase):
 
     def visit(self):
         self.log_in("ann")
+        self.check_page_connects_after_an_outage()
         self.check_notifications_are_private()
         self.check_answer_survives_a_reload()
         self.check_job_reports_progress()
@@ -70,6 +71,15 @@ class DjangoExampleTests(SynchronousTestCase):
         self.tab.driver.get(self.site)
         self.tab.one("[name=username]").send_keys(name)
         self.tab.one("[name=password]").send_keys("demo\n")
+        self.wait_for_texts("#status", "connected")
+
+    def check_page_connects_after_an_outage(self):
+        driver = self.tab.driver
+        driver.execute_cdp_cmd("Network.enable", {})
+        driver.execute_cdp_cmd("Network.setBlockedURLs", {"urls": [self.client_url]})
+        driver.refresh()
+        self.assertEqual(self.tab.texts("#status"), ["connecting"])
+        driver.execute_cdp_cmd("Network.setBlockedURLs", {"urls": []})
         self.wait_for_texts("#status", "connected")
 
     def check_notifications_are_private(self):
