@@ -4,6 +4,7 @@ import asyncio
 import logging
 import os
 import re
+from functools import partial
 
 from app import directory
 from app.realtime import MENTIONS_QUEUE, get_relay
@@ -23,7 +24,8 @@ async def notify(client: Client, job: Delivery) -> None:
 
 async def work(url: str, relay: AsyncBackend) -> None:
     """Handle jobs until the task is cancelled, or relay ends the consumer for good."""
-    async with await connect(url, token=lambda: relay.token("chat.worker", permissions=PERMISSIONS)) as client:
+    sign_token = partial(relay.token, "chat.worker", permissions=PERMISSIONS)
+    async with await connect(url, token=sign_token, keep_trying=True) as client:
         ended = asyncio.Queue[BaseException | None]()
         await client.consume(MENTIONS_QUEUE, lambda job: notify(client, job), on_end=ended.put_nowait)
         error = await ended.get()
