@@ -1,14 +1,18 @@
 """Runs the Django example with its start command, and uses it in Chromium."""
 
+import asyncio
+import contextlib
 import sys
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.client import connect
 from relay.test.support.paths import EXAMPLES
 from relay.test.support.requirements import require
 from relay.test.support.servers.browsers import Tab
 from relay.test.support.servers.redis_process import RedisProcess
 from relay.test.support.servers.server_process import ServerProcess
+from relay.test.support.ways_of_reading import WAYS_BY_NAME, ways_into
 from relay.testing._process import responds_ok
 from relay.util.ports import free_port
 
@@ -20,6 +24,32 @@ SUBSCRIBE = """
         .then((relay) => relay.subscribe(channel, () => {}))
         .then(() => "allowed", (error) => error.message);
 """
+GREET = """
+    const body = new FormData(document.querySelector("[action='/greet']"));
+    body.set("recipient", arguments[0]);
+    return fetch("/greet", { method: "POST", body }).then((response) => response.status);
+"""
+
+
+@contextlib.asynccontextmanager
+async def connect_with_headers(port, headers):
+    """Connect the Python client through a proxy that adds ``headers``, as a browser would, to its WebSocket request."""
+
+    async def copy(reader, writer):
+        with contextlib.closing(writer), contextlib.suppress(ConnectionError):
+            while data := await reader.read(65_536):
+                writer.write(data)
+
+    async def forward(from_client, to_client):
+        from_node, to_node = await asyncio.open_connection("127.0.0.1", port)
+        to_node.write(await from_client.readline())
+        to_node.writelines(f"{name}: {value}\r\n".encode() for name, value in headers.items())
+        await asyncio.gather(copy(from_client, to_node), copy(from_node, to_client))
+
+    async with await asyncio.start_server(forward, "127.0.0.1", 0) as proxy:
+        _, proxy_port = proxy.sockets[0].getsockname()
+        async with await connect(f"ws://127.0.0.1:{proxy_port}/ws") as client:
+            yield client
 
 
 class DjangoExampleTests(SynchronousTestCase):
@@ -40,7 +70,8 @@ class DjangoExampleTests(SynchronousTestCase):
         port = free_port()
         relay_ports = [free_port(), free_port()]
         self.site = f"http://127.0.0.1:{port}/"
-        self.client_url = f"http://127.0.0.1:{relay_ports[node_count - 1]}/relay.js"
+        self.browser_port = relay_ports[node_count - 1]
+        self.client_url = f"http://127.0.0.1:{self.browser_port}/relay.js"
 
         self.example = ServerProcess("example")
         self.addCleanup(self.example.close)
@@ -61,6 +92,7 @@ class DjangoExampleTests(SynchronousTestCase):
 
         self.log_in("bob")
         self.wait_for_texts("#notifications li", "Hello from ann")
+        asyncio.run(self.check_bob_has_no_way_to_anns_notifications())
         self.assertEqual(self.example.stop(), 0)
         self.assertNotIn("Traceback", self.example.log)
 
@@ -86,6 +118,17 @@ class DjangoExampleTests(SynchronousTestCase):
         self.tab.one("[name=recipient]").send_keys("bob\n")
         outcome = self.tab.driver.execute_script(SUBSCRIBE, self.client_url, "user.2.notifications")
         self.assertIn("user.2.notifications", outcome)
+
+    async def greet(self, name):
+        self.assertEqual(await asyncio.to_thread(self.tab.driver.execute_script, GREET, name), 204)
+
+    async def check_bob_has_no_way_to_anns_notifications(self):
+        session_id = self.tab.driver.get_cookie("sessionid")["value"]
+        headers = {"Origin": self.site.rstrip("/"), "Cookie": f"sessionid={session_id}"}
+        async with connect_with_headers(self.browser_port, headers) as bob:
+            own_ways = await ways_into(bob, "user.2.notifications", lambda: self.greet("bob"))
+            self.assertLessEqual(WAYS_BY_NAME - {"members"}, own_ways)
+            self.assertEqual(await ways_into(bob, "user.1.notifications", lambda: self.greet("ann")), set())
 
     def check_answer_survives_a_reload(self):
         self.tab.one("[name=text]").send_keys("Why?\n")

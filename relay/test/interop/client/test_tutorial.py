@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 import re
@@ -19,18 +20,24 @@ from pathlib import Path
 from selenium.common.exceptions import TimeoutException
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.test.support.doc_samples import DOCS, samples
+from relay.admin.auth import hash_of
+from relay.backend import Backend
+from relay.client import connect
+from relay.test.support.doc_samples import DOCS, SECRET, Setup, samples
+from relay.test.support.doubts import DoubtCase, Program
 from relay.test.support.paths import EXAMPLES
 from relay.test.support.requirements import require
 from relay.test.support.servers import browsers, npm
 from relay.test.support.servers.node_process import inherited
-from relay.testing._process import spawn, wait_for_startup
+from relay.test.support.ways_of_reading import WAYS_BY_NAME, ways_into
+from relay.testing._process import responds_ok, spawn, wait_for_startup
 from relay.util.ports import free_port
 
 CHAT = EXAMPLES / "chat"
 PAGES = sorted((DOCS / "getting-started").glob("tutorial*.md"))
 PACKAGES = npm.REACT | npm.TYPESCRIPT | npm.VITE
 TIMEOUT_S = 120
+API_KEY = "relay_" + "k" * 43
 
 
 def copy_example(target):
@@ -85,6 +92,42 @@ class PageTests(TutorialCase):
         dependencies = package["dependencies"] | package["devDependencies"]
         self.assertEqual(dependencies, PACKAGES | {"relay-messaging": "file:../vendor/relay-messaging.tgz"})
         self.assertEqual(package["scripts"]["build"], "tsc --strict && vite build")
+
+
+class PrivateRoomTests(DoubtCase):
+    """Runs the example's configuration and back end, with the Python client in the browser's place."""
+
+    def setUp(self):
+        require("checkout")
+        keys = [{"name": "backend", "role": "publish", "hash": hash_of(API_KEY)}]
+        self.node = self.start_node(Setup((CHAT / "relay.yaml").read_text()), {"api": {"keys": keys}})
+        self.port = free_port()
+        variables = {"RELAY_HTTP_URL": self.node.page, "RELAY_API_KEY": API_KEY, "TOKEN_KEY": SECRET}
+        command = [sys.executable, "-B", "-m", "uvicorn", f"--app-dir={CHAT}", f"--port={self.port}", "app.api:app"]
+        back_end = Program(command, inherited() | variables)
+        self.addCleanup(back_end.close)
+        back_end.start()
+        back_end.wait_until(lambda: responds_ok(self.port, "/api/users"))
+
+    def post(self, user, path, body=None):
+        headers = {"Content-Type": "application/json", "X-Demo-User": user}
+        request = urllib.request.Request(f"http://127.0.0.1:{self.port}/api/{path}", json.dumps(body).encode(), headers)
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=TIMEOUT_S) as response:
+            return json.load(response)
+
+    async def write_in_payroll(self):
+        await asyncio.to_thread(self.post, "ann", "rooms/payroll/messages", {"id": str(uuid.uuid4()), "text": "Hello"})
+
+    async def test_member_of_another_room_has_no_way_in(self):
+        permissions = {"subscribe": ["**"], "presence": ["**"]}
+        token = Backend(self.node.page, secret=SECRET).token("auditor", permissions=permissions)
+        async with await connect(self.node.websocket, token=token) as auditor:
+            ways = await ways_into(auditor, "room.payroll", self.write_in_payroll)
+            self.assertLessEqual(WAYS_BY_NAME | {"pattern"}, ways)
+
+        async with await connect(self.node.websocket, token=self.post("bob", "token")) as bob:
+            await bob.subscribe("room.design", lambda event: None, token=self.post("bob", "rooms/design/token"))
+            self.assertEqual(await ways_into(bob, "room.payroll", self.write_in_payroll), set())
 
 
 class ApplicationTests(TutorialCase):
