@@ -42,7 +42,6 @@ from relay.core.authorization import explicit_patterns, is_allowed
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.http.message import JSON, NO_STORE, Handler, Headers, HttpError, Request, Response
-from relay.node.checks.read_hooks import has_read_hook
 from relay.protocols.http.streaming import checked_cors_headers, pending_connection_of
 
 ANONYMOUS: Final = b"anonymous"
@@ -91,10 +90,9 @@ class ApiAccess:
         if is_refused_as_unrestricted(config.auth, anonymous.permissions, role, listener.realm):
             return self._keys.identify_caller(request)
 
-        # Requests without a session would bypass an external authorizer or a hook, so they then get no permissions.
+        # Requests without a session would bypass an external authorizer or HTTP hooks, so they then get no permissions.
         authorizer = authorizer_for(config.auth, role, listener.realm)
-        has_hooks = config.http_hooks or any(map(has_read_hook, self._plugins))
-        permit = Permit() if has_hooks or authorizer else anonymous.permissions
+        permit = Permit() if config.http_hooks or authorizer else anonymous.permissions
         return Caller(
             name="a program",
             address=request.caller.address,
