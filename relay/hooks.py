@@ -32,6 +32,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec import structs
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import LoopingCall
@@ -52,6 +53,7 @@ from relay.hosting.plugin_hook import ScopedHook as ScopedHook
 from relay.interfaces import INode, IPeer
 from relay.util.coroutines import APPLICATION_EXCEPTIONS, start_coroutine
 from relay.wire import kinds
+from relay.wire._originals import without_original
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -355,7 +357,7 @@ class Hooks:
                 if result is None:
                     continue
                 if isinstance(result, Message):
-                    message = result
+                    message = _replace(message, result)
                     continue
                 return start_coroutine(run_remaining(result, number + 1, shared, session, message))
             return message
@@ -363,12 +365,12 @@ class Hooks:
         async def run_remaining(
             pending: Awaitable[Result], start: int, shared: MessageContext | None, session: Session, message: Message
         ) -> Message:
-            message = await pending or message
+            message = _replace(message, await pending)
             for step in steps[start:]:
                 replacement = step.call(shared, (session, message))
                 if isinstance(replacement, Deferred):
                     replacement = await replacement
-                message = replacement or message
+                message = _replace(message, replacement)
             return message
 
         decompress = self._decompress
@@ -478,6 +480,16 @@ class Hooks:
 
 # Former names, kept for compatibility.
 Step = PluginHook
+
+
+def _replace(message: Message, replacement: Message | None) -> Message:
+    """Return the message with which to continue after a hook. One with a new body keeps no copy of the old one."""
+    if replacement is None:
+        return message
+    if replacement.fields is None or replacement.body == message.body:
+        return replacement
+    fields = without_original(replacement.fields)
+    return replacement if fields is replacement.fields else structs.replace(replacement, fields=fields)
 
 
 def _restore_if_unchanged(

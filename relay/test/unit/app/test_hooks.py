@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from msgspec import structs
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import Clock
 from twisted.logger import formatEvent, globalLogPublisher
@@ -428,3 +429,49 @@ class RunTests(SynchronousTestCase):
                 outcomes.append((seen, ended))
             self.assertEqual(outcomes[0], outcomes[1], script.__name__)
             self.assertEqual(len(outcomes[0][1]), 1)
+
+
+def mask(session, message):
+    return structs.replace(message, body=b"****")
+
+
+class OriginalPayloadTests(SynchronousTestCase):
+    """A WAMP client's message can carry its payload twice, and a hook replaces only the body."""
+
+    def rewrite(self, hook_name, hook, fields):
+        hooks = Hooks(Clock(), plugins=[Plugin(**{hook_name: hook})])
+        return getattr(hooks, hook_name)(FakeSession(), Message(kinds.PUBLISH, "room.1", b"darn", fields=fields))
+
+    def copies(self):
+        """Yield fields with each form of the copy, beside other metadata."""
+        for name in ("wamp.msgpack", "wamp.cbor"):
+            yield {kinds.METADATA: {"language": "en", name: "ZGFybg=="}}
+        yield {kinds.METADATA: {"language": "en"}, kinds.ORIGINAL: b"msgpackdarn"}
+
+    def test_new_body_has_no_copy_of_the_old_one(self):
+        for hook_name in ("before_publish", "before_message"):
+            for fields in self.copies():
+                self.assertEqual(self.rewrite(hook_name, mask, fields).fields, {kinds.METADATA: {"language": "en"}})
+
+    def test_hook_that_waits_before_it_replaces_the_body(self):
+        replacement = Deferred()
+        hooks = Hooks(Clock(), plugins=[Plugin(before_publish=lambda session, message: replacement)])
+        sent = Message(kinds.PUBLISH, "room.1", b"darn", fields={kinds.ORIGINAL: b"msgpackdarn"})
+        result = hooks.before_publish(FakeSession(), sent)
+        replacement.callback(structs.replace(sent, body=b"****"))
+        self.assertEqual(self.successResultOf(result).fields, {})
+
+    def test_hook_that_follows_one_that_waits(self):
+        waiting = Deferred()
+        plugins = [Plugin("first", before_publish=lambda session, message: waiting), Plugin(before_publish=mask)]
+        sent = Message(kinds.PUBLISH, "room.1", b"darn", fields={kinds.ORIGINAL: b"msgpackdarn"})
+        result = Hooks(Clock(), plugins=plugins).before_publish(FakeSession(), sent)
+        waiting.callback(None)
+        self.assertEqual(self.successResultOf(result).fields, {})
+
+    def test_unchanged_body_keeps_it(self):
+        def rename(session, message):
+            return structs.replace(message, name="room.2")
+
+        for fields in self.copies():
+            self.assertEqual(self.rewrite("before_publish", rename, fields).fields, fields)
