@@ -25,8 +25,8 @@ class Published(msgspec.Struct, frozen=True):
     """The result of a publish.
 
     Attributes:
-        reached: The number of sessions that received the message. With ``count=False``, or with a history in a
-            cluster or in Redis, it covers only the process that took the request.
+        reached: The number of sessions that it was sent to, which is no receipt. With ``count=False``, or with a
+            history in a cluster or in Redis, it covers only the process that took the request.
         offset: Its position in the channel's history, or 0 if the channel has none.
         epoch: The history's epoch. Offsets restart when it changes.
         repeated: Whether it duplicates an earlier message with the same ``idempotency_key``.
@@ -46,8 +46,8 @@ class Pushed(msgspec.Struct, frozen=True):
 
     Attributes:
         addressed: The number of sessions that the message was addressed to.
-        reached: The number of sessions that received it. With ``count=False``, this and ``addressed`` can leave out
-            the sessions of other processes.
+        reached: The number of sessions that it was sent to, which is no receipt. With ``count=False``, this and
+            ``addressed`` can leave out the sessions of other processes.
         offset: Its position in the user's inbox, or 0 if it was not stored.
         repeated: Whether it duplicates an earlier message with the same ``idempotency_key``.
         unsure: The number of nodes that were unreachable or did not answer. Their clients may miss the message.

@@ -65,7 +65,7 @@ class Publish(Content, frozen=True, kw_only=True):
 class Published(Reply, frozen=True, kw_only=True, omit_defaults=True):
     """The result of a publish."""
 
-    reached: Annotated[int, field(1, "number of sessions that received it")]
+    reached: Annotated[int, field(1, "number of sessions that it was sent to, which is no receipt")]
     offset: Annotated[int, field(2, "offset in the channel's history; absent: the channel keeps none")] = 0
     epoch: Annotated[str, field(3, "epoch of the history; offsets restart when it changes")] = ""
     repeated: Annotated[bool, field(4, "true: a duplicate of a message with the same `idempotency_key`")] = False
@@ -143,7 +143,7 @@ class Pushed(Reply, frozen=True, kw_only=True, omit_defaults=True):
     """The result of a push."""
 
     addressed: Annotated[int, field(1, "number of sessions that it was addressed to; absent: none")] = 0
-    reached: Annotated[int, field(2, "number of sessions that received it; absent: none")] = 0
+    reached: Annotated[int, field(2, "number of sessions that it was sent to, which is no receipt; absent: none")] = 0
     offset: Annotated[int, field(3, "offset in the queue or inbox; absent: it was not stored")] = 0
     repeated: Annotated[bool, field(4, "true: a duplicate of a message with the same `idempotency_key`")] = False
     unsure: Annotated[
@@ -189,7 +189,7 @@ class Missed(Reply, frozen=True, kw_only=True):
 class Broadcasted(Reply, frozen=True, kw_only=True):
     """The result of a broadcast."""
 
-    reached: Annotated[int, field(1, "total number of sessions that received it, over all channels")]
+    reached: Annotated[int, field(1, "total number of sessions that it was sent to, over all channels")]
     missed: Annotated[tuple[Missed, ...], field(2, "channels that refused it")] = ()
     unsure: Annotated[int, field(3, "number of channels for which some node's sessions are not counted")] = 0
 
