@@ -34,6 +34,7 @@ from relay.node.checks.missing_access import omitted_permission_warnings
 from relay.node.checks.plugin_settings import located_settings_problems
 from relay.node.checks.preflight import IN_USE, check_ports, unwritable_directories
 from relay.node.checks.read_hooks import read_hook_warnings
+from relay.node.checks.room_channels import inherited_channel_warnings
 from relay.node.checks.rooms import check_checkpoints
 from relay.node.checks.singletons import singleton_problems
 from relay.node.checks.warnings import notes
@@ -182,6 +183,7 @@ def _annotation_warnings(config: Config, plugins: list[Any]) -> list[str]:
                 gaps.update(room_types.annotation_gaps())
                 warnings += room_types.request_warnings()
                 warnings += misspelt_room_method_warnings(room_class)
+                warnings += inherited_channel_warnings(config, room_class.pattern)
     if is_strict:
         refuse_gaps(sorted(gaps))
     return warnings + sorted(gaps) + costly_model_warnings(config.handlers, types)

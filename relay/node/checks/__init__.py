@@ -25,6 +25,7 @@ Valid settings with surprising effects:
     mqtt_histories                   memory histories that weaken MQTT's QoS in a cluster
     warnings, per_node               general warnings, and features that nodes do not share
     guards, wide_access              access rules that have no effect, or grant more than they seem to
+    room_channels                    channels whose kept messages a later room of the same name inherits
     costly_models                    pydantic models with which one message could end the node
     missing_access                   logins that are refused or useless for lack of permissions
     logouts                          users whom the keys cannot log out
