@@ -32,6 +32,7 @@ listeners:
 auth:
   order: [static, jwt]              # tried in order; without "anonymous", every client needs credentials
   anonymous: {enabled: false}
+  push_needs_call: true             # a push runs a procedure only if call allows that too
   static:
     # The hash of "correct horse". Create your own with "relay config password".
     - name: ann

@@ -68,6 +68,8 @@ auth:                               # every client needs a token: relay token cr
 
 _AUTH_ORDER: Final = "  order: [key, static, jwt, http, procedure]    # every way to log in except anonymous\n"
 
+_PUSH_NEEDS_CALL: Final = "  push_needs_call: true             # a push runs a procedure only if call allows that too\n"
+
 _API: Final = """\
 api:
   keys:                             # hashes of HTTP API keys; create another with: relay key api NAME
@@ -260,7 +262,7 @@ def project_sections(secret: str, keys: ApiKeys, version: int) -> str:
     """Return all sections for ``relay new``, beginning with those that a new user changes first."""
     sections = [
         _PLUGIN + _CHANNELS + _CHAT_CHANNEL,
-        _AUTH.format(secret=secret, order="", read_only="chat, ") + _AUTH_ORDER,
+        _AUTH.format(secret=secret, order="", read_only="chat, ") + _PUSH_NEEDS_CALL + _AUTH_ORDER,
         node_sections(Node(), version, files="./public"),
         _api_section(keys, version),
         budget_sections(version),

@@ -495,6 +495,10 @@ class Auth(Section, frozen=True, kw_only=True):
         ),
         ADVANCED,
     ] = True
+    push_needs_call: Annotated[
+        bool,
+        Meta(description="let a push run a procedure only if the permission `call` allows that procedure too"),
+    ] = False
     allow_empty_bind: Annotated[
         bool,
         Meta(

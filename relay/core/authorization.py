@@ -141,6 +141,24 @@ def authorize_enqueue(session: Session, queue: str) -> None:
     authorize(session, "enqueue" if has_own_list else "push", "queue", queue)
 
 
+def push_lacks_call(session: Session, name: str) -> bool:
+    """Return whether ``auth.push_needs_call`` forbids a push from ``session`` to run the procedure ``name``."""
+    if not session.hub.config.auth.push_needs_call:
+        return False
+    return not is_allowed(session.identity.permissions, "call", "procedure", name)
+
+
+def authorize_push_to_procedure(session: Session, name: str) -> None:
+    """Raise ``Denied`` unless ``session`` may run the procedure ``name`` with a push."""
+    authorize(session, "push", "procedure", name)
+    if push_lacks_call(session, name):
+        raise _call_is_needed(name)
+
+
+def _call_is_needed(name: str) -> Denied:
+    return Denied(f"no permission `call` for procedure {name}, which a push to it needs too (auth.push_needs_call)")
+
+
 async def authorize_async(session: Session, action: Action, kind: TargetKind, name: str) -> None:
     """Like ``authorize``, but also consult the external authorizer.
 
@@ -260,6 +278,19 @@ def authorize_handlers(session: Session, action: Action, name: str, receivers: l
     session. Without this check, anyone who may send messages to a user could run all of that user's procedures.
     """
     _require_handlers(session.identity.permissions.rules[action], action, name, receivers)
+    if action == "push" and push_lacks_call(session, name):
+        refuse_providers(name, receivers)
+
+
+def refuse_providers(name: str, receivers: list[Session]) -> None:
+    """Raise ``Denied`` if a push whose sender may not call ``name`` would run that procedure in a receiver."""
+    if any(_provides(receiver, name) for receiver in receivers):
+        raise _call_is_needed(name)
+
+
+def without_providers(name: str, receivers: list[Session]) -> list[Session]:
+    """Return the receivers of a broadcast in which it would not run the procedure ``name``."""
+    return [receiver for receiver in receivers if not _provides(receiver, name)]
 
 
 def _require_session(rule: Rule, action: Action, session_id: str, receiver: Session | None) -> None:
@@ -280,6 +311,8 @@ def _require_handlers(rule: Rule, action: Action, name: str, receivers: list[Ses
 
 
 def _provides(session: Session, name: str) -> bool:
+    if not session.registrations:
+        return False
     if not session.registered_patterns:
         return name in session.registrations
     procedures = (registration.procedure for registration in session.registrations.values())

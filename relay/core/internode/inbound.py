@@ -23,6 +23,7 @@ from relay.core.internode.outbound import (
     has_connected_receiver,
     is_replicated,
     may_be_copy,
+    receivers_of_broadcast,
     resolve_remote_target,
     run_commands,
 )
@@ -146,7 +147,7 @@ class LocalNode:
         local_realm = self._hub.realms.get(realm)
         if local_realm is None:
             return 0, 0
-        sessions = able_to_receive(local_realm.sessions, message)
+        sessions = receivers_of_broadcast(local_realm, target, message)
         return len(sessions), self._hub.deliver(message, self._fences.filter_receivers(sessions))
 
     def _count_receivers(self, realm: str, target: Target, message: Message) -> Outcome:

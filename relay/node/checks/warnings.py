@@ -36,7 +36,7 @@ from relay.node.checks.published_directories import hidden_file_warnings, publis
 from relay.node.checks.redis import redis_warnings
 from relay.node.checks.secrets import secret_warnings
 from relay.node.checks.user_budget import budget_warnings
-from relay.node.checks.wide_access import unrestricted_credential_warnings
+from relay.node.checks.wide_access import push_beyond_call_warnings, unrestricted_credential_warnings
 from relay.node.endpoints import parse_endpoint
 
 log = Logger(namespace="relay.node.advice")
@@ -99,6 +99,8 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
     for text in guard_warnings(config):
         yield text, True
     for text in unrestricted_credential_warnings(config):
+        yield text, True
+    for text in push_beyond_call_warnings(config):
         yield text, True
     for text in refused_login_warnings(config):
         yield text, True

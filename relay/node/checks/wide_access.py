@@ -8,12 +8,13 @@ from typing import Final
 from msgspec import Struct
 
 from relay.config import Config
-from relay.config.auth import EVERYTHING, Anonymous, Role
+from relay.config.auth import EVERYTHING, Anonymous, Permit, Role
 from relay.config.loader.schema import dotted
 from relay.config.redis import RedisUsers
 from relay.core.auth.anonymous import NAME as ANONYMOUS
 from relay.core.auth.chain import anonymous_settings_for
 from relay.core.auth.dynamic import authorizer_for
+from relay.core.permissions import covers
 from relay.node.checks.guards.sections import walk_sections
 
 NAMED_MAX: Final = 3
@@ -38,6 +39,24 @@ def unrestricted_credential_warnings(config: Config) -> Iterator[str]:
         f"{named}: without `permissions`, a client that brings none of its own may read and publish on every channel, "
         'consume queues and register procedures; list what it needs, with "**" where that is every name'
     )
+
+
+def push_beyond_call_warnings(config: Config) -> Iterator[str]:
+    """Yield one warning if any permissions let a push run a procedure that they do not let a call run."""
+    if config.auth.push_needs_call:
+        return
+    permits = [(path, section) for path, section in walk_sections(config) if isinstance(section, Permit)]
+    settings = [dotted(path) for path, permit in permits if _pushes_beyond_calls(permit)]
+    if settings:
+        yield (
+            f"{name_settings(settings)}: `push` covers names that `call` does not, and a push runs the procedure of "
+            "its name, so these clients can run procedures that they may not call; set `push_needs_call: true` in the "
+            "auth section, and list under `call` the procedures that they are meant to push to"
+        )
+
+
+def _pushes_beyond_calls(permit: Permit) -> bool:
+    return not all(any(covers(called, pushed) for called in permit.call) for pushed in permit.push)
 
 
 def plugin_beside_guests_warnings(config: Config, plugin: str) -> Iterator[str]:

@@ -1,4 +1,4 @@
-"""Tests for the plugins' hook ``before_read``. ``test_private_channels`` takes it through every protocol."""
+"""Tests for the plugins' hook ``before_read``. ``test_guarded_channels`` takes it through every protocol."""
 
 from twisted.internet.defer import Deferred
 

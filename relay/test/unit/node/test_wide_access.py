@@ -87,3 +87,21 @@ class RevocationTests(SynchronousTestCase):
 
     def test_key_of_a_tenant(self):
         self.assertNotIn("acme", self.log_after_revoking("ann", "globex"))
+
+
+class PushBeyondCallTests(SynchronousTestCase):
+    def warnings(self, permissions, **auth):
+        config = config_with(static=[ANN | {"permissions": permissions}], **auth)
+        return [text for text, is_warning in notes(config) if is_warning and "`push` covers" in text]
+
+    def test_push_that_covers_more(self):
+        for call in ([], ["chat.say"], ["*"]):
+            (warning,) = self.warnings({"push": ["**"], "call": call})
+            self.assertIn("auth.static[0].permissions: ", warning)
+            self.assertIn("push_needs_call: true", warning)
+
+    def test_call_that_covers_every_push(self):
+        self.assertEqual(self.warnings({"push": ["chat.*", "log"], "call": ["chat.**", "*"]}), [])
+
+    def test_with_the_setting(self):
+        self.assertEqual(self.warnings({"push": ["**"]}, push_needs_call=True), [])

@@ -18,6 +18,7 @@ EMPTY = {
     "way": "",
     "move": "",
     "was_retained": False,
+    "lacks_call": False,
 }
 """The elements of an encoded target, in order, with their defaults. Only append to this."""
 
@@ -49,6 +50,9 @@ class TargetEncodingTests(SynchronousTestCase):
 
     def test_push_with_a_budget(self):
         self.assert_encoding(Target(USER).charged_to("ann"), {"what": 1, "move": "ann"}, budget_name="ann")
+
+    def test_push_whose_sender_may_not_call(self):
+        self.assert_encoding(Target(USER).without_call(), {"what": 1, "lacks_call": True}, lacks_call=True)
 
     def test_migrated_member(self):
         self.assert_encoding(Target.for_migrated_member(), {"what": 5, "text": "moved"}, migrated=True)

@@ -1,0 +1,95 @@
+"""Tests for ``auth.push_needs_call``, on the provider's node and on another one."""
+
+from relay.config import Config, PushRule
+from relay.config.auth import Auth, Permit
+from relay.core.fastpath.route_cache import FastPath
+from relay.core.permissions import permissions_for
+from relay.test.support.clusters.message_cases import MessageTestCase
+from relay.wire import kinds
+
+SENDER = Permit(push=("**",), broadcast=("**",), call=("shop.price",))
+
+
+class PushCase(MessageTestCase):
+    sender_node = 1
+
+    def start(self, push_needs_call=True, **settings):
+        self.cluster(2, Config(auth=Auth(push_needs_call=push_needs_call), **settings))
+        self.shop = self.all.connect(1, "shop")
+        for name in ("shop.price", "shop.refund", "bank.*"):
+            self.ask(self.shop, kinds.REGISTER, name)
+        self.bystander = self.all.connect(1, "bob")
+        self.all.cores[self.sender_node].permit = SENDER
+        self.eve = self.all.connect(self.sender_node, "eve")
+        self.targets = ({}, {"user": "shop"}, {"session": self.shop.connection.session.id})
+
+    def push(self, name, **options):
+        """Return "ok" or the error's name, and the names of the pushes that the provider has got."""
+        reply = self.ask(self.eve, kinds.PUSH, name, **options)
+        return reply.get(kinds.ERROR_NAME, "ok"), [message.name for message in self.shop.receive(kinds.PUSH)]
+
+
+class SameNodeTests(PushCase):
+    def test_push_runs_no_procedure_that_call_lacks(self):
+        self.start()
+        for target in self.targets:
+            for name in ("shop.refund", "bank.pay"):
+                self.assertEqual(self.push(name, **target), ("denied", []))
+
+    def test_push_runs_a_procedure_that_call_allows(self):
+        self.start()
+        for target in self.targets:
+            self.assertEqual(self.push("shop.price", **target), ("ok", ["shop.price"]))
+
+    def test_push_runs_any_procedure_without_the_setting(self):
+        self.start(push_needs_call=False)
+        for target in (*self.targets, {"all": True}):
+            self.assertEqual(self.push("shop.refund", **target), ("ok", ["shop.refund"]))
+
+    def test_direct_messages_need_no_call(self):
+        self.start()
+        self.assertEqual(self.push("hello", user="shop"), ("ok", ["hello"]))
+        self.assertEqual(self.push("shop.refund", user="bob"), ("ok", []))
+
+    def test_both_names_of_a_push_need_call(self):
+        self.start()
+        self.assertEqual(self.push("shop.refund", procedure="shop.price"), ("denied", []))
+        self.assertEqual(self.push("shop.price", procedure="shop.refund"), ("denied", []))
+
+    def test_sender_that_wants_no_count_is_told(self):
+        self.start()
+        self.assertEqual(self.push("shop.refund", user="shop", flags=kinds.NO_COUNT), ("denied", []))
+
+    def test_push_with_a_rule_for_absent_users(self):
+        self.start(pushes=(PushRule(pattern="shop.*", inbox="away"),))
+        self.assertEqual(self.push("shop.refund", user="shop"), ("denied", []))
+
+    def test_broadcast_skips_only_the_providers(self):
+        self.start()
+        self.assertEqual(self.push("shop.refund", all=True), ("ok", []))
+        self.assertEqual([message.name for message in self.bystander.receive(kinds.PUSH)], ["shop.refund"])
+        self.assertEqual(self.push("shop.price", all=True), ("ok", ["shop.price"]))
+
+    def test_error_names_the_permission_and_the_setting(self):
+        self.start()
+        error = self.ask(self.eve, kinds.PUSH, "shop.refund", user="shop")
+        self.assertRegex(error.body.decode(), r"`call` for procedure shop\.refund.*auth\.push_needs_call")
+
+
+class OtherNodeTests(SameNodeTests):
+    sender_node = 2
+
+
+class FastPathTests(PushCase):
+    def permits(self, name):
+        core = self.all.cores[1]
+        route = FastPath(core.hub, core.router).cache_route(bytes([kinds.PUSH]) + name.encode())
+        return route.permits(permissions_for(SENDER, "eve"), "shop")
+
+    def test_push_that_may_need_call_is_left_to_python(self):
+        self.start()
+        self.assertEqual([self.permits(name) for name in ("shop.refund", "shop.price")], [False, True])
+
+    def test_no_push_is_left_to_python_without_the_setting(self):
+        self.start(push_needs_call=False)
+        self.assertTrue(self.permits("shop.refund"))
