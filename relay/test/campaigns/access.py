@@ -22,7 +22,7 @@ from relay.test.support.access.sites.machine import ImportedSiteMachine, SiteMac
 from relay.test.support.access.sites.nodes import SiteNodes
 from relay.test.support.access.sites.operations import ImportedOperationMachine, OperationMachine
 from relay.test.support.access.sites.operator_clients import OperatedNodes
-from relay.test.support.access.strategies import HOOKS
+from relay.test.support.access.strategies import HOOKS, HTTP_HOOKS
 from relay.test.support.access.tunnels import TunnelMachine, TunnelNodes
 from relay.test.support.polling import TIMEOUT_S
 
@@ -64,7 +64,8 @@ def plan_runs(topology, arguments):
     """Return the machines to run on each kind of nodes, with their numbers of examples and their arguments."""
     channel_machine = OperatorMachine if arguments.python == sys.executable else AccessMachine
     by_hooks = ((channel_machine, arguments.examples), (RestartMachine, arguments.restarts))
-    plan = {ChannelNodes: [(machine, examples, hooks) for hooks in HOOKS for machine, examples in by_hooks]}
+    all_hooks = HOOKS if arguments.python == sys.executable else HTTP_HOOKS
+    plan = {ChannelNodes: [(machine, examples, hooks) for hooks in all_hooks for machine, examples in by_hooks]}
     if arguments.release != "0.4":
         plan[partial(SiteNodes, has_plugin=not arguments.release)] = [
             (SiteMachine, arguments.sites),

@@ -49,6 +49,7 @@ EXTENDED_MODULES = frozenset(
         "test_generated_results",
         "test_graceful_restart",
         "test_graceful_stop",
+        "test_guarded_channels",
         "test_library_internals",
         "test_linters",
         "test_listener_control",

@@ -12,7 +12,14 @@ from relay.test.support.access.memberships import MembershipMachine, MembershipN
 from relay.test.support.access.model import COPY_OF_DEFAULT, Configuration, Credential, Model, Policy
 from relay.test.support.access.model_case import ModelCase
 from relay.test.support.access.nodes import ChannelNodes
-from relay.test.support.access.strategies import NO_HOOKS, PERMISSION_HOLDERS, USER_DENIAL, WIDE_HOOKS
+from relay.test.support.access.strategies import (
+    MIXED_HOOKS,
+    NO_HOOKS,
+    PERMISSION_HOLDERS,
+    PLUGIN_HOOKS,
+    USER_DENIAL,
+    WIDE_HOOKS,
+)
 
 PLAIN_POLICY = Policy(
     admits_guests=False,
@@ -39,6 +46,26 @@ class AccessModelTests(ModelCase):
         self.assertLessEqual({("defaults_version", version) for version in "012"}, self.search.counts.keys())
         self.assert_exercised("publish with an empty budget", "enqueue")
         self.assert_exercised("login with token", "subscribe", "publish")
+
+    def test_with_plugins_that_guard_channels(self):
+        for hooks in (PLUGIN_HOOKS, MIXED_HOOKS):
+            run(AccessMachine, self.search, hooks, seed=1, examples=5, steps=25)
+        self.assert_exercised("subscribe", "history", "presence", "last_values")
+
+    def test_pushes_to_procedures(self):
+        """A short search seldom has the setting and the permissions that it decides about, so this takes each."""
+        configuration = Configuration(("jwt",), {holder: {} for holder in PERMISSION_HOLDERS}, defaults_version=2)
+        machine = AccessMachine(self.search, NO_HOOKS)
+        self.addCleanup(machine.teardown)
+        machine.use_model(Model(configuration, NO_HOOKS, PLAIN_POLICY))
+        for push, call in product(([], ["**"]), ([], ["**"])):
+            token = machine.issue(Credential("token", "ann", permissions={"push": push, "call": call}))
+            machine.start_session(RelayClient, token, 0, ())
+        for setting in (None, True, False):
+            machine.reload({"push_needs_call": setting})
+            for number in range(len(machine.actors)):
+                machine.push_to_procedure(number)
+        self.assert_exercised("push to procedure")
 
     def test_dropping_the_user(self):
         """A short search seldom reaches a refusal, so this takes each combination that decides."""

@@ -10,9 +10,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import jwt
 
 from relay.test.support.access.clients import HOST, Login, WampClient, public_key
-from relay.test.support.access.model import PROCEDURE_ROLE, PROCEDURE_USERS, USERS
+from relay.test.support.access.model import PROCEDURE, PROCEDURE_ROLE, PROCEDURE_USERS, PROVIDER, USERS
 
-SERVICE = Login("service", "the secret of the service", challenge="wampcra")
+SERVICE = Login(PROVIDER, "the secret of the service", challenge="wampcra")
 FORGED = "a secret that nobody has ever issued"
 HOOK_SECRET = "the secret by which the hooks recognize the nodes"
 LIFETIME_S = 3600
@@ -117,11 +117,12 @@ class Application(ApplicationServer):
         return {"user": ""} if policy.admits_guests else None
 
     def provide_procedures(self, node):
-        """Provide the authenticator and the authorizer until ``node`` stops."""
+        """Provide the authenticator, the authorizer and a procedure for pushes until ``node`` stops."""
         client = WampClient("service")
         assert client.log_in(node, SERVICE)
         client.register("app.authenticate", self._authenticate)
         client.register("app.authorize", self._authorize)
+        client.register(PROCEDURE, lambda body: None)
         serve_in_background(client)
 
     def _authenticate(self, realm, user, details):

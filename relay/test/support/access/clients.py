@@ -121,8 +121,11 @@ class Client:
 
 class WebSocketClient(Client):
     def _connect(self, node, path, subprotocols, login):
+        self._connect_to(node.web, path, subprotocols, login)
+
+    def _connect_to(self, port, path, subprotocols, login):
         connection = connect(
-            f"ws://{HOST}:{node.web}{path}",
+            f"ws://{HOST}:{port}{path}",
             subprotocols=subprotocols,
             additional_headers={"Cookie": f"sessionid={login.cookie}"} if login.cookie else login.headers,
             open_timeout=TIMEOUT_S,
@@ -208,6 +211,9 @@ class RelayClient(WebSocketClient):
         group = f"$group.{self.name}.{name}"
         return self._is_allowed("subscribe", group, {}) and self._is_allowed("unsubscribe", group, {})
 
+    def recover(self, channel):
+        return self._is_allowed("subscribe", channel, {"last": 1})
+
     def watch(self, name):
         return self._is_allowed("subscribe", name, {"presence": True})
 
@@ -219,6 +225,9 @@ class RelayClient(WebSocketClient):
 
     def enqueue(self, queue):
         return self._is_allowed("push", "job", {}, queue=queue)
+
+    def push(self, name, **target):
+        return self._is_allowed("push", name, {}, **target)
 
     def history(self, channel):
         return self._is_allowed("history", channel, {"limit": 1})
@@ -484,8 +493,8 @@ class EventStreamClient(TcpClient):
 
     credentials = ("token", "cookie", "nothing")
 
-    def open(self, node, login, name):
-        return self._get(node.web, f"/events?channel={quote(name)}", login)
+    def open(self, node, login, name, query=""):
+        return self._get(node.web, f"/events?channel={quote(name)}{query}", login)
 
     def _get(self, port, path, login):
         lines = [f"GET {path} HTTP/1.0", f"Host: {HOST}:{port}"]

@@ -29,6 +29,8 @@ from relay.test.support.access.comparison import Comparison, serial_numbers
 from relay.test.support.access.model import (
     CHANNELS,
     PATTERNS,
+    PROCEDURE,
+    PROVIDER,
     QUEUE,
     REALMS,
     USERS,
@@ -71,6 +73,8 @@ class AccessMachine(Comparison):
 
     def for_release(self, configuration):
         """Return ``configuration`` without the settings that an earlier version lacks, if the search is for one."""
+        if not self.nodes.is_current:
+            configuration = replace(configuration, push_needs_call=None)
         if not self.search.release:
             return configuration
         return replace(
@@ -258,7 +262,15 @@ class AccessMachine(Comparison):
         with self.pick(number, "enqueue") as actor:
             self.compare(actor, "enqueue", QUEUE, self.model.may_enqueue(actor.session), actor.client.enqueue(QUEUE))
 
-    @precondition(lambda self: self.nodes.has_batches)
+    @rule(number=draw.numbers)
+    def push_to_procedure(self, number):
+        with self.pick(number, "push") as actor:
+            if actor.session.realm == "default":  # The other realm has no provider.
+                expected = self.model.may_run_by_push(actor.session)
+                for target in ({}, {"user": PROVIDER}):
+                    self.compare(actor, "push to procedure", target, expected, actor.client.push(PROCEDURE, **target))
+
+    @precondition(lambda self: self.nodes.is_current)
     @rule(realm=st.sampled_from(REALMS))
     def publish_together(self, realm):
         """Publish to every channel in one batch. Each client must get only its own part of it."""
@@ -491,12 +503,13 @@ class RestartMachine(AccessMachine):
 
     @initialize(
         steps=draw.numbers,
-        shift=draw.choice(2, 1, 0),
+        shift=draw.choice(2, 3, 1, 4, 0),
         changes=st.just({}) | draw.configuration_changes,
         node=draw.numbers,
     )
     def plan_restart(self, steps, shift, changes, node):
-        hooks = draw.HOOKS[(draw.HOOKS.index(self.hooks) + shift) % len(draw.HOOKS)]
+        choices = draw.HOOKS if self.nodes.is_current else draw.HTTP_HOOKS
+        hooks = choices[(choices.index(self.hooks) + shift) % len(choices)]
         self.steps_until_restart = steps
         self.planned_restart = (hooks, changes, node)
 

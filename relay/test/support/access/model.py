@@ -12,6 +12,10 @@ PROCEDURE_ROLE = "member"
 REALMS = ("default", "acme")
 CHANNELS = ("room.a", "room.staff", "dm.chat#ann,bob", "dm.all", "user.ann", "news")
 QUEUE = "jobs"
+PROCEDURE = "app.note"
+PROVIDER = "service"
+READ_GUARDS = {"chats": (("dm.*", "news"), ("eve", "")), "rooms": (("room.*", "news"), ("bob",))}
+"""For each plugin with ``before_read``, its ``read_names`` and the users whom it refuses."""
 PATTERNS = ("room.*", "dm.*", "**")
 _DEFAULT_ACTIONS = "publish subscribe push call register presence broadcast consume manage direct expose"
 COPY_OF_DEFAULT = {action: ["**"] for action in _DEFAULT_ACTIONS.split()}
@@ -30,6 +34,7 @@ class Configuration:
         password: The number of the static user's password.
         guest_tokens: Whether the token issuer has ``guest_permissions``.
         require_expiry, push_implies_enqueue, allow_empty_bind: These settings, or None if ``defaults_version`` decides.
+        push_needs_call: That setting, or None if it is left out.
         budget: ``ample``, ``empty`` if it has no room for any message, or "" if there is no ``user_budget``.
     """
 
@@ -42,6 +47,7 @@ class Configuration:
     require_expiry: bool | None = None
     push_implies_enqueue: bool | None = None
     allow_empty_bind: bool | None = None
+    push_needs_call: bool | None = None
     budget: str = ""
 
     @property
@@ -237,7 +243,10 @@ class Permissions:
 
 
 class Model:
-    """The state of a deployment. ``hooks`` has the ``names`` of the ``subscribe`` and ``publish`` hooks."""
+    """The state of a deployment.
+
+    ``hooks`` has the ``names`` of the ``subscribe`` and ``publish`` hooks, and may name ``READ_GUARDS`` in ``plugins``.
+    """
 
     def __init__(self, configuration, hooks, policy):
         self.configuration = configuration
@@ -408,12 +417,20 @@ class Model:
         return role not in self.policy.authorized_roles or self.policy.authorizer_approves(name)
 
     def _needs_approval(self, session, name):
-        return any_overlaps(self.hooks["subscribe"], name) and not self._permissions(session).is_user_channel(name)
+        is_guarded = any_overlaps(self.hooks["subscribe"], name) or bool(self._plugins_refusals(name))
+        return is_guarded and not self._permissions(session).is_user_channel(name)
+
+    def _plugins_refusals(self, name):
+        """Return the refused users of each plugin that guards ``name`` (plugin-behavior.md, "Guarding channels")."""
+        guards = [READ_GUARDS[plugin] for plugin in self.hooks.get("plugins", ())]
+        return [refused for read_names, refused in guards if any_overlaps(read_names, name)]
 
     def _hook_approves(self, session, name):
         if not self._needs_approval(session, name):
             return True
-        return not is_pattern(name) and self.policy.hook_approves(session.known_as, name)
+        if is_pattern(name) or any(session.known_as in refused for refused in self._plugins_refusals(name)):
+            return False
+        return not any_covers(self.hooks["subscribe"], name) or self.policy.hook_approves(session.known_as, name)
 
     def _token_opens(self, session, token, name):
         is_own = token.user in (session.user, "") and token.realm == session.realm
@@ -484,6 +501,13 @@ class Model:
         permissions = self._permissions(session)
         follows_push = self._push_implies_queues(session) and session.login_without_queues is not session.identity
         return permissions.lists(QUEUE, "push" if follows_push else "enqueue") and self._budget_allows(session, QUEUE)
+
+    def may_run_by_push(self, session):
+        """Return whether a push may run ``PROCEDURE``, by its name or through its provider (permissions.md)."""
+        permissions = self._permissions(session)
+        if self.configuration.push_needs_call and not permissions.lists(PROCEDURE, "call"):
+            return False
+        return permissions.lists(PROCEDURE, "push")
 
     def _push_implies_queues(self, session):
         permissions = self._permissions(session)

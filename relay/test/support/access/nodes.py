@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 from relay.test.support import batch_plugin
+from relay.test.support.access import read_guards
 from relay.test.support.access.application import HOOK_SECRET, SERVICE, Application, password_of, token_key
 from relay.test.support.access.clients import HOST
 from relay.test.support.access.model import CHANNELS, PROCEDURE_ROLE, REALMS, STATIC_USER
@@ -90,6 +91,8 @@ def auth_settings(model, url):
     }
     if configuration.push_implies_enqueue is not None:
         settings["push_implies_enqueue"] = configuration.push_implies_enqueue
+    if configuration.push_needs_call is not None:
+        settings["push_needs_call"] = configuration.push_needs_call
     if configuration.allow_empty_bind is not None:
         settings["allow_empty_bind"] = configuration.allow_empty_bind
     if model.policy.methods is not None and "procedure" in configuration.order:
@@ -106,7 +109,7 @@ def settings_of(model, url):
     hooks = [
         {"event": event, "names": names, "url": f"{url}/{event}", "timeout_s": TIMEOUT_S, **proofs[event]}
         for event, names in model.hooks.items()
-        if names
+        if names and event in proofs
     ]
     settings = {"auth": auth_settings(model, url), "http_hooks": hooks}
     configuration = model.configuration
@@ -202,16 +205,14 @@ class ChannelNodes(Nodes):
     """Nodes with a listener for every protocol, for the model of channels.
 
     Attributes:
-        has_batches: Whether they run the plugin that publishes in batches. Another installation may lack it.
+        is_current: Whether they run this version. Another installation may lack the tests' plugins and a setting.
     """
 
     def __init__(self, topology="one", python=sys.executable):
         super().__init__(Application(), topology, python)
         self._running_hooks = None
-        self.has_batches = python == sys.executable
+        self.is_current = python == sys.executable
         for node in self._nodes:
-            if self.has_batches:
-                node.config = merged(node.config, {"handlers": {"plugins": [batch_plugin.PLUGIN]}})
             node.teleport = self._add_listener(node, "teleport", teleport={"version": 7, "auth": True})
             node.cable = self._add_listener(node, "cable")
             node.janus = self._add_listener(node, "janus", janus={"encrypted": False, "idle_timeout_s": 3600})
@@ -226,7 +227,11 @@ class ChannelNodes(Nodes):
     def configure(self, model, restart=False):
         """Apply the model's configuration. A reload does that, unless the hooks change or ``restart`` is set."""
         self.application.model = model
+        plugins = [f"{read_guards.__name__}:{name}" for name in model.hooks.get("plugins", ())]
+        if self.is_current:
+            plugins.append(batch_plugin.PLUGIN)
         for node in self._nodes:
+            node.config.setdefault("handlers", {})["plugins"] = plugins
             node.config.pop("defaults_version", None)
             node.config.pop("user_budget", None)
             node.config |= settings_of(model, self.application.url)

@@ -46,7 +46,7 @@ permissions = st.fixed_dictionaries(
         "publish": choice(*_LISTS),
         "presence": choice(*_LISTS),
         "history": choice(None, None, ["**"], ["dm.*", "room.a"], []),
-        "call": mostly(["**"], None),
+        "call": choice(["**"], ["**"], ["**"], ["$wamp.**"], None),
         "push": choice(None, ["**"], ["**"]),
         "enqueue": choice(None, None, [QUEUE], []),
         "unmetered": choice(None, None, ["**"], ["user.{user}", "room.*"], ["news", QUEUE]),
@@ -78,13 +78,18 @@ configurations = st.builds(
     require_expiry=choice(None, None, True, False),
     push_implies_enqueue=choice(None, None, True, False),
     allow_empty_bind=choice(None, None, True, False),
+    push_needs_call=choice(None, True, True, False),
     budget=budgets,
 )
 
 WIDE_HOOKS = {"subscribe": ["room.*", "dm.*"], "publish": ["room.*"]}
 NO_HOOKS = {"subscribe": [], "publish": []}
 NARROW_HOOKS = {"subscribe": ["room.staff", "news"], "publish": ["**"]}
-HOOKS = (WIDE_HOOKS, NO_HOOKS, NARROW_HOOKS)
+PLUGIN_HOOKS = NO_HOOKS | {"plugins": ("chats", "rooms")}
+MIXED_HOOKS = NARROW_HOOKS | {"plugins": ("rooms",)}
+HTTP_HOOKS = (WIDE_HOOKS, NO_HOOKS, NARROW_HOOKS)
+"""The hooks that earlier versions have too."""
+HOOKS = (*HTTP_HOOKS, PLUGIN_HOOKS, MIXED_HOOKS)
 
 
 def policies(is_legacy):
@@ -140,5 +145,5 @@ configuration_changes = st.one_of(
     st.fixed_dictionaries({"permissions": permission_settings}),
     st.fixed_dictionaries({"order": orders}),
     st.fixed_dictionaries({"budget": budgets}),
-    choice({"key": 1}, {"password": 1}, {"guest_tokens": False}),
+    choice({"key": 1}, {"password": 1}, {"guest_tokens": False}, {"push_needs_call": True}),
 )
