@@ -13,6 +13,7 @@ from relay.test.support.paths import EXAMPLES
 from relay.test.support.polling import TIMEOUT_S, until
 from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import NodeProcess, inherited
+from relay.test.support.ways_of_reading import ways_into
 
 EXAMPLE = EXAMPLES / "fleet"
 PASSWORDS = {
@@ -103,3 +104,24 @@ class SummaryTests(FleetCase):
         summaries = []
         await ann.subscribe("fleet.summary", lambda event: summaries.append(event.value))
         await until(lambda: {"devices": 1001, "low": ["pump-1000"]} in summaries, lambda: summaries[-1:])
+
+
+class AccessTests(FleetCase):
+    async def ways_of(self, user, channel):
+        async def publish():
+            await self.tester.publish(channel, {"speed": 1, "battery": 100}, flags=["retained"])
+
+        return await ways_into(self.clients[user], channel, publish)
+
+    async def test_only_the_intended_readers_have_a_way_to_each_channel(self):
+        self.node.start()
+        self.tester = await self.log_in("tester")
+        self.clients = {user: await self.log_in(user) for user in ("ann", "pump-1", "pump-2")}
+        for channel, reader in (
+            ("fleet.pump-1.commands", "pump-1"),
+            ("fleet.pump-1.telemetry", "ann"),
+            ("fleet.summary", "ann"),
+        ):
+            ways = {user: await self.ways_of(user, channel) for user in self.clients}
+            self.assertLessEqual({"name", "last value"}, ways.pop(reader), channel)
+            self.assertEqual(ways, {outsider: set() for outsider in ways}, channel)
