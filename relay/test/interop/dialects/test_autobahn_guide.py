@@ -14,6 +14,7 @@ from relay.client.aio import connect
 from relay.dialects.wamp.errors import uri_for
 from relay.errors import Unavailable
 from relay.test.support.doc_samples import DOCS, SECRET, node_for, samples
+from relay.test.support.doubts import node_down, sample_with
 from relay.test.support.polling import wait_until
 from relay.test.support.requirements import require
 from relay.test.support.servers import browsers, npm
@@ -42,6 +43,19 @@ autobahn.Session.prototype[name] = async function () {
 };
 """
 """Makes the next call of a method of Autobahn's sessions fail with an error URI."""
+SHORT_TIMERS = "const { setTimeout } = window; window.setTimeout = (action) => setTimeout(action, 20);"
+FETCH_ON_DEMAND = "window.fetches = []; window.fetch = () => new Promise((resolve) => window.fetches.push(resolve));"
+COUNT_ATTEMPTS = """
+window.attempts = 0;
+window.WebSocket = new Proxy(WebSocket, {
+  construct(target, parameters) {
+    window.attempts += 1;
+    return new target(...parameters);
+  },
+});
+"""
+AUTOBAHN_RETRIES = 15
+"""How often Autobahn tries to reconnect by default."""
 
 
 class GuideTests(SynchronousTestCase):
@@ -87,6 +101,20 @@ class GuideTests(SynchronousTestCase):
             field = self.tab.one(f"[name={name}]")
             field.clear()
             field.send_keys(text)
+
+    def use_tokens(self):
+        """Change the node and the page as the section about tokens says."""
+        self.node.config["auth"]["jwt"] = [{"algorithms": ["HS256"], "secret": SECRET, "leeway_s": 0}]
+        script = self.site / "news.js"
+        on_close = sample_with("guides/autobahn.md", "authentication_failed").code
+        code = script.read_text()
+        for pattern, replacement in (
+            (r" +authid: .*\n +onchallenge: .*\n", self.token_sample.code),
+            (r"(?s)  connection\.onclose = .*?\n  };\n", on_close),
+        ):
+            code, count = re.subn(pattern, replacement, code)
+            self.assertEqual(count, 1)
+        script.write_text(code)
 
     def log_in_with_token(self, **permissions):
         claims = {"sub": "bob", "exp": time.time() + 3600, "permissions": permissions}
@@ -157,16 +185,53 @@ class GuideTests(SynchronousTestCase):
         self.assert_events("new epoch")
 
     def test_token_login(self):
-        self.node.config["auth"]["jwt"] = [{"algorithms": ["HS256"], "secret": SECRET}]
+        self.use_tokens()
         self.node.start()
         self.publish("first")
-        script = self.site / "news.js"
-        changed, count = re.subn(r" +authid: .*\n +onchallenge: .*\n", self.token_sample.code, script.read_text())
-        self.assertEqual(count, 1)
-        script.write_text(changed)
 
         self.log_in_with_token(subscribe=[])
         self.assert_status("permission `subscribe`")
 
         self.log_in_with_token(subscribe=["news"])
         self.assert_events("first")
+
+    def test_page_outlives_its_first_token(self):
+        """The back end's first answer after the expiry is an error page."""
+        self.use_tokens()
+        self.node.start()
+        driver = self.tab.driver
+        driver.get(self.origin)
+        driver.execute_script(SHORT_TIMERS)
+        driver.execute_script(FETCH_ON_DEMAND)
+        self.tab.one("button").click()
+
+        def answer_fetch(text):
+            wait_until(lambda: driver.execute_script("return window.fetches.length"), lambda: self.tab.texts("p"))
+            driver.execute_script("window.fetches.shift()(new Response(arguments[0]))", text)
+
+        def token(lifetime_s):
+            claims = {"sub": "bob", "exp": time.time() + lifetime_s, "permissions": {"subscribe": ["news"]}}
+            return jwt.encode(claims, SECRET)
+
+        answer_fetch(token(2))
+        self.assert_status("expired")
+        answer_fetch("<h1>502 Bad Gateway</h1>")
+        answer_fetch(token(3600))
+        self.publish("later")
+        self.assert_events("later")
+
+    def test_page_outlasts_a_long_outage_and_an_odd_event(self):
+        self.node.start()
+        self.publish({"toString": "is not a function"})
+        self.publish("first")
+        driver = self.tab.driver
+        driver.get(self.origin)
+        driver.execute_script(SHORT_TIMERS)
+        self.log_in(PASSWORD)
+        self.assert_events("first")
+
+        driver.execute_script(COUNT_ATTEMPTS)
+        with node_down(self.node):
+            wait_until(lambda: driver.execute_script("return window.attempts") > AUTOBAHN_RETRIES, "more attempts")
+        self.publish("later")
+        self.assert_events("first", "later")
