@@ -304,6 +304,12 @@ class Subscription extends Interest {
     this.rejoin();
   }
 
+  fail(error, message) {
+    const isHeard = this.endCallbacks().some(Boolean) || this.client._hasTroubleListener();
+    if (!isHeard) console.warn(`relay: the subscription to ${this.name} has ended, and has no onEnd: ${error.message}`);
+    super.fail(error, message);
+  }
+
   end() {
     super.end();
     this.client.positions.released(this.name);

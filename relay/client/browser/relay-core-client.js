@@ -132,6 +132,7 @@ export class Client extends EventTarget {
     this._timeouts = { count: 0, latestAt: -Infinity }; // The connections that have recently timed out.
     this._uplink = { bytesPerMs: 0, sampleBytes: 0, sampleStartedAt: -Infinity };
     this._isRejoiningRooms = () => false; // Set by relay-rooms.js. A subscription's permission may depend on a seat.
+    this._troubleListeners = new Map(); // listener -> its options. An EventTarget does not reveal its listeners.
     this.unreportedBytes = 0;
     this.onnetwork = () => this._changed();
     this.onpage = (event) => event.persisted && this._turned(event.type === "pagehide");
@@ -539,7 +540,24 @@ export class Client extends EventTarget {
     this._sender.finishRestoring();
   }
 
+  addEventListener(type, listener, options) {
+    super.addEventListener(type, listener, options);
+    if (type === "trouble" && listener) this._troubleListeners.set(listener, options);
+  }
+
+  removeEventListener(type, listener, options) {
+    super.removeEventListener(type, listener, options);
+    if (type === "trouble") this._troubleListeners.delete(listener);
+  }
+
+  _hasTroubleListener() {
+    return [...this._troubleListeners.values()].some((options) => !options?.signal?.aborted);
+  }
+
   _complain(message, error) {
+    for (const [listener, options] of this._troubleListeners) {
+      if (options?.once || options?.signal?.aborted) this._troubleListeners.delete(listener);
+    }
     this.dispatchEvent(new CustomEvent("trouble", { detail: { message, error } }));
   }
 

@@ -155,7 +155,10 @@ export interface SubscribeOptions {
   group?: string;
   /** A subscription token for a private channel, or a function that is called for one again before each expires. */
   token?: string | (() => string | Promise<string>);
-  /** Called if the server ends the subscription, for example because its subscription token has expired. */
+  /**
+   * Called if the server ends the subscription, for example because its subscription token has expired. Without
+   * it, the client emits `trouble`, or warns in the console if that has no listener.
+   */
   onEnd?(error: RelayError): void;
   onJoined?(member: Member, channel: string): void;
   onLeft?(member: Member, channel: string): void;
