@@ -18,8 +18,6 @@ from relay.test.support.requirements import require
 from relay.test.support.servers import npm
 from relay.test.support.servers.node_process import running
 
-PACKAGES = npm.REACT | npm.TYPESCRIPT | {"jsdom": "26.1.0", "ws": "8.23.4", "@types/ws": "8.18.1"}
-
 
 class PackageTests(SynchronousTestCase):
     def project(self):
@@ -27,7 +25,7 @@ class PackageTests(SynchronousTestCase):
         self.folder = Path(tempfile.mkdtemp(prefix="relay-npm-"))
         self.addCleanup(shutil.rmtree, self.folder)
         (self.folder / "package.json").write_text('{"type": "module"}')
-        npm.install(self.folder, PACKAGES)
+        npm.install(self.folder, npm.REACT_PROJECT)
 
     def node(self, *arguments):
         result = subprocess.run(["node", *arguments], cwd=self.folder, capture_output=True, text=True, timeout=100)

@@ -134,7 +134,7 @@ class Sites:
         self.tokens = TokenIssuer(self.directory / "office/token", token_lifetime_s)
         stack.callback(self.tokens.close)
         self.programs = {}
-        self.variables = {"server": {"TOKEN_KEY": self.tokens.secret}}
+        self.variables = {"server": {"MACHINE_TOKEN_KEY": self.tokens.secret}}
 
         fingerprint = self._set_up_server()
         self._set_up_machine("home", fingerprint)

@@ -23,6 +23,8 @@ REACT: Final = {"react": "19.3.1", "react-dom": "19.3.1", "@types/react": "19.3.
 TYPESCRIPT: Final = {"typescript": "5.9.3"}
 VITE: Final = {"vite": "8.4.6"}
 WAMPY: Final = {"wampy": "8.0.2"}
+REACT_PROJECT: Final = REACT | TYPESCRIPT | {"jsdom": "26.1.0", "ws": "8.23.4", "@types/ws": "8.18.1"}
+"""What it takes to compile a React page, and to run it in Node.js."""
 
 CLIENT: Final = PACKAGE / "client" / "browser"
 """The source directory of relay's own npm package."""
