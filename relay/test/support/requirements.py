@@ -114,6 +114,14 @@ def _can_create_namespaces():
     return can_create_network()
 
 
+def _can_boot_machines():
+    with tempfile.TemporaryDirectory() as directory:
+        mount = ("unshare", "--mount", "mount", "-t")
+        overlay = _output(*mount, "overlay", "-o", "lowerdir=/usr:/etc", "overlay", directory)
+        hierarchy = _output(*mount, "cgroup", "-o", f"none,name=relay-probe-{os.getpid()}", "cgroup", directory)
+    return overlay is not None and hierarchy is not None
+
+
 def _has_unprivileged_python():
     """Return whether a user other than root can run this Python, which is not so if it is in root's home."""
     if os.geteuid() != 0:
@@ -205,6 +213,19 @@ REQUIREMENTS = {
     "systemd-analyze": _program("systemd-analyze", "systemd"),
     "systemd-socket-activate": _program("systemd-socket-activate", "systemd"),
     "sshd": _program("sshd", "openssh-server openssh-client", "ssh", "ssh-keygen"),
+    "sudo": _program("sudo", "sudo"),
+    "dbus": _program("dbus-daemon", "dbus", label="D-Bus"),
+    "certbot": _file(
+        "certbot for nginx", "/usr/lib/python3/dist-packages/certbot_nginx", "certbot python3-certbot-nginx"
+    ),
+    "pebble": _program("pebble", "pebble", label="Pebble"),
+    "pebble-challtestsrv": _program("pebble-challtestsrv", "pebble", label="Pebble's DNS server"),
+    "machines": Requirement(
+        "overlay file systems and named cgroup hierarchies",
+        _can_boot_machines,
+        hint="run as root on a kernel with overlayfs and cgroup v1, outside any cgroup namespace",
+        after=("namespaces", "mount", "ipv6", "systemd-analyze", "dbus"),
+    ),
     # Fault injection.
     "unshare": _program("unshare", "util-linux"),
     "prlimit": _program("prlimit", "util-linux"),

@@ -23,6 +23,8 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 NETWORK: Final = "198.18.0"
+IPV6_NETWORK: Final = "2001:db8:"
+"""Reserved for documentation (RFC 3849)."""
 NODES_MAX: Final = 250
 """Limited by the addresses in the /24 network."""
 BRIDGE: Final = "02:00:00:00:00:01"
@@ -85,10 +87,24 @@ class Network:
         run("ip", "-n", switch, "link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", space)
         run("ip", "-n", switch, "link", "set", port, "master", "bridge", "up")
         run("ip", "-n", space, "address", "add", f"{NETWORK}.{node}/24", "dev", "eth0")
-        run("ip", "-n", space, "link", "set", "eth0", "up")
+        # The MAC address follows from the number, so that ARP entries stay valid if the node is added again.
+        run("ip", "-n", space, "link", "set", "eth0", "address", f"02:00:00:00:01:{node:02x}", "up")
         run("ip", "-n", space, "link", "set", "lo", "up")
         self._nft(node, "add table inet faults")
         self._nft(node, "add chain inet faults arriving { type filter hook input priority 0 ; }")
+
+    def add_ipv6(self, node: int) -> None:
+        """Give ``node`` an IPv6 address too, which ``cut`` does not affect."""
+        run("ip", "-n", self._spaces[node], "address", "add", f"{self.ipv6_address(node)}/64", "dev", "eth0", "nodad")
+
+    def remove(self, node: int) -> None:
+        """Unplug ``node``, and delete its namespace. The number can then be added again."""
+        run("ip", "-n", self._switch, "link", "delete", f"n{node}")
+        run("ip", "netns", "delete", self._spaces.pop(node))
+
+    def ipv6_address(self, node: int) -> str:
+        """Return the address that ``add_ipv6`` gives to ``node``."""
+        return f"{IPV6_NETWORK}:{node}"
 
     def address(self, node: int) -> str:
         """Return the IP address of ``node``."""
