@@ -10,6 +10,7 @@ Modules:
     host_files      the files for nginx, systemd and the installation
     directory       writes the files, and protects the user's edits
     steps           the instructions that the command prints
+    nginx_steps     those of them that prepare nginx's machine
 
 Nothing is written until every check has passed.
 """

@@ -17,7 +17,7 @@ from relay.errors import ConfigError
 RECORD_FILE: Final = "site.json"
 HEADER: Final = f'# Written by "relay production". Make changes in the project\'s file or in {OVERRIDES_FILE}.\n'
 
-FileName = Annotated[str, msgspec.Meta(pattern=r"^\w[\w.]*$")]
+FileName = Annotated[str, msgspec.Meta(pattern=r"^\w[\w.-]*$")]
 
 
 class Record(msgspec.Struct, forbid_unknown_fields=True):

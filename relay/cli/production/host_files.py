@@ -39,6 +39,7 @@ def render_host_files(project: Project, site: Site) -> dict[str, str]:
         "nginx.conf": render_nginx(site.name, site.certificate_directory, servers),
         "relay.service": _fill_template("relay.service"),
         "install.sh": _fill_template("install.sh"),
+        "install-nginx.sh": _fill_template("install-nginx.sh"),
         "exclude": "".join(f"{pattern}\n" for pattern in _excluded_patterns(project)),
     }
 
