@@ -264,8 +264,7 @@ def project_sections(secret: str, keys: ApiKeys, version: int) -> str:
         _PLUGIN + _CHANNELS + _CHAT_CHANNEL,
         _AUTH.format(secret=secret, order="", read_only="chat, ") + _PUSH_NEEDS_CALL + _AUTH_ORDER,
         node_sections(Node(), version, files="./public"),
-        _api_section(keys, version),
-        budget_sections(version),
+        _api_section(keys, version) + budget_sections(version),
     ]
     return "\n".join(sections)
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from relay.config import Config
 from relay.config.auth import Permit
 from relay.config.loader.schema import dotted
-from relay.core.permissions import OWN_NAME, OWN_ROOM, covers, intersect
+from relay.core.permissions import OWN_NAME, OWN_ROOM, intersect
 from relay.node.checks.guards.sections import walk_sections
 from relay.node.checks.wide_access import name_settings
 
@@ -41,8 +41,9 @@ def _channels_of(pattern: str, room_pattern: str) -> str:
 def _find_keeping_rule(config: Config, channels: str) -> str:
     """Return the setting of the first rule that keeps the messages of any of these channels, or "" if none does."""
     for index, rule in enumerate(config.channels):
-        if intersect(rule.pattern, channels) and (rule.history is not None or rule.retained):
+        common = intersect(rule.pattern, channels)
+        if common and (rule.history is not None or rule.retained):
             return f"channels[{index}]"
-        if covers(rule.pattern, channels):
+        if common == channels:
             break  # The first matching rule applies.
     return ""

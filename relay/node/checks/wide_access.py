@@ -14,7 +14,8 @@ from relay.config.redis import RedisUsers
 from relay.core.auth.anonymous import NAME as ANONYMOUS
 from relay.core.auth.chain import anonymous_settings_for
 from relay.core.auth.dynamic import authorizer_for
-from relay.core.permissions import covers
+from relay.core.auth.grant import pattern_lists
+from relay.core.permissions import intersect
 from relay.node.checks.guards.sections import walk_sections
 
 NAMED_MAX: Final = 3
@@ -56,7 +57,9 @@ def push_beyond_call_warnings(config: Config) -> Iterator[str]:
 
 
 def _pushes_beyond_calls(permit: Permit) -> bool:
-    return not all(any(covers(called, pushed) for called in permit.call) for pushed in permit.push)
+    lists = dict(pattern_lists(permit))
+    calls = lists.get("call", ())
+    return not all(any(intersect(called, pushed) == pushed for called in calls) for pushed in lists.get("push", ()))
 
 
 def plugin_beside_guests_warnings(config: Config, plugin: str) -> Iterator[str]:

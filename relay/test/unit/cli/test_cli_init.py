@@ -60,6 +60,10 @@ class DefaultsTests(InitCase):
         self.assertEqual(without_secrets(self.file), without_secrets(DATA / "manual7" / "relay.yaml"))
         self.assertIn("--defaults 2", result.stderr)
 
+    def test_pushes_keep_their_meaning(self):
+        self.init("--defaults", "2")
+        self.assertFalse(load(str(self.file), {}).auth.push_needs_call)
+
     def test_option_adds_the_version_and_a_budget(self):
         result = self.init("--defaults", "1")
         config = load(str(self.file), {})
@@ -83,6 +87,10 @@ class NewProjectTests(InitCase):
         self.new()
         realms = {key.name: key.realm for key in load(str(self.file), {}).api.keys}
         self.assertEqual(realms, {"backend": "default", "operator": ""})
+
+    def test_call_is_the_only_way_to_a_procedure(self):
+        self.new()
+        self.assertTrue(load(str(self.file), {}).auth.push_needs_call)
 
     def test_older_defaults_can_be_chosen(self):
         self.new("--defaults", "0")
