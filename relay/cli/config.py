@@ -36,7 +36,7 @@ def config() -> None:
 
 
 @config.command()
-@click.argument("file", type=click.Path())
+@click.argument("file", type=click.Path(), default="relay.yaml")
 @click.option("--json", "as_json", is_flag=True, help='Print {"valid": …, "problems": […]}, and "notes" if any.')
 @click.option("--connect", is_flag=True, help="Also try the servers that FILE names. This changes none of their data.")
 @click.option("--for-reload", is_flag=True, help="Check for a running node: refuse an empty FILE, and test no ports.")
@@ -48,7 +48,7 @@ def config() -> None:
     help="Skip the plugin_settings of a plugin that your program passes to add_plugin. Can be repeated.",
 )
 def check(file: str, as_json: bool, connect: bool, for_reload: bool, embedded_plugins: tuple[str, ...]) -> int:
-    """Report every error in the configuration FILE, and exit with 2 if there are any.
+    """Report every error in the configuration FILE (by default relay.yaml), and exit with 2 if there are any.
 
     This also reads certificates, imports plugins and rooms, and tests directories and ports. Some problems, such as a
     port in use, may no longer exist when the node starts. Those are reported as notes instead of errors.
