@@ -350,6 +350,12 @@ def _membership_families(groups: MultiRaft) -> Iterator[Metric]:
         "Groups whose voters are not those of the first group.",
         value=sum(bool(config.outgoing) or config.incoming != configurations[0].incoming for config in configurations),
     )
+    yield _labelled_gauge(
+        "relay_cluster_voters",
+        "1 for each voter of the first group.",
+        "node",
+        {str(node): 1 for config in configurations[:1] for node in sorted(config.incoming)},
+    )
     yield GaugeMetricFamily(
         "relay_cluster_members",
         "Non-voting members that joined dynamically.",
