@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import datetime
-from typing import Final
+from typing import Final, NamedTuple
 
 import yaml
 
@@ -13,7 +13,7 @@ from relay.cli._config_generator import LOOPBACK, Node, listening_endpoint, new_
 from relay.cli.config_check import find_import_conflicts
 from relay.cli.production import access
 from relay.cli.production.project import OVERRIDES_FILE, Project
-from relay.cli.production.secret_files import SecretFiles
+from relay.cli.production.secret_files import SecretFiles, key_file
 from relay.cli.production.site import ADMIN_PORT, Site
 from relay.config import Listener
 from relay.config.loader.load import validate_settings
@@ -32,6 +32,29 @@ UNREADY_S: Final = 2
 _CLUSTER_IDENTITY: Final = ("node", "listen", "peers", "size", "find", "token", "secret", "data_groups")
 _REDIS_CONNECTION: Final = ("address", "seeds", "sentinels", "sentinel_password", "username", "password", "database")
 _PRIVATE_PAGES: Final = {"demo": False, "console": False, "openapi": False, "metrics": "off"}
+
+
+class Operator(NamedTuple):
+    """How the operator administers the nodes.
+
+    Attributes:
+        key_file: The file with their API key.
+        url_option: What the ``relay`` command needs on a host to find its node, with a space before it, or "".
+    """
+
+    key_file: str
+    url_option: str
+
+
+def find_operator(project: Project) -> Operator:
+    """Return the most powerful API key, and its listener. Call this after ``configure_nodes``."""
+    config = project.validate()
+    key = min(config.api.keys, key=lambda each: (each.role != "admin", each.confined and bool(each.realm)))
+    listeners = [each for each in config.listeners if each.label in key.session_listeners and _is_local(each)]
+    endpoints = [parse_endpoint(each.address) for each in listeners if "relay" in each.protocols]
+    ports = [endpoint.options["port"] for endpoint in endpoints if endpoint.kind == "tcp"]
+    has_default = not ports or str(Node().stream_port) in ports
+    return Operator(key_file(key.name), "" if has_default else f" --url tcp://{LOOPBACK}:{ports[0]}")
 
 
 def configure_nodes(project: Project, site: Site, secrets: SecretFiles, redis_url: str | None) -> dict[str, str]:

@@ -24,6 +24,15 @@ SECRET_BYTES: Final = 48
 Reference = dict[str, str]
 
 
+def key_file(name: str) -> str:
+    """Return the path of an API key's file."""
+    return _path_of(KEYS_DIRECTORY, name)
+
+
+def _path_of(directory: str, name: str) -> str:
+    return f"{directory}/{quote(name, safe='').lstrip('.')}"
+
+
 class SecretFiles:
     """The secrets of one run. All paths are relative to the project, and nothing is written before ``save``.
 
@@ -76,7 +85,7 @@ class SecretFiles:
             create_private_file(self._root / path, value)
 
     def _claim(self, directory: str, name: str) -> str:
-        path = f"{directory}/{quote(name, safe='').lstrip('.')}"
+        path = _path_of(directory, name)
         if path.lower() in self._used:  # Some file systems ignore case.
             raise ConfigError(f"two entries would share the secret {path}; give them different names")
         self._used.add(path.lower())

@@ -3,23 +3,54 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final
 
 from relay.cli._config_generator import Node
+from relay.cli.production.nginx_steps import nginx_steps
+from relay.cli.production.nodes import Operator
 from relay.cli.production.secret_files import KEYS_DIRECTORY, SECRETS_DIRECTORY, SecretFiles
 from relay.cli.production.site import ADMIN_PORT, DIRECTORY, Site
-
-STAGING_DIRECTORY: Final = "/etc/relay-next"
-"""Where a host unpacks and checks the project, so that a broken update cannot keep its node from restarting."""
 
 Step = list[str]
 """An instruction, followed by its commands or files."""
 
 
-def describe_steps(site: Site, secrets: SecretFiles) -> str:
-    """Return the numbered steps."""
-    steps = [*_prepare(site, secrets), *_start_nodes(site), *_start_nginx(site), *_use_site(site, secrets)]
+def describe_steps(site: Site, previous: Site, secrets: SecretFiles, operator: Operator) -> str:
+    """Return the numbered steps. ``previous`` is the site of the last run."""
+    steps = [
+        *_drop_hosts(site, previous, operator),
+        *_announce_replacement(site, previous),
+        *_prepare(site, secrets),
+        *nginx_steps(site),
+        *_deploy(site),
+        *_use_site(site, secrets),
+    ]
     return "\n".join(f"{number}. " + "\n     ".join(step) for number, step in enumerate(steps, 1))
+
+
+def _drop_hosts(site: Site, previous: Site, operator: Operator) -> Iterator[Step]:
+    """Yield the steps for the hosts that this run has left out, other than those that are replaced."""
+    hosts = {node.host for node in site.nodes}
+    is_replacing = site.replacements != previous.replacements and site.replacements
+    dropped = [] if is_replacing or not previous.name else [node for node in previous.nodes if node.host not in hosts]
+    for node in dropped:
+        if site.cluster is not None and previous.cluster is not None:
+            login = f"ssh {site.ssh_destination(site.nodes[0].host)}"
+            relay = "RELAY_TOKEN=$(cat) /opt/relay/bin/relay"
+            yield [
+                f"First take {node.host} out of the cluster, as `relay raft member remove {node.number}` does on the "
+                "leader. The hosts refuse the new files until then. If you have left it out by mistake, list it again:",
+                f"{login} '{relay} cluster remove --node {node.number}{operator.url_option}' < {operator.key_file}",
+                f"{login} '{relay} cluster status --wait 600{operator.url_option}' < {operator.key_file}",
+            ]
+        if previous.hosts:
+            yield [f"If {node.host} still runs its node, stop that there as root:", "systemctl disable --now relay"]
+
+
+def _announce_replacement(site: Site, previous: Site) -> Iterator[Step]:
+    if site.replacements and (site.replacements, site.cluster) != (previous.replacements, previous.cluster):
+        host = site.replacements[-1]
+        nginx = "It takes over nginx" if host in site.nginx_hosts else "Skip the steps for nginx"
+        yield [f"Prepare only {host}, with nothing in /var/lib/relay, and admit it in the others' firewalls. {nginx}."]
 
 
 def _prepare(site: Site, secrets: SecretFiles) -> Iterator[Step]:
@@ -39,49 +70,21 @@ def _prepare(site: Site, secrets: SecretFiles) -> Iterator[Step]:
     ]
 
 
-def _start_nodes(site: Site) -> Iterator[Step]:
-    yield [
-        "In the project's directory, run these in order. Each copies it to a host, and starts or restarts the node:",
-        *(_install_command(node) for node in site.nodes if node.host not in site.joining),
-    ]
-    for node in site.nodes:
-        if node.host in site.joining:
-            yield [
-                f"Start node {node.number}. This waits until it has joined:",
-                _install_command(node),
-            ]
-            yield [
-                f"Meanwhile, run these on the leader's host. Then give {node.host} and the others as --host:",
-                f"/opt/relay/bin/relay raft member add {node.number} --token OPERATOR_KEY",
-                f"/opt/relay/bin/relay raft member promote {node.number} --token OPERATOR_KEY",
-            ]
-
-
-def _install_command(node: Node) -> str:
-    unpack = f"rm -rf {STAGING_DIRECTORY} && mkdir {STAGING_DIRECTORY} && cd {STAGING_DIRECTORY} && tar -xof -"
-    remote = f"{unpack} && sh {DIRECTORY}/install.sh {node.number}"
-    return f"tar -cf - -X {DIRECTORY}/exclude . | ssh root@{node.host} '{remote}'"
-
-
-def _start_nginx(site: Site) -> Iterator[Step]:
-    hosts = site.proxies or (site.nodes[0].host,)
-    machine = "the host" if site.is_one_machine else f"the public address of {', '.join(hosts)}"
-    instruction = f"Point {site.name} at {machine}, open its ports 80 and 443, and run there as root:"
-    if site.certificates:
+def _deploy(site: Site) -> Iterator[Step]:
+    script = f"sh {DIRECTORY}/deploy.sh"
+    if not site.joining:
         yield [
-            instruction,
-            "apt-get install nginx",
-            f"install -D -m 600 -t {site.certificates} fullchain.pem privkey.pem",
+            "In the project's directory, start or update the nodes in turn, send nginx its file, and check the site:",
+            script,
+            f"curl https://{site.name}/readyz",
         ]
-    else:
-        certbot = f"certbot certonly --nginx -d {site.name} --deploy-hook 'systemctl reload nginx'"
-        yield [instruction, "apt-get install nginx python3-certbot-nginx", certbot]
-
-    remote = "cat > /etc/nginx/conf.d/relay.conf && nginx -t && systemctl reload nginx"
+        return
+    hosts = " ".join(f"--host {node.host}" for node in site.nodes)
+    joining = ", ".join(site.joining)
+    yield [f"In the project's directory, start {joining}, and let it vote. No other node restarts:", script]
     yield [
-        "In the project's directory, send nginx its file, and check the site:",
-        *(f"ssh root@{host} '{remote}' < {DIRECTORY}/nginx.conf" for host in hosts),
-        f"curl https://{site.name}/readyz",
+        "Then list the hosts that stay, and update them before any of them restarts:",
+        f"relay production {hosts} && {script}",
     ]
 
 
@@ -93,5 +96,5 @@ def _use_site(site: Site, secrets: SecretFiles) -> Iterator[Step]:
     ]
     yield [
         f"Forward the admin port, and open http://127.0.0.1:{ADMIN_PORT}/console with the operator's key:",
-        f"ssh -N -L {ADMIN_PORT}:127.0.0.1:{ADMIN_PORT} root@{site.nodes[0].host}",
+        f"ssh -N -L {ADMIN_PORT}:127.0.0.1:{ADMIN_PORT} {site.ssh_destination(site.nodes[0].host)}",
     ]

@@ -78,9 +78,13 @@ class LayoutTests(ProductionCase):
         self.generate(NAME)
         self.assertEqual({each.address.partition("=")[2] for each in self.node().listeners}, {"127.0.0.1"})
 
-    def test_named_hosts_trust_only_the_proxy(self):
-        self.generate(NAME, "--host=a.internal", "--host=b.internal", "--proxy=10.0.0.9")
+    def test_hosts_trust_only_the_proxy(self):
+        self.generate(NAME, *hosts(1, 2), "--proxy=10.0.0.9")
         self.assertEqual(self.node(2).listeners[0].proxies.trusted, ("10.0.0.9",))
+
+    def test_named_hosts_also_trust_loopback_to_which_their_own_name_may_lead(self):
+        self.generate(NAME, "--host=a.internal", "--host=b.internal", "--proxy=10.0.0.9")
+        self.assertEqual(self.node(2).listeners[0].proxies.trusted, ("10.0.0.9", "127.0.0.1"))
 
     def test_ipv6_hosts(self):
         self.generate(NAME, "--host=fd00::1", "--host=fd00::2")
