@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Sequence
 from typing import Final
 
@@ -69,7 +70,16 @@ def _excluded_patterns(project: Project) -> list[str]:
     paths = [project.file.name, "relay.yaml", KEYS_DIRECTORY, project.development.data, *sorted(replaced_secrets)]
     root = project.file.parent
     relative = dict.fromkeys(os.path.relpath(root / path, root).replace(os.sep, "/") for path in paths)
-    return [*_NEVER_COPIED, *(f"./{path}" for path in relative if path.partition("/")[0] not in (".", ".."))]
+    inside = [path for path in relative if path.partition("/")[0] not in (".", "..")]
+    return [*_NEVER_COPIED, *(f"./{_escape_for_tar(path)}" for path in inside)]
+
+
+def _escape_for_tar(path: str) -> str:
+    """Return a line for the exclusion list that matches ``path``, in GNU tar and in bsdtar."""
+    pattern = re.sub(r"[\\*?\[]", r"\\\g<0>", path)
+    # A pattern cannot contain a line break, and GNU tar drops white space at its end.
+    pattern = re.sub(r"[\r\n]", "?", pattern)
+    return re.sub(r"\s$", r"[\g<0>]", pattern, flags=re.ASCII)
 
 
 def _secret_files(config: Config) -> set[str]:

@@ -207,6 +207,7 @@ REQUIREMENTS = {
     "mosquitto-clients": _program("mosquitto_sub", "mosquitto-clients", "mosquitto_pub", label="Mosquitto's clients"),
     "turnutils_uclient": _program("turnutils_uclient", "coturn", label="coturn"),
     # Tools that check the examples of production deployments.
+    "tar": _program("tar", "tar"),
     "logrotate": _program("logrotate", "logrotate"),
     "prometheus": _program("prometheus", "prometheus"),
     "promtool": _program("promtool", "prometheus"),
