@@ -1,10 +1,12 @@
-"""Makes relay a broker for Celery. Importing this package registers the URL schemes ``relay`` and ``relays``.
+"""Makes relay a broker for Celery. Importing this package registers its URL schemes.
 
 ::
 
     import relay.celery
 
     app = Celery(broker="relay://USER:PASSWORD@127.0.0.1:8000/shop.celery")
+
+``relay`` is TCP and ``relays`` is TLS. ``relay-ws`` and ``relay-wss`` are WebSocket, for nodes behind a web proxy.
 
 It has no public names. ``docs/guides/celery-and-channels.md`` describes its use.
 
@@ -34,4 +36,6 @@ def _enable_worker_synchronization(**_: object) -> None:
 
 TRANSPORT_ALIASES["relay"] = "relay.celery.transport:Transport"
 TRANSPORT_ALIASES["relays"] = "relay.celery.transport:Transport"
+TRANSPORT_ALIASES["relay-ws"] = "relay.celery.transport:WebSocketTransport"
+TRANSPORT_ALIASES["relay-wss"] = "relay.celery.transport:SecureWebSocketTransport"
 worker_init.connect(_enable_worker_synchronization)

@@ -23,6 +23,7 @@ from relay.errors import ConfigError, ConnectionClosed, Full, RelayError, Unavai
 T = TypeVar("T")
 
 DEFAULT_PORT: Final = 8000
+_DEFAULT_WEBSOCKET_PATH: Final = "/ws"
 _DEFAULT_TIMEOUT_S: Final = 4.0
 _RETRY_DELAY_S: Final = 0.2
 _CLOSE_TIMEOUT_S: Final = 2.0
@@ -130,13 +131,28 @@ def _node_urls(connection: Connection) -> list[str]:
     nodes = [Connection(url) for url in connection.alt] or [connection]
     schemes = {node.transport_cls for node in nodes}
     if len(schemes) > 1:
-        raise ConfigError("the broker's URLs have different schemes; begin all with relay:// or all with relays://")
+        raise ConfigError("the broker's URLs have different schemes; begin all with the same one, such as relays://")
 
-    scheme = "tls" if connection.ssl or "relays" in schemes else "tcp"
+    is_secure = connection.ssl or schemes & {"relays", "relay-wss"}
+    if schemes & {"relay-ws", "relay-wss"}:
+        scheme = "wss" if is_secure else "ws"
+        path = _websocket_path(connection)
+    else:
+        scheme = "tls" if is_secure else "tcp"
+        path = ""
     urls = []
     for node in nodes:
         host = node.hostname or "localhost"
         if ":" in host:
             host = f"[{host}]"
-        urls.append(f"{scheme}://{host}:{node.port or DEFAULT_PORT}")
+        port = node.port or connection.transport.default_port
+        urls.append(f"{scheme}://{host}:{port}{path}")
     return urls
+
+
+def _websocket_path(connection: Connection) -> str:
+    """Return the WebSocket's path. It is an option, because the URL's own path is the prefix of the site's names."""
+    path = connection.transport_options.get("websocket_path", _DEFAULT_WEBSOCKET_PATH)
+    if not isinstance(path, str) or not path.startswith("/"):
+        raise ConfigError(f"the transport option websocket_path is {path!r}; give a path such as /chat/ws")
+    return path

@@ -126,3 +126,15 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         if message is not None:
             consumer.callback(message)
         return True
+
+
+class WebSocketTransport(Transport):
+    """The transport of ``relay-ws://``. kombu writes a class's default port into each copy of a connection."""
+
+    default_port = 80
+
+
+class SecureWebSocketTransport(Transport):
+    """The transport of ``relay-wss://``."""
+
+    default_port = 443

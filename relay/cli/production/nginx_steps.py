@@ -1,4 +1,4 @@
-"""Describes the steps that prepare nginx's machine."""
+"""Describes the steps that prepare nginx's machine, and the one that leads Celery through nginx."""
 
 from __future__ import annotations
 
@@ -45,6 +45,14 @@ def nginx_steps(site: Site) -> Iterator[list[str]]:
             "On the same machine, get the first certificate. certbot then renews it by itself:",
             f"certbot certonly --nginx -d {site.name} --deploy-hook 'systemctl reload nginx'",
         ]
+
+
+def celery_step(site: Site) -> list[str]:
+    """Return the step that gives Celery's workers and senders their broker's URL."""
+    return [
+        "If you use Celery, set its broker's URL on every machine to this, with your own login and prefix:",
+        f"relay-wss://USER:PASSWORD@{site.name}/PREFIX",
+    ]
 
 
 def _raise_client_limits() -> Iterator[str]:
