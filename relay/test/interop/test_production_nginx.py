@@ -2,20 +2,15 @@
 
 import http.client
 import re
-import ssl
-from pathlib import Path
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.bench.certificates import make_certificate
 from relay.cli.new import TEMPLATE_DIRECTORY
 from relay.cli.production.host_files import render_nginx
-from relay.cli.production.nginx_steps import nginx_steps
-from relay.cli.production.site import Site
 from relay.test.support.requirements import require
-from relay.test.support.servers.nginx_host import NginxHost
+from relay.test.support.servers.nginx_host import NAME, NginxHost
 
-NAME = "chat.example.org"
+LONG_NAME = "a" * 50 + ".example.org"
 INSTALL = "sh install-nginx.sh nginx.conf"
 INSTALL_AS_IN_1_0 = "cat > /etc/nginx/conf.d/relay.conf < nginx.conf && nginx -t && systemctl reload nginx"
 
@@ -40,9 +35,6 @@ class NginxCase(SynchronousTestCase):
     def setUp(self):
         self.host = NginxHost()
         self.addCleanup(self.host.close)
-        certificate, key = make_certificate(str(self.host.folder), NAME)
-        Path(certificate).rename(self.host.folder / "fullchain.pem")
-        Path(key).rename(self.host.folder / "privkey.pem")
         (self.host.folder / "install-nginx.sh").write_text((TEMPLATE_DIRECTORY / "install-nginx.sh.txt").read_text())
         self.write_file()
 
@@ -55,8 +47,7 @@ class NginxCase(SynchronousTestCase):
         self.assertEqual(result.returncode, 0, result.stderr)
 
     def install(self, command=INSTALL):
-        with self.host.reloading():
-            self.succeed(command)
+        self.host.reload_with(command)
 
     def files(self):
         """Return the content of everything in /etc/nginx. Directories and links have none."""
@@ -68,17 +59,12 @@ class NginxCase(SynchronousTestCase):
     def status(self, address, port=80, name=NAME):
         """Return nginx's answer. The site's is 301 on port 80, and 502 on port 443 if no node runs."""
         if port == 443:
-            connection = http.client.HTTPSConnection(address, port, timeout=60, context=self.tls_context())
+            connection = http.client.HTTPSConnection(address, port, timeout=60, context=self.host.tls_context())
         else:
             connection = http.client.HTTPConnection(address, port, timeout=60)
         self.addCleanup(connection.close)
         connection.request("GET", "/healthz", headers={"Host": name, "Connection": "close"})
         return connection.getresponse().status
-
-    def tls_context(self):
-        context = ssl.create_default_context(cafile=self.host.folder / "fullchain.pem")
-        context.check_hostname = False
-        return context
 
 
 class Ipv6Tests(NginxCase):
@@ -214,59 +200,50 @@ class InstallTests(NginxCase):
 
 
 class LimitTests(NginxCase):
-    def raise_limits(self, name=NAME):
-        _, (_, *commands), _ = nginx_steps(Site(name=name))
-        self.install(" && ".join(f"{{ {command}; }}" for command in commands))
-
-    def edit_main_file(self, old, new):
-        file = self.host.etc / "nginx.conf"
-        self.assertIn(old, file.read_text())
-        file.write_text(file.read_text().replace(old, new))
-
     def values(self, setting):
         return re.findall(rf"^[^#\n]*{setting} (\d+);", self.host.run("nginx -T").stdout, re.MULTILINE)
 
     def test_low_limits_are_raised(self):
-        self.edit_main_file("events {", "worker_rlimit_nofile 4096;\nevents {")
+        self.host.edit_main_file("events {", "worker_rlimit_nofile 4096;\nevents {")
         self.host.start()
-        self.raise_limits()
+        self.host.raise_limits()
         self.assertEqual(self.values("worker_connections"), ["16000"])
         self.assertEqual(self.values("worker_rlimit_nofile"), ["20000"])
 
     def test_higher_limits_stay(self):
         self.host.start()
-        self.edit_main_file("worker_connections 768;", "worker_connections 17000;")
-        self.edit_main_file("events {", "worker_rlimit_nofile 100000;\nevents {")
-        self.edit_main_file("# server_names_hash_bucket_size 64;", "server_names_hash_bucket_size 512;")
+        self.host.edit_main_file("worker_connections 768;", "worker_connections 17000;")
+        self.host.edit_main_file("events {", "worker_rlimit_nofile 100000;\nevents {")
+        self.host.edit_main_file("# server_names_hash_bucket_size 64;", "server_names_hash_bucket_size 512;")
         before = self.files()
-        self.raise_limits("a" * 50 + ".example.org")
+        self.host.raise_limits(LONG_NAME)
         self.assertEqual(self.files(), before)
 
     def test_higher_limit_of_the_unit_stays(self):
         self.host.start()
         for limit in ("65536", "infinity"):
             self.host.environment["UNIT_OPEN_FILES"] = limit
-            self.raise_limits()
+            self.host.raise_limits()
             self.assertEqual(self.values("worker_rlimit_nofile"), [])
 
     def test_setting_in_another_file_is_not_repeated(self):
         (self.host.etc / "conf.d/names.conf").write_text("server_names_hash_bucket_size 128;")
         self.host.start()
-        self.raise_limits("a" * 50 + ".example.org")
+        self.host.raise_limits(LONG_NAME)
         self.assertEqual(self.values("server_names_hash_bucket_size"), ["128"])
 
     def test_second_run_changes_nothing(self):
         self.host.start()
-        self.raise_limits("a" * 50 + ".example.org")
+        self.host.raise_limits(LONG_NAME)
         before = self.files()
-        self.raise_limits("a" * 50 + ".example.org")
+        self.host.raise_limits(LONG_NAME)
         self.assertEqual(self.files(), before)
 
     def test_names_of_every_length_work(self):
         self.host.start()
         for length in (46, 47, 110, 111, 253):
             name = ".".join(["a" * 63] * 4)[:length]
-            self.raise_limits(name)
+            self.host.raise_limits(name)
             self.write_file(name)
             self.install()
             self.assertEqual(self.status("127.0.0.1", name=name), 301, length)

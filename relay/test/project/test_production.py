@@ -25,16 +25,14 @@ import yaml
 from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.bench.certificates import make_certificate
 from relay.cli.main import cli
-from relay.cli.production.host_files import render_nginx
 from relay.client import aio
 from relay.client.options import ClientOptions, TlsFiles
 from relay.errors import Expired, Unauthenticated
 from relay.test.support.deployment import run_relay, status_of
 from relay.test.support.paths import DATA, DEPLOY, DOCS
 from relay.test.support.requirements import require
-from relay.test.support.servers.front_proxy import start_nginx
+from relay.test.support.servers.front_proxy import start_tls_proxy
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.prometheus import Prometheus
 from relay.util.ports import free_port
@@ -56,20 +54,6 @@ log: {{format: json}}
 """
 MONITORING = DEPLOY / "monitoring"
 SYSTEMD = DEPLOY / "systemd"
-
-
-def start_tls_proxy(test, node):
-    """Start nginx with the generated file in front of ``node``, and return its TLS port and its certificate."""
-    port = free_port()
-    certificate, key = make_certificate(str(node.folder))
-    replacements = {
-        "listen 80;": f"listen 127.0.0.1:{free_port()};",
-        "listen 443 ": f"listen 127.0.0.1:{port} ",
-        "/fullchain.pem": certificate,
-        "/privkey.pem": key,
-    }
-    start_nginx(test, render_nginx("relay.example.org", "", [f"127.0.0.1:{node.web}"]), replacements, port)
-    return port, certificate
 
 
 class ProductionTests(SynchronousTestCase):

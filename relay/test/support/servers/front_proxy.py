@@ -6,6 +6,7 @@ import os
 import tempfile
 from pathlib import Path
 
+from relay.bench.certificates import make_certificate
 from relay.cli.production.host_files import render_nginx
 from relay.test.support.paths import EXAMPLES
 from relay.test.support.requirements import require
@@ -67,15 +68,33 @@ def start_nginx(case, text, replacements, port):
     proxy.start(port)
 
 
-def start_balancer(case, node_ports):
-    """Run nginx with the generated file, but without TLS, until the test ends. Return its port."""
-    port = free_port()
-    text = render_nginx("chat.example.org", "", [f"127.0.0.1:{node_port}" for node_port in node_ports])
-    replacements = {
+def without_tls(port):
+    """Return the replacements with which the generated file, without a directory of certificates, serves ``port``."""
+    return {
         "listen 80;": f"listen 127.0.0.1:{free_port()};",
         "listen 443 ssl http2;": f"listen 127.0.0.1:{port};",
         "ssl_certificate /fullchain.pem;": "",
         "ssl_certificate_key /privkey.pem;": "",
     }
-    start_nginx(case, text, replacements, port)
+
+
+def start_balancer(case, node_ports):
+    """Run nginx with the generated file, but without TLS, until the test ends. Return its port."""
+    port = free_port()
+    text = render_nginx("chat.example.org", "", [f"127.0.0.1:{node_port}" for node_port in node_ports])
+    start_nginx(case, text, without_tls(port), port)
     return port
+
+
+def start_tls_proxy(case, node):
+    """Start nginx with the generated file in front of ``node``, and return its TLS port and its certificate."""
+    port = free_port()
+    certificate, key = make_certificate(str(node.folder))
+    replacements = {
+        "listen 80;": f"listen 127.0.0.1:{free_port()};",
+        "listen 443 ": f"listen 127.0.0.1:{port} ",
+        "/fullchain.pem": certificate,
+        "/privkey.pem": key,
+    }
+    start_nginx(case, render_nginx("relay.example.org", "", [f"127.0.0.1:{node.web}"]), replacements, port)
+    return port, certificate

@@ -6,13 +6,18 @@ It has no systemd. A stand-in for ``systemctl`` does what Debian's unit does to 
 import contextlib
 import os
 import shutil
+import ssl
 import subprocess
 from pathlib import Path
 
+from relay.bench.certificates import make_certificate
+from relay.cli.production.nginx_steps import nginx_steps
+from relay.cli.production.site import Site
 from relay.test.support.faults.network import Network
 from relay.test.support.requirements import require
 from relay.test.support.servers.server_process import ServerProcess, is_listening
 
+NAME = "chat.example.org"
 SYSTEMD_OPEN_FILES = 1024
 """The soft limit with which systemd starts a service."""
 SYSTEMCTL = """#!/bin/sh
@@ -36,6 +41,7 @@ class NginxHost(ServerProcess):
 
     Attributes:
         etc: The directory that is ``/etc/nginx`` there.
+        certificate: The certificate of ``NAME``. It is in ``folder`` with its key, under certbot's names.
         environment: The variables of its commands.
     """
 
@@ -46,6 +52,9 @@ class NginxHost(ServerProcess):
         self.etc = Path(shutil.copytree("/etc/nginx", self.folder / "etc", symlinks=True))
         for name in ("bin", "log", "lib", "run"):
             (self.folder / name).mkdir()
+        certificate, key = make_certificate(str(self.folder), NAME)
+        self.certificate = Path(certificate).rename(self.folder / "fullchain.pem")
+        Path(key).rename(self.folder / "privkey.pem")
         self.add_program("systemctl", SYSTEMCTL)
         search_path = os.pathsep.join([str(self.folder / "bin"), os.path.dirname(nginx), os.environ["PATH"]])
         self.environment = {**os.environ, "PATH": search_path, "UNIT_OPEN_FILES": str(SYSTEMD_OPEN_FILES)}
@@ -71,12 +80,28 @@ class NginxHost(ServerProcess):
         arguments = self._inside("sh", "-c", command)
         return subprocess.run(arguments, cwd=self.folder, env=self.environment, capture_output=True, text=True)
 
-    @contextlib.contextmanager
-    def reloading(self):
-        """After a ``with`` block that reloads nginx, wait until only the new workers are left."""
+    def reload_with(self, command):
+        """Run a line of shell that must succeed and reload nginx, and wait until only the new workers are left."""
         old_workers = set(self.child_pids())
-        yield
+        result = self.run(command)
+        assert result.returncode == 0, result.stderr
         self.wait_until(lambda: old_workers.isdisjoint(self.child_pids()))
+
+    def raise_limits(self, name=NAME):
+        """Run the printed step that raises nginx's limits."""
+        _, (_, *commands), _ = nginx_steps(Site(name=name))
+        self.reload_with(" && ".join(f"{{ {command}; }}" for command in commands))
+
+    def edit_main_file(self, old, new):
+        file = self.etc / "nginx.conf"
+        assert old in file.read_text(), old
+        file.write_text(file.read_text().replace(old, new))
+
+    def tls_context(self):
+        """Return the context for a client that trusts ``certificate``, at any address."""
+        context = ssl.create_default_context(cafile=self.certificate)
+        context.check_hostname = False
+        return context
 
     def close(self):
         self.end()  # SIGKILL would leave nginx's workers running.
