@@ -380,3 +380,123 @@ class RepeatedRunTests(ProductionCase):
 
     def test_change_of_the_store_is_noted(self):
         self.assertIn("the data was in a cluster", self.generate("--redis=redis://10.0.0.9"))
+
+
+class SpellingTests(ProductionCase):
+    def site(self):
+        return json.loads(Path("production/site.json").read_text())["site"]
+
+    def test_name(self):
+        for typed, name in {
+            "Chat.Example.org.": "chat.example.org",
+            "münchen.example": "xn--mnchen-3ya.example",
+        }.items():
+            self.generate("--reset", f"--name={typed}")
+            self.assertIn(f"/etc/letsencrypt/live/{name}/fullchain.pem", Path("production/nginx.conf").read_text())
+
+    def test_origins(self):
+        for typed, origin in {
+            "HTTPS://App.example.org:443/": "https://app.example.org",
+            "https://münchen.example.org:8443": "https://xn--mnchen-3ya.example.org:8443",
+            "https://[FD00:0::1]": "https://[fd00::1]",
+            "https://*.example.org": "https://*.example.org",
+            "capacitor://Local/": "capacitor://Local",
+        }.items():
+            self.generate(NAME, f"--origin={typed}")
+            self.assertEqual(self.node().listeners[0].websocket.origins, (origin,))
+
+    def test_hosts(self):
+        self.generate(NAME, "--host= 10.0.0.1, [FD00:0::A]", "--host=10.0.0.3 10.0.0.4")
+        self.assertEqual(self.site()["hosts"], ["10.0.0.1", "fd00::a", "10.0.0.3", "10.0.0.4"])
+
+    def test_hosts_that_are_all_on_loopback(self):
+        self.generate(NAME, "--host=127.0.0.1", "--host=127.0.0.2")
+        self.assertEqual(len(self.node().cluster.peers), 2)
+
+    def test_mistakes(self):
+        for message, *options in (
+            ("each host once", NAME, "--host=web1", "--host=WEB1", "--proxy=10.0.0.9"),
+            ("each host once", NAME, "--host=fd00::a", "--host=FD00::A"),
+            ("means every interface", NAME, *hosts(1, 2), "--host=0.0.0.0"),
+            ("cannot reach this address", NAME, *hosts(1, 2), "--host=127.0.0.1"),
+            ("not an IP address", NAME, *hosts(1, 256), "--proxy=10.0.0.9"),
+            ("not an IP address", NAME, "--host=10.0.3"),
+            ("give one name", NAME, "--name=www.example.org"),
+            ("begins with xn--", "--name=straße.example.org"),
+            ("give a scheme and a host", NAME, "--origin=https://app.example.org/chat"),
+            ("root or may use sudo", NAME, "--ssh-user=ann; reboot"),
+            ("one of the site's hosts", NAME, *hosts(1, 2), "--ssh-name=10.0.0.3=web3"),
+            ("only a name or an address", NAME, *hosts(1, 2), "--ssh-name=10.0.0.1=web1:2222"),
+        ):
+            self.assert_refused(message, *options)
+
+    def test_existing_site_keeps_its_spellings_and_numbers(self):
+        self.generate(NAME, "--host=web1", "--host=web2", "--proxy=10.0.0.9")
+        record = Path("production/site.json")
+        record.write_text(record.read_text().replace('"web', '"Web').replace("chat.example", "Chat.example"))
+        self.generate("--name=CHAT.example.org", "--host=WEB2", "--host=web1")
+        self.assertEqual(self.site()["name"], "Chat.example.org")
+        self.assertEqual(self.site()["cluster"]["numbers"], {"Web1": 1, "Web2": 2})
+
+    def test_ssh_names_add_up(self):
+        self.generate(NAME, *hosts(1, 2), "--ssh-user=admin", "--ssh-name=10.0.0.1=web1")
+        self.generate("--ssh-name=10.0.0.2=web2")
+        self.assertEqual(self.site()["ssh_names"], {"10.0.0.1": "web1", "10.0.0.2": "web2"})
+
+
+class ChangedHostTests(ProductionCase):
+    def setUp(self):
+        super().setUp()
+        self.generate(NAME, *hosts(1, 2, 3))
+
+    def peers(self, number=2):
+        return [(peer.node, peer.address.split(":")[1]) for peer in self.node(number).cluster.peers]
+
+    def test_dropping_a_host_begins_with_its_removal(self):
+        first_step = self.generate(*hosts(1, 2)).partition("\n1. ")[2].partition("\n2. ")[0]
+        self.assertIn("member remove 3", first_step)
+        self.assertIn(
+            "relay cluster remove --node 3 --url tcp://127.0.0.1:9081' < production/api-keys/operator", first_step
+        )
+
+    def test_dropping_a_host_can_be_undone(self):
+        before = snapshot()
+        self.generate(*hosts(2, 3))
+        self.generate(*hosts(1, 2, 3))
+        self.assertEqual(snapshot(), before)
+
+    def test_replacement_gets_a_new_number_and_the_same_place(self):
+        printed = self.generate("--replace", "10.0.0.1", "10.0.0.4")
+        self.assertEqual(self.peers(), [(4, "10.0.0.4"), (2, "10.0.0.2"), (3, "10.0.0.3")])
+        self.assertIn("It takes over nginx", printed)
+        self.assertNotIn("member remove", printed)
+
+    def test_replacement_at_the_same_address(self):
+        self.generate("--replace", "10.0.0.3", "10.0.0.3")
+        self.assertEqual(self.peers(), [(1, "10.0.0.1"), (2, "10.0.0.2"), (4, "10.0.0.3")])
+
+    def test_repeated_replacement_changes_nothing(self):
+        self.generate("--replace", "10.0.0.3", "10.0.0.4")
+        before = snapshot()
+        self.generate("--replace", "10.0.0.3", "10.0.0.4")
+        self.assertEqual(snapshot(), before)
+
+    def test_replacement_can_be_undone(self):
+        peers = self.peers()
+        self.generate("--replace", "10.0.0.3", "10.0.0.4")
+        self.generate(*hosts(1, 2, 3))
+        self.assertEqual(self.peers(), peers)
+        self.assertIn('LOST=""', Path("production/deploy.sh").read_text())
+
+    def test_mistakes(self):
+        for message, *options in (
+            ("give one of several hosts", "--replace", "10.0.0.7", "10.0.0.4"),
+            ("each host once", "--replace", "10.0.0.3", "10.0.0.2"),
+            ("without --host", "--replace", "10.0.0.3", "10.0.0.4", *hosts(1, 2)),
+            ("--replace with its address twice", "--join=10.0.0.3"),
+        ):
+            self.assert_refused(message, *options)
+
+    def test_cluster_of_two_cannot_replace_a_host(self):
+        self.generate("--reset", NAME, *hosts(1, 2))
+        self.assert_refused("no majority", "--replace", "10.0.0.2", "10.0.0.4")
