@@ -30,7 +30,7 @@ from relay.hooks import HOOKS
 from relay.interfaces import IRelayPlugin
 from relay.node.checks.hook_names import misspelt_hook_warnings
 from relay.node.checks.plugin_settings import declaration_of
-from relay.node.checks.read_hooks import check_read_names, has_read_hook
+from relay.node.checks.read_hooks import check_read_hook, has_read_hook
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
 from relay.wire.names import check_pattern
 
@@ -161,7 +161,7 @@ def _check_plugin(plugin: Any) -> None:
     _check_patterns(plugin, "message_names")
     if has_read_hook(plugin):
         _check_patterns(plugin, "read_names")
-        check_read_names(plugin)
+        check_read_hook(plugin)
     for attribute in dir(plugin):
         if attribute.startswith(HOOK_PREFIXES) and attribute not in HOOKS:
             similar_names = difflib.get_close_matches(attribute, HOOKS, 1)

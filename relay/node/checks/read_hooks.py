@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -16,8 +17,13 @@ def has_read_hook(plugin: Any) -> bool:
     return getattr(plugin, "before_read", None) is not None
 
 
-def check_read_names(plugin: Any) -> None:
-    """Raise ``ConfigError`` if ``read_names``, a list of valid patterns if there is one, would leave channels open."""
+def check_read_hook(plugin: Any) -> None:
+    """Raise ``ConfigError`` if the hook could not be called, or its valid ``read_names`` would leave channels open."""
+    try:
+        inspect.signature(plugin.before_read).bind("session", "channel")
+    except TypeError:
+        raise ConfigError(f"the plugin {plugin.name}: write its hook as before_read(self, session, channel)") from None
+
     patterns = getattr(plugin, "read_names", None)
     if not patterns:
         raise ConfigError(

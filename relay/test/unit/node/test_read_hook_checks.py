@@ -57,6 +57,10 @@ class ReadNamesTests(SynchronousTestCase):
     def test_name_of_the_server(self):
         self.assert_refused("belong to the server", read_names=["$user.*"])
 
+    def test_parameters_of_before_subscribe(self):
+        with self.assertRaisesRegex(ConfigError, r"before_read\(self, session, channel\)"):
+            load(before_read=lambda self, session, name, message: None, read_names=["staff"])
+
     def test_pattern_of_another_system(self):
         (warning,) = warnings_about(before_read=hook, read_names=["staff.#"])
         self.assertIn("did you mean `staff.**`?", warning)
