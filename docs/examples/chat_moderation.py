@@ -6,6 +6,9 @@ room.*                 unwanted words are masked, and muted users cannot publish
 room.staff             only moderators can read or publish here, so nobody can subscribe to a pattern such as room.*
 moderation.rooms.mute  {"user": "eve", "seconds": 60} returns when the mute ends; moderators only
 moderation.rooms.muted returns the muted users
+
+A mute is kept in memory, so it ends with a restart, and holds only in the process that took the call. With workers or
+several nodes, keep mutes in the key-value store instead.
 """
 
 from __future__ import annotations
@@ -22,7 +25,8 @@ from relay.interfaces import IRelayPlugin, implementer
 from relay.wire import kinds
 from relay.wire.message import Message
 
-UNWANTED: Final = re.compile(r"\b(darn|heck)\b", re.IGNORECASE)
+# In JSON, a word can also begin right after an escape, such as that of a line break.
+UNWANTED: Final = re.compile(r"(?:\b|(?<=\\[nrt]))(darn|heck)\b", re.IGNORECASE)
 MODERATORS: Final = frozenset({"root"})
 STAFF_ROOM: Final = "room.staff"
 MUTED_MAX: Final = 10_000

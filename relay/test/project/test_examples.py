@@ -77,6 +77,10 @@ class ChatModerationTests(ExampleTestCase):
         self.publish(self.ann, b"fine", codec=kinds.TEXT)
         self.assertEqual([m.body for m in self.eve.receive(kinds.EVENT)], [b'{"text":"what the ****"}', b"fine"])
 
+    def test_word_at_the_start_of_a_line_is_filtered(self):
+        self.publish(self.ann, {"text": "well\ndarn"})
+        self.assertEqual([json.loads(m.body) for m in self.eve.receive(kinds.EVENT)], [{"text": "well\n****"}])
+
     def test_unreadable_body_is_refused_in_rooms(self):
         for more in ({"codec": kinds.RAW}, {"codec": kinds.TEXT, "filters": (kinds.CRC32C,)}):
             self.assertEqual(self.code(self.publish(self.ann, b"heck", **more)), Refused.code)

@@ -60,7 +60,7 @@ function addDevice(session, topic, subscribed) {
       await session.call("fleet.commands.send", [{ device, speed: form.elements.speed.valueAsNumber }]);
       output.textContent = "Queued.";
     } catch (error) {
-      output.textContent = error.args?.[0] ?? error.error;
+      output.textContent = error.args?.[0] ?? error.error ?? "Not sent: the connection is lost.";
     }
   };
 

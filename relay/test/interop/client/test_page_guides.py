@@ -126,11 +126,12 @@ class StoredFileTests(DoubtCase):
 
     async def test_page_gets_the_files_that_were_stored_for_it(self):
         """This is one story, because starting the browser takes most of the time."""
-        code = sample_with("guides/files.md", "receiveFiles").code
+        code = sample_with("guides/files.md", "receiveFiles").code.replace("10_000", "500")
         network = self.network_to(self.node)
         await self.store("declined.txt", sender="eve")
         await self.store("before.txt")
-        page = self.open_page(f"window.confirm = (question) => !question.includes('eve');\n{code}", network)
+        confirm = "window.confirm = (question) => !question.includes('eve') || console.log('asked about eve');"
+        page = self.open_page(f"{confirm}\n{code}", network)
         page.expect("before.txt 5")
 
         await self.store("meanwhile.txt")
@@ -139,6 +140,7 @@ class StoredFileTests(DoubtCase):
         with network.silent():
             await self.store("unreachable.txt")
         page.expect("unreachable.txt 5")
+        self.assertEqual(page.log.count("asked about eve"), 1)
 
     def start_python_receiver(self, options="ClientOptions()"):
         code = sample_with("guides/files.md", "def send_and_receive").code
