@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from relay.cli._config_generator import Node
-from relay.cli.production.nginx_steps import nginx_steps
+from relay.cli.production.nginx_steps import celery_step, nginx_steps
 from relay.cli.production.nodes import Operator
 from relay.cli.production.secret_files import KEYS_DIRECTORY, SECRETS_DIRECTORY, SecretFiles
 from relay.cli.production.site import ADMIN_PORT, DIRECTORY, Site
@@ -94,6 +94,7 @@ def _use_site(site: Site, secrets: SecretFiles) -> Iterator[Step]:
         "development's keys and secrets:",
         *(path for path in secrets.generated if not path.endswith("/cluster.secret")),
     ]
+    yield celery_step(site)
     yield [
         f"Forward the admin port, and open http://127.0.0.1:{ADMIN_PORT}/console with the operator's key:",
         f"ssh -N -L {ADMIN_PORT}:127.0.0.1:{ADMIN_PORT} {site.ssh_destination(site.nodes[0].host)}",

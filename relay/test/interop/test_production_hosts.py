@@ -4,7 +4,6 @@ The generated configurations run unchanged, on their own ports. The test and its
 """
 
 import contextlib
-import re
 import socket
 import subprocess
 import tempfile
@@ -73,23 +72,31 @@ class HostTests(SynchronousTestCase):
         self.assertIn(old, file.read_text())
         file.write_text(file.read_text().replace(old, new))
 
-    def generate(self, *options):
-        """Run ``relay production``, and return the printed command for each host."""
-        return re.findall(r"tar -cf .*", self.relay("production", *options))
-
     def go_live(self, count, *options):
         self.hosts = [self.enterContext(contextlib.closing(Host(self.network, n))) for n in range(1, count + 1)]
         addresses = [f"--host={host.address}" for host in self.hosts] if count > 1 else []
-        self.install(self.generate(f"--name={NAME}", f"--certificates={self.folder}", *addresses, *options))
+        self.relay("production", f"--name={NAME}", f"--certificates={self.folder}", *addresses, *options)
+        self.install()
         with self.network.entered(1):
             start_nginx(self, Path("production/nginx.conf").read_text(), {}, 443)
 
-    def install(self, commands):
+    def install(self):
         """Install each host in turn. The output includes that of ``relay config check``, which must have no warning."""
-        for host, command in zip(self.hosts, commands, strict=True):
+        for host in self.hosts:
             ready = f"node {host.number} is ready"
             expected = ["/etc/relay-next/relay.yaml: valid", f"waiting until {ready}", ready]
-            self.assertEqual(host.install(command), (0, expected))
+            self.assertEqual(host.install(), (0, expected))
+
+    def assert_update_fails(self, *texts):
+        status, lines = self.hosts[0].install()
+        self.assertEqual(status, 1, lines)
+        for text in texts:
+            self.assertIn(text, "\n".join(lines))
+
+    def installed_files(self):
+        directory = self.hosts[0].folder / "etc/relay"
+        files = [file for file in directory.rglob("*") if file.is_file() and "__pycache__" not in file.parts]
+        return {str(file.relative_to(directory)): file.read_bytes() for file in files}
 
     def token(self, user, file="production/node1.yaml"):
         return self.relay("token", "create", user, f"--config={file}")
@@ -177,11 +184,52 @@ class HostTests(SynchronousTestCase):
             host_of_bob.wait_until(lambda: status_of(9080, "/readyz") == 200, interval_s=0.2)
 
         self.edit_project("subscribe: [chat,", "subscribe: [news, chat,")
-        self.install(self.generate())
+        self.relay("production")
+        self.install()
         self.wait_for_more_messages(ann, bob)
         self.check_nothing_is_lost(ann, bob)
         status, _ = self.request("/events?channel=news&format=poll&wait_s=0.1", self.token("ann"))
         self.assertEqual(status, 200)
+
+    def test_host_of_a_cluster_stops_at_changes_that_would_split_it(self):
+        self.go_live(3)
+        first, second, third = (f"--host={host.address}" for host in self.hosts)
+        pid = self.hosts[0].pid
+        self.relay("production", first, second)
+        self.assert_update_fails("relay raft member remove 3")
+        self.assertEqual(self.hosts[0].pid, pid)
+
+        Path("production/secrets/cluster.secret").unlink()
+        self.relay("production", first, second, third, "--new-secrets")
+        self.assert_update_fails("changes the cluster's secret, so it was not undone")
+        secret = "production/secrets/cluster.secret"
+        self.assertEqual(self.installed_files()[secret], Path(secret).read_bytes())
+        self.publish("the others carry the site")
+
+    def test_host_goes_back_if_its_node_does_not_start(self):
+        self.go_live(1)
+        self.publish("hello")
+        before = self.installed_files()
+        key = Path("production/api-keys/backend")
+        old_key = key.rename(self.folder / "old-key")
+        Path("extra.txt").touch()
+        with Path("chat.py").open("a") as plugin:
+            plugin.write("\n    def start(self, node):\n        open('depots.csv').close()\n")
+        self.relay("production", "--new-secrets")
+
+        self.assert_update_fails("runs its previous files again", "valid again: api.keys[backend].hash")
+        self.assertEqual(self.installed_files(), before)
+        self.assert_last_message("hello")
+        old_key.replace(key)
+        self.publish("the old key works")
+
+    def test_deleted_package_may_not_hide_a_new_module(self):
+        Path("chat").mkdir()
+        Path("chat.py").rename("chat/__init__.py")
+        self.go_live(1)
+        Path("chat/__init__.py").rename("chat.py")
+        self.assert_update_fails("/etc/relay/chat/__init__.py")
+        self.assertNotIn("chat.py", self.installed_files())
 
     def test_one_node_keeps_running_if_an_update_is_broken(self):
         self.go_live(1)
@@ -189,15 +237,15 @@ class HostTests(SynchronousTestCase):
         self.publish("hello")
 
         self.edit_project("chat:ChatPlugin", "chat:Misspelt")
-        [command] = self.generate()
-        status, lines = self.hosts[0].install(command)
+        self.relay("production")
+        status, lines = self.hosts[0].install()
         self.assertEqual(status, 2, lines)
         self.assert_last_message("hello")
 
         self.edit_project("chat:Misspelt", "chat:ChatPlugin")
         Path("chat.py").write_text("import missing_library\n")
-        [command] = self.generate()
-        status, lines = self.hosts[0].install(command)
+        self.relay("production")
+        status, lines = self.hosts[0].install()
         self.assertEqual(status, 2, lines)
         self.hosts[0].restart()
         with self.network.entered(1):

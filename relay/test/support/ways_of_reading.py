@@ -30,7 +30,7 @@ async def ways_into(client, channel, publish):
     """
 
     async def subscribe(**options):
-        subscription = await client.subscribe(channel, lambda event: None, **options)
+        subscription = await client.subscribe(channel, _ignore, on_end=_ignore, **options)
         await subscription.unsubscribe()
 
     requests = {
@@ -58,10 +58,11 @@ async def _ways_by_pattern(client, channel, publish):
 
     for pattern in patterns_for(channel):
         with contextlib.suppress(Denied):
-            subscriptions.append(await client.subscribe(pattern, listener_for("pattern")))
+            subscriptions.append(await client.subscribe(pattern, listener_for("pattern"), on_end=_ignore))
         with contextlib.suppress(Denied):
             group = f"outsiders{len(subscriptions)}"
-            subscriptions.append(await client.subscribe(pattern, listener_for("group with a pattern"), group=group))
+            listener = listener_for("group with a pattern")
+            subscriptions.append(await client.subscribe(pattern, listener, group=group, on_end=_ignore))
 
     await publish()
 
@@ -73,3 +74,7 @@ async def _ways_by_pattern(client, channel, publish):
     for subscription in subscriptions:
         await subscription.unsubscribe()
     return ways
+
+
+def _ignore(_):
+    """Take an event, or the end of a subscription, which the client would otherwise log."""

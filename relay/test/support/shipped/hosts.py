@@ -3,20 +3,26 @@
 It has no systemd and no user ``relay``, so the test runs the unit's command itself when ``install.sh`` asks for it.
 """
 
+import contextlib
 import re
+import socket
 import subprocess
 import sys
 from pathlib import Path
 
+from relay.test.support.polling import wait_until
 from relay.test.support.servers.node_process import inherited
-from relay.test.support.servers.server_process import ServerProcess, is_listening
+from relay.test.support.servers.server_process import ServerProcess
 
 SYSTEM_COMMANDS = """
 useradd() { :; }
 chown() { :; }
 runuser() { shift 3; "$@"; }
-systemctl() { if [ "$1" = restart ]; then echo restart; read -r restarted; fi; }
+journalctl() { :; }
+systemctl() { [ "$1" != restart ] || { echo restart; read -r status; return "$status"; }; }
 """
+UNPACK = "rm -rf /etc/relay-next && mkdir /etc/relay-next && cd /etc/relay-next && tar -xof -"
+"""The first part of the command that 1.0.0 printed for each host, and that operators have put into their scripts."""
 
 
 class Host(ServerProcess):
@@ -33,32 +39,42 @@ class Host(ServerProcess):
         (self.folder / "etc/systemd/system").mkdir(parents=True)
         self._environment = inherited() | {"RELAY_DATA": self._relocate("/var/lib/relay")}
 
-    def install(self, command):
-        """Run a printed command that copies and starts the project. Return its status and its lines of output."""
-        pack, unpack, script, number = re.fullmatch(r"(.*) \| ssh \S+ '(.*) && sh (\S+) (\d+)'", command).groups()
-        subprocess.run(["sh", "-ec", f"{pack} | ({self._relocate(unpack)})"], check=True)
+    def install(self):
+        """Copy and start the project in the working directory. Return the status and the lines of output."""
+        subprocess.run(["sh", "-ec", f"tar -cf - -X production/exclude . | ({self._relocate(UNPACK)})"], check=True)
 
-        text = SYSTEM_COMMANDS + self._relocate((self.folder / "etc/relay-next" / script).read_text())
-        arguments = self._network.inside(self.number, ["sh", "-c", text, script, number])
+        text = SYSTEM_COMMANDS + self._relocate((self.folder / "etc/relay-next/production/install.sh").read_text())
+        arguments = self._network.inside(self.number, ["sh", "-c", text, "install.sh", str(self.number)])
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         lines = []
         with subprocess.Popen(arguments, env=self._environment, text=True, **pipes) as shell:
             for line in shell.stdout:
                 if line == "restart\n":
-                    self.restart()
-                    print(file=shell.stdin, flush=True)
+                    print(0 if self.restart() else 1, file=shell.stdin, flush=True)
                 else:
                     lines.append(line.rstrip().replace(str(self.folder), ""))
         return shell.returncode, lines
 
     def restart(self):
-        """Stop the node if it runs, start the installed unit's command, and wait until the admin port is open."""
+        """Stop the node if it runs, and start the installed unit's command. Return whether it has started."""
         self.end()
         unit = self._relocate((self.folder / "etc/systemd/system/relay.service").read_text())
         command = re.search(r"^ExecStart=(.*)", unit, re.MULTILINE)[1].split()
         environment = self._environment | dict(re.findall(r"^Environment=(\w+)=(.*)", unit, re.MULTILINE))
-        with self._network.entered(self.number):
-            self.launch(self._network.inside(self.number, command), lambda: is_listening(9080), environment)
+        path = self.folder / "notify"
+        path.unlink(missing_ok=True)
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notifications:
+            notifications.bind(str(path))
+            notifications.settimeout(0.1)
+            self.spawn(self._network.inside(self.number, command), environment | {"NOTIFY_SOCKET": str(path)})
+
+            def has_started_or_ended():
+                with contextlib.suppress(TimeoutError):
+                    return b"READY=1" in notifications.recv(4096)
+                return not self.running
+
+            wait_until(has_started_or_ended, lambda: self.log, timeout_s=self.wait_s)
+        return self.running
 
     def _relocate(self, text):
         text = re.sub(r"/etc/(relay|systemd)|/var/(lib|log)/relay", lambda match: f"{self.folder}{match[0]}", text)
