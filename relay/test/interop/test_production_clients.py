@@ -56,6 +56,7 @@ class CeleryUrlTests(SynchronousTestCase):
         return self.enterContext(Connection(";".join(urls), connect_timeout=TIMEOUT_S, **options))
 
     def assert_carries(self, connection, body="hello"):
+        connection.ensure_connection(max_retries=0)
         with connection.SimpleQueue("mail", no_ack=True) as queue:
             queue.put(body)
             self.assertTrue(queue.get(timeout=TIMEOUT_S).payload == body)
