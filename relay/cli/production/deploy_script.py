@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from pathlib import Path
 
-from relay.cli.production.host_files import _fill_template as fill_template
+from relay.cli.production.host_files import fill_template
 from relay.cli.production.nodes import Operator
 from relay.cli.production.site import Site
 

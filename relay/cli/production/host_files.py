@@ -38,9 +38,9 @@ def render_host_files(project: Project, site: Site) -> dict[str, str]:
         servers.append(f"[{host}]:{node.web_port}" if ":" in host else f"{host}:{node.web_port}")
     return {
         "nginx.conf": render_nginx(site.name, site.certificate_directory, servers),
-        "relay.service": _fill_template("relay.service"),
-        "install.sh": _fill_template("install.sh"),
-        "install-nginx.sh": _fill_template("install-nginx.sh"),
+        "relay.service": fill_template("relay.service"),
+        "install.sh": fill_template("install.sh"),
+        "install-nginx.sh": fill_template("install-nginx.sh"),
         "exclude": "".join(f"{pattern}\n" for pattern in _excluded_patterns(project)),
     }
 
@@ -48,16 +48,17 @@ def render_host_files(project: Project, site: Site) -> dict[str, str]:
 def render_nginx(name: str, certificate_directory: str, servers: Sequence[str]) -> str:
     """Return nginx's configuration for the nodes at ``servers``, each given as ``HOST:PORT``."""
     has_choice = len(servers) > 1
-    return _fill_template(
+    return fill_template(
         "nginx.conf",
         name=name,
         certificates=certificate_directory,
         servers="\n".join(f"    server {server} max_fails=0;" for server in servers),
-        locations=_fill_template("nginx-several-nodes.conf" if has_choice else "nginx-one-node.conf").rstrip(),
+        locations=fill_template("nginx-several-nodes.conf" if has_choice else "nginx-one-node.conf").rstrip(),
     )
 
 
-def _fill_template(template: str, **values: str) -> str:
+def fill_template(template: str, **values: str) -> str:
+    """Return a template's text, with each ``<name>`` replaced by its value."""
     text = (TEMPLATE_DIRECTORY / f"{template}.txt").read_text("utf-8")
     for name, value in values.items():
         text = text.replace(f"<{name}>", value)

@@ -22,8 +22,7 @@ def nginx_steps(site: Site) -> Iterator[list[str]]:
 
     Each step is an instruction, followed by its commands. All of them are safe to repeat.
     """
-    hosts = site.proxies or (site.nodes[0].host,)
-    machine = "the host" if site.is_one_machine else f"the public address of {', '.join(hosts)}"
+    machine = "the host" if site.is_one_machine else f"the public address of {', '.join(site.nginx_hosts)}"
     yield [
         f"Point {site.name} at {machine}, open its ports 80 and 443, and run there as root:",
         "apt-get install nginx" if site.certificates else "apt-get install nginx python3-certbot-nginx",

@@ -53,6 +53,7 @@ EXCEPTIONS = {
     "relay.bridges.registries.zookeeper": ({"KazooClient"}, "kazoo has its own sockets"),
     "relay.cli._demo.traffic": ({"open_connection"}, "asyncio, and only to the nodes that the demo has started"),
     "relay.cli.client_status": ({"urlopen", "build_opener"}, "the command blocks"),
+    "relay.cli.production.on_host": ({"HTTPConnection"}, "it imports nothing from relay, and dials only loopback"),
     "relay.cli.proxied_http": ({"HTTPConnection"}, "the command blocks"),
     "relay.client.aio": ({"create_connection", "create_unix_connection"}, "asyncio"),
     "relay.client.direct._turn_selection": ({"open_connection"}, "asyncio"),
