@@ -54,7 +54,7 @@ class Authority:
     def _start_dns(self, server):
         command = [require("pebble-challtestsrv"), f"-dns01={self.address}:53", f"-management=:{DNS_MANAGEMENT_PORT}"]
         command += ["-http01=", "-https01=", "-tlsalpn01=", "-defaultIPv4=", "-defaultIPv6="]
-        server.launch(self._network.inside(self._number, command), lambda: self._listens(53, DNS_MANAGEMENT_PORT), {})
+        self._launch(server, command, (53, DNS_MANAGEMENT_PORT), {})
         self.point(NAME, self._number)
 
     def _start_pebble(self, server):
@@ -69,15 +69,16 @@ class Authority:
         }
         (server.folder / "pebble.json").write_text(json.dumps({"pebble": settings}))
         command = [require("pebble"), "-config=pebble.json", f"-dnsserver={self.address}:53"]
-        server.launch(
-            self._network.inside(self._number, command),
-            lambda: self._listens(ACME_PORT, MANAGEMENT_PORT),
-            PEBBLE_ENVIRONMENT,
-        )
+        self._launch(server, command, (ACME_PORT, MANAGEMENT_PORT), PEBBLE_ENVIRONMENT)
         root = self._curl("--insecure", f"https://{self.address}:{MANAGEMENT_PORT}/roots/0")
         self.certificates = Path(certificate).read_text() + root
 
-    def _listens(self, *ports):
+    def _launch(self, server, command, ports, environment):
+        # Like the machines, the server ends even if this process is killed.
+        command = self._network.inside(self._number, ["setpriv", "--pdeathsig=KILL", *command])
+        server.launch(command, lambda: self._listens(ports), environment)
+
+    def _listens(self, ports):
         with self._network.entered(self._number):
             try:
                 for port in ports:
