@@ -122,6 +122,7 @@ WEEKLY_MODULES = {
     "test_older_manuals": "runs the samples of every release before the last, for ten minutes",
     "test_older_versions": "builds and runs the releases before the last, for minutes",
     "test_production_crowd": "opens 5,000 WebSockets through nginx, which keeps a processor busy for most of a minute",
+    "test_real_hosts": "boots machines with systemd, and updates and replaces them for minutes",
     "test_streamed_answers_deployed": "waits through rolling restarts and an outage, for minutes",
     "test_turn_clients": "runs coturn's clients and libnice",
     "test_windows": "downloads a Python for Windows and runs it under Wine, for more than ten minutes",
