@@ -51,7 +51,7 @@ class Directory:
             file = self.path / name
             # A file can already have its new content if a run was interrupted before it wrote its record.
             expected = (self.previous.digests.get(name), _digest(_content(files.get(name, ""))))
-            if file.exists() and _digest(file.read_bytes()) not in expected:
+            if file.exists() and _digest(file.read_bytes()) not in expected and not self._is_left_over(name):
                 edited.append(str(file))
         if edited:
             raise ConfigError(
@@ -69,6 +69,11 @@ class Directory:
         for name in self.previous.digests.keys() - files.keys():
             (self.path / name).unlink(missing_ok=True)
         (self.path / RECORD_FILE).write_bytes(msgspec.json.format(msgspec.json.encode(record)) + b"\n")
+
+    def _is_left_over(self, name: str) -> bool:
+        """Return whether a file is from a run that the user has undone, by restoring the others and the record."""
+        is_unknown = bool(self.previous.digests) and name not in self.previous.digests
+        return is_unknown and (self.path / name).read_bytes().startswith(HEADER.rstrip().encode())
 
     def _read_record(self) -> Record:
         file = self.path / RECORD_FILE

@@ -191,7 +191,7 @@ def _note_weak_settings(project: Project, site: Site) -> None:
         project.notes.append(f"a site is safer with `defaults_version: {NEWEST_VERSION}`: docs/reference/defaults.md")
     if config.user_budget is None:
         project.notes.append("without a `user_budget`, one user can fill a node: docs/deployment/overload.md")
-    if site.cluster is not None and len(site.hosts) == 2:
+    if site.cluster is not None and len(site.nodes) == 2:
         project.notes.append("a cluster of two stores nothing while either node is down; use three hosts, or --redis")
 
 

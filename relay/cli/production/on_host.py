@@ -314,10 +314,11 @@ def print_state(installed: str, store: str = "") -> None:
 
 
 def print_has_joined(installed: str, number: str) -> None:
-    """Print ``yes`` if the host has the files of the voter ``number``, which it gets only after that has joined."""
+    """Print ``yes`` if the host has the final files of node ``number``, which a voter gets once it has joined."""
     installation = Installation(installed)
     is_voter = installation.cluster.get("node") == int(number) and int(number) in installation.peers(voting=True)
-    print("yes" if is_voter else "no")
+    is_on_redis = not installation.cluster and "redis" in installation.settings
+    print("yes" if is_voter or is_on_redis else "no")
 
 
 def print_voters() -> None:

@@ -32,18 +32,24 @@ def _drop_hosts(site: Site, previous: Site, operator: Operator) -> Iterator[Step
     hosts = {node.host for node in site.nodes}
     is_replacing = site.replacements != previous.replacements and site.replacements
     dropped = [] if is_replacing or not previous.name else [node for node in previous.nodes if node.host not in hosts]
+    has_voters = site.cluster is not None and previous.cluster is not None
     for node in dropped:
-        if site.cluster is not None and previous.cluster is not None:
-            login = f"ssh {site.ssh_destination(site.nodes[0].host)}"
-            relay = "RELAY_TOKEN=$(cat) /opt/relay/bin/relay"
+        if has_voters:
             yield [
                 f"First take {node.host} out of the cluster, as `relay raft member remove {node.number}` does on the "
                 "leader. The hosts refuse the new files until then. If you have left it out by mistake, list it again:",
-                f"{login} '{relay} cluster remove --node {node.number}{operator.url_option}' < {operator.key_file}",
-                f"{login} '{relay} cluster status --wait 600{operator.url_option}' < {operator.key_file}",
+                _as_operator(site, operator, f"cluster remove --node {node.number}"),
             ]
         if previous.hosts:
             yield [f"If {node.host} still runs its node, stop that there as root:", "systemctl disable --now relay"]
+        if has_voters:
+            yield ["Wait until the others have taken over:", _as_operator(site, operator, "cluster status --wait 600")]
+
+
+def _as_operator(site: Site, operator: Operator, command: str) -> str:
+    """Return a line that runs a ``relay`` command on the first host, with the operator's key."""
+    remote = f"RELAY_TOKEN=$(cat) /opt/relay/bin/relay {command}{operator.url_option}"
+    return f"ssh {site.ssh_destination(site.nodes[0].host)} '{remote}' < {operator.key_file}"
 
 
 def _announce_replacement(site: Site, previous: Site) -> Iterator[Step]:

@@ -459,6 +459,17 @@ class ChangedHostTests(ProductionCase):
             "relay cluster remove --node 3 --url tcp://127.0.0.1:9081' < production/api-keys/operator", first_step
         )
 
+    def test_dropped_node_is_stopped_before_the_wait_that_it_would_hold_up(self):
+        self.assertRegex(self.generate(*hosts(1, 2)), r"(?s)cluster remove.*disable --now relay.*status --wait")
+
+    def test_file_of_an_undone_run_is_no_edit(self):
+        before = snapshot()
+        self.generate("--replace", "10.0.0.3", "10.0.0.4")
+        for name, content in before.items():
+            Path(name).write_bytes(content)
+        self.generate("--replace", "10.0.0.2", "10.0.0.5")
+        self.assertIn((4, "10.0.0.5"), self.peers(4))
+
     def test_dropping_a_host_can_be_undone(self):
         before = snapshot()
         self.generate(*hosts(2, 3))

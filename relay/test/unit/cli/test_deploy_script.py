@@ -146,7 +146,7 @@ class NewHostTests(DeployCase):
 
     def test_survivors_restart_only_after_the_replacement(self):
         self.relay("production", "--replace", "10.0.0.3", "10.0.0.4")
-        joining = ["1: nginx", "1: check-lost 3", "4: install 4 --join 1 2 3", "1: admit 4", "1: remove 3"]
+        joining = ["1: check-lost 3", "1: nginx", "4: install 4 --join 1 2 3", "1: admit 4", "1: remove 3"]
         updating = ["1: install 1", "2: install 2", "4: install 4", "1: nginx"]
         self.assertEqual(self.deploy("ready ready lost stopped"), joining + updating)
 
@@ -159,7 +159,7 @@ class NewHostTests(DeployCase):
     def test_voter_is_not_installed_as_a_new_node_again(self):
         self.relay("production", "--replace", "10.0.0.3", "10.0.0.4")
         self.answer(voters="1 2 3 4")
-        self.assertEqual(self.deploy("ready ready lost ready")[:3], ["1: check-lost 3", "1: admit 4", "1: remove 3"])
+        self.assertEqual(self.deploy("ready ready lost ready")[1:4], ["1: nginx", "1: admit 4", "1: remove 3"])
 
     def test_later_updates_leave_the_voters_alone(self):
         self.relay("production", "--replace", "10.0.0.3", "10.0.0.4")
@@ -172,9 +172,19 @@ class NewHostTests(DeployCase):
         self.answer(failing="4: install 4 --join 1 2 3")
         self.assertNotIn("1: remove 3", self.deploy("ready ready lost stopped", status=1))
 
+    def test_nothing_changes_if_the_old_node_still_runs(self):
+        self.relay("production", "--replace", "10.0.0.3", "10.0.0.4")
+        self.answer(failing="1: check-lost 3")
+        self.assertEqual(self.deploy("ready ready ready stopped", status=1), ["1: check-lost 3"])
+
+    def test_lost_host_on_redis_leaves_nginx_first(self):
+        self.generate(3, "--reset", "--redis=redis://10.0.0.9")
+        self.relay("production", "--replace", "10.0.0.3", "10.0.0.4")
+        self.assertEqual(self.deploy("ready ready lost stopped")[:2], ["1: nginx", "4: install 3 --together"])
+
     def test_replacement_needs_a_majority(self):
         self.relay("production", "--replace", "10.0.0.3", "10.0.0.4")
-        self.assertEqual(self.deploy("unready stopped lost stopped", status=1), ["1: nginx"])
+        self.assertEqual(self.deploy("unready stopped lost stopped", status=1), [])
         self.assertIn("Losing the majority", self.errors)
 
     def test_join_restarts_no_voter(self):
