@@ -1,4 +1,4 @@
-"""Gives the plugin and the pump of ``docs/guides/fleet.md`` a bad day. ``test_fleet_example`` runs the page."""
+"""Gives the samples of ``docs/guides/fleet.md`` a bad day. ``test_fleet_example`` runs them in every deployment."""
 
 import asyncio
 import shutil
@@ -8,10 +8,11 @@ import sys
 import yaml
 
 from relay.test.support.doc_samples import with_ports
-from relay.test.support.doubts import DoubtCase, Program, node_down
+from relay.test.support.doubts import SHORT_TIMERS, DoubtCase, Program, node_down, outlast_autobahns_retries
 from relay.test.support.paths import EXAMPLES
 from relay.test.support.polling import TIMEOUT_S, until
 from relay.test.support.requirements import require
+from relay.test.support.servers import browsers, npm
 from relay.test.support.servers.node_process import NodeProcess, inherited
 from relay.test.support.ways_of_reading import ways_into
 
@@ -89,6 +90,41 @@ class PumpTests(FleetCase):
         await tester.publish("fleet.pump-1.commands", b"", flags=["retained"])
         await self.send_speed(10)
         pump.expect("'speed': 10")
+
+
+class PageTests(FleetCase):
+    def open_fleet_page(self):
+        tab = browsers.Tab()
+        self.addCleanup(tab.close)
+        tab.driver.get(self.node.page)
+        tab.driver.execute_script(SHORT_TIMERS)
+        for name, text in (("user", "ann"), ("password", f"{PASSWORDS['ann']}\n")):
+            field = tab.one(f"#login [name={name}]")
+            field.clear()
+            field.send_keys(text)
+        return tab
+
+    async def report_speed(self, speed):
+        pump = await self.log_in("pump-1")
+        await pump.publish("fleet.pump-1.telemetry", {"speed": speed, "battery": 100}, flags=["retained"])
+
+    async def test_page_refuses_commands_during_a_long_outage_and_then_recovers(self):
+        require("npm", "chromium")
+        library = "autobahn-browser"
+        shutil.copytree(npm.packages(npm.AUTOBAHN) / library, self.node.folder / "web" / "node_modules" / library)
+        self.node.start()
+        await self.report_speed(10)
+        tab = self.open_fleet_page()
+        tab.wait(lambda: "10" in tab.texts("#pump-1 td"))
+
+        with node_down(self.node):
+            outlast_autobahns_retries(tab)
+            tab.one("#pump-1 input").clear()
+            tab.one("#pump-1 input").send_keys("50\n")
+            tab.wait(lambda: tab.one("#pump-1 output").text == "Not sent: the connection is lost.")
+
+        await self.report_speed(20)
+        tab.wait(lambda: "20" in tab.texts("#pump-1 td"))
 
 
 class SummaryTests(FleetCase):

@@ -1,4 +1,4 @@
-"""Gives the samples of the guides to direct messages, keys, queues and webhooks a bad day."""
+"""Gives the samples of the guides to direct messages, plugins, keys, queues and webhooks a bad day."""
 
 import asyncio
 import hmac
@@ -29,6 +29,29 @@ from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import NodeProcess, inherited, mark_as_upgraded
 
 NO_RESUMPTION = {"timing": {"resume_window_s": 0}}
+RINGING_PLUGIN = """
+from relay.interfaces import IRelayPlugin, implementer
+
+
+@implementer(IRelayPlugin)
+class Phone:
+    name = "phone"
+
+    def start(self, node):
+        self.node = node
+
+    def routes(self):
+        return [Calls(self)]
+
+
+class Calls:
+    def __init__(self, phone):
+        self._phone = phone
+
+    async def ring(self, ctx, user: str) -> str:
+        return await ring(self._phone.node, user)
+"""
+"""Offers the sample's ``ring`` as a procedure."""
 
 
 class DirectMessageTests(DoubtCase):
@@ -57,6 +80,19 @@ class DirectMessageTests(DoubtCase):
 
         self.assertEqual((await anext(bobs)).value, "for Bob")
         self.assertEqual((await anext(smiths)).value, "for Smith")
+
+
+class CountedPushTests(DoubtCase):
+    async def test_count_of_reached_sessions_claims_no_answer(self):
+        code = sample_with("reference/plugin-behavior.md", "def ring").code + RINGING_PLUGIN
+        node = self.start_node(Setup(files=(("phone.py", code),)), {"handlers": {"plugins": ["phone:Phone"]}})
+        network = self.network_to(node)
+        ann = await self.connect(node, user="ann")
+        self.assertEqual((await ann.call("calls.ring", "bob")).value, "offline")
+
+        await self.connect(network, user="bob")
+        with network.silent():
+            self.assertEqual((await ann.call("calls.ring", "bob")).value, "ringing")
 
 
 class KeyValueTests(DoubtCase):

@@ -41,6 +41,19 @@ from relay.test.support.servers.server_process import ServerProcess
 SHORT_SESSIONS = {"timing": {"heartbeat_s": 1, "resume_window_s": 0}}
 """Settings with which a node ends a silent session after 2.5 seconds, instead of a minute and a half."""
 QUICK_RECONNECTS = ClientOptions(backoff_s_max=0.2)
+SHORT_TIMERS = "const { setTimeout } = window; window.setTimeout = (action) => setTimeout(action, 20);"
+"""A script that makes a page's timers fire soon, whatever their delay."""
+AUTOBAHN_RETRIES = 15
+"""How often Autobahn tries to reconnect by default."""
+_COUNT_ATTEMPTS = """
+window.attempts = 0;
+window.WebSocket = new Proxy(WebSocket, {
+  construct(target, parameters) {
+    window.attempts += 1;
+    return new target(...parameters);
+  },
+});
+"""
 
 
 def sample_with(page, text):
@@ -66,6 +79,12 @@ def node_down(node, number=signal.SIGKILL):
     node.end(number)
     yield
     node.start()
+
+
+def outlast_autobahns_retries(tab):
+    """Wait until a page with ``SHORT_TIMERS`` has tried to reconnect more often than Autobahn does by default."""
+    tab.driver.execute_script(_COUNT_ATTEMPTS)
+    wait_until(lambda: tab.driver.execute_script("return window.attempts") > AUTOBAHN_RETRIES, "more attempts")
 
 
 class _SilenceableProxy(BadNetwork):

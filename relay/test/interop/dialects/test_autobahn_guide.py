@@ -14,7 +14,7 @@ from relay.client.aio import connect
 from relay.dialects.wamp.errors import uri_for
 from relay.errors import Unavailable
 from relay.test.support.doc_samples import DOCS, SECRET, node_for, samples
-from relay.test.support.doubts import node_down, sample_with
+from relay.test.support.doubts import SHORT_TIMERS, node_down, outlast_autobahns_retries, sample_with
 from relay.test.support.polling import wait_until
 from relay.test.support.requirements import require
 from relay.test.support.servers import browsers, npm
@@ -43,19 +43,7 @@ autobahn.Session.prototype[name] = async function () {
 };
 """
 """Makes the next call of a method of Autobahn's sessions fail with an error URI."""
-SHORT_TIMERS = "const { setTimeout } = window; window.setTimeout = (action) => setTimeout(action, 20);"
 FETCH_ON_DEMAND = "window.fetches = []; window.fetch = () => new Promise((resolve) => window.fetches.push(resolve));"
-COUNT_ATTEMPTS = """
-window.attempts = 0;
-window.WebSocket = new Proxy(WebSocket, {
-  construct(target, parameters) {
-    window.attempts += 1;
-    return new target(...parameters);
-  },
-});
-"""
-AUTOBAHN_RETRIES = 15
-"""How often Autobahn tries to reconnect by default."""
 
 
 class GuideTests(SynchronousTestCase):
@@ -230,8 +218,7 @@ class GuideTests(SynchronousTestCase):
         self.log_in(PASSWORD)
         self.assert_events("first")
 
-        driver.execute_script(COUNT_ATTEMPTS)
         with node_down(self.node):
-            wait_until(lambda: driver.execute_script("return window.attempts") > AUTOBAHN_RETRIES, "more attempts")
+            outlast_autobahns_retries(self.tab)
         self.publish("later")
         self.assert_events("first", "later")
