@@ -56,8 +56,12 @@ class MajulaSocketClient(WebSocketClient):
         self.flush()
 
     def flush(self):
-        self._send({"method": "REGISTER_RPC"})  # It lacks a name, and so gets an error.
-        self._next_reply()
+        """Make a call, which waits behind a subscription that a hook has yet to approve, and await its failure."""
+        call_id = next(serial_numbers)
+        target = {"_target_node": "nowhere", "_provider": "nobody"}
+        self._send({"method": "RPC", "fun": "flush", "args": target, "invokeid": call_id})
+        while self._next_reply().get("invokeid") != call_id:
+            pass
 
     def _decode(self, data):
         package = json.loads(data)
@@ -102,7 +106,7 @@ BY_NAME = {
     "Majula: event stream": (MajulaClient, ""),
     "event stream": (EventStreamClient, ""),
     "event stream with history": (EventStreamClient, "&last=1"),
-    "long polling": (EventStreamClient, "&format=poll&last=1&wait_s=0"),
+    "long polling": (EventStreamClient, "&format=poll&last=1"),
 }
 """The protocol and the request of each way that names the channel. For an event stream, that is its query."""
 
@@ -166,6 +170,7 @@ class PrivateChannelCase(SynchronousTestCase):
             with self.subTest(means):
                 witness = self.log_in(WampClient, "ann", node)
                 self.assertTrue(witness.subscribe(channel))
+                self.publish_and_await(channel, witness)  # Without a history, an accepted poll would wait.
                 self.check_ways_by_name(channel, node)
                 self.check_majula_socket(channel, node)
                 self.check_patterns(channel, node, witness)
