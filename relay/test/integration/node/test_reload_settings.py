@@ -107,6 +107,7 @@ NEED_OTHER_SETTINGS = {
 IGNORED_STATE = (
     # These depend on the time or on the node's past.
     "RelayService._initial_config",
+    "Advance.",
     "AgeClock.",
     "ClockWatch.",
     "RelayService._early_log",
