@@ -21,6 +21,7 @@ EXCEPTIONS = {
     "relay.cli.config_check": ({"sys.stderr"}, "it only redirects what the modules of rooms print"),
     "relay.cli.openapi": ({"sys.stderr"}, "it only redirects what the plugins print"),
     "relay.cli.output": ({"os.write", "sys.stdout"}, "`Output` must not block, and calls `escape` itself"),
+    "relay.cli.production.on_host": ({"print"}, "it runs on the hosts without relay, and prints for shell scripts"),
 }
 
 
