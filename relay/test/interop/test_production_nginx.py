@@ -148,7 +148,8 @@ class InstallTests(NginxCase):
     def interrupt(self, signal_name):
         """Run the script, and send it a signal when it has written the files and wants to check them."""
         self.host.add_program("nginx", f"#!/bin/sh\nkill -{signal_name} $PPID")
-        self.assertNotEqual(self.host.run(INSTALL).returncode, 0)
+        # If the tests run under nohup, the script would otherwise inherit an ignored SIGHUP.
+        self.assertNotEqual(self.host.run(f"env --default-signal=HUP {INSTALL}").returncode, 0)
         (self.host.folder / "bin/nginx").unlink()
 
     def test_second_run_changes_nothing(self):
