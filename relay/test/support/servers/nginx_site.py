@@ -4,6 +4,7 @@ import contextlib
 import json
 import resource
 import socket
+import time
 
 import jwt
 import yaml
@@ -19,6 +20,8 @@ from relay.wire import kinds
 from relay.wire.websocket import TEXT, client_frame
 
 MASK = b"abcd"
+PING_INTERVAL_S = 20
+"""nginx closes a WebSocket that has been quiet for a minute, and a crowd can take longer than that to log in."""
 
 
 def receive_until(client, expected):
@@ -67,6 +70,7 @@ class NginxSite:
         context = self.host.tls_context()
         secret = (self._generated / "secrets/auth.jwt.own.secret").read_text()
         clients = []
+        pinged_at = time.monotonic()
         with contextlib.ExitStack() as sockets:
             with contextlib.suppress(OSError):
                 for number in range(count_max):
@@ -76,8 +80,10 @@ class NginxSite:
                     token = jwt.encode({"sub": f"user{number}", "exp": 2**32}, secret)
                     _exchange(client, {"kind": "hello", "body": {"token": token}}, b'"welcome"')
                     clients.append(client)
-            for client in clients:
-                _exchange(client, {"kind": "ping"}, b'"pong"')
+                    if time.monotonic() - pinged_at > PING_INTERVAL_S:
+                        pinged_at = time.monotonic()
+                        _ping_all(clients)
+            _ping_all(clients)
         return len(clients)
 
     def _generate(self):
@@ -105,6 +111,11 @@ class NginxSite:
 def _exchange(client, frame, answer):
     client.sendall(client_frame(TEXT, json.dumps(frame).encode(), MASK))
     receive_until(client, answer)
+
+
+def _ping_all(clients):
+    for client in clients:
+        _exchange(client, {"kind": "ping"}, b'"pong"')
 
 
 def _run_relay(*arguments):
