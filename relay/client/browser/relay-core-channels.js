@@ -305,7 +305,7 @@ class Subscription extends Interest {
   }
 
   fail(error, message) {
-    const isHeard = this.endCallbacks().some(Boolean) || this.client._hasTroubleListener();
+    const isHeard = this.endCallbacks().some(Boolean) || this.client._hasListener?.("trouble");
     if (!isHeard) console.warn(`relay: the subscription to ${this.name} has ended, and has no onEnd: ${error.message}`);
     super.fail(error, message);
   }
@@ -371,6 +371,9 @@ export class Subscriptions extends InterestTable {
     const { onJoined, onLeft, onUpdated, onOccupied, onVacated, onEnd, ...options } = others;
     const listener = { callback, onJoined, onLeft, onUpdated, onOccupied, onVacated, onEnd, options };
     const body = await subscription.addListener(listener, replay);
+    if (since === 0 && body.recovered === false && !this.client._hasListener?.("recovered")) {
+      this.client._warnings?.warnOfMissingReplay(pattern);
+    }
     const change = (changes) => subscription.withTimeout(subscription.changeListener(listener, changes));
     return {
       get members() {

@@ -20,6 +20,7 @@ import { InterestTable } from "./relay-core-interests.js";
 import { Procedures } from "./relay-core-procedures.js";
 import { Requests, TIMER_MS_MAX } from "./relay-core-requests.js";
 import { Sender } from "./relay-core-sender.js";
+import { Warnings } from "./relay-core-warnings.js";
 import {
   KINDS, RelayError, RequestError, SESSION_KIND_MIN, SignedOut, bodyOf, bytesOf, decodeMessage, describeThrown,
   encodeMessage, errorForCaller, errorFrame, fieldsOf, incoming, isObject, isTold, matches, resultOf, staleOf,
@@ -98,6 +99,8 @@ export class Client extends EventTarget {
   constructor(url, options = {}) {
     super();
     if (isObject(url) && !(url instanceof URL)) [url, options] = [undefined, url];
+    this._warnings = new Warnings();
+    this._warnings.checkOptions("connect", options);
     this.urls = [url ?? options.url ?? defaultUrl()].flat();
     this.options = { ...options };
     for (const [name, value] of Object.entries(DEFAULTS)) this.options[name] ??= value;
@@ -132,7 +135,8 @@ export class Client extends EventTarget {
     this._timeouts = { count: 0, latestAt: -Infinity }; // The connections that have recently timed out.
     this._uplink = { bytesPerMs: 0, sampleBytes: 0, sampleStartedAt: -Infinity };
     this._isRejoiningRooms = () => false; // Set by relay-rooms.js. A subscription's permission may depend on a seat.
-    this._troubleListeners = new Map(); // listener -> its options. An EventTarget does not reveal its listeners.
+    // event -> listener -> its options. An EventTarget does not reveal its listeners.
+    this._listeners = new Map([["trouble", new Map()], ["recovered", new Map()]]);
     this.unreportedBytes = 0;
     this.onnetwork = () => this._changed();
     this.onpage = (event) => event.persisted && this._turned(event.type === "pagehide");
@@ -181,6 +185,7 @@ export class Client extends EventTarget {
 
   /** Publishes to all subscribers of a channel. With `ack: false`, it resolves immediately with no result. */
   async publish(channel, value, { noEcho = false, retained = false, flags = [], ack = true, count = true, ...fields } = {}) {
+    this._warnings.checkOptions("publish", fields);
     const own = [...(noEcho ? ["no_echo"] : []), ...(retained ? ["retained"] : []), ...(count ? [] : ["no_count"])];
     const all = own.length ? [...flags, ...own] : flags;
     const message = { ...fieldsOf(fields), kind: "publish", seq: 0, name: channel, flags: all, ...bodyOf(value) };
@@ -197,11 +202,16 @@ export class Client extends EventTarget {
   async subscribe(pattern, callback, options = {}) {
     const { group, ...others } = options;
     if (group) return this.subscribe(`$group.${segment(group)}.${pattern}`, callback, others);
+    this._warnings.checkOptions("subscribe", others);
+    this._warnings.checkPattern(pattern);
     return this.subscriptions.subscribe(pattern, callback, others);
   }
 
   /** Fetches stored events from a channel's history, requesting as many pages as necessary. */
-  async history(channel, { after = 0, before = 0, sinceTime = 0, limit = 100, backwards = false, epoch, tags } = {}) {
+  async history(channel, options = {}) {
+    this._warnings.checkOptions("history", options);
+    let { after = 0, before = 0 } = options;
+    const { sinceTime = 0, limit = 100, backwards = false, epoch, tags } = options;
     const events = [];
     for (;;) {
       const body = { after, before, since_time: Number(sinceTime), limit: limit - events.length, backwards, epoch, tags };
@@ -218,13 +228,15 @@ export class Client extends EventTarget {
 
   /** Sets the last will, replacing any previous one. `setWill("")` removes it. */
   async setWill(channel, value, { delayMs, retained = false, ...fields } = {}) {
+    this._warnings.checkOptions("setWill", fields);
     const flags = retained ? ["retained"] : [];
     const will = { ...fieldsOf(fields), kind: "will", name: channel, flags, delay_ms: delayMs, ...bodyOf(value) };
     await this._identity.setWill(channel, will);
   }
 
   /** Fetches the last value (retained message) of each matching channel, sorted by name. */
-  async lastValues(pattern, { after = "", limit = 10000 } = {}) {
+  async lastValues(pattern, { after = "", limit = 10000, ...others } = {}) {
+    this._warnings.checkOptions("lastValues", others);
     const events = [];
     for (;;) {
       const { messages, end } = await this._page(pattern, { after, limit: limit - events.length }, "last_values");
@@ -245,6 +257,7 @@ export class Client extends EventTarget {
    * reconnect.
    */
   async push(target, name, value, { noEcho = false, flags = [], ack = true, count = true, delayMs, ...fields } = {}) {
+    this._warnings.checkOptions("push", fields);
     const own = [...(noEcho ? ["no_echo"] : []), ...(count ? [] : ["no_count"])];
     const all = own.length ? [...flags, ...own] : flags;
     const message = { ...fieldsOf(fields, delayMs), ...target, kind: "push", seq: 0, name, flags: all, ...bodyOf(value) };
@@ -261,6 +274,7 @@ export class Client extends EventTarget {
 
   /** Makes a call, and resolves with the whole reply, including its metadata. */
   _callForReply(name, value, { timeoutMs = this.options.requestTimeoutMs, onProgress, signal, ...target } = {}) {
+    this._warnings.checkOptions("call", target);
     if (!(timeoutMs >= 0)) throw new RequestError(`timeoutMs must be a number of at least 0`, 14, false, "not_done");
     const deadline = timeoutMs === Infinity ? undefined : Math.ceil(timeoutMs);
     const message = { kind: "pull", name, deadline_ms: deadline, ...fieldsOf(target), ...bodyOf(value) };
@@ -274,6 +288,7 @@ export class Client extends EventTarget {
 
   /** Provides a procedure. `handler(value, call)` returns the result, and may call `call.progress(value)` first. */
   async register(name, handler, options = {}) {
+    this._warnings.checkOptions("register", options);
     return this.procedures.register(name, handler, options);
   }
 
@@ -283,14 +298,16 @@ export class Client extends EventTarget {
   }
 
   /** Resolves with a channel's `{count, members}`, or for `{user}` with `{online, sessions, last_seen}`. */
-  async presence(of, { countOnly = false } = {}) {
+  async presence(of, { countOnly = false, ...others } = {}) {
+    this._warnings.checkOptions("presence", others);
     const target = typeof of === "string" ? { name: of } : { user: of.user };
     if (countOnly) target.body = { count_only: true };
     return (await this._request({ kind: "presence", ...target })).body;
   }
 
   /** Opens a peer-to-peer conversation, and resolves with a `Direct` when the other client accepts. */
-  async direct(target, { info } = {}) {
+  async direct(target, { info, ...others } = {}) {
+    this._warnings.checkOptions("direct", others);
     const directs = await this._conversations();
     const wanted = typeof target === "string" ? { user: target } : target;
     const request = { ...wanted, info, ways: directs.ways };
@@ -298,7 +315,8 @@ export class Client extends EventTarget {
   }
 
   /** Accepts conversations, calling `handler(direct)` for each that `accept(invitation)` does not decline. */
-  async onDirect(handler, { accept = () => true } = {}) {
+  async onDirect(handler, { accept = () => true, ...others } = {}) {
+    this._warnings.checkOptions("onDirect", others);
     const directs = await this._conversations();
     directs.take(handler, accept);
   }
@@ -319,6 +337,7 @@ export class Client extends EventTarget {
 
   /** Ends the session. */
   close(options) {
+    this._warnings.checkOptions("close", options);
     this._releasesJobs = options?.releaseJobs === true;
     this._close(NORMAL);
   }
@@ -542,22 +561,29 @@ export class Client extends EventTarget {
 
   addEventListener(type, listener, options) {
     super.addEventListener(type, listener, options);
-    if (type === "trouble" && listener) this._troubleListeners.set(listener, options);
+    this._warnings.checkEvent("Client", type);
+    if (listener) this._listeners.get(type)?.set(listener, options);
   }
 
   removeEventListener(type, listener, options) {
     super.removeEventListener(type, listener, options);
-    if (type === "trouble") this._troubleListeners.delete(listener);
+    this._listeners.get(type)?.delete(listener);
   }
 
-  _hasTroubleListener() {
-    return [...this._troubleListeners.values()].some((options) => !options?.signal?.aborted);
+  dispatchEvent(event) {
+    const listeners = this._listeners.get(event.type) ?? [];
+    for (const [listener, options] of listeners) {
+      if (options?.once || options?.signal?.aborted) listeners.delete(listener);
+    }
+    return super.dispatchEvent(event);
+  }
+
+  /** Returns whether the program listens for `trouble`, or for `recovered`. */
+  _hasListener(type) {
+    return [...this._listeners.get(type).values()].some((options) => !options?.signal?.aborted);
   }
 
   _complain(message, error) {
-    for (const [listener, options] of this._troubleListeners) {
-      if (options?.once || options?.signal?.aborted) this._troubleListeners.delete(listener);
-    }
     this.dispatchEvent(new CustomEvent("trouble", { detail: { message, error } }));
   }
 

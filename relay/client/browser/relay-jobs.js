@@ -77,7 +77,8 @@ export async function jobStatus(client, handle) {
 }
 
 /** Yields the status of a job, at once and after each change, until the job has ended or `signal` is aborted. */
-export async function* followJob(client, handle, { signal } = {}) {
+export async function* followJob(client, handle, { signal, ...others } = {}) {
+  client._warnings?.checkOptions("followJob", others);
   let latest = {};
   while (!FINAL_STATES.includes(latest.state)) {
     const askedAt = performance.now();
@@ -93,7 +94,8 @@ export async function* followJob(client, handle, { signal } = {}) {
 }
 
 /** Cancels a job, and resolves with `{outcome}`. */
-export async function cancelJob(client, handle, { running = true } = {}) {
+export async function cancelJob(client, handle, { running = true, ...others } = {}) {
+  client._warnings?.checkOptions("cancelJob", others);
   const { outcome } = await presentHandle(client, { op: "cancel", handle, running });
   return { outcome };
 }

@@ -235,7 +235,8 @@ class Delivery {
    * Returns the message for redelivery after `delayMs` (by default the queue's backoff), or with `dead` moves it to the
    * dead letters. With `counts: false`, this delivery does not count and the default delay is zero.
    */
-  nack({ delayMs, dead, counts = true, reason } = {}) {
+  nack({ delayMs, dead, counts = true, reason, ...others } = {}) {
+    this._consumer.client._warnings?.checkOptions("Delivery.nack", others);
     const body = { delay_ms: delayMs, dead, released: counts ? undefined : true, reason: reason?.slice(0, REASON_MAX) };
     return this._settle({ kind: "nack", body }, true);
   }
@@ -519,6 +520,7 @@ export class Queues {
 
   /** Adds a message to a queue, and resolves with `{offset}` once it is stored, or with `track`, `{offset, handle}`. */
   async enqueue(queue, value, { name = queue, delayMs, track, handleSecret, ...options } = {}) {
+    this.client._warnings?.checkOptions("Queues.enqueue", options);
     const fields = fieldsOf(options, delayMs);
     const level = fields.idempotency_key ? 2 : undefined;
     let frame = { kind: "push", name, queue, level, ...fields, ...bodyOf(value) };
@@ -541,7 +543,10 @@ export class Queues {
   }
 
   /** Consumes a queue, calling `handler(delivery)` with at most `credits` messages unsettled. */
-  async consume(queue, handler, { credits = CREDITS, leaseMs, explicit = false, timeLimitMs, track, cancellable } = {}) {
+  async consume(queue, handler, {
+    credits = CREDITS, leaseMs, explicit = false, timeLimitMs, track, cancellable, ...others
+  } = {}) {
+    this.client._warnings?.checkOptions("Queues.consume", others);
     if (timeLimitMs !== undefined && !(Number.isFinite(timeLimitMs) && timeLimitMs > 0 && timeLimitMs <= TIMER_MS_MAX)) {
       throw new RequestError(`timeLimitMs must be a number from 1 to ${TIMER_MS_MAX}`, 2, false, "not_done");
     }
@@ -581,6 +586,7 @@ export class Queues {
 
   /** Inspects or manages a queue: `info`, `peek`, `dead`, `requeue`, `remove`, `purge`, `pause` or `resume`. */
   async command(queue, op, keys = {}) {
+    this.client._warnings?.checkOptions("Queues.command", keys);
     return (await this.client._request({ kind: "queue", name: queue, body: { op, ...keys } })).body;
   }
 

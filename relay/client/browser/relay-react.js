@@ -220,10 +220,11 @@ export function usePresence(channel, options = {}) {
   });
 }
 
-export function useHistory(channel, { since, pageSize = PAGE_SIZE, eventsMax, token } = {}) {
+export function useHistory(channel, { since, pageSize = PAGE_SIZE, eventsMax, token, ...others } = {}) {
   const isFromStart = since === 0;
   const sizes = useLatest({ pageSize, eventsMax: eventsMax ?? (isFromStart ? REPLAY_EVENTS_MAX : EVENTS_MAX) });
   const start = (client, update) => {
+    client._warnings?.checkOptions("useHistory", others);
     const timeline = new (isFromStart ? Replay : Timeline)(client, channel, sizes, update);
     return {
       onEvent: (event) => timeline.append(event),

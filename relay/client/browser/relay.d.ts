@@ -135,7 +135,10 @@ export interface SubscribeOptions {
   presence?: boolean;
   role?: string;
   info?: Value;
-  /** Replay the history after this position before live events. 0 replays it from the beginning. */
+  /**
+   * Replay the history after this position before live events. 0 replays every event of the channel, but none if the
+   * first is no longer stored. `last` replays those that are.
+   */
   since?: Position | 0;
   /** Replay this many of the most recent events first. */
   last?: number;
