@@ -51,6 +51,8 @@ STATIC: Final[dict[str, tuple[str, str]]] = {
     "relay-direct.d.ts": ("client/browser/relay-direct.d.ts", "text/plain; charset=utf-8"),
     "relay-jobs.js": ("client/browser/relay-jobs.js", "text/javascript; charset=utf-8"),
     "relay-jobs.d.ts": ("client/browser/relay-jobs.d.ts", "text/plain; charset=utf-8"),
+    "relay-live.js": ("client/browser/relay-live.js", "text/javascript; charset=utf-8"),
+    "relay-live.d.ts": ("client/browser/relay-live.d.ts", "text/plain; charset=utf-8"),
     "relay-rooms.js": ("client/browser/relay-rooms.js", "text/javascript; charset=utf-8"),
     "relay-rooms.d.ts": ("client/browser/relay-rooms.d.ts", "text/plain; charset=utf-8"),
     "relay-counted.js": ("client/browser/relay-counted.js", "text/javascript; charset=utf-8"),
@@ -64,7 +66,7 @@ STATIC: Final[dict[str, tuple[str, str]]] = {
     **{f"console/{name}.js": (f"admin/console/{name}.js", "text/javascript; charset=utf-8") for name in CONSOLE},
 }
 """Maps each URL path to a file in the package and its content type."""
-REPLACEABLE: Final = ("relay-jobs.js", "relay-jobs.d.ts")
+REPLACEABLE: Final = ("relay-jobs.js", "relay-jobs.d.ts", "relay-live.js", "relay-live.d.ts")
 """The paths that yield to a file in ``http.files``. List each new path here, since applications may already use it.
 
 ``CLIENT_CORE`` is left out, because only relay's own files import those modules.

@@ -1,5 +1,5 @@
-// The entry point `relay-messaging/react`, which adds `useJob` to the other hooks. It is a separate file because
-// applications that copy relay-react.js into their sources need not have relay-jobs.js.
+// Adds `useJob` to the hooks of relay-react.js. It is a separate file because applications that copy relay-react.js
+// into their sources need not have relay-jobs.js.
 
 "use client";
 

@@ -219,12 +219,12 @@ class FirstStartTests(StartCase):
 
 
 class PublishedFileTests(SynchronousTestCase):
-    def test_own_file_replaces_only_the_module_for_jobs(self):
+    def test_own_file_replaces_only_the_newer_modules(self):
         node = NodeProcess()
         self.addCleanup(node.close)
         public = node.folder / "public"
         public.mkdir()
-        for name in ("relay-jobs.js", "relay-queues.js"):
+        for name in ("relay-jobs.js", "relay-live.js", "relay-queues.js"):
             (public / name).write_bytes(b"// ours")
         node.config["listeners"][0]["http"] = {"files": str(public)}
         node.start()
@@ -234,6 +234,7 @@ class PublishedFileTests(SynchronousTestCase):
                 return response.read()
 
         self.assertEqual(download("relay-jobs.js"), b"// ours")
+        self.assertEqual(download("relay-live.js"), b"// ours")
         self.assertIn(b"followJob", download("relay-jobs.d.ts"))
         self.assertIn(b"class Queues", download("relay-queues.js"))
 

@@ -77,3 +77,18 @@ class PackageTests(SynchronousTestCase):
         ]
         with running({"channels": channels}) as node:
             self.node("react_streams.mjs", node.websocket)
+
+    def test_live_queries(self):
+        self.project()
+        for name in ("live_queries.mjs", "module_tools.mjs"):
+            shutil.copy(JS / name, self.folder)
+        config = {
+            "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET, "leeway_s": 0}]},
+            "channels": [
+                {"pattern": "board.*", "history": {}},
+                {"pattern": "private.*", "history": {}},
+                {"pattern": "short.*", "history": {"messages_max": 1}},
+            ],
+        }
+        with running(config) as node:
+            self.node("live_queries.mjs", node.websocket, SECRET)

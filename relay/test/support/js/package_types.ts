@@ -4,8 +4,9 @@ import NodeSocket from "ws";
 import { connect, type ClientEvents } from "relay-messaging";
 import type { Direct } from "relay-messaging/direct";
 import { sendFile } from "relay-messaging/files";
+import { live } from "relay-messaging/live";
 import { Queues, type ConsumeOptions, type Delivery, type EnqueueOptions } from "relay-messaging/queues";
-import { useHistory, useJob, useRelay } from "relay-messaging/react";
+import { useHistory, useJob, useLive, useRelay } from "relay-messaging/react";
 import { Rooms } from "relay-messaging/rooms";
 
 interface Line { text: string }
@@ -33,6 +34,16 @@ new Date((await relay.history<Line>("chat")).events[0].time);
 useHistory<Line>("chat").events[0].value.missing;
 // @ts-expect-error
 useJob<number, Line>("handle").result?.missing;
+
+const loadLine = async ({ signal }: { signal: AbortSignal }): Promise<Line> => (await fetch("/line", { signal })).json();
+live(relay, ["one", "two"], loadLine).subscribe(({ value, status }) => status === "loading" || value.text.length);
+// @ts-expect-error
+live(relay, "chat", loadLine).get().value.text;
+// @ts-expect-error
+live(relay, "chat", loadLine).get().value?.missing;
+useLive("chat", loadLine, [1], { token: (channel) => channel }).value?.text.length;
+// @ts-expect-error
+useLive("chat", loadLine).value?.missing;
 
 interface Paths {
   "/call/say": {

@@ -1,0 +1,2 @@
+export * from "./relay-react-jobs.js";
+export * from "./relay-react-live.js";

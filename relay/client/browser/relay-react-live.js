@@ -1,0 +1,37 @@
+// The React hook for live queries. See relay-react-live.d.ts for the API.
+
+"use client";
+
+import { useEffect, useMemo, useRef, useSyncExternalStore } from "react";
+import { live } from "./relay-live.js";
+import { useRelay } from "./relay-react.js";
+
+const LOADING = { value: undefined, status: "loading", error: undefined };
+const IDLE_QUERY = { subscribe: () => () => {}, get: () => LOADING, refresh: () => {} };
+
+export function useLive(channels, load, dependencies = [], { token, pauseMs } = {}) {
+  const client = useRelay();
+  const latest = useRef({ load, token });
+  useEffect(() => {
+    latest.current = { load, token };
+  });
+
+  // Each combination has a query of its own, so that no render shows one view's value in place of another's.
+  const query = useMemo(() => {
+    if (!channels) return IDLE_QUERY;
+    const latestToken = (channel) => {
+      const source = latest.current.token;
+      return typeof source === "function" ? source(channel) : source;
+    };
+    return live(client, channels, (context) => latest.current.load(context), { token: token && latestToken, pauseMs });
+  }, [client, JSON.stringify(channels), Boolean(token), pauseMs, ...dependencies]);
+
+  // A new token may be accepted where the previous one was not.
+  const fixedToken = typeof token === "string" ? token : undefined;
+  useEffect(() => {
+    if (query.get().error) query.refresh();
+  }, [fixedToken]);
+
+  const state = useSyncExternalStore(query.subscribe, query.get, query.get);
+  return { ...state, refresh: query.refresh };
+}
