@@ -32,6 +32,7 @@ type Client struct {
 	stopped   chan struct{} // closed when the connection's goroutines have exited
 	callbacks *mailbox[func()]
 	backfills chan struct{} // a semaphore for the history requests that fill gaps
+	warned    sync.Map      // the kinds of warning that have been logged
 
 	mu          sync.Mutex
 	changed     chan struct{} // closed to wake the goroutines in waitLocked

@@ -46,7 +46,8 @@ type subscribeOptions struct {
 	err                   error
 }
 
-// Since starts the subscription with the publications after a position. The zero Position is the beginning.
+// Since starts the subscription with the publications after a position. The zero Position replays every publication of
+// the channel, but none if the first is no longer stored. [Last] replays those that are.
 func Since(position Position) SubscribeOption {
 	return func(o *subscribeOptions) { o.Since = &position }
 }
@@ -225,6 +226,7 @@ func (c *Client) SubscribeSync(ctx context.Context, name string, opts ...Subscri
 	if err != nil {
 		return nil, err
 	}
+	s.warnOfMistakes()
 	if s.start.Epoch != "" {
 		s.reader.cursors[name] = &cursor{Position: s.start}
 	}

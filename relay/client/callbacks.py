@@ -11,6 +11,7 @@ from typing import Any, Final, Protocol
 from relay.client.events import Event
 from relay.client.launcher import CallbackKind, DirectLauncher, Launcher
 from relay.client.log_throttle import ErrorLogThrottle
+from relay.client.mistakes import MistakeWarnings
 from relay.client.protocol.effects import Changed
 from relay.client.runtime import Runtime, Task
 from relay.errors import InternalError, RelayError
@@ -78,6 +79,7 @@ class Callbacks:
         self._host: CallbackHost | None = getattr(runtime, "callback_host", None)
         self._runtime = runtime
         self._log_throttle = ErrorLogThrottle(runtime.now)
+        self.mistakes = MistakeWarnings(self.warn)
         exits = () if self._host is None else EXITS
         self.raised: tuple[type[BaseException], ...] = (*RAISED, *exits)
         self.failures: tuple[type[BaseException], ...] = (Exception, *exits)  # The same for awaiting.

@@ -215,6 +215,7 @@ class Subscription(MessageStream, ConfirmableStream[Event]):
         self.name = name
         self._members: dict[str, handshake.Member] = {}
         self._delivers_updates = False
+        self._wants_whole_history = False
         self._members_complete = True
         self.user: handshake.UserPresence | None = None
         self.recovered: bool | None = None
@@ -325,6 +326,9 @@ class Subscription(MessageStream, ConfirmableStream[Event]):
         """Handle the server's confirmation, which may include the presence list and position."""
         if message is not None:
             self._apply_confirmation(message)
+        callbacks = self._driver.callbacks
+        if self._wants_whole_history and self.recovered is False and callbacks.on_recovered is None:
+            callbacks.mistakes.warn_of_missing_replay(self.name)
         Confirmable.succeed(self, message)
 
     def _apply_confirmation(self, message: Message) -> None:
