@@ -1,16 +1,16 @@
-"""Publishes messages that could not be processed to their queue's dead-letter channel."""
+"""Logs messages that could not be processed, and publishes them to their queue's dead-letter channel."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay import errors
-from relay.util.log_throttle import LogThrottle
+from relay.util.log_throttle import LogThrottle, suppressed_suffix
 from relay.wire import kinds
 from relay.wire.binary import decode_frame
 from relay.wire.message import Message
@@ -24,19 +24,25 @@ log = Logger(namespace="relay.core.queue_letters")
 
 Publish = Callable[[str, Message], object]
 
+LOG_PERIOD_S: Final = 60.0
+LOGGED_QUEUES_MAX: Final = 10
+"""The log has at most one line about a queue's dead letters in each period, for at most this many queues."""
+
 
 class DeadLetters:
-    """Counts dead letters, and publishes them with ``publish(realm, message)``."""
+    """Counts and logs dead letters, and publishes them with ``publish(realm, message)``."""
 
     def __init__(self, hub: Hub, publish: Publish) -> None:
         self._hub = hub
         self._throttle = LogThrottle(hub.clock)
+        self._queue_throttle = LogThrottle(hub.clock, LOG_PERIOD_S, LOGGED_QUEUES_MAX)
         self.publish = publish
 
     def report(self, queue: Queue, entry: WindowEntry, reason: str) -> None:
-        """Count a dead letter, and publish it if the queue's rule names a dead-letter channel."""
+        """Count and log a dead letter, and publish it if the queue's rule names a dead-letter channel."""
         self._hub.metrics.queue_dead += 1
         queue.counts.dead += 1
+        self._log_dead_letter(queue, entry)
         channel = queue.rule.dead_letter
         if not channel:
             return
@@ -54,6 +60,19 @@ class DeadLetters:
         else:
             if isinstance(published, Deferred):
                 published.addErrback(self._log_publish_failure, queue)
+
+    def _log_dead_letter(self, queue: Queue, entry: WindowEntry) -> None:
+        # The reason is left out, because a consumer's error can quote the job's data.
+        suppressed = self._queue_throttle.check((queue.realm, queue.name))
+        if suppressed is not None:
+            log.warn(
+                "job {number} of queue {queue} in realm {realm} has become a dead letter{others}; "
+                "`relay queue dead` shows why, and `relay queue requeue` runs it again",
+                number=entry.number,
+                queue=queue.name,
+                realm=queue.realm,
+                others=suppressed_suffix(suppressed),
+            )
 
     def _log_publish_failure(self, failure: BaseException | Failure, queue: Queue) -> None:
         error = failure.value if isinstance(failure, Failure) else failure

@@ -27,6 +27,10 @@ BOUND: Final = "#"
 LABELLED: Final = "="
 SELECTION_FIELDS: Final = frozenset((kinds.PROVIDER, kinds.LABEL, kinds.ORDERING_KEY))
 """The fields with which a caller can restrict the choice of provider."""
+_DEVICE_REMEDY: Final = (
+    "; if that is an earlier run of this program, always connect with the same `device`, so that a new session "
+    "replaces the old one"
+)
 
 
 def subset_key(kind: str, value: str, key: str) -> str:
@@ -159,12 +163,14 @@ def is_conflict(current: str, requested: str) -> bool:
     return current == "single" or current not in ("", requested)
 
 
-def check_policy(name: str, current: str, requested: str) -> None:
+def check_policy(name: str, current: str, requested: str, *, may_be_same_user: bool) -> None:
     """Raise ``Conflict`` if a provider with the policy ``requested`` cannot join a procedure.
 
-    ``current`` is the procedure's policy, or "" if it has none.
+    ``current`` is the procedure's policy, or "" if it has none. ``may_be_same_user`` says whether the existing
+    provider could be an earlier session of the new one, whose lost connection the node has not noticed yet.
     """
     if current == "single":
-        raise errors.Conflict(f"{name} has a provider, whose policy `single` admits no other")
+        remedy = _DEVICE_REMEDY if may_be_same_user else ""
+        raise errors.Conflict(f"{name} has a provider, whose policy `single` admits no other{remedy}")
     if current and current != requested:
         raise errors.Conflict(f"{name} has providers that {OTHER_POLICY} {current}")

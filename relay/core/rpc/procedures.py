@@ -495,16 +495,20 @@ class ProcedureRouter:
             Conflict: If the existing providers' policy does not allow it.
         """
         realm = session.realm
+        user = session.identity.user
         key = procedure_key(name, prefix)
         procedure = realm.procedures.get(key)
         if self._hub.remote_nodes is not None and since_ms is None:
-            check_policy(name, self._hub.remote_nodes.provider_policy(realm.name, key), options.policy)
+            remote_policy = self._hub.remote_nodes.provider_policy(realm.name, key)
+            # Other processes announce their providers' policy, but not their users.
+            check_policy(name, remote_policy, options.policy, may_be_same_user=bool(user))
         if procedure is None:
             procedure = realm.procedures[key] = Procedure(name, options.policy, prefix)
             if procedure.is_pattern:
                 realm.procedure_patterns.add(name, procedure)
         else:
-            check_policy(name, procedure.policy, options.policy)
+            is_same_user = bool(user) and procedure.providers[0].session.identity.user == user
+            check_policy(name, procedure.policy, options.policy, may_be_same_user=is_same_user)
 
         since_ms = int(self._hub.unix_time() * 1000) if since_ms is None else since_ms
         registration = Registration(procedure, session, options.weight, since_ms, options.concurrency, options.labels)

@@ -138,7 +138,8 @@ class CommandTests(SynchronousTestCase):
             worker.send(kinds.NACK, "jobs", {"dead": True}, offset=number)
             core.pass_time(2)
         self.assertEqual(core.command(ann, "info")["dead"], 2)
-        self.assertEqual([line["error"] for line in lines if line.get("queue") == "jobs"], ["no", "no room"])
+        failures = [line for line in lines if "error" in line]
+        self.assertEqual([line["error"] for line in failures if line.get("queue") == "jobs"], ["no", "no room"])
 
     def test_unknown_command_is_refused(self):
         numbers = [{"op": "remove", "offsets": [offset]} for offset in (0, 2**63)]
