@@ -101,12 +101,16 @@ def corrected_name(path: Path, beside: Any) -> str:
         return ""  # The section's own singular or plural is more likely than another section's setting.
     if name == "listeners":
         sections = ("",)  # Elsewhere, this name only refers to the listeners of the top level.
-    if len(sections) > 1 and len(path) > 1 and names:
-        # Several sections have this name, so it is more likely a guess or a typo than a misplaced setting.
-        if difflib.get_close_matches(name, names, 1, TYPO_SIMILARITY_MIN):
-            return ""
-        return f"the settings of {schema.dotted(path[:-1])} are {', '.join(names)}"
-    return _misplaced_setting_hint(name, value, sections)
+    misplaced_hint = _misplaced_setting_hint(name, value, sections)
+    if not sections or len(path) == 1 or not names:
+        return misplaced_hint
+
+    listing = f"the settings of {schema.dotted(path[:-1])} are {', '.join(names)}"
+    if len(sections) == 1:
+        # A guess can have the name of an unrelated section's setting by chance.
+        return f"{listing}; if you meant none of these, {misplaced_hint}"
+    # Several sections have this name, so it is more likely a guess or a typo than a misplaced setting.
+    return "" if difflib.get_close_matches(name, names, 1, TYPO_SIMILARITY_MIN) else listing
 
 
 def _misplaced_setting_hint(name: str, value: object, sections: tuple[str, ...]) -> str:

@@ -89,6 +89,10 @@ class CoercionTests(ConfigCase):
     def test_singular_is_corrected_even_if_one_other_section_has_that_name(self):
         self.assertIn("did you mean cookies?", self.load_error("auth: {http: [{url: 'http://a', cookie: [x]}]}"))
 
+    def test_guess_that_another_section_has_lists_the_sections_settings_first(self):
+        error = self.load_error("channels: [{pattern: x, history: {size: 1}}]")
+        self.assertRegex(error, r"settings of channels\[0\].history are kind, messages_max, .* belongs to cluster")
+
     def test_misplaced_listener_setting_has_one_home(self):
         error = self.load_error("listeners: [{address: 'tcp:1', native: false}]")
         self.assertTrue(error.endswith("it belongs to listeners[].websocket"), error)
