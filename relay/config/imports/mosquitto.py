@@ -268,7 +268,7 @@ class _Importer:
 
         access = _Access(passwords, acl, id_is_user)
         self._access.append(access)
-        if allows_anonymous and passwords is None and acl is not None:
+        if allows_anonymous and passwords is None and acl is not None and (id_is_user or acl.depends_on_users()):
             self.notes.append(
                 AccessNote(f"listener {port}: the ACL's users have no passwords, so they cannot log in here")
             )

@@ -64,6 +64,11 @@ class Acl:
                 rules = self._patterns if kind == "pattern" else self._by_user.setdefault(user, [])
                 rules.append(Rule(location, access or "readwrite", (topic or bare_topic).strip()))
 
+    def depends_on_users(self) -> bool:
+        """Return whether any rule names a user, or contains the user's name."""
+        has_user_rules = any(user is not None for user in self._by_user)
+        return has_user_rules or any("%u" in rule.topic for rule in self._patterns)
+
     def permissions(self, user: str | None, id_is_user: bool) -> Permissions:
         """Return the permissions of ``user``, or those of anonymous clients if ``user`` is None.
 

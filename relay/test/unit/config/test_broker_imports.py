@@ -223,6 +223,19 @@ class MosquittoTests(ImportCase):
         (listener,) = self.mosquitto(SECURED + "protocol websockets")[0].listeners
         self.assertEqual(accepted_upgrades(listener), ["mqtt"])
 
+    def test_acl_without_users_needs_no_passwords(self):
+        self.mosquitto("listener 1883\nallow_anonymous true\nacl_file acl", "topic read news\npattern write chat/#")
+        self.assertEqual(self.import_error, "")
+
+    def test_acl_that_depends_on_users_needs_passwords(self):
+        for directive, acl in (
+            ("", "user ann\ntopic news"),
+            ("", "pattern home/%u"),
+            ("use_username_as_clientid true", "pattern home/%c"),
+        ):
+            self.mosquitto(f"listener 1883\nallow_anonymous true\nacl_file acl\n{directive}", acl)
+            self.assertIn("the ACL's users have no passwords", self.import_error)
+
     def test_missing_acl_file_is_an_error(self):
         self.assertIn(":2: gone", str(self.assertRaises(ConfigError, self.mosquitto, "listener 1\nacl_file gone")))
 
