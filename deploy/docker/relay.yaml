@@ -36,4 +36,4 @@ api:
       session_listeners: [stream]       # where the relay command may use it as --token
 
 channels:
-  - {pattern: "room.*", history: {kind: durable, messages_max: 1000}}
+  - {pattern: "room.*", history: {kind: durable, messages_max: 1000}}    # for one day, unless you set age_s_max

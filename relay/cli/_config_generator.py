@@ -83,9 +83,12 @@ channels:
 _CHANNELS_OF_A_CLUSTER: Final = """\
 channels:                           # in a cluster, a history without {kind: durable} can be lost with one node
   - {pattern: lobby, history: {kind: durable}}    # keep recent messages for later subscribers
+  # By default, it keeps one day, 1,000 messages and 8 MiB. To keep all, set age_s_max, messages_max and bytes_max to 0.
 """
 
-_CHAT_CHANNEL: Final = "  - {pattern: chat, history: {}}    # with {kind: durable}, they survive a restart\n"
+_CHAT_CHANNEL: Final = """\
+  - {pattern: chat, history: {}}    # {kind: durable} survives restarts; both default to one day and 1,000 messages
+"""
 
 _PLUGIN: Final = """\
 handlers:

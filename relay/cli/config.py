@@ -37,7 +37,7 @@ def config() -> None:
 
 @config.command()
 @click.argument("file", type=click.Path(), default="relay.yaml")
-@click.option("--json", "as_json", is_flag=True, help='Print {"valid": …, "problems": […]}, and "notes" if any.')
+@click.option("--json", "as_json", is_flag=True, help='Print {"valid": …, "problems": […]}, and any "notes" or "info".')
 @click.option("--connect", is_flag=True, help="Also try the servers that FILE names. This changes none of their data.")
 @click.option("--for-reload", is_flag=True, help="Check for a running node: refuse an empty FILE, and test no ports.")
 @click.option(
@@ -55,6 +55,7 @@ def check(file: str, as_json: bool, connect: bool, for_reload: bool, embedded_pl
     If the application uses pydantic, the plugins' routes() are called, to check their models.
     If FILE does not have the newest defaults_version, the changes that would affect it are listed too. With --json,
     "newer_defaults" has the new values, also for features that FILE does not use.
+    Except with --for-reload, it also prints the default limits that apply to durable histories, as information.
 
     With --connect, it logs in to Redis, PostgreSQL and brokers, and checks the versions and permissions that the
     configuration needs of the first two. It also connects to the URLs of hooks, webhooks and key sets, but sends no
@@ -66,16 +67,21 @@ def check(file: str, as_json: bool, connect: bool, for_reload: bool, embedded_pl
         file, os.environ, connect, checks_models=True, for_reload=for_reload, embedded_plugins=embedded_plugins
     )
     newer_defaults = {} if problems else config_load.changes_in_newest_defaults(file, os.environ)
+    info = [] if problems or for_reload else _describe_default_limits(file)
     if as_json:
         report: dict[str, object] = {"valid": not problems, "problems": problems}
         if notes:
             report["notes"] = notes
+        if info:
+            report["info"] = info
         if newer_defaults:
             report["newer_defaults"] = newer_defaults
         echo_json(report)
     else:
         if newer_defaults:
             _print_newer_defaults(file)
+        for text in info:
+            echo(f"{file}: info: {text}", err=True)
         for note in notes:
             echo(f"{file}: note: {note}", err=True)
         for problem in problems:
@@ -83,6 +89,13 @@ def check(file: str, as_json: bool, connect: bool, for_reload: bool, embedded_pl
         if not problems:
             echo(f"{file}: valid")
     return 2 if problems else 0
+
+
+def _describe_default_limits(file: str) -> list[str]:
+    from relay.node.checks.history_limits import default_limit_notes
+
+    written = config_load.written_settings(file, os.environ)
+    return list(default_limit_notes(config_load.read(file, os.environ), written))
 
 
 def _print_newer_defaults(file: str) -> None:

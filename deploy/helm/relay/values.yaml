@@ -64,7 +64,7 @@ config:
         role: admin
         session_listeners: [stream]     # where the relay command may use it as --token
   channels:
-    - {pattern: "room.*", history: {kind: durable, messages_max: 1000}}
+    - {pattern: "room.*", history: {kind: durable, messages_max: 1000}}    # for one day, unless you set age_s_max
   timing:
     unready_s: 5                        # time for Kubernetes to take a stopping pod out of the service
   log:

@@ -9,7 +9,6 @@ listeners:
       origins: ["http://127.0.0.1:*", "http://localhost:*"]   # the pages that may connect
 
 auth:
-  order: [key, static, jwt, http, procedure]    # every way to log in except anonymous
   jwt:
     - algorithms: [HS256]
       secret: {env: TOKEN_KEY}

@@ -22,4 +22,4 @@ auth:
 
 channels:
   - pattern: "user.**"
-    history: {kind: durable, messages_max: 20000}
+    history: {kind: durable, messages_max: 20000}    # for one day, unless you set age_s_max

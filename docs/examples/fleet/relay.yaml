@@ -30,7 +30,7 @@ auth:
       permissions: *device
 
 channels:
-  - {pattern: "fleet.*.telemetry", history: {kind: durable, messages_max: 1000}}
+  - {pattern: "fleet.*.telemetry", history: {kind: durable, messages_max: 1000}}    # for one day, unless you set age_s_max
 
 queues:
   - {pattern: commands, backoff_s_max: 10}

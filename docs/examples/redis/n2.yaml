@@ -15,6 +15,6 @@ store: {kind: redis}
 redis:
   address: unix:relay-data/redis/redis.sock     # the server that the start script runs; yours may be tcp:HOST:6379
 
-channels:
+channels:                                       # by default, a history keeps one day and 1,000 messages
   - {pattern: lobby, history: {kind: durable}}
   - {pattern: "room.**", history: {kind: durable}}

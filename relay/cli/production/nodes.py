@@ -185,7 +185,8 @@ def _note_weak_settings(project: Project, site: Site) -> None:
     if patterns and "channels" in project.settings and not site.uses_redis:
         project.notes.append(
             f"the history of {', '.join(patterns)} is in memory, and can be lost with a node; "
-            f"to keep it, write `history: {{kind: durable}}` in {project.file.name}"
+            f"to keep it, write `history: {{kind: durable}}` in {project.file.name}. By default, even that keeps only "
+            "one day and 1,000 messages: docs/guides/history.md"
         )
     if version_of(project.settings) < NEWEST_VERSION:
         project.notes.append(f"a site is safer with `defaults_version: {NEWEST_VERSION}`: docs/reference/defaults.md")

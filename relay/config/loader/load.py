@@ -138,6 +138,11 @@ def settings_left_to_version(path: str | None, environ: Mapping[str, str]) -> li
     return list(versioned_defaults.fill_defaults(tree, versioned_defaults.version_of(tree)))
 
 
+def written_settings(path: str | None, environ: Mapping[str, str]) -> Tree:
+    """Return the settings that a configuration gives, without any defaults."""
+    return _read_merged(path, environ).tree
+
+
 def effective_value(settings: Tree, environ: Mapping[str, str], setting_path: Path) -> Tree:
     """Return one setting's value, from its variable, ``settings`` or the defaults, without validating anything."""
     variables = variables_for(environ, ("defaults_version",), setting_path)

@@ -16,9 +16,6 @@ from relay.config.loader.file_notes import file_notes, setting_notes, variable_n
 from relay.config.loader.load import central_copy
 from relay.config.loader.schema import Path
 from relay.core.auth.chain import (
-    IF_ALONE,
-    KINDS,
-    allows_anonymous,
     anonymous_settings_for,
     credential_settings,
     external_credential_setting,
@@ -86,8 +83,6 @@ def log_guard_warnings(config: Config) -> None:
 
 def notes(config: Config) -> Iterator[tuple[str, bool]]:
     """Yield ``(text, is_warning)`` for each remark about ``config``. A remark that is not a warning is only a hint."""
-    for text in _anonymous_disabled_warnings(config):
-        yield text, True
     if _auth_settings(config):
         for text in anonymous_name_warnings(config, _auth_settings(config)[0]):
             yield text, True
@@ -133,27 +128,6 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
     has_anonymous_access = any(anonymous_settings_for(config, listener).enabled for listener in config.listeners)
     for text in _local_proxy_warnings(config):
         yield text, has_anonymous_access
-
-
-def _anonymous_disabled_warnings(config: Config) -> Iterator[str]:
-    """Warn if configuring another authentication method has implicitly turned off anonymous access.
-
-    Without another method, anonymous access is on by default.
-    """
-    auth = config.auth
-    if any(listener.anonymous is not None for listener in config.listeners):
-        return  # anonymous access was chosen listener by listener
-    if (
-        IF_ALONE in auth.order
-        and auth.anonymous.enabled
-        and not allows_anonymous(auth, not external_credential_setting(config))
-    ):
-        order = ", ".join(KINDS)
-        yield (
-            f"anonymous sessions are refused, because {_auth_settings(config)[0]} is configured. To allow them, set "
-            f"`order: [{order}]` in the auth section. To keep refusing them and silence this warning, set the order "
-            "without anonymous"
-        )
 
 
 def anonymous_name_warnings(config: Config, authenticator: str, plugins: Sequence[object] = ()) -> Iterator[str]:

@@ -50,12 +50,40 @@ class ConfigCommandTests(CommandCase):
         self.assertEqual(json.loads(self.run_command("check", "--json", self.file("")).stdout)["valid"], True)
 
     def test_check_notes_are_not_errors(self):
-        path = self.file(f"auth: {{jwt: [{{algorithms: [HS256], secret: {'s' * 32}, permissions: {{}}}}]}}")
+        path = self.file("direct: {ice_servers: ['turn:a.example', 'turn:b.example']}")
         result = self.run_command("check", path)
         self.assertEqual((result.exit_code, result.stdout), (0, f"{path}: valid\n"))
-        self.assertIn(f"{path}: note: anonymous sessions are refused, because auth.jwt is configured", result.stderr)
+        self.assertIn(f"{path}: note: direct.ice_servers: turn:a.example is ignored", result.stderr)
         notes = json.loads(self.run_command("check", "--json", path).stdout)["notes"]
         self.assertEqual(len([note for note in notes if "is in use" not in note]), 2)
+
+    def test_check_accepts_that_tokens_replace_anonymous_sessions(self):
+        path = self.file(f"auth: {{jwt: [{{algorithms: [HS256], secret: {'s' * 32}, permissions: {{}}}}]}}")
+        result = self.run_command("check", path)
+        self.assertEqual(result.stdout, f"{path}: valid\n")
+        self.assertNotIn("anonymous sessions are refused", result.stderr)
+
+    def test_check_prints_the_default_limits_of_a_durable_history(self):
+        path = self.file("channels: [{pattern: chat, history: {kind: durable}}]")
+        limits = "1,000 messages (messages_max), 8 MiB (bytes_max), 24 hours (age_s_max)"
+        expected = f"{path}: info: by default, the history of chat keeps at most {limits}; 0 lifts a limit\n"
+        self.assertIn(expected, self.run_command("check", path).stderr)
+
+    def test_check_omits_the_limits_that_a_rule_sets(self):
+        path = self.file(
+            "channels:\n"
+            "- {pattern: memory, history: {}}\n"
+            "- {pattern: chosen, history: {kind: durable, messages_max: 0, bytes_max: 0, age_s_max: 86400}}\n"
+            "- {pattern: chat, history: {kind: durable, messages_max: 1000, bytes_max: 0}}\n"
+        )
+        report = json.loads(self.run_command("check", "--json", path).stdout)
+        expected = "by default, the history of chat keeps at most 24 hours (age_s_max); 0 lifts a limit"
+        self.assertEqual(report["info"], [expected])
+        self.assertNotIn(expected, report.get("notes", ()))
+
+    def test_check_before_a_reload_omits_the_default_limits(self):
+        path = self.file("channels: [{pattern: chat, history: {kind: durable}}]")
+        self.assertNotIn("history of chat", self.run_command("check", "--for-reload", path).stderr)
 
     def test_check_takes_the_environment(self):
         result = self.run_command("check", self.file(""), RELAY_REACTOR="epol")
