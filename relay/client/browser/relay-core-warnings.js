@@ -51,6 +51,8 @@ const OPTION_NAMES = {
   "Rooms.list": ["properties"],
   "sendFile": ["name", "device", "store", "keepMs", "direct", "wait", "patienceMs", "signal", "onProgress"],
   "receiveFiles": ["accept", "onFile", "onProgress", "direct", "keepOnDirect"],
+  "live": ["token", "pauseMs"],
+  "useLive": ["token", "pauseMs"],
   "useHistory": ["since", "pageSize", "eventsMax", "token"],
 };
 
@@ -74,7 +76,7 @@ export class Warnings {
     // An instance of a class has properties of its own, like the event that `close` gets when it is a listener.
     if (!known || options?.constructor !== Object) return;
     for (const name of Object.keys(options)) {
-      if (known.includes(name)) continue;
+      if (known.includes(name) || name.startsWith("_")) continue; // The add-on modules have private options.
       this.warnOnce(`${method} ${name}`, `${method} has no option "${name}"; its options are ${known.join(", ")}`);
     }
   }

@@ -28,9 +28,10 @@ const DEADLINE = 33;
 const CONNECTION_CLOSED = 44;
 
 /** Returns a store of `{value, status, error}`, which works while it has subscribers. */
-export function live(client, channels, load, { token, pauseMs = PAUSE_MS } = {}) {
+export function live(client, channels, load, { token, pauseMs = PAUSE_MS, ...others } = {}) {
   const names = [...new Set([channels].flat())];
   checkArguments(client, names, load, pauseMs);
+  client._warnings?.checkOptions("live", others);
 
   const subscribers = new Set();
   let state = { value: undefined, status: "loading", error: undefined };

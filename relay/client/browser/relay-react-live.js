@@ -9,7 +9,7 @@ import { useRelay } from "./relay-react.js";
 const LOADING = { value: undefined, status: "loading", error: undefined };
 const IDLE_QUERY = { subscribe: () => () => {}, get: () => LOADING, refresh: () => {} };
 
-export function useLive(channels, load, dependencies = [], { token, pauseMs } = {}) {
+export function useLive(channels, load, dependencies = [], { token, pauseMs, ...others } = {}) {
   const client = useRelay();
   const latest = useRef({ load, token });
   useEffect(() => {
@@ -19,6 +19,7 @@ export function useLive(channels, load, dependencies = [], { token, pauseMs } = 
   // Each combination has a query of its own, so that no render shows one view's value in place of another's.
   const query = useMemo(() => {
     if (!channels) return IDLE_QUERY;
+    client._warnings?.checkOptions("useLive", others);
     const latestToken = (channel) => {
       const source = latest.current.token;
       return typeof source === "function" ? source(channel) : source;

@@ -9,8 +9,9 @@ import { Client } from "relay-messaging";
 import { Direct } from "relay-messaging/direct";
 import { receiveFiles, sendFile } from "relay-messaging/files";
 import { cancelJob, followJob } from "relay-messaging/jobs";
+import { live } from "relay-messaging/live";
 import { Queues } from "relay-messaging/queues";
-import { RelayProvider, useHistory } from "relay-messaging/react";
+import { RelayProvider, useHistory, useLive } from "relay-messaging/react";
 import { Rooms } from "relay-messaging/rooms";
 import ts from "typescript";
 import { FakeSocket } from "./fake_socket.mjs";
@@ -58,10 +59,10 @@ async function nackJob(client) {
   socket.receive({ kind: "push", name: "jobs", queue: "jobs", offset: 1 });
 }
 
-async function renderHistory() {
-  const History = () => void useHistory("news", unknown);
+async function render(useHook) {
+  const Component = () => void useHook();
   const root = createRoot(document.createElement("div"));
-  await act(async () => root.render(createElement(RelayProvider, settings, createElement(History))));
+  await act(async () => root.render(createElement(RelayProvider, settings, createElement(Component))));
   await act(async () => root.unmount());
 }
 
@@ -95,7 +96,9 @@ const mistakes = {
   "Rooms.list": (client) => new Rooms(client).list("arena.*", unknown),
   "sendFile": (client) => sendFile(client, new Blob([]), "bob", unknown),
   "receiveFiles": (client) => receiveFiles(client, unknown),
-  "useHistory": renderHistory,
+  "live": (client) => live(client, "news", ignore, unknown),
+  "useHistory": () => render(() => useHistory("news", unknown)),
+  "useLive": () => render(() => useLive("news", ignore, [], unknown)),
 };
 
 /** Makes a mistake, and resolves with the names that its warning lists. The request itself may fail or never end. */

@@ -2,9 +2,10 @@
 
 import assert from "node:assert/strict";
 import { FakeSocket } from "./fake_socket.mjs";
-import { runChecks } from "./module_tools.mjs";
+import { runChecks, until } from "./module_tools.mjs";
 
 const { connect } = await import(`${process.argv[2]}/relay.js`);
+const { live } = await import(`${process.argv[2]}/relay-live.js`);
 
 const warnings = [];
 console.warn = (text) => warnings.push(text);
@@ -23,6 +24,13 @@ const checks = {
 
   async "an event that close gets as a listener is not taken for options"(ann) {
     ann.close(Object.assign(new Event("click"), { button: 0 }));
+    assert.deepEqual(warnings, []);
+  },
+
+  async "a live query does not warn"(ann) {
+    const stop = live(ann, "board", () => 1).subscribe(() => {});
+    await until("it subscribes", () => ann.subscriptions.has("board"));
+    stop();
     assert.deepEqual(warnings, []);
   },
 
