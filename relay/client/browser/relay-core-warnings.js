@@ -76,7 +76,7 @@ export class Warnings {
     // An instance of a class has properties of its own, like the event that `close` gets when it is a listener.
     if (!known || options?.constructor !== Object) return;
     for (const name of Object.keys(options)) {
-      if (known.includes(name) || name.startsWith("_")) continue; // The add-on modules have private options.
+      if (known.includes(name)) continue;
       this.warnOnce(`${method} ${name}`, `${method} has no option "${name}"; its options are ${known.join(", ")}`);
     }
   }
