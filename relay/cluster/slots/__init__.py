@@ -30,8 +30,10 @@ The modules:
     supervision         Advances a group's time, and detects a replica that is damaged or differs from the others.
     history             Stores durable channel history.
     last_values         Stores last values (retained messages).
+    replica_values      Keeps a node's table complete in those values.
     memory_history      Sends requests for in-memory history to the leader of each group, which hosts that history.
     memory_leader       Serves those requests on the leader, and hands the history over to the next leader.
+    memory_values       Keeps a process's table complete in the last values of the in-memory histories.
     memory_node         Creates and connects the parts of the in-memory history.
     queues              Stores queues.
     queue_leadership    Runs the queues of the groups that this node leads.

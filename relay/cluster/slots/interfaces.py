@@ -52,7 +52,10 @@ class ReplicaLastValueStore(Protocol):
         """
 
     def read(self, done: Callable[[Sequence[LastValue]], None]) -> None:
-        """Read all values, once the entries applied so far are visible."""
+        """Read all values, once the entries applied so far are visible. A failed read gives none."""
+
+    def try_read(self, done: Callable[[Sequence[LastValue] | RelayError], None]) -> None:
+        """Like ``read``, but pass the error to ``done`` if the read fails."""
 
 
 class ReplicaSessionStore(Protocol):

@@ -20,6 +20,8 @@ recent_channels                         the cluster-wide histories that had publ
 last_values, last_value_requests        storing and reading last values
 last_value_pages                        last values that are read from the store on demand
 replicated_last_values                  last values in a cluster
+last_value_copies                       replacing the values of a process that may have missed changes
+last_value_completeness                 whether a process has all acknowledged values
 last_value_import                       moving a former single node's last values into a cluster
 presence, presence_grace                channel members, and join and leave events
 presence_handover                       one grace period across workers and nodes

@@ -63,4 +63,5 @@ class HistoryPurger:
         self._histories.store_for(policy).read(HistoryQuery(realm, channel, limit=0), reading.callback)
         page = await reading
         if cached.event is event and page.epoch != event.get(kinds.EPOCH):
+            last_values.note_commit(realm, channel)
             last_values.remove(realm, channel)

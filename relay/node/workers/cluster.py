@@ -29,11 +29,11 @@ from relay.cluster.routing.internal_rpc import Answer, InternalRpc
 from relay.cluster.routing.queue_transport import QueueTransport
 from relay.cluster.routing.remote_history import PIECE_BYTES
 from relay.cluster.slots.manager import slot_number
-from relay.core.channels.replicated_last_values import VALUES_PER_ITERATION
 from relay.errors import RelayError, Unavailable
 from relay.interfaces import IQueueRouting
 from relay.interfaces.records import LastValue, OwnedSession, SessionChange, StoredSession
 from relay.interfaces.storage import ISessionHolder, ISharedSessions
+from relay.node.workers.last_value_batches import split_into_batches
 
 if TYPE_CHECKING:
     from relay.node.cluster.service import ClusterNodeService
@@ -106,17 +106,8 @@ class ClusterServer:
         rpc.register("claim", tuple[Device, int], claim)
 
     def _broadcast_last_values(self, method: str, values: Sequence[LastValue]) -> None:
-        piece: list[LastValue] = []
-        size = 0
-        for value in values:
-            piece.append(value)
-            size += len(value.frame)
-            if len(piece) >= VALUES_PER_ITERATION or size >= PIECE_BYTES:
-                self._rpc.notify_all(self._worker_count, method, piece)
-                piece = []
-                size = 0
-        if piece:
-            self._rpc.notify_all(self._worker_count, method, piece)
+        for batch in split_into_batches(values):
+            self._rpc.notify_all(self._worker_count, method, batch)
 
     def send_state(self, worker: int) -> None:
         """Send the current state to a worker that has just connected."""

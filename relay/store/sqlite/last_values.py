@@ -96,9 +96,13 @@ class ReplicaLastValues(SqliteLastValues):
 
         If the store is closed, ``done`` receives no values.
         """
+        self.try_read(lambda result: done(() if isinstance(result, RelayError) else result))
+
+    def try_read(self, done: Callable[[Sequence[LastValue] | RelayError], None]) -> None:
+        """Like ``read``, but pass the error to ``done`` if the read fails."""
 
         def on_written(_: object) -> None:
-            self._store.submit_read(ReadOp(lambda reader: reader.in_snapshot(read_all), done, lambda error: ()))
+            self._store.submit_read(ReadOp(lambda reader: reader.in_snapshot(read_all), done, lambda error: error))
 
         self._store.submit(CallOp(lambda writer: None, on_written))
 
