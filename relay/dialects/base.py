@@ -276,7 +276,7 @@ class DialectProtocol:
     pending_close: tuple[int, str] | None = None
     """The close reason and text that were passed to ``DialectOutput.disconnect``."""
     declines = False
-    """Whether the client may decline a call so that another provider gets it (``kinds.BEYOND``)."""
+    """Whether the client may decline a call so that another provider gets it (``kinds.DECLINED``)."""
     yields_procedures = False
     """Whether the client's registrations are revoked if another client registers the name with another policy."""
     wills_change = False

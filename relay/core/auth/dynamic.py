@@ -632,10 +632,10 @@ def _build_query(
         if message is None or action not in ("push", "call"):
             return AuthorizerQuery(name, wamp_action, options)
         name = message.name  # the receiver chooses its handler by this name
-    # Only subscriptions and registrations are narrowed by a prefix. The field is True for a Centrifuge token.
+    # Only subscriptions and registrations are narrowed by a prefix. HAS_TOKEN, which is True, has the same number.
     pattern_info: object = prefix
     if message is not None and message.kind in (kinds.SUBSCRIBE, kinds.REGISTER):
-        pattern_info = message.get(kinds.BEYOND)
+        pattern_info = message.get(kinds.NAME_PREFIX)
     if not name or name.startswith(("$", RESERVED_PREFIX)):
         spelling = ESCAPED  # The router's own URIs are the same in both spellings, and must not be marked as others.
     match, uri = spelling.match_and_uri(name.removeprefix("$"), pattern_info if isinstance(pattern_info, str) else "")

@@ -113,7 +113,7 @@ class Presence:
         is_listed = not read(message, PresenceOptions).count_only
 
         # A slow reader can have thousands of requests waiting, so they must not keep their messages.
-        query = _MembersQuery(session, name, is_listed, message.seq, bool(message.get(kinds.BEYOND)))
+        query = _MembersQuery(session, name, is_listed, message.seq, bool(message.get(kinds.COUNT_USERS)))
         self.query_other_nodes(session.realm, name, is_listed, partial(self._queue_reply, query))
 
     def _queue_reply(self, query: _MembersQuery, others: RemoteMembers, unanswered: int) -> None:

@@ -137,7 +137,7 @@ class ProcedureRouter:
             self.name_chunk(session, message)  # for the after_message hook
             session.outgoing_calls[message.seq].continue_stream(message)
             return
-        if fields is not None and kinds.BEYOND in fields:
+        if fields is not None and kinds.LATER_PART in fields:
             return  # This is a later part of a streamed call that has ended.
 
         limits = hub.config.limits
@@ -358,7 +358,7 @@ class ProcedureRouter:
         pending = session.outgoing_calls.get(message.seq)
         if pending is None:
             return
-        mode = message.get(kinds.BEYOND)
+        mode = message.get(kinds.CANCEL_MODE)
         if mode == "kill" and pending.answers_cancel():
             pending.stop_provider()
         elif mode == "skip":
@@ -381,7 +381,7 @@ class ProcedureRouter:
                 and isinstance(pending, RoutedCall)
                 and pending.kept_request
             ):
-                if message.get(kinds.BEYOND):
+                if message.get(kinds.DECLINED):
                     _try_next_provider(self._hub, self.remote, self.random, pending, pending.kept_request)
                     return
                 if message.flags & kinds.MORE:
@@ -398,7 +398,7 @@ class ProcedureRouter:
         """Handle a request to register a procedure."""
         options = self.check_registration(session, message)
         name = message.name
-        prefix = message.get(kinds.BEYOND, "")
+        prefix = message.get(kinds.NAME_PREFIX, "")
         key = procedure_key(name, prefix)
         if message.get(kinds.TAKE_OVER) or _is_yielded(session.realm.procedures.get(key), options.policy):
             self.revoke_providers(session.realm, key)
@@ -428,7 +428,7 @@ class ProcedureRouter:
             raise errors.BadBody(f"weight must be 1 to {WEIGHT_MAX}")
 
         authorize(session, "register", "procedure", name)
-        prefix = message.get(kinds.BEYOND, "")
+        prefix = message.get(kinds.NAME_PREFIX, "")
         check_provider(self._hub.config.auth.procedures, session, name, prefix)
 
         limits = self._hub.config.limits
@@ -479,7 +479,7 @@ class ProcedureRouter:
         if session.peer is None or session.peer.machine is None or not self.remove_provider(session, key):
             return False
         name, _, prefix = key.partition("\n")
-        fields: Fields = {kinds.BEYOND: prefix}
+        fields: Fields = {kinds.NAME_PREFIX: prefix}
         session.send(Message(kinds.UNREGISTER, name, reason.encode(), kinds.TEXT, fields=fields))
         return True
 
@@ -529,7 +529,7 @@ class ProcedureRouter:
 
     def unregister(self, session: Session, message: Message) -> None:
         """Handle a request to unregister a procedure. Calls in flight can still be answered."""
-        if not self.remove_provider(session, procedure_key(message.name, message.get(kinds.BEYOND, ""))):
+        if not self.remove_provider(session, procedure_key(message.name, message.get(kinds.NAME_PREFIX, ""))):
             raise errors.NotFound(f"this session has not registered {message.name}")
         self._hub.send_reply(session, message.seq)
 

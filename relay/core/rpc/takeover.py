@@ -114,4 +114,4 @@ class RemoteTakeover:
 
 
 def _key_of(message: Message) -> str:
-    return procedure_key(message.name, message.get(kinds.BEYOND, ""))
+    return procedure_key(message.name, message.get(kinds.NAME_PREFIX, ""))

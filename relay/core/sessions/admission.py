@@ -262,9 +262,8 @@ class ConnectionAdmission:
         identity = verdict.identity_for(TOKEN_PURPOSES[message.kind])
         if message.kind == kinds.SUBSCRIBE:
             options = msgspec.structs.replace(read(message, SubscribeOptions), token="")
-            beyond = message.get(kinds.BEYOND, "")
             grant = grant_for(session, self.sessions.rights.revalidate(identity), message.name)
-            prefix = "" if beyond is True else beyond
+            prefix = "" if message.get(kinds.HAS_TOKEN) is True else message.get(kinds.NAME_PREFIX, "")
             self.router.channels.subscribe(session, message.name, options, message.seq, grant, prefix, message.fields)
             return
 

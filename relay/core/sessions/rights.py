@@ -361,7 +361,7 @@ def notify_revoked(session: Session, kind: int, name: str, reason: errors.RelayE
     message = error_message(reason, 0, name)
     message.kind = kind
     if prefix:
-        message.fields = {**(message.fields or {}), kinds.BEYOND: prefix}
+        message.fields = {**(message.fields or {}), kinds.NAME_PREFIX: prefix}
     session.send(message)
 
 

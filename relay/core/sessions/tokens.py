@@ -132,7 +132,7 @@ class TokenIndex:
         """
         request = write(kinds.REFRESH, {"expires_in_ms": int(remaining_s * 1000)})
         if session.identity.needs_new_credential:
-            request.fields = {kinds.BEYOND: True}
+            request.fields = {kinds.NEEDS_CREDENTIAL: True}
         session.send(request)
         wheel = self._hub.wheel
         session.expiry_timer = wheel.call_later(

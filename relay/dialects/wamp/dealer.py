@@ -153,7 +153,7 @@ class Dealer:
             return NOTHING
 
         body, codec, original = self.wamp.serializer.body(message.args, message.kwargs, options.enc_algo is not None)
-        fields: Fields = {kinds.BEYOND: True}  # The call may still end while this part waits for a hook or a store.
+        fields: Fields = {kinds.LATER_PART: True}  # The call may still end while this part waits for a hook or a store.
         if not options.ordinary:
             fields[kinds.METADATA] = self._metadata(options)
         if original:
@@ -184,7 +184,7 @@ class Dealer:
         if self.discards_cancelled and mode != KILL:
             del self.calls[message.request]
             wamp.requests.pop(seq)
-        return (Message(kinds.CANCEL, seq=seq, fields=None if mode == KILL_NO_WAIT else {kinds.BEYOND: mode}),)
+        return (Message(kinds.CANCEL, seq=seq, fields=None if mode == KILL_NO_WAIT else {kinds.CANCEL_MODE: mode}),)
 
     # --- from the callee ------------------------------------------------------------------------------------------
 
@@ -244,7 +244,7 @@ class Dealer:
 
         fields: Fields = {kinds.ERROR_CODE: errors.APPLICATION_CODE_MIN}
         if message.error == wamp_errors.UNAVAILABLE:
-            fields[kinds.BEYOND] = True
+            fields[kinds.DECLINED] = True
         if not details.ordinary:
             fields[kinds.METADATA] = details.metadata()
         elif original:

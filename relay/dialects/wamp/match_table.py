@@ -83,7 +83,7 @@ def _name_and_prefix(uri: str, match: str, spelling: Spelling) -> tuple[str, str
 
 def prefix_of(match_entry: MatchEntry) -> Fields | None:
     """Return the message fields that pass an entry's prefix to the core."""
-    return {kinds.BEYOND: match_entry.prefix} if match_entry.prefix else None
+    return {kinds.NAME_PREFIX: match_entry.prefix} if match_entry.prefix else None
 
 
 class MatchTable:
@@ -152,7 +152,7 @@ class MatchTable:
 
     def remove_revoked(self, message: Message) -> MatchEntry | None:
         """Remove and return the entry that the core revoked with ``message``, or return None."""
-        key = message.name, message.get(kinds.BEYOND, "")
+        key = message.name, message.get(kinds.NAME_PREFIX, "")
         for candidate in self:
             if (candidate.name, candidate.prefix) == key:
                 return self.remove(candidate.id)

@@ -316,7 +316,7 @@ class CentrifugeProtocol(DialectProtocol, LoginSubscriber):
     def _announce_deadline(self, request: Message) -> None:
         """Tell the client of a deadline that the node has set. It already knows when its own token expires."""
         remaining_s = msgspec.json.decode(request.body)["expires_in_ms"] / 1000
-        if request.get(kinds.BEYOND) and remaining_s > 0:
+        if request.get(kinds.NEEDS_CREDENTIAL) and remaining_s > 0:
             self._write_reply({"push": {"refresh": replies.expiry_fields(remaining_s)}})
 
     def _handle_subscribe_response(self, pending: PendingCommand, message: Message) -> None:

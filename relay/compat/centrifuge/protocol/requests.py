@@ -246,7 +246,7 @@ class CommandHandler:
         message = write(kinds.SUBSCRIBE, options, seq, name)
         message.fields = {DROP_DENIED_OPTIONS: True, HOOK_DATA: bytes(command.data)}
         if token:
-            message.fields[kinds.BEYOND] = True
+            message.fields[kinds.HAS_TOKEN] = True
         return message
 
     def _unsubscribe(self, id_: int, request: commands.Unsubscribe) -> Iterable[Message]:
@@ -282,7 +282,7 @@ class CommandHandler:
 
     def _presence(self, id_: int, request: commands.Presence | commands.PresenceStats) -> Iterable[Message]:
         name = self._name_of(request.channel)
-        fields: Fields | None = {kinds.BEYOND: True} if isinstance(request, commands.PresenceStats) else None
+        fields: Fields | None = {kinds.COUNT_USERS: True} if isinstance(request, commands.PresenceStats) else None
         return (Message(kinds.PRESENCE, name, seq=self._add_pending(id_, request), fields=fields),)
 
     def _history(self, id_: int, request: commands.History) -> Iterable[Message]:

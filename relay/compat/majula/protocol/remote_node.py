@@ -345,7 +345,7 @@ class RemoteNodeProtocol(LengthPrefixedProtocol[PendingRpc]):
 
     def _decline(self, call: Message) -> None:
         """Make the core pass a call to another provider, because its caller has named relay and not this node."""
-        fields: Fields = {kinds.ERROR_CODE: NO_PROVIDER, kinds.OUTCOME: "not_done", kinds.BEYOND: True}
+        fields: Fields = {kinds.ERROR_CODE: NO_PROVIDER, kinds.OUTCOME: "not_done", kinds.DECLINED: True}
         self.scheduler.tell(Message(kinds.ERROR, "", NOT_FOUND.encode(), kinds.TEXT, 0, call.seq, fields))
 
     def _send_call(self, message: Message) -> None:

@@ -344,7 +344,7 @@ class PolicyTests(CallTestCase):
         providers = {}
         for node, (name, prefix) in enumerate((("math.*", ""), ("math.*", "math.a"), ("math.*", "math.ad")), 1):
             providers[prefix] = guest = self.all.connect(node)
-            fields = {kinds.BEYOND: prefix} if prefix else None
+            fields = {kinds.NAME_PREFIX: prefix} if prefix else None
             guest.connection.receive(Message(kinds.REGISTER, name, seq=1, fields=fields))
             self.all.settle()
             self.assertEqual(guest.reply_to(1).kind, kinds.REPLY)

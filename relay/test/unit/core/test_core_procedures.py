@@ -582,7 +582,7 @@ class AuthorizerProcedureTests(SynchronousTestCase):
             Message(kinds.PULL, "slow", seq=seq),
             Message(kinds.SUBSCRIBE, "secret", seq=seq),
             Message(kinds.PULL, "harmless", seq=99, fields={kinds.PROCEDURE: "hidden"}),
-            Message(kinds.SUBSCRIBE, "with.token", seq=98, fields={kinds.BEYOND: True}),
+            Message(kinds.SUBSCRIBE, "with.token", seq=98, fields={kinds.HAS_TOKEN: True}),
         ):
             waiting = authorizer.before_message(ann.connection.session, message)
             if waiting is not None:
