@@ -13,6 +13,7 @@ Commands:
     init, raft_init, _config_generator  ``relay init`` and ``relay cluster init``
     production                          ``relay production``
     config, config_check, config_docs   ``relay config``, and the configuration reference
+    docs, manual                        ``relay docs``, and where its pages are
     openapi                             ``relay openapi``
     key, key_insertion, tokens          ``relay key`` and ``relay token``
     client, client_run                  the messaging commands, such as ``relay publish``

@@ -46,6 +46,7 @@ OTHER: Final = "Other commands"
 SECTIONS: Final = {
     "Set up and run a node": {
         "demo": ("relay.cli._demo.command:demo", "Try a temporary three-node cluster with some traffic."),
+        "docs": ("relay.cli.docs:docs", "Print the manual, starting with a whole application."),
         "new": ("relay.cli.new:new", "Start a project with a plugin, a page and tests."),
         "init": ("relay.cli.init:init", "Write a starter configuration with a new secret."),
         "production": ("relay.cli.production.command:production", "Write the files that deploy a project."),
@@ -116,6 +117,7 @@ help can be shown without importing any command.
 """
 COMMANDS: Final = {name: row for section in SECTIONS.values() for name, row in section.items()}
 EVERYDAY_COMMANDS: Final = (
+    "docs",
     "new",
     "run",
     "demo",
@@ -127,7 +129,6 @@ EVERYDAY_COMMANDS: Final = (
     "queue",
     "expose",
     "status",
-    "completion",
 )
 """The commands that ``relay --help`` lists, so that it fits on one screen."""
 ALIASES: Final = {"start": "run", "pub": "publish", "sub": "subscribe", "retained": "last-values"}

@@ -120,6 +120,13 @@ def build_wheel(**environment: str) -> Path:
     return wheel
 
 
+def named_pages() -> set[str]:
+    """Return the paths of the manual's pages in relay's messages, comments, templates and deployment files."""
+    files = [name for name in build_sdist()[1] if re.match(r"relay/(?!test/)|relay\.yaml|deploy/|twisted/", name)]
+    text = "\n".join((ROOT / name).read_text("utf-8", "replace") for name in files)
+    return set(re.findall(r"\bdocs/(?!examples/)[\w/-]+\.(?:md|proto)\b", text))
+
+
 class SourceDistributionTests(SynchronousTestCase):
     """The contents of the source distribution."""
 
@@ -144,12 +151,28 @@ class WheelTests(SynchronousTestCase):
         run("-m", "pip", "install", "--no-deps", "--no-compile", f"--target={target}", str(wheel))
         return target
 
-    def test_wheel_has_everything_but_the_c_sources(self) -> None:
+    def test_wheel_has_the_package_without_c_sources_and_the_manual_without_pictures(self) -> None:
         with zipfile.ZipFile(build_wheel(CC="false")) as archive:
             shipped = {name for name in archive.namelist() if ".dist-info/" not in name}
         package = {name for name in build_sdist()[1] if name.startswith(("relay/", "twisted/"))}
         expected = {name for name in package if name.startswith("relay/test/") or not name.endswith((".c", ".h"))}
+        pages = [name for name in build_sdist()[1] if re.fullmatch(r"docs/(?!examples/).*\.md", name)]
+        expected |= {f"relay/_manual/{name}" for name in (*pages, "docs/relay.proto", "CHANGELOG.md")}
         self.assertEqual(shipped ^ expected, set())
+
+    def test_docs_prints_every_page_that_the_package_names(self) -> None:
+        installed = self.install(CC="false")
+        names = sorted(named_pages())
+        self.assertIn("docs/guides/plugins.md", names)
+        program = "import sys; from relay.cli.main import run; sys.exit(max(run(['docs', n]) for n in sys.argv[1:]))"
+        command = [sys.executable, "-X", "utf8", "-c", f"import relay; print(relay.__file__); {program}", *names]
+
+        result = subprocess.run(command, cwd=installed, capture_output=True, encoding="utf-8", timeout=300)
+
+        self.assertEqual((result.returncode, result.stderr), (0, ""))
+        location, _, printed = result.stdout.partition("\n")
+        self.assertEqual(Path(location), installed / "relay" / "__init__.py")
+        self.assertEqual([name for name in names if (ROOT / name).read_text("utf-8") not in printed], [])
 
     def test_installed_tests_run_or_skip_with_the_reason(self) -> None:
         installed = self.install(CC="false")
@@ -603,5 +626,5 @@ class InstallHintTests(SynchronousTestCase):
         by_name = re.compile(r"""(?<!un)(install|add) ['"]?relay-messaging(?![^'"\n]* @ )""")
         files = [each.path for each in modules().values()]
         if "urls" not in project(ROOT):  # bin/set-address has not run.
-            files += [ROOT / "README.md", *(ROOT / "docs").glob("*/*.md")]
+            files += [ROOT / "README.md", ROOT / "docs/README.md", *(ROOT / "docs").glob("*/*.md")]
         self.assertEqual([str(file) for file in files if by_name.search(file.read_text())], [])
