@@ -4,7 +4,7 @@ site_description: The manual of relay, a real-time messaging server.
 site_dir: build/site
 dev_addr: 127.0.0.1:8001
 use_directory_urls: false
-hooks: [docs/.site/hooks.py]
+hooks: [docs/.site/hooks.py, docs/.site/llms.py]
 extra_css: [site.css]
 exclude_docs: |
   node_modules/

@@ -1,5 +1,5 @@
-# Builds and checks the packages and the image. On a tag, it uploads those for which the owner has set a repository
-# variable; see "Publishing" in CONTRIBUTING.md. A run that is started by hand uploads nothing.
+# Builds and checks the packages, the image and the site. On a tag, it uploads those for which the owner has set a
+# repository variable; see "Publishing" in CONTRIBUTING.md. A run that is started by hand uploads nothing.
 name: Release
 
 on:
@@ -94,10 +94,21 @@ jobs:
           if-no-files-found: error
           retention-days: 7
 
+  site:
+    runs-on: ubuntu-latest
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v5
+      - run: bin/docs
+      - uses: actions/upload-pages-artifact@v4  # This only stores an artifact, so it works without GitHub Pages.
+        with:
+          path: build/site
+          retention-days: 7
+
   # An index never accepts a version twice, so every upload waits for all builds and for these checks.
   ready:
     if: github.event_name == 'push'
-    needs: [sources, wheels, npm, image]
+    needs: [sources, wheels, npm, image, site]
     runs-on: ubuntu-latest
     timeout-minutes: 5
     steps:
@@ -177,3 +188,18 @@ jobs:
           IMAGE_REPOSITORY: ${{ vars.IMAGE_REPOSITORY }}
           IMAGE_USER: ${{ secrets.IMAGE_USER }}
           IMAGE_PASSWORD: ${{ secrets.IMAGE_PASSWORD }}
+
+  publish-site:
+    if: vars.PUBLISH_SITE == 'true'
+    needs: ready
+    environment:
+      name: github-pages
+      url: ${{ steps.deployment.outputs.page_url }}
+    permissions:
+      id-token: write
+      pages: write
+    runs-on: ubuntu-latest
+    timeout-minutes: 15
+    steps:
+      - id: deployment
+        uses: actions/deploy-pages@v4

@@ -58,7 +58,7 @@ class WorkflowTests(SynchronousTestCase):
         uploads = {name for name, job in jobs.items() if "permissions" in job or "{{ secrets." in str(job)}
 
         self.assertEqual(workflow["permissions"], {"contents": "read"})
-        self.assertEqual(uploads, {"publish-python", "publish-npm", "publish-image"})
+        self.assertEqual(uploads, {"publish-python", "publish-npm", "publish-image", "publish-site"})
         for name in uploads:
             self.assertRegex(jobs[name]["if"], r"^vars\.\w+ (== 'true'|!= '')$")
             self.assertEqual(jobs[name]["needs"], "ready")

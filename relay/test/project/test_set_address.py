@@ -69,6 +69,7 @@ class SetAddressTests(SynchronousTestCase):
         self.set_address(ADDRESS)
 
         self.assertIn("pip install relay-messaging", self.read("docs/getting-started/installation.md"))
+        self.assertIn("pip install relay-messaging", self.read("docs/README.md"))
         self.assertIn(f"go get {MODULE}", self.read("docs/reference/go-client.md"))
         outdated = re.compile(r"on a package\s+index|not in a registry|git\+URL|\{module\}")
         self.assertEqual([page for page in self.copy.rglob("*.md") if outdated.search(self.read(page))], [])
