@@ -103,7 +103,9 @@ EXTENDED_MODULES = frozenset(
 )
 """The modules in those directories that need other programs, start many nodes, or try many crashes or random inputs."""
 QUICK_REDIS_MODULES = frozenset(("test_redis_expiry", "test_redis_history", "test_redis_queues", "test_redis_state"))
-"""The other modules of the quick suite. They need only ``redis-server``, and are skipped without it."""
+"""The quick suite has these too. They need only ``redis-server``, and are skipped without it."""
+QUICK_ADAPTER_MODULES = frozenset(("test_celery_broker", "test_channel_layer"))
+"""The quick suite's only tests of ``relay.celery`` and ``relay.channels``."""
 WEEKLY_MODULES = {
     "test_bench": "builds a load generator with Go, and keeps the processors busy for minutes",
     "test_bench_compare": "builds and runs the servers that relay is compared with",
@@ -164,7 +166,7 @@ def suite_of(path):
         return "weekly"
     directory = path.relative_to(TESTS).parts[0]
     is_quick = directory in QUICK_DIRECTORIES and path.stem not in EXTENDED_MODULES
-    return "quick" if is_quick or path.stem in QUICK_REDIS_MODULES else "extended"
+    return "quick" if is_quick or path.stem in QUICK_REDIS_MODULES | QUICK_ADAPTER_MODULES else "extended"
 
 
 def suite_modules(suite):
