@@ -17,6 +17,7 @@ tx, aio                     the client for Twisted and for asyncio
 api, queues, rooms, events  the methods that applications call and the objects that they receive
 subscriptions               the handles of subscriptions, streams and registrations
 subscription_tokens         keeps a subscription's token fresh
+mistakes                    warns of subscriptions that receive less than expected
 message_iterator            the base class of the iterators over messages
 unhandled_events            finds the events that the application has not handled yet
 call_runner                 runs the application's procedure handlers

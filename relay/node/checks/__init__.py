@@ -26,6 +26,7 @@ Valid settings with surprising effects:
     warnings, per_node               general warnings, and features that nodes do not share
     guards, wide_access              access rules that have no effect, or grant more than they seem to
     room_channels                    channels whose kept messages a later room of the same name inherits
+    history_limits                   the default limits of durable histories
     costly_models                    pydantic models with which one message could end the node
     missing_access                   logins that are refused or useless for lack of permissions
     logouts                          users whom the keys cannot log out
