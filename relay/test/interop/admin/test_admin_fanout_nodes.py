@@ -38,6 +38,11 @@ return Boolean(button);
 """
 USERS = {1: "ann", 2: "bob", 3: "eve"}
 ON_ALL = {"1": 1, "2": 1, "3": 1}
+TRANSFER_RACES = (
+    http.HTTPStatus.CONFLICT,  # The nodes balance the leaders too, and have already made the same transfer.
+    http.HTTPStatus.SERVICE_UNAVAILABLE,  # The group is between two leaders.
+    http.HTTPStatus.GATEWAY_TIMEOUT,  # A transfer gets two election timeouts, which a busy machine can miss.
+)
 
 
 class SharedCluster:
@@ -173,10 +178,9 @@ class NodesTests(SynchronousTestCase):
             try:
                 self.world.ask(1, "cluster.transfer", group=group["group"], node=int(node))
             except urllib.error.HTTPError as error:
-                # A transfer gets two election timeouts, which a busy machine can miss. The caller asks again.
-                if error.code != http.HTTPStatus.GATEWAY_TIMEOUT:
+                if error.code not in TRANSFER_RACES:
                     raise
-                break
+                break  # The caller looks at the leaders again.
         return 0
 
     def members(self) -> Any:
