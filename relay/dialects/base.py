@@ -288,6 +288,8 @@ class DialectProtocol:
     """Set by the core if the client has a budget. It raises ``Denied`` for a new will that may not be retained."""
     answers_cancel = False
     """Whether the client responds even to a cancelled call. The response may merely confirm the cancellation."""
+    promises_pings = False
+    """Whether the client expects a ping every 1.5 heartbeat intervals, even while it is active."""
     uses_expire_at = False
     """Whether tokens may set the expiry of a connection or subscription with the ``expire_at`` claim."""
     verifies_publisher_info = False

@@ -76,6 +76,8 @@ intervals.
 """
 PERIODS_TO_CLOSE_WHEN_BUSY: Final = 4 * PERIODS_TO_CLOSE
 """The limit while the node is behind with reading, because a client may then only seem to be silent."""
+PERIODS_TO_PROMISED_PING: Final = 3
+"""The most periods between two pings, for protocols that promise them. See ``DialectProtocol.promises_pings``."""
 PROBES_TO_PING: Final = 2
 PROBES_TO_UNRESPONSIVE: Final = 4
 """The number of calls to ``Connection.probe``, a second apart, for which a client may owe a response."""
@@ -91,6 +93,7 @@ class Connection(TimerEntry):
         "_hello",
         "_is_replaced_by_itself",
         "_period_s",
+        "_periods_since_ping",
         "_rate_limiter",
         "_received_at_last_check",
         "_silent_periods",
@@ -123,6 +126,7 @@ class Connection(TimerEntry):
         self.heard = True
         self._silent_periods = 0
         self._silent_probes = 0
+        self._periods_since_ping = 0
         self._period_s = 0.0
         self.client = ""
         """The client's self-reported name and version."""
@@ -317,11 +321,18 @@ class Connection(TimerEntry):
         if session.unacked is not None and not session.unacked:
             session.unacked = NO_RESUME_BUFFER
 
+        self._periods_since_ping += 1
         # The pong also acknowledges received frames, which frees the resume buffer.
-        is_ping_due = self._silent_periods > 0 and self._silent_periods % PERIODS_TO_PING == 0
-        if session.unacked or is_ping_due:
+        if session.unacked or self._is_ping_due():
+            self._periods_since_ping = 0
             session.send_ack(kinds.PING)
         self._admission.hub.wheel.add(self, self._period_s)
+
+    def _is_ping_due(self) -> bool:
+        if self._silent_periods > 0 and self._silent_periods % PERIODS_TO_PING == 0:
+            return True
+        machine = self.peer.machine
+        return machine is not None and machine.promises_pings and self._periods_since_ping >= PERIODS_TO_PROMISED_PING
 
     def probe(self, *, expects_response: bool) -> None:
         """Check for a dead connection sooner than the heartbeat does. Call this once a second.

@@ -49,7 +49,7 @@ CLOSED: Final = 3
 
 PING: Final[Json] = {}
 HEARTBEATS_TO_PING: Final = 1.5
-"""The core pings at most this many heartbeat intervals after the client's last activity."""
+"""The most heartbeat intervals between two pings. See ``DialectProtocol.promises_pings``."""
 VERSION: Final = "relay"
 FRAME_VARIANT: Final = 0
 """The value to store for a channel in ``DialectProtocol.ready``.
@@ -72,6 +72,7 @@ class CentrifugeProtocol(DialectProtocol, LoginSubscriber):
     uses_expire_at = True
     verifies_publisher_info = True
     implies_no_count = True
+    promises_pings = True
     answers_pings = True
     """Whether the client answers pings."""
     address = ""
@@ -101,7 +102,6 @@ class CentrifugeProtocol(DialectProtocol, LoginSubscriber):
         self._buffered_bytes = 0
         self._close_code = 0
         """A close code that overrides the one derived from relay's close reason."""
-        self._pinged_at = 0.0
 
     # --- from the client ------------------------------------------------------------------------------------------
 
@@ -119,9 +119,7 @@ class CentrifugeProtocol(DialectProtocol, LoginSubscriber):
                     raise CentrifugeProtocolError(BAD_COMMAND, "connect must be the first command, and sent only once")
                 elif type(request) is commands.Connect:
                     yield from self._connect(id_, request)
-                elif type(request) is commands.Send:
-                    self._handle_send()
-                else:
+                elif type(request) is not commands.Send:  # That command has no reply, and is discarded.
                     yield from self._requests.translate_command(id_, request)
         except RemoteProtocolError as error:
             self.failed = error
@@ -170,17 +168,6 @@ class CentrifugeProtocol(DialectProtocol, LoginSubscriber):
                 raise CentrifugeProtocolError(BAD_COMMAND, f"{channel}: {error}") from None
             yield message
 
-    def _handle_send(self) -> None:
-        """Discard a ``send`` command, and ping the client if a ping is due.
-
-        A ping is due one heartbeat interval after the last one. The core pings only idle clients, and a ``send``
-        command gets no reply. A client that keeps sending such commands would therefore receive nothing, and its SDK
-        would conclude that the server is gone.
-        """
-        now = self.setting.wall()
-        if now - self._pinged_at >= self.setting.timing.heartbeat_s:
-            self._ping(now)
-
     # --- to the client --------------------------------------------------------------------------------------------
 
     def send(self, shared: SharedEncoding, key: str | None = None, flags: int = 0) -> None:
@@ -209,7 +196,7 @@ class CentrifugeProtocol(DialectProtocol, LoginSubscriber):
         elif kind == kinds.WELCOME:
             self._handle_welcome(read(message, Welcome))
         elif kind == kinds.PING:
-            self._ping(self.setting.wall())
+            self._ping()
         elif kind == kinds.GOODBYE:
             self._handle_goodbye()
         elif kind == kinds.REFRESH:
@@ -470,8 +457,7 @@ class CentrifugeProtocol(DialectProtocol, LoginSubscriber):
             return BAD_COMMAND  # Centrifugo's code for a client without credentials
         return self._close_code or codes.CLOSE_CODE_BY_REASON[reason]
 
-    def _ping(self, now: float) -> None:
-        self._pinged_at = now
+    def _ping(self) -> None:
         self._write_reply(PING)
 
     def _reply(self, id_: int, reply_key: str, result: Json) -> None:

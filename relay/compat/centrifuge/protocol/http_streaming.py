@@ -137,8 +137,8 @@ class Unidirectional(CentrifugeJson):
     def _write_reply(self, document: Json) -> None:
         super()._write_reply(strip_envelope(document))
 
-    def _ping(self, now: float) -> None:
-        super()._ping(now)
+    def _ping(self) -> None:
+        super()._ping()
         self.line.ping()
 
 

@@ -286,6 +286,16 @@ class SessionTests(SynchronousTestCase):
         self.node.core.pass_time(100)
         self.assertEqual(self.close_code(client), CLOSE_NO_PONG)
 
+    def test_active_client_is_pinged_as_promised(self) -> None:
+        """centrifuge-python takes only a ping as a sign of life, and its WebSocket library sends pings of its own."""
+        for command in ({"send": {"data": 1}}, {"id": 9, "unsubscribe": {"channel": "a"}}):
+            client = self.node.client()
+            for _ in range(3):
+                for _ in range(client.welcome["ping"]):
+                    client.send_raw(json.dumps(command).encode())
+                    self.node.core.pass_time(1)
+                self.assertIn({}, client.receive())
+
     def test_close_code_controls_reconnect(self) -> None:
         """The SDK reconnects after codes up to 3499, except for 1009."""
         for reason, code in (
