@@ -34,6 +34,8 @@ log = Logger(namespace="relay.protocols.lines")
 COPIED_BYTES_MAX: Final = 4096
 """A body up to this size is concatenated with its header, which is cheaper than queueing the two separately."""
 
+_NO_SHARED_FRAMES: Final[dict[str, int]] = {}
+
 
 class StreamOutput:
     """Writes a protocol adapter's bytes to a stream without additional framing. ``adapter`` is the adapter."""
@@ -123,11 +125,21 @@ class StreamOutput:
             self.disconnect(INTERNAL, "the server could not write a message")
         self._paced = 0
 
+    def pass_through(self, gate: WriteBarrier) -> None:
+        """Pass all further output through ``gate``, until a ``release`` leaves it idle."""
+        self.gate = gate
+        self._ready = _NO_SHARED_FRAMES  # They would overtake the frames that wait in the gate.
+
+    def release(self, gate: WriteBarrier) -> None:
+        """Write the frames that need not wait in ``gate`` any longer."""
+        gate.release(self)
+        if self.gate is None or self.gate.is_idle:
+            self._ready = self.adapter.ready
+
     def hold(self, gate: WriteBarrier) -> None:
         """Hold back all further output in ``gate``, until the matching call of ``end_hold``."""
-        self.gate = gate
+        self.pass_through(gate)
         gate.add_hold()
-        self._ready = {}  # Shared frames would bypass the gate.
 
     def end_hold(self) -> None:
         """End the oldest hold, unless the connection has been closed, which ends them all."""
@@ -135,9 +147,7 @@ class StreamOutput:
         if gate is None or not gate.hold_count:
             return
         gate.remove_hold()
-        gate.release(self)
-        if not gate.hold_count:
-            self._ready = self.adapter.ready
+        self.release(gate)
         if gate.is_idle:
             self.gate = None  # The fast path serves only connections without a gate.
 

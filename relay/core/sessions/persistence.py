@@ -759,11 +759,11 @@ class SessionPersistence:
         peer = session.peer
         if peer is None or peer.machine is None:
             return
-        output = peer.machine.line
-        if output.gate is None:
-            output.gate = WriteBarrier(self)
-        output.gate.awaited_batch = batch_number
-        self._barriers[batch_number][output.gate] = peer.machine
+        output: Any = peer.machine.line
+        gate = output.gate or WriteBarrier(self)
+        gate.awaited_batch = batch_number
+        output.pass_through(gate)
+        self._barriers[batch_number][gate] = peer.machine
 
     def submit(self) -> None:
         """Write the changes made in this reactor iteration. This is also called at shutdown."""
@@ -795,7 +795,8 @@ class SessionPersistence:
     def release_output(self, batch: ChangeBatch) -> None:
         """Send the output that has waited for a finished batch, and call the batch's callbacks."""
         for barrier, adapter in self._barriers.pop(batch.number).items():
-            barrier.release(adapter.line)
+            output: Any = adapter.line
+            output.release(barrier)
         for callback in batch.callbacks:
             callback()
 
