@@ -38,6 +38,8 @@ EPOCHS: Final = ID_MAX // OFFSETS
 
 Requested = tuple[Message, ...]
 NOTHING: Final[Requested] = ()
+EARLY_EVENTS_MAX: Final = 10_000
+"""A client is too slow if this many channels have had events while one of its subscriptions awaits confirmation."""
 
 
 class Broker:
@@ -59,9 +61,11 @@ class Broker:
             own publication, and the broker must then send PUBLISHED first.
         _retained: Maps a channel name or pattern to the newest subscription that requested its retained events.
             Several WAMP subscriptions can translate to the same name.
+        _early_events: For each unconfirmed subscription that requested retained events, the newest event of each
+            channel so far. In a cluster, events can precede the core's reply, and it then skips their retained values.
     """
 
-    __slots__ = ("_retained", "_unanswered", "_unshared", "revocable", "topics", "wamp")
+    __slots__ = ("_early_events", "_retained", "_unanswered", "_unshared", "revocable", "topics", "wamp")
 
     def __init__(self, wamp: WampProtocol) -> None:
         self.wamp = wamp
@@ -70,6 +74,7 @@ class Broker:
         self._unanswered: dict[int, int] = {}
         self._unshared: set[str] = set()
         self._retained: dict[str, MatchEntry] = {}
+        self._early_events: dict[MatchEntry, dict[str, EncodedMessage]] = {}
 
     # --- from the client ------------------------------------------------------------------------------------------
 
@@ -134,6 +139,7 @@ class Broker:
         if options is not None and options.get_retained:
             body = b'{"retained":true}'
             self._retained[subscription.name] = subscription
+            self._expect_early_events(subscription)
         if options is not None and options.x_token:
             body = msgspec.json.encode({"retained": bool(options.get_retained), "token": options.x_token})
 
@@ -165,6 +171,14 @@ class Broker:
         elif not self.topics.patterns:
             self._share(subscription.name)
         self.wamp.write_message(codes.SUBSCRIBED, request, subscription.id)
+        for encoded in self._early_events.pop(subscription, {}).values():
+            self._write_event(subscription, encoded, None, 0)
+
+    def refused(self, subscription: MatchEntry) -> None:
+        """Forget a subscription that the core rejected."""
+        self.topics.remove_pending(subscription)
+        if self._early_events.pop(subscription, None) is not None:
+            self._update_shared_topics(subscription)
 
     def revoked(self, message: Message) -> None:
         """Remove a subscription that the core revoked, and notify the client if it supports that."""
@@ -216,15 +230,43 @@ class Broker:
             if not self._unanswered:
                 self._share_all()
 
-        is_written = False
+        is_accepted = bool(self._early_events) and self._keep_if_early(encoded)
         for subscription in self.topics.all_for(encoded.message.name):
-            details = encoded.details("publisher")
-            if subscription.match != EXACT:
-                details["topic"] = wamp.spelling.uri_of(encoded.message.name)
-            event = (codes.EVENT, subscription.id, encoded.publication, details)
-            is_written |= wamp.write_with_payload(event, encoded, key, flags)
-        if not is_written:
+            is_accepted |= self._write_event(subscription, encoded, key, flags)
+        if not is_accepted:
             encoded.discard()
+
+    def _write_event(self, subscription: MatchEntry, encoded: EncodedMessage, key: str | None, flags: int) -> bool:
+        details = encoded.details("publisher")
+        if subscription.match != EXACT:
+            details["topic"] = self.wamp.spelling.uri_of(encoded.message.name)
+        event = (codes.EVENT, subscription.id, encoded.publication, details)
+        return self.wamp.write_with_payload(event, encoded, key, flags)
+
+    def _expect_early_events(self, subscription: MatchEntry) -> None:
+        if self.topics.get(subscription.id) is not None:
+            return  # The client has it already, so its events are written at once.
+        self._early_events.setdefault(subscription, {})
+        if subscription.match != EXACT:
+            self.wamp.ready.clear()  # Shared frames would not come here.
+
+    def _keep_if_early(self, encoded: EncodedMessage) -> bool:
+        """Keep an event for the unconfirmed subscriptions that need it, and return whether there are any."""
+        message = encoded.message
+        if message.get(kinds.ACCEPTED_AT) is not None:
+            return False  # It is part of a replay.
+        is_kept = False
+        for subscription, events in self._early_events.items():
+            # The core delays the events of a channel with a history by itself, except for patterns.
+            is_delayed = subscription.match == EXACT and message.get(kinds.OFFSET) is not None
+            if is_delayed or not subscription.matches(message.name):
+                continue
+            if len(events) >= EARLY_EVENTS_MAX:
+                self.wamp.line.overflow()
+            else:
+                events[message.name] = encoded
+                is_kept = True
+        return is_kept
 
     def _share(self, name: str) -> None:
         """Switch the topic ``name`` to shared, pre-encoded events if possible."""
@@ -234,6 +276,7 @@ class Broker:
             and wamp.session_state is None
             and name not in self._unshared
             and not name.startswith("$")
+            and all(pending.match == EXACT for pending in self._early_events)
         ):
             wamp.ready[name] = wamp.shared_event_form
 

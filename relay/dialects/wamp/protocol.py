@@ -376,7 +376,7 @@ class WampProtocol(DialectProtocol, OversizeHandler):
         elif request_type is m.Publish:
             self.broker.cancel_early_ack(detail)
         elif request_type is m.Subscribe:
-            self.broker.topics.remove_pending(detail)
+            self.broker.refused(detail)
         elif request_type is m.Register:
             self.dealer.procedures.remove_pending(detail)
 
