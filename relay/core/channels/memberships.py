@@ -15,6 +15,7 @@ import msgspec
 
 from relay import errors
 from relay.core.channel_access import Reason, SubscriptionGrant, grant_of
+from relay.core.internode.announcing import until_announced
 from relay.wire.handshake import SubscribeOptions
 from relay.wire.names import check_pattern
 
@@ -88,9 +89,9 @@ class Memberships:
 
     def serve(self, requests: PeerRequests) -> None:
         """Handle the changes that other processes make."""
-        requests.register(APPLY_CHANGE, tuple[str, str, str, str | None], lambda change: self._apply(*change))
+        requests.register(APPLY_CHANGE, tuple[str, str, str, str | None], self._apply_and_announce)
         requests.register(SYNCHRONIZE, tuple[str, str, str], self._synchronize)
-        requests.register(SUBSCRIBE_SESSIONS, SessionSubscription, self._subscribe_local_sessions)
+        requests.register(SUBSCRIBE_SESSIONS, SessionSubscription, self._subscribe_and_announce)
 
     async def change(self, realm: str, user: str, channel: str, role: str | None) -> None:
         """Subscribe a user, or unsubscribe them if ``role`` is None, and wait for the other processes to follow.
@@ -110,6 +111,7 @@ class Memberships:
 
         if requests is None:
             return
+        await self._until_routed(realm, user)
         if tables is not None:
             # A process that does not respond gets the change from the table later.
             await requests.call_each(requests.peers(), SYNCHRONIZE, (realm, user, channel), None)
@@ -136,7 +138,7 @@ class Memberships:
             RelayError: If the request is invalid, or a process that may have such a session has not carried it out.
         """
         check_pattern(request.channel)
-        has_changed = self._subscribe_local_sessions(request)
+        has_changed = await self._subscribe_and_announce(request)
         requests = self._hub.peer_requests
         if requests is None or (request.session and has_changed):
             return has_changed
@@ -154,7 +156,22 @@ class Memberships:
 
         # A repeated request leaves the table unchanged, but must restore the subscriptions that have since ended.
         realm, user, channel = membership
-        self._apply(realm, user, channel, self.channel_roles(realm, user).get(channel))
+        await self._apply_and_announce((realm, user, channel, self.channel_roles(realm, user).get(channel)))
+
+    async def _apply_and_announce(self, change: tuple[str, str, str, str | None]) -> None:
+        realm, user, channel, role = change
+        self._apply(realm, user, channel, role)
+        await self._until_routed(realm, user)
+
+    async def _subscribe_and_announce(self, request: SessionSubscription) -> bool:
+        has_changed = self._subscribe_local_sessions(request)
+        await self._until_routed(request.realm, request.user)
+        return has_changed
+
+    async def _until_routed(self, realm: str, user: str) -> None:
+        """Wait until every process sends the user's new channels here, because the operator may publish at once."""
+        if self._sessions(realm, user):
+            await until_announced(self._hub)
 
     # --- this process -----------------------------------------------------------------------------------------------
 
