@@ -4,6 +4,8 @@ procedures        registers providers and routes calls
 load_balancing    chooses among a procedure's providers
 sticky_routes     routes calls by label or bound key
 rival_providers   removes duplicate providers after a network partition
+abandoned_providers
+                  makes a client's earlier session yield to its later one
 disconnected_providers
                   decides when a provider yields to a new session of its user
 takeover          replaces the providers on other nodes

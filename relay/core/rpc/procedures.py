@@ -19,6 +19,7 @@ from relay.core.authorization import authorize
 from relay.core.budgets.backlogs import paused_outbox
 from relay.core.internode.outbound import CANNOT_RECEIVE, NOT_CONNECTED, able_to_receive, resolve_receivers
 from relay.core.realm import Procedure, Registration, procedure_key
+from relay.core.rpc.abandoned_providers import AbandonedProviders, ClientSession
 from relay.core.rpc.disconnected_providers import Successor, as_successor, yields_to
 from relay.core.rpc.load_balancing import (
     BOUND,
@@ -40,6 +41,7 @@ from relay.core.rpc.pending_calls import (
 )
 from relay.core.rpc.provider_limit import ProviderLimit
 from relay.core.rpc.remote_calls import RemoteCallRouter
+from relay.core.rpc.rival_providers import has_prevailing_rival
 from relay.core.rpc.sticky_routes import StickyRoutes
 from relay.core.rpc.system_access import check_provider
 from relay.core.sessions.pending_joins import PendingJoin
@@ -100,6 +102,7 @@ class ProcedureRouter:
 
     def __init__(self, hub: Hub, random: Callable[[], float]) -> None:
         self.remote = RemoteCallRouter(hub, self)
+        self.abandoned = AbandonedProviders(hub, self)
         self.sticky_routes = StickyRoutes(hub)
         self.provider_limit = ProviderLimit(hub.clock)
         self._hub = hub
@@ -404,6 +407,8 @@ class ProcedureRouter:
             self.revoke_providers(session.realm, key)
         procedure = session.realm.procedures.get(key)
         has_local_conflict = procedure is not None and is_conflict(procedure.policy, options.policy)
+        if has_local_conflict:
+            self.abandoned.displace_here(session.realm, key, ClientSession.of(session))
         if has_local_conflict and not self.has_remote_conflict(session.realm, key, options.policy):
             self.displace_disconnected(session.realm, key, as_successor(session))
 
@@ -414,7 +419,14 @@ class ProcedureRouter:
             self.pending_registrations[session] += 1
             join = PendingJoin(session, kinds.UNREGISTER, name, prefix)
             confirm = partial(_confirm_registration, self, session, message, key, join)
-            self._hub.remote_nodes.when_announced(confirm)
+            self._hub.remote_nodes.when_announced(partial(self._after_displacing_abandoned, session, key, confirm))
+
+    def _after_displacing_abandoned(self, session: Session, key: str, then: Callable[[], None]) -> None:
+        """Call ``then``. If a node has just returned with a rival, that may be the client's own earlier session."""
+        if has_prevailing_rival(session, key):
+            self.abandoned.displace_elsewhere(session, key).addCallback(lambda _: then())
+        else:
+            then()
 
     def check_registration(self, session: Session, message: Message) -> RegisterOptions:
         """Return a register request's options. Raise ``RelayError`` if it is invalid, forbidden or over a limit."""
@@ -626,16 +638,10 @@ def _confirm_registration(
         del procedures.pending_registrations[session]
 
     hub = session.hub
-    registration = session.registrations.get(key)
-    is_exclusive = registration is not None and registration.procedure.policy == "single"
     revocation = join.finish(session)
     if revocation is not None:
         hub.send_error(session, message, revocation)
-    elif (
-        is_exclusive
-        and hub.remote_nodes is not None
-        and hub.remote_nodes.has_provider_on_higher_node(session.realm.name, key)
-    ):
+    elif has_prevailing_rival(session, key):
         procedures.remove_provider(session, key)
         hub.send_error(session, message, errors.Conflict(f"{message.name} was just registered on another node"))
     else:

@@ -1,6 +1,8 @@
 """Replaces a procedure's providers on other nodes.
 
-That happens for WAMP's ``force_reregister``, and for a user whose earlier sessions are ``disconnected_providers``.
+That happens for WAMP's ``force_reregister``, for a user whose earlier sessions are ``disconnected_providers``, and for
+a client whose earlier sessions are ``abandoned_providers``. A node answers only when the one that asked has seen the
+withdrawal, which would otherwise find the procedure still taken.
 """
 
 from __future__ import annotations
@@ -9,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from twisted.internet.defer import Deferred
 
+from relay.core.internode.announcing import until_announced
 from relay.core.realm import procedure_key
 from relay.core.rpc.disconnected_providers import Successor, as_successor, yields_to
 from relay.wire import kinds
@@ -41,6 +44,7 @@ class RemoteTakeover:
         requests.register(REVOKE_PROVIDERS, tuple[str, str], self._revoke_for_peer)
         requests.register(WOULD_YIELD, YieldRequest, self._would_yield)
         requests.register(DISPLACE_DISCONNECTED, YieldRequest, self._displace_for_peer)
+        self._procedures.abandoned.serve(requests)
 
     def is_needed(self, session: Session, message: Message) -> bool:
         """Return whether a register request may replace providers in another process."""
@@ -50,7 +54,9 @@ class RemoteTakeover:
             return False
         if not peers.provider_policy(session.realm.name, _key_of(message)):
             return False
-        return bool(message.get(kinds.TAKE_OVER)) or self._may_displace(session, message)
+        if message.get(kinds.TAKE_OVER) or self._may_displace(session, message):
+            return True
+        return bool(session.instance) and self._has_conflict(session, message)
 
     async def revoke_providers(self, session: Session, message: Message) -> None:
         """Revoke the providers in the other processes. The caller has authorized the register request.
@@ -62,15 +68,19 @@ class RemoteTakeover:
         assert requests is not None
         if message.get(kinds.TAKE_OVER):
             await requests.call_each(requests.peers(), REVOKE_PROVIDERS, (session.realm.name, _key_of(message)), None)
+        if self._has_conflict(session, message):
+            await self._procedures.abandoned.displace_elsewhere(session, _key_of(message))
         if self._may_displace(session, message):
             await self._displace_disconnected(requests, session, _key_of(message))
 
+    def _has_conflict(self, session: Session, message: Message) -> bool:
+        policy = read(message, RegisterOptions).policy
+        return self._procedures.has_remote_conflict(session.realm, _key_of(message), policy)
+
     def _may_displace(self, session: Session, message: Message) -> bool:
         """Return whether only the other processes can tell if a conflicting registration succeeds."""
-        key = _key_of(message)
-        policy = read(message, RegisterOptions).policy
-        has_conflict = self._procedures.has_remote_conflict(session.realm, key, policy)
-        return has_conflict and yields_to(session.realm.procedures.get(key), as_successor(session))
+        procedure = session.realm.procedures.get(_key_of(message))
+        return self._has_conflict(session, message) and yields_to(procedure, as_successor(session))
 
     async def _displace_disconnected(self, requests: PeerRequests, session: Session, key: str) -> None:
         assert self._hub.remote_nodes is not None
@@ -90,7 +100,7 @@ class RemoteTakeover:
         if realm is None or key not in realm.procedures:
             return None
         self._procedures.revoke_providers(realm, key)
-        return self._wait_until_announced()
+        return until_announced(self._hub)
 
     def _would_yield(self, request: YieldRequest) -> bool:
         realm_name, key, successor = request
@@ -103,14 +113,7 @@ class RemoteTakeover:
         if realm is not None:
             # This decides again, because a provider may have resumed since ``_would_yield``.
             self._procedures.displace_disconnected(realm, key, successor)
-        return self._wait_until_announced()
-
-    def _wait_until_announced(self) -> Deferred[None]:
-        """Delay an answer until the peer has seen the withdrawal, or it would find the procedure still taken."""
-        announced: Deferred[None] = Deferred()
-        assert self._hub.remote_nodes is not None
-        self._hub.remote_nodes.when_announced(lambda: announced.callback(None))
-        return announced
+        return until_announced(self._hub)
 
 
 def _key_of(message: Message) -> str:

@@ -281,6 +281,7 @@ class SessionManager:
     def _attach(self, session: Session, connection: Connection) -> None:
         connection.attach(session)
         session.peer = connection.peer
+        session.instance = connection.instance
         self._router.channels.shared_subscriptions.on_peer_changed(session)
         self._hub.budgets.assign(session)
         self._hub.budgets.limit_frames(session)

@@ -158,6 +158,7 @@ class Session:
         "id",
         "identity",
         "incoming_calls",
+        "instance",
         "is_in_process",
         "is_offline",
         "is_reconnect_expected",
@@ -211,6 +212,8 @@ class Session:
         self.started_at = started_at
         self.began_s: float | None = None
         """The reactor's time at the session's first login, or None if it has since migrated or been restored."""
+        self.instance = ""
+        """The ``Hello.instance`` of its latest connection."""
         self._end = end
         self.peer: IPeer | None = None
         self.http_headers: ForwardedHeaders = ()
