@@ -1,8 +1,8 @@
 """Recognizes the few errors that differ from others with the same code only by their text.
 
 An error's wording may change in any release, but these phrases must not: released nodes and clients send them, or look
-for them. ``test_pinned_errors`` pins each one. Do not add to them. Give a new case its own code in ``relay.errors``, or
-its own exception class if it never leaves the process.
+for them. ``test_pinned_errors`` pins each one. Add one only if released programs rely on the error's code. Give a new
+case its own code in ``relay.errors``, or its own exception class if it never leaves the process.
 """
 
 from __future__ import annotations
@@ -19,6 +19,8 @@ UNKNOWN_OPERATION: Final = "no such operation"
 UNKNOWN_QUEUE_COMMAND: Final = "op must be one of"
 SESSION_NOT_HERE: Final = "the session is not here"
 SESSION_OVERTAKEN: Final = "the session has gone on over a later connection"
+TOKENS_REVOKED: Final = "tokens were revoked"
+LOGGED_OUT: Final = "the user has logged out"
 _CHALLENGE: Final = "the session is connected; confirm that its client is still waiting at "
 
 
@@ -38,6 +40,11 @@ def is_reserved_name(error: errors.RelayError) -> bool:
 def is_tunnel_taken_over(error: errors.RelayError) -> bool:
     """Return whether another client of the same user has taken a tunnel's name."""
     return str(error) == TUNNEL_TAKEN_OVER
+
+
+def is_logout(error: errors.RelayError) -> bool:
+    """Return whether a token was refused because of its user's logout, rather than a revocation of its own."""
+    return isinstance(error, errors.Unauthenticated) and (TOKENS_REVOKED in str(error) or LOGGED_OUT in str(error))
 
 
 def is_unknown_operation(error: errors.RelayError) -> bool:

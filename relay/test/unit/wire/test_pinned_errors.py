@@ -35,6 +35,13 @@ class ReleasedTextTests(SynchronousTestCase):
         text = "another client of this user has taken the name"
         self.assert_pinned(pinned_errors.TUNNEL_TAKEN_OVER, text, pinned_errors.is_tunnel_taken_over, errors.Conflict)
 
+    def test_logout(self):
+        """The Go client compares these texts too."""
+        matches = pinned_errors.is_logout
+        self.assert_pinned(pinned_errors.TOKENS_REVOKED, "tokens were revoked", matches, errors.Unauthenticated)
+        self.assert_pinned(pinned_errors.LOGGED_OUT, "the user has logged out", matches, errors.Unauthenticated)
+        self.assertFalse(matches(errors.Unauthenticated("the token was revoked")))
+
     def test_unknown_operation(self):
         text = "no such operation"
         self.assert_pinned(pinned_errors.UNKNOWN_OPERATION, text, pinned_errors.is_unknown_operation, errors.NotFound)
