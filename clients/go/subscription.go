@@ -175,6 +175,7 @@ type Subscription struct {
 	start            Position
 	recovered        bool
 	patternsSince    uint64 // replayed events from before this Unix time in ms are not for the client's patterns
+	logoutGeneration int    // the session in which a logout last made it ask for a new token
 
 	reading chan struct{} // a lock for reader
 	reader  reader
@@ -355,7 +356,13 @@ func (s *Subscription) joined(reply *wireFrame) error {
 }
 
 func (s *Subscription) recovers(err error) bool {
-	if s.opts.tokenSource == nil || !errors.Is(err, ErrExpired) {
+	if s.opts.tokenSource == nil {
+		return false
+	}
+	// A logout ends the session too, so one new token for each session is enough.
+	if generation := s.client.session.generation; isLogout(err) && s.logoutGeneration != generation {
+		s.logoutGeneration = generation
+	} else if !errors.Is(err, ErrExpired) {
 		return false
 	}
 	notify(s.tokenDue)
@@ -402,15 +409,26 @@ func (c *Client) eventLocked(f *wireFrame) {
 		subs = []*Subscription{named}
 	}
 	for _, s := range subs {
-		// The server sends an event once per session, so it may be meant for another subscription only. But a group's
-		// event, which in a cluster can precede the reply, goes to nobody else.
-		if (s.active || f.Has(fieldGroup)) && (f.Flags&flagRetained == 0 || s.opts.Retained) {
+		if (s.active || s.receivesEarly(f)) && (f.Flags&flagRetained == 0 || s.opts.Retained) {
 			s.offerLocked(item{message: f}, len(f.Body))
 		}
 	}
 	if len(subs) == 0 && c.unhandled != nil {
 		c.unhandled.offerLocked(item{message: f}, len(f.Body))
 	}
+}
+
+// receivesEarly reports whether an event is for a subscription that the server has not confirmed yet. In a cluster, the
+// first events can precede the reply. But the server sends an event once per session, so it may be another
+// subscription's replay, or come again in this one's.
+func (s *Subscription) receivesEarly(f *wireFrame) bool {
+	if f.Has(fieldGroup) {
+		return true
+	}
+	isLive := !f.Has(fieldAcceptedAt) && f.Flags&flagRetained == 0
+	// The events of a channel with a history follow the reply, unless the subscription is to a pattern.
+	followsReply := f.Has(fieldOffset) && f.Name == s.name
+	return s.joins > 0 && isLive && !followsReply
 }
 
 // isOnlyReceiverOf reports whether an event belongs to the subscription's replay, and is older than all patterns.

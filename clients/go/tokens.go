@@ -37,6 +37,14 @@ func (cr *credentials) accepted(e expiry) {
 
 func isTokenRejection(err error) bool { return isRefusal(err) || errors.Is(err, ErrExpired) }
 
+// isLogout reports whether a token was refused because of its user's logout, rather than a revocation of its own. The
+// two have the same code, and the server never changes these phrases.
+func isLogout(err error) bool {
+	text := err.Error()
+	hasPhrase := strings.Contains(text, "tokens were revoked") || strings.Contains(text, "the user has logged out")
+	return errors.Is(err, ErrUnauthenticated) && hasPhrase
+}
+
 // fetch calls the source with a time limit.
 func (source TokenSource) fetch(ctx context.Context, timeout time.Duration) (string, error) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)

@@ -110,6 +110,12 @@ class Subscription extends Interest {
     return this.isEstablished || !(this.hasReplay || this.table.leaving.has(this.name));
   }
 
+  /** Whether one event is for these listeners. A replay cannot bring an event that has no position. */
+  receives(message) {
+    const mayComeAgain = message.offset !== undefined || message.flags?.includes("retained");
+    return this.isReceiving || !(mayComeAgain || this.table.leaving.has(this.name));
+  }
+
   /** True if a listener wants the last values, which a new session then requests again. Otherwise undefined. */
   get retained() {
     return [...this.listeners].find((listener) => listener.retained)?.retained;
@@ -429,7 +435,7 @@ export class Subscriptions extends InterestTable {
     const subscriptions = message.group ? [this.get(message.group)].filter(Boolean) : this.matching(event.name);
     for (const subscription of subscriptions) {
       isClaimed = true;
-      if (!subscription.isReceiving || (isForAskers && !subscription.retained)) continue;
+      if (!subscription.receives(message) || (isForAskers && !subscription.retained)) continue;
       if (isAddressee && !isAddressee(subscription.name)) continue;
       for (const { callback, options } of subscription.listeners) {
         if (options.tags && !hasTags(message, options.tags)) continue;

@@ -76,7 +76,7 @@ export class Interest {
     this.isActive = Boolean(previous?.isActive); // If the node refuses the replacement, it still holds the name.
     this.table.set(this.name, this);
     try {
-      await this.withTimeout(this.join());
+      await this.firstJoin();
     } catch (error) {
       this.giveUp(error);
       throw error;
@@ -193,6 +193,10 @@ export class Interest {
   }
 
   // Subclasses may override the following methods.
+
+  firstJoin() {
+    return this.withTimeout(this.join());
+  }
 
   repeatJoin() {
     return this.join();

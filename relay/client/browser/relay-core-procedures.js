@@ -4,6 +4,8 @@ import { ErrorCode, refusal } from "./relay-core-errors.js";
 import { Interest, InterestTable } from "./relay-core-interests.js";
 import { RelayError, bodyOf, errorForCaller, incoming, matches } from "./relay-form.js";
 
+const NAME_RETRY_MS = 500;
+
 /** Compares two patterns, most specific first: by their number of literal segments, and then `*` before `**`. */
 function bySpecificity(one, other) {
   const literals = (pattern) => pattern.split(".").filter((each) => each !== "*" && each !== "**").length;
@@ -11,10 +13,45 @@ function bySpecificity(one, other) {
 }
 
 class Registration extends Interest {
-  constructor(table, name, handler, { policy = "single", weight = 1, labels, onEnd }) {
+  constructor(table, name, handler, { policy = "single", weight = 1, labels, onEnd, waitForName = false }) {
     super(table, name, { body: { policy, weight, labels } });
     this.handler = handler;
     this.onEnd = onEnd;
+    this.waitsForName = waitForName;
+    this.reportedAt = -1; // The value of `acceptedCount` when the program was last told of a conflict.
+  }
+
+  async firstJoin() {
+    for (;;) {
+      try {
+        // Once the node has answered, the timeout has done its job, and must not end the wait during an outage.
+        return await (this.isWaiting ? this.join() : super.firstJoin());
+      } catch (error) {
+        const isOutage = this.isWaiting && error.code === ErrorCode.UNAVAILABLE && error.temporary;
+        if (!this.isWanted || !(isOutage || this.beginWaiting(error))) throw error;
+      }
+      await new Promise((resolve) => setTimeout(resolve, NAME_RETRY_MS));
+    }
+  }
+
+  get isWaiting() {
+    return this.reportedAt === this.acceptedCount;
+  }
+
+  /** Returns whether the registration outlasts `error` by waiting for its name, and then tells the program once. */
+  beginWaiting(error) {
+    if (!this.waitsForName || error.code !== ErrorCode.CONFLICT) return false;
+    if (this.isWaiting) return true;
+    this.reportedAt = this.acceptedCount;
+    const text = `${error.message}; waiting until the name is free`;
+    if (this.client._hasListener?.("trouble")) this.report(refusal(error.code, text));
+    else console.warn(`relay: ${text}`);
+    return true;
+  }
+
+  revoked(error, message) {
+    if (!this.beginWaiting(error)) super.revoked(error, message);
+    else if (!this.pending) this.schedule(NAME_RETRY_MS); // Otherwise the response to the join in flight decides.
   }
 
   async unregister() {
@@ -24,7 +61,8 @@ class Registration extends Interest {
 
   /** Without `onEnd`, a registration that is refused stays in the table, and gets another chance in the next session. */
   rejoinFailed(error) {
-    if (this.onEnd || error.temporary) super.rejoinFailed(error);
+    if (this.beginWaiting(error)) this.schedule(NAME_RETRY_MS);
+    else if (this.onEnd || error.temporary) super.rejoinFailed(error);
     else this.report(error);
   }
 
@@ -42,7 +80,7 @@ export class Procedures extends InterestTable {
   async register(name, handler, options) {
     this.client._checkNotClosed();
     const previous = this.get(name);
-    if (previous?.isActive || previous?.pending) {
+    if (previous?.isActive || previous?.pending || previous?.isWaiting) {
       throw refusal(ErrorCode.CONFLICT, `this session has registered ${name} already`);
     }
     const registration = new Registration(this, name, handler, options);

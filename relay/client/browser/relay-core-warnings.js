@@ -32,7 +32,7 @@ const OPTION_NAMES = {
   "setWill": ["delayMs", "retained", ...FIELD_OPTIONS],
   "push": ["level", ...DELAY_OPTIONS, ...SEND_OPTIONS, ...FIELD_OPTIONS],
   "call": ["timeoutMs", "onProgress", "signal", "user", "device", "session", "provider", ...FIELD_OPTIONS],
-  "register": ["policy", "weight", "labels", "onEnd"],
+  "register": ["policy", "weight", "labels", "onEnd", "waitForName"],
   "presence": ["countOnly"],
   "direct": ["info"],
   "onDirect": ["accept"],

@@ -406,10 +406,12 @@ export class Client extends EventTarget {
   pull<Result = Value, T = Value>(name: string, value?: T, options?: CallOptions): Promise<Result>;
   /**
    * Provides a procedure. The handler's result is the reply, and an error that it throws is sent to the caller. `onEnd`
-   * is called if the server ends the registration, or refuses it in a new session.
+   * is called if the server ends the registration, or refuses it in a new session. With `waitForName`, whenever another
+   * provider has the name, now or after an outage, the client emits `trouble` and waits until the name is free.
    */
   register<T = Value, Result = Value>(name: string, handler: (value: T, call: Call<T>) => Result | Promise<Result>,
-    options?: { policy?: Policy; weight?: number; labels?: string[]; onEnd?(error: RelayError): void }):
+    options?: { policy?: Policy; weight?: number; labels?: string[]; waitForName?: boolean;
+      onEnd?(error: RelayError): void }):
     Promise<{ unregister(): Promise<void> }>;
   /** Sets the handler for pushes named `name`. Pushes without a handler are dispatched as `push` events. */
   onPush<T = Value>(name: string, handler: (event: Incoming<T>) => void | Promise<void>): void;

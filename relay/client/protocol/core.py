@@ -98,7 +98,7 @@ class ClientCore:
             kinds.PUSH: self._handle_push,
             kinds.CANCEL: self.calls.cancel,
             kinds.UNSUBSCRIBE: self._handle_unsubscribe,
-            kinds.UNREGISTER: lambda message, now: self.registrations.over(message.name, error_of(message)),
+            kinds.UNREGISTER: lambda message, now: self.registrations.over(message.name, error_of(message), now),
             kinds.UNCONSUME: lambda message, now: self.consumers.over(message.name, error_of(message)),
             kinds.BIND: self._restorer.handle_notice,
             kinds.REFRESH: self._handle_refresh_request,

@@ -407,7 +407,7 @@ class Positions:
         if message.flags & kinds.NO_ECHO and self._is_own(message):
             return
 
-        entries = self._subscriptions.matching(message.name)
+        entries = self._subscriptions.receivers(message)
         is_claimed = bool(entries)
         cursor = self._cursors.get(message.name)
         if message.flags & kinds.RETAINED:

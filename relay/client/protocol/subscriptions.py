@@ -13,7 +13,8 @@ temporarily unavailable. The subscription ends only if the server rejects the re
 
 A new subscription is *muted* while the events that arrive cannot be its own: until the server has answered an earlier
 ``unsubscribe`` of the same name, or, if it starts with a replay, until its own reply. Other subscriptions are not,
-because in a cluster their first events can precede that reply.
+because in a cluster their first events can precede that reply. So can those of a channel without a history, which
+therefore reach a subscription that is waiting for its replay.
 """
 
 from __future__ import annotations
@@ -27,13 +28,23 @@ import msgspec
 from relay._aliases import renamed_parameters
 from relay.client.options import ClientOptions
 from relay.client.protocol.deadlines import Deadline, Deadlines
-from relay.client.protocol.effects import Effect, Ended, Reject, Renewed, Resolve, TokenExpired
+from relay.client.protocol.effects import Effect, Ended, Notice, Reject, Renewed, Resolve, TokenExpired
 from relay.client.protocol.requests import Request, Requests, outcome_of
-from relay.errors import ConnectionClosed, DeadlineExceeded, Denied, Expired, NotFound, RelayError, Unavailable
+from relay.errors import (
+    Conflict,
+    ConnectionClosed,
+    DeadlineExceeded,
+    Denied,
+    Expired,
+    NotFound,
+    RelayError,
+    Unavailable,
+)
 from relay.util.cycles import copy_error
 from relay.wire import handshake, kinds
 from relay.wire.message import Message
 from relay.wire.names import GROUP_PREFIX, PatternTable, matches
+from relay.wire.pinned_errors import is_logout
 
 Options = TypeVar("Options", handshake.SubscribeOptions, handshake.RegisterOptions)
 AGAIN_S: Final = 0.25
@@ -41,6 +52,8 @@ AGAIN_S: Final = 0.25
 
 It is long enough for a cluster to elect a new leader.
 """
+NAME_RETRY_S: Final = 0.5
+"""The delay before a registration that waits for its name asks again."""
 
 
 class _Change(msgspec.Struct, eq=False):
@@ -59,6 +72,7 @@ class _Interest(msgspec.Struct, Generic[Options], eq=False):
     options: Options
     pending: Deadline | None = None  # Set until the first confirmation or rejection.
     renews: bool = False  # Whether the listener can replace an expired token.
+    waits_for_name: bool = False  # Whether a conflict only postpones it.
     updated: bool = False  # Whether it has new options that have not been sent yet.
     changes: list[_Change] = []
 
@@ -73,6 +87,7 @@ class _Entry(msgspec.Struct, Generic[Options], eq=False):
     expired: bool = False  # Whether it is waiting for a listener's new token.
     is_muted: bool = True  # A muted entry is not in the table of patterns.
     precedes_seats: bool = False  # Whether the latest request was sent before the client had rejoined its rooms.
+    name_retry: Deadline | None = None  # Set from a conflict until the next confirmation, if it waits for its name.
 
 
 def rank(pattern: str) -> tuple[bool, int, bool]:
@@ -186,9 +201,15 @@ class InterestRegistry(Generic[Options]):
             return [] if entry is None or entry.is_muted else list(entry.wanted)
         return [listener for entry in self._patterns.match(name) for listener in entry.wanted]
 
-    def matching(self, name: str) -> list[_Entry[Options]]:
-        """Return the entries whose patterns match ``name``. Do not modify the list."""
-        return self._patterns.match(name)
+    def receivers(self, event: Message) -> list[_Entry[Options]]:
+        """Return the entries that an event is for. Do not modify the list."""
+        entries: list[_Entry[Any]] = self._patterns.match(event.name)
+        named = self._entries.get(event.name)
+        if named is None or not named.is_muted or event.name in self._pending_leaves:
+            return entries
+        # The entry waits for a replay, which cannot bring an event that has no position.
+        may_come_again = event.flags & kinds.RETAINED or event.get(kinds.OFFSET) is not None
+        return entries if may_come_again else [*entries, named]
 
     def is_leaving(self, name: str) -> bool:
         """Return whether the server has yet to confirm the removal of an entry whose pattern matches ``name``."""
@@ -212,10 +233,14 @@ class InterestRegistry(Generic[Options]):
         """Whether any request is awaiting a response."""
         return any(entry.request is not None for entry in self._entries.values())
 
-    def join(self, name: str, listener: Any, options: Options, now: float, renews: bool = False) -> None:
+    def join(
+        self, name: str, listener: Any, options: Options, now: float, renews: bool = False, waits_for_name: bool = False
+    ) -> None:
         """Add ``listener`` for a name or pattern. Raises ``ConnectionClosed`` if the client is closed.
 
-        If ``renews`` is true, the listener can replace its token, and gets ``TokenExpired`` when the token expires.
+        If ``renews`` is true, the listener can replace its token, and gets ``TokenExpired`` when the token expires
+        or its user has been logged out.
+        If ``waits_for_name`` is true, the request is repeated for as long as it fails with ``Conflict``.
         """
         if self._requests.closed is not None:
             raise copy_error(self._requests.closed)
@@ -225,7 +250,7 @@ class InterestRegistry(Generic[Options]):
             entry = self._entries[name] = _Entry(name)
 
         pending = self._deadlines.add(now + self._timeout_s, lambda now: self._expire(name, listener, now))
-        entry.wanted[listener] = _Interest(listener, options, pending, renews)
+        entry.wanted[listener] = _Interest(listener, options, pending, renews, waits_for_name)
         entry.expired = False
         self._unmute_if_due(entry)
         self._sync(entry, now)
@@ -271,7 +296,7 @@ class InterestRegistry(Generic[Options]):
         merged = self._merge([interest.options for interest in entry.wanted.values()])
         return getattr(merged, "info", None) != getattr(entry.confirmed, "info", None)
 
-    def over(self, name: str, error: RelayError) -> None:
+    def over(self, name: str, error: RelayError, now: float = 0.0) -> None:
         """End a subscription or registration because the server has ended it.
 
         If a request for it is pending, the response to that request determines the outcome instead.
@@ -283,6 +308,8 @@ class InterestRegistry(Generic[Options]):
         has_expired = isinstance(error, Expired)  # A revocation is final, because programs use it to remove users.
         if entry.expired and has_expired:
             return  # The response to a request has reported this already, and a new token is on its way.
+        if isinstance(error, Conflict) and self._wait_for_name(entry, error, now):
+            return
         if entry.request is None and not (has_expired and self._request_new_token(entry, error)):
             for interest in list(entry.wanted.values()):
                 self._refuse(entry, interest, error)
@@ -298,6 +325,9 @@ class InterestRegistry(Generic[Options]):
     def release_all(self, now: float) -> None:
         """Ask the server to remove all entries, without waiting for it. The listeners remain until :meth:`close`."""
         for entry in self._entries.values():
+            self._stop_waiting_for_name(entry)
+            for interest in entry.wanted.values():
+                interest.waits_for_name = False
             if entry.confirmed is not None:
                 entry.confirmed = None
                 self._send_release(entry.name, None, now)
@@ -387,6 +417,35 @@ class InterestRegistry(Generic[Options]):
         self._effects.append(TokenExpired(renewers[-1].listener, error))
         return True
 
+    def _postpone(self, entry: _Entry[Options], refusal: RelayError, now: float) -> bool:
+        """Arrange to repeat a request with a new token, or once its name is free. Return False if neither applies."""
+        if isinstance(refusal, Expired) or is_logout(refusal):
+            return self._request_new_token(entry, refusal)
+        return isinstance(refusal, Conflict) and self._wait_for_name(entry, refusal, now)
+
+    def _wait_for_name(self, entry: _Entry[Options], conflict: RelayError, now: float) -> bool:
+        """Schedule another request for a name that a rival has. Return False if no listener wants to wait for it."""
+        waiting = [interest for interest in entry.wanted.values() if interest.waits_for_name]
+        if not waiting:
+            return False
+        for interest in waiting:
+            if interest.pending is not None:  # The server has answered, so the request's timeout has done its job.
+                interest.pending.cancel()
+                interest.pending = self._deadlines.add(float("inf"), lambda now: None)
+
+        if entry.name_retry is None:
+            self._effects.append(Notice(entry.name, Conflict(f"{conflict}; waiting until the name is free")))
+        self._stop_waiting_for_name(entry)
+        entry.name_retry = self._deadlines.add(
+            now + NAME_RETRY_S, lambda now: None if self._requests.closed else self._sync(entry, now)
+        )
+        return True
+
+    def _stop_waiting_for_name(self, entry: _Entry[Options]) -> None:
+        if entry.name_retry is not None:
+            entry.name_retry.cancel()
+            entry.name_retry = None
+
     def _unmute_if_due(self, entry: _Entry[Options]) -> None:
         if not entry.is_muted:
             return
@@ -459,6 +518,7 @@ class InterestRegistry(Generic[Options]):
 
         if isinstance(result, Message):
             entry.confirmed = entry.requested
+            self._stop_waiting_for_name(entry)
             self._unmute_if_due(entry)
             observer = self._get_observer()
             if observer is not None:
@@ -469,14 +529,14 @@ class InterestRegistry(Generic[Options]):
                 else:
                     self._effects.append(Renewed(interest.listener, result))
                 self._finish_changes(interest, None)
-        elif isinstance(result, Unavailable) and result.temporary and was_established:
+        elif isinstance(result, Unavailable) and result.temporary and (was_established or entry.name_retry is not None):
             # Other temporary errors are not retried, because released programs rely on getting them in ``on_end``.
             self._deadlines.add(now + AGAIN_S, lambda now: None if self._requests.closed else self._sync(entry, now))
             return
         elif isinstance(result, Denied) and entry.precedes_seats:
             self._sync_after_seats(entry, now)
             return
-        elif isinstance(result, Expired) and self._request_new_token(entry, result):
+        elif self._postpone(entry, result, now):
             return
         else:
             for interest in interests:

@@ -245,6 +245,52 @@ class ProviderTests(SynchronousTestCase):
             self.assertEqual(await app.run("session"), session)
             self.assertEqual((await app.observer.call(app.name)).value, "restarted")
 
+    async def assert_gets_name_after(self, app, rival):
+        await app.until(lambda: app.events["notice"] + app.events["ended"])
+        await asyncio.sleep(1.2)  # The client asks again several times, but tells the program only once.
+        await rival.close()
+        await app.until(lambda: app.events["connected"][-1])
+        session = {"session": await app.run("session")}
+        await until_response(
+            lambda: app.observer.call("$admin.session.show", session), lambda reply: reply.value.get("procedures")
+        )
+        self.assertEqual((app.events["notice"], app.events["ended"]), ([errors.Conflict.code], []))
+
+    async def start_rival(self, app):
+        rival = await connect(node().tcp, token=sign(app.name))
+        await rival.register(app.name, lambda call: "rival")
+        return rival
+
+    @in_clients("python", "javascript")
+    async def test_first_registration_can_wait_for_its_name_beyond_the_timeout(self, app):
+        url = f"ws://127.0.0.1:{app.network.port}/ws"
+        timeouts = {"timeout_ms": 30_000, "request_timeout_ms": 3000}
+        await app.run("connect", url=url, device=app.name, token=sign(app.name), **timeouts)
+        async with await self.start_rival(app) as rival:
+            providing = app.run("provide", name=app.name, waits=True)
+            await app.until(lambda: app.events["notice"] or providing.done())
+            await app.go_offline()
+            await asyncio.sleep(4)
+            self.assertFalse(providing.done())
+            app.go_online()
+            await self.assert_gets_name_after(app, rival)
+        await providing
+
+    @in_clients(*ALL, variants=("resumed session", "new session"))
+    async def test_registration_can_wait_for_a_name_that_it_has_lost(self, app, variant):
+        await app.connect()
+        await app.run("provide", name=app.name, waits=True)
+        await app.go_offline()
+        connected = {"device": app.name, "state": "connected"}
+        await until_response(
+            lambda: app.observer.call("$admin.session.list", connected), lambda reply: not reply.value.get("sessions")
+        )
+        if variant == "new session":
+            await app.end_session()
+        async with await self.start_rival(app) as rival:
+            app.go_online()
+            await self.assert_gets_name_after(app, rival)
+
 
 class ConsumerTests(SynchronousTestCase):
     @in_clients(*ALL, variants=("close", "stop"))

@@ -1,5 +1,7 @@
 """A client that has been given a valid token, or can ask for one, does not give up on one that has ended."""
 
+import time
+
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
@@ -162,6 +164,43 @@ class TokenFunctionTests(EndedTokenCase):
         await app.subscribe_with_tokens()
         await app.observer.call("$admin.channel.remove", {"channel": app.name, "user": app.name})
         await app.until(lambda: app.events["ended"] == [errors.Denied.code])
+
+
+class LogoutTests(EndedTokenCase):
+    async def start(self, app):
+        await app.connect()
+        await app.subscribe_with_tokens()
+
+    async def log_out(self, app):
+        await app.observer.call("$admin.token.revoke", {"user": app.name, "issuer_time_us": time.time_ns() // 1000})
+
+    @in_clients(*ALL, variants=("connected", "offline"))
+    async def test_private_channel_returns_after_each_logout(self, app, state):
+        await self.start(app)
+        for token_count in (2, 3):
+            if state == "offline":
+                await app.go_offline()
+            await self.log_out(app)
+            await app.observer.publish(app.name, token_count)
+            app.go_online()
+            await app.until(lambda sent=token_count: sent in app.events["event"] or app.events["ended"])
+            self.assertEqual((app.events["ended"], app.channel_tokens.issued), ([], token_count))
+
+    @in_clients(*ALL)
+    async def test_withdrawn_channel_ends(self, app):
+        await self.start(app)
+        app.channel_tokens.state = "signed out"
+        await self.log_out(app)
+        await app.until(lambda: app.events["ended"])
+        self.assertEqual(app.channel_tokens.failures, 1)
+
+    @in_clients(*ALL)
+    async def test_token_function_that_repeats_an_old_token_is_asked_once(self, app):
+        app.channel_tokens.overrides = {"iat": time.time()}
+        await self.start(app)
+        await self.log_out(app)
+        await app.until(lambda: app.events["ended"])
+        self.assertEqual((app.events["ended"], app.channel_tokens.issued), ([errors.Unauthenticated.code], 2))
 
 
 class FixedTokenTests(EndedTokenCase):

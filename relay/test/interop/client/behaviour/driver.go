@@ -201,8 +201,10 @@ func (c command) subscribe(ctx context.Context) (recovered bool, err error) {
 		}
 	}
 	options := []relay.SubscribeOption{relay.AsMember("", c.Value), relay.OnPresence(onPresence), relay.WithUpdates()}
-	if c.Replay != "" {
-		options = append(options, replays[c.Replay])
+	for _, replay := range strings.Split(c.Replay, " and ") {
+		if replay != "" {
+			options = append(options, replays[replay])
+		}
 	}
 	options = append(options, relay.SubscriptionToken(c.Token))
 	if source := c.tokenSource(); source != nil {

@@ -180,7 +180,7 @@ class Application {
     });
   }
 
-  async provide({ id, name }) {
+  async provide({ id, name, waits }) {
     const handler = async (value, call) => {
       const ending = await this.ask(id, "called", value);
       if (ending === "raise") throw new RelayError("as requested", 1400, false, "unknown", value);
@@ -188,7 +188,7 @@ class Application {
       return value;
     };
     const onEnd = (error) => this.emit(id, "ended", error?.code);
-    this.registrations[id] = await this.client.register(name, handler, { onEnd });
+    this.registrations[id] = await this.client.register(name, handler, { onEnd, waitForName: waits });
     this.reportDenial({ id, name }, ["register", "unregister"]);
   }
 

@@ -203,7 +203,7 @@ class Command:
     async def set_will(self, name, value, delay_ms=0):
         await self.client.set_will(name, value, delay_s=delay_ms / 1000)
 
-    async def provide(self, name):
+    async def provide(self, name, waits=False):
         """Provide a procedure that returns its argument once the question ``called`` is answered. Emits ``ended``.
 
         The answer is ``return`` or ``raise``. The handler ignores cancellation. If the argument's ``streams`` is true,
@@ -223,7 +223,9 @@ class Command:
         def dispatch(call):
             return stream(call) if call.value["streams"] else handle(call)
 
-        self.app.registrations[self.number] = await self.client.register(name, dispatch, on_end=self.emit_end)
+        options = {"wait_for_name": True} if waits else {}  # Earlier releases lack the option.
+        registration = await self.client.register(name, dispatch, on_end=self.emit_end, **options)
+        self.app.registrations[self.number] = registration
 
     async def unregister(self, handle):
         await self.app.registrations[handle].unregister()

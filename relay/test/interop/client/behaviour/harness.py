@@ -43,7 +43,7 @@ def node():
 
 def sign(user, lifetime_s=600, channel=None, secret=SECRET, **overrides):
     """Return a login token that allows everything, or a subscription token for ``channel``."""
-    claims = {"sub": user, "exp": math.ceil(time.time()) + lifetime_s}
+    claims = {"sub": user, "iat": time.time(), "exp": math.ceil(time.time()) + lifetime_s}
     if channel is None:
         claims["permissions"] = {action: ["**"] for action in ACTIONS}
     else:

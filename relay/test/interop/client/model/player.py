@@ -387,6 +387,18 @@ class Player:
         await self.deployment.operate("channel.remove", channel=f"{self.name}.log", user=self.issuer.user)
         await self._glance()
 
+    async def log_out(self):
+        """Revoke all of the user's tokens, if the program can log in again, and has not passed any to ``bind``."""
+        has_fixed_tokens = {"bind", "refresh"} & {steps.parse(word)[0] for word in self.sequence}
+        if "token-function" not in self.sequence or has_fixed_tokens or not self._is_online:
+            return
+        # A token that is on its way at a logout is refused, and a client does not replace a new token.
+        await self._expect(lambda: not any(each.is_pending for each in self.program.sent("connect", "subscribe")))
+        await self.deployment.operate("token.revoke", user=self.issuer.user, issuer_time_us=time.time_ns() // 1000)
+        session_count = self.program.session_count
+        await self.program.wait(lambda: self.program.session_count > session_count, STEP_S)
+        await self._glance()
+
     async def switch_user(self):
         """Make the token function return another user's tokens."""
         if "token-function" in self.sequence and self.program.session_count:

@@ -34,7 +34,7 @@ OPERATIONS = {
 OPERATION_NAMES = {word.partition(":")[0] for words in OPERATIONS.values() for word in words.split()}
 
 EVENTS = {
-    "channels": "feed feed feed feed evict expire abort",
+    "channels": "feed feed feed feed evict expire log_out abort",
     "overlaps": "feed feed feed abort",
     "procedures": "ask ask ask ask:stream ask:stream hang_up answer answer:raise abort",
     "queues": "enqueue enqueue enqueue enqueue work work:raise work:ack work:nack work:release work:renew abort",
