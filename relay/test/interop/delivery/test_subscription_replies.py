@@ -40,10 +40,11 @@ ROUNDS = 12
 EVENTS_PER_ROUND = 3
 PAUSE_S = 0.002
 SETTINGS = {
+    "defaults_version": 2,
     "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}]},
     "majula": {"node": "relay"},
     "channels": [{"pattern": "kept.*", "history": {"kind": "durable"}}],
-    "timing": {"heartbeat_s": 3600, "resume_window_s": 0, "drain_s": 0},
+    "timing": {"heartbeat_s": 3600, "drain_s": 0},
 }
 LOGIN = Login("ann", token=sign("ann", lifetime_s=86_400))
 numbers = itertools.count(1)
@@ -61,10 +62,34 @@ class NativeClient(RelayClient):
         return self._is_allowed("publish", channel, {"text": text}, flags=["retained"])
 
 
+class RecoveringCentrifugeClient(CentrifugeClient):
+    """Recovers the newest publications. Its reply waits for the history, and further events pile up meanwhile."""
+
+    def subscribe(self, name):
+        channel = name.replace(".", ":")
+        self._send({"id": next(self._ids), "history": {"channel": channel}})
+        top = self._next_reply().get("history", {})
+        position = {"offset": max(0, top.get("offset", 0) - EVENTS_PER_ROUND), "epoch": top.get("epoch", "")}
+        return self._is_allowed("subscribe", name, recover=True, **position)
+
+
 class CleanMqttClient(MqttClient):
     """Its session is not stored, because the property that would ask for that becomes a limit on packets."""
 
     SESSION_EXPIRY = 0x27
+
+
+PROTOCOLS = (
+    NativeClient,
+    CleanMqttClient,
+    WampClient,
+    CentrifugeClient,
+    RecoveringCentrifugeClient,
+    TeleportClient,
+    EventStreamClient,
+    MajulaClient,
+    MqttClient,
+)
 
 
 class LibraryClient(Client):
@@ -204,8 +229,7 @@ class RepliesTestsMixin:
         loads += [self.pool.submit(self.keep_publishing, channel) for channel in ("kept.pump", "kept.news", "plain")]
         wait_until(lambda: len(self.begun) == 3)
 
-        protocols = (NativeClient, CleanMqttClient, MqttClient, WampClient, CentrifugeClient, TeleportClient)
-        ways = {each.__name__: each for each in (*protocols, EventStreamClient, MajulaClient)} | self.libraries
+        ways = {protocol.__name__: protocol for protocol in PROTOCOLS} | self.libraries
         losses = {
             (way, channel, self.find_loss(create_client, channel))
             for way, create_client in ways.items()
