@@ -279,7 +279,7 @@ const checks = {
     const codes = [];
     await ann.register("ends", ignore, { onEnd: ({ code }) => codes.push(code) });
     await ann.register("waits", ignore);
-    // The lost session still holds both names.
+    ann._instance = "another"; // The lost session still holds both names, and now counts as another client's.
     const [{ message }] = await Promise.all([once(ann, "trouble"), reset(ann)]);
     assert.deepEqual([codes, message.name], [[ErrorCode.CONFLICT], "waits"]);
     const frames = sentBy(ann);
