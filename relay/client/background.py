@@ -2,7 +2,8 @@
 
 A client belongs to one event loop, but those adapters are called from blocking code and from short-lived loops. Each
 process therefore has one ``BackgroundLoop``, which starts on first use. A forked child gets a new one, and must not use
-its parent's clients: whoever keeps a client also keeps its loop, and checks ``is_inherited``.
+its parent's clients: whoever keeps a client also keeps its loop, and checks ``is_inherited``. That compares process
+IDs, because some servers, such as uWSGI, fork without running Python's hooks.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import sys
 import weakref
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent import futures
+from contextlib import suppress
 from typing import Any, Final, TypeVar, Unpack
 
 import msgspec
@@ -31,6 +33,7 @@ T = TypeVar("T")
 
 EXIT_WAIT_S: Final = 2.0
 """How long an exiting process waits for its clients to close."""
+_THREAD_ENDED: Final = "relay's background thread has ended; see its traceback, and restart this process"
 
 
 class _EventLoop(asyncio.SelectorEventLoop):
@@ -54,14 +57,12 @@ class _EventLoop(asyncio.SelectorEventLoop):
 
 
 class BackgroundLoop:
-    """An event loop in a daemon thread. Get it from ``background_loop``.
-
-    Attributes:
-        is_inherited: Whether this is a forked child's copy, which does not run.
-    """
+    """An event loop in a daemon thread. Get it from ``background_loop``."""
 
     def __init__(self) -> None:
-        self.is_inherited = False
+        self._pid = os.getpid()
+        self._has_ended = False
+        self._unfinished: set[futures.Future[Any]] = set()
         self._clients: weakref.WeakSet[Client] = weakref.WeakSet()
         self._selector: selectors.BaseSelector
         self._loop: asyncio.AbstractEventLoop
@@ -74,13 +75,29 @@ class BackgroundLoop:
         if self._start_error is not None:
             raise self._start_error
 
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this is a forked child's copy, which has no thread."""
+        return self._pid != os.getpid()
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the thread can do work. The interpreter stops daemon threads before it runs the last finalizers."""
+        return not (self._has_ended or self.is_inherited or sys.is_finalizing())
+
     def submit(self, coroutine: Coroutine[Any, Any, T]) -> futures.Future[T]:
         """Start ``coroutine`` in the loop. Cancelling the result cancels it."""
-        if self.is_inherited:
+        if not self.is_running:
             coroutine.close()
-            raise RuntimeError("this connection to relay belongs to the parent process; open another after fork()")
+            raise RuntimeError(self._explain_missing_thread())
+
         # A connection would otherwise keep the context variables of the request that happened to open it.
-        return contextvars.Context().run(asyncio.run_coroutine_threadsafe, coroutine, self._loop)
+        future = contextvars.Context().run(asyncio.run_coroutine_threadsafe, coroutine, self._loop)
+        self._unfinished.add(future)
+        future.add_done_callback(self._unfinished.discard)
+        if self._has_ended:  # It has ended since the check above.
+            self._fail_unfinished()
+        return future
 
     def wait(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run ``coroutine``, which must have a timeout of its own, and block until it has finished."""
@@ -93,8 +110,8 @@ class BackgroundLoop:
             future.cancel()  # A signal handler may have interrupted the wait.
 
     def call_soon(self, function: Callable[..., object], *args: object) -> None:
-        """Call ``function`` in the loop, without waiting for it. An inherited loop ignores the call."""
-        if not self.is_inherited:
+        """Call ``function`` in the loop, without waiting for it. A loop that is not running ignores the call."""
+        if self.is_running:
             self._loop.call_soon_threadsafe(function, *args, context=contextvars.Context())
 
     async def connect(self, urls: Sequence[str], **settings: Unpack[Settings]) -> Client:
@@ -111,7 +128,6 @@ class BackgroundLoop:
 
     def disown(self) -> None:
         """Release a forked child's copies of the sockets, which would hide the parent's death from the node."""
-        self.is_inherited = True
         # The numbers stay taken, because the socket objects still refer to them.
         with open(os.devnull, "rb") as null:
             for key in self._selector.get_map().values():
@@ -127,7 +143,23 @@ class BackgroundLoop:
             return
         finally:
             self._starting.release()
-        self._loop.run_forever()
+        try:
+            self._loop.run_forever()
+        finally:
+            self._has_ended = True
+            self._fail_unfinished()
+
+    def _fail_unfinished(self) -> None:
+        for future in list(self._unfinished):
+            with suppress(futures.InvalidStateError):  # Its caller has just cancelled it.
+                future.set_exception(RuntimeError(_THREAD_ENDED))
+
+    def _explain_missing_thread(self) -> str:
+        if self.is_inherited:
+            return "this connection to relay belongs to the parent process; open another after fork()"
+        if self._has_ended:
+            return _THREAD_ENDED
+        return "Python has stopped relay's background thread; use atexit for work at the end of the process"
 
 
 def _is_patched_by_gevent() -> bool:
@@ -155,7 +187,8 @@ def _wait_in_greenlet(future: futures.Future[Any]) -> None:
         waiter.get()
 
 
-_lock = _native("_thread", "allocate_lock")()
+_start_locks: Final[dict[int, Any]] = {}
+"""A lock for each process ID, because another thread may have held the parent's during the fork."""
 _current: BackgroundLoop | None = None
 _inherited: Final[list[BackgroundLoop]] = []
 """These are never freed, because their finalizers would act on the parent's connections."""
@@ -164,7 +197,11 @@ _inherited: Final[list[BackgroundLoop]] = []
 def background_loop() -> BackgroundLoop:
     """Return this process's background loop, and start it if necessary."""
     global _current
-    with _lock:
+    with _start_locks.setdefault(os.getpid(), _native("_thread", "allocate_lock")()):
+        if _current is not None and _current.is_inherited:
+            # The fork ran no hooks. It is too late to disown the sockets, whose numbers may have been reused.
+            _inherited.append(_current)
+            _current = None
         if _current is None:
             _current = BackgroundLoop()
         return _current
@@ -186,8 +223,7 @@ def client_options(tls: Mapping[str, str | os.PathLike[str]] | None = None, **op
 
 
 def _reset_in_child() -> None:
-    global _current, _lock
-    _lock = _native("_thread", "allocate_lock")()  # Another thread may have held it.
+    global _current
     parents_loop, _current = _current, None
     if parents_loop is not None:
         _inherited.append(parents_loop)
@@ -196,7 +232,7 @@ def _reset_in_child() -> None:
 
 @atexit.register
 def _close_at_exit() -> None:
-    if _current is not None:
+    if _current is not None and _current.is_running:
         _current.wait(_current.close_clients())
 
 

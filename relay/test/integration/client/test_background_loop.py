@@ -54,6 +54,58 @@ class BackgroundLoopTests(SynchronousTestCase):
         """)
         self.assertEqual(output, ["[]", "refused", "published", "published"])
 
+    def test_a_child_gets_its_own_loop_after_a_fork_without_hooks(self):
+        output = self.output_of("""
+            from relay.test.support.hookless_fork import fork_without_hooks
+            if fork_without_hooks() == 0:
+                try:
+                    loop.wait(client.publish("news"))
+                except RuntimeError:
+                    print("refused")
+                loop, client = open_client()
+            else:
+                os.wait()
+            loop.wait(client.publish("news"))
+            print("published")
+        """)
+        self.assertEqual(output, ["refused", "published", "published"])
+
+    def test_an_idle_child_exits_after_a_fork_without_hooks(self):
+        output = self.output_of("""
+            from relay.test.support.hookless_fork import fork_without_hooks
+            if fork_without_hooks():
+                print(os.wait()[1])
+        """)
+        self.assertEqual(output, ["0"])
+
+    def test_waits_end_with_the_thread(self):
+        output = self.output_of("""
+            async def end_thread():
+                asyncio.get_running_loop().call_soon(sys.exit)
+                await asyncio.sleep(3600)
+
+            for coroutine in (end_thread(), asyncio.sleep(0)):
+                try:
+                    loop.wait(coroutine)
+                except RuntimeError as error:
+                    print(str(error).partition(";")[0], flush=True)
+            os._exit(0)  # asyncio would report the tasks that never finished.
+        """)
+        self.assertEqual(output, ["relay's background thread has ended"] * 2)
+
+    def test_a_finalizer_does_not_wait_for_the_stopped_thread(self):
+        output = self.output_of("""
+            class Finalized:
+                def __del__(self, wait=loop.wait, sleep=asyncio.sleep):
+                    try:
+                        wait(sleep(0))
+                    except RuntimeError:
+                        print("refused")
+
+            finalized = Finalized()
+        """)
+        self.assertEqual(output, ["refused"])
+
     def test_clients_are_closed_at_exit(self):
         output = self.output_of("", first_line="import atexit; atexit.register(lambda: print(client.state))")
         self.assertEqual(output, ["closed"])
