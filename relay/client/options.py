@@ -170,6 +170,8 @@ class ClientOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Whether to request session resumption after a lost connection."""
     operates: bool = False
     """Whether this client is an operator's tool. A node admits such a client even while the node is draining."""
+    stop_notice: bool = False
+    """Whether to ask for the push ``$node.stopping``, which a node sends when it begins to stop."""
     unacked_bytes_max: int = 1_048_576
     """The size of the resume buffer, which holds sent frames until the server acknowledges them.
 

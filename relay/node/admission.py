@@ -22,6 +22,8 @@ from relay.node.service import POLL_S, NodeService, NodeServices
 from relay.protocols.http.server import HttpServer
 from relay.util.process_limits import resident_bytes
 from relay.wire import kinds
+from relay.wire.handshake import STOP_NOTICE
+from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.core.rpc.pending_calls import PendingCall
@@ -94,7 +96,13 @@ class AdmissionService(NodeService):
     def wind_down(self) -> Deferred[None]:
         """Deliver no more jobs, and wait for the running ones."""
         self.admission.router.queues.sessions.stop_delivering()
+        self._send_stop_notices()
         return Deferred.fromCoroutine(self._finish_jobs())
+
+    def _send_stop_notices(self) -> None:
+        for session in list(self.admission.hub.sessions.values()):
+            if session.wants_stop_notice and session.peer is not None:
+                session.send(Message(kinds.PUSH, STOP_NOTICE))
 
     async def _finish_jobs(self) -> None:
         deadline = self._node.stop_deadline

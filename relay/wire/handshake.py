@@ -40,6 +40,9 @@ BIND_FEATURE: Final = "bind"
 """The feature with which the server reports that a plugin has changed the session's user."""
 AWAIT_BIND_FEATURE: Final = "await_bind"
 """The feature with which it also reports the user after the plugins' ``session_started`` hooks."""
+STOP_NOTICE_FEATURE: Final = "stop_notice"
+"""The feature with which the server sends the push ``STOP_NOTICE`` when it begins to stop."""
+STOP_NOTICE: Final = "$node.stopping"
 
 
 class Resume(msgspec.Struct, frozen=True):

@@ -190,6 +190,7 @@ class ClientConnection:
             ("renew", True),
             (JOBS_FEATURE, True),
             ("operate", options.operates),
+            (handshake.STOP_NOTICE_FEATURE, options.stop_notice),
             (handshake.BIND_FEATURE, True),
             (handshake.AWAIT_BIND_FEATURE, knows_previous_user),
         )

@@ -48,7 +48,7 @@ from relay.core.sessions.wills import Wills
 from relay.util.header_filter import forwarded_headers_of
 from relay.util.young_objects import young_objects
 from relay.wire import kinds
-from relay.wire.handshake import BIND_FEATURE, Hello, Login, Resume, SubscribeOptions, write
+from relay.wire.handshake import BIND_FEATURE, STOP_NOTICE_FEATURE, Hello, Login, Resume, SubscribeOptions, write
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -151,6 +151,7 @@ class SessionManager:
         session.filters = filters_of(hello)
         session.has_unique_device = isinstance(hello, Login)
         session.wants_bind_notices = BIND_FEATURE in hello.features
+        session.wants_stop_notice = STOP_NOTICE_FEATURE in hello.features
         self.role_changes.record_rules(session)
 
         hub.sessions[session.id] = session
@@ -370,6 +371,7 @@ class SessionManager:
         session.send_control(write(kinds.WELCOME, msgspec.structs.replace(response, resumed=True)))
         session.resend()
         self.bind_notices.on_resumed(session, hello)
+        session.wants_stop_notice = STOP_NOTICE_FEATURE in hello.features  # A migration does not carry it.
         if session.http_headers != previous_headers:
             # The refresh hook may have been asked without cookies, because they are neither stored nor migrated.
             self.tokens.report_if_expiring(session)

@@ -191,6 +191,7 @@ class Session:
         "unacked_bytes",
         "waiting_bytes",
         "wants_bind_notices",
+        "wants_stop_notice",
     )
 
     def __init__(
@@ -287,6 +288,7 @@ class Session:
         self.is_reconnect_expected = False
         """Whether the client was asked to reconnect immediately. If so, calls to the session wait for it."""
         self.wants_bind_notices = False
+        self.wants_stop_notice = False
         """Whether the client is told when a plugin sets its user (``relay.core.sessions.bind_notices``)."""
         self.ended = False
         self.migration: MigrationBuffer | None = None

@@ -10,7 +10,7 @@ import msgspec
 from relay.core.sessions.bind_notices import awaits_bind
 from relay.core.sessions.drain import OPERATE
 from relay.wire import filters
-from relay.wire.handshake import AWAIT_BIND_FEATURE, BIND_FEATURE, Hello, Limits, Welcome
+from relay.wire.handshake import AWAIT_BIND_FEATURE, BIND_FEATURE, STOP_NOTICE_FEATURE, Hello, Limits, Welcome
 from relay.wire.job_tracking import JOBS_FEATURE
 from relay.wire.size_limits import BUDGET_LIMIT, WEBSOCKET_LIMIT
 
@@ -69,7 +69,7 @@ def _intern_filters(numbers: frozenset[int]) -> frozenset[int]:
 def _features(session: Session, hello: Hello) -> tuple[str, ...]:
     """Return the features that both client and server support (``docs/reference/protocol.md`` section 5)."""
     requested: tuple[str, ...] = tuple(
-        name for name in ("renew", JOBS_FEATURE, OPERATE, BIND_FEATURE) if name in hello.features
+        name for name in ("renew", JOBS_FEATURE, OPERATE, BIND_FEATURE, STOP_NOTICE_FEATURE) if name in hello.features
     )
     if awaits_bind(session.hub, hello):
         requested += (AWAIT_BIND_FEATURE,)
