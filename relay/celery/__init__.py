@@ -17,8 +17,13 @@ session    the relay client behind a connection, and its errors
 routing    the names on the node, and the bindings of queues to exchanges
 jobs       turns a message into a job of a relay queue
 receivers  passes messages from the client's thread to Celery's
+prefetch   gives back the jobs that have not started when a node goes away
+pool_gate  keeps a worker from starting the tasks that it has given back
+worker     adapts a Celery worker to relay when it starts
 =========  ===============================================================
 """
+
+from typing import Any
 
 from celery.signals import worker_init
 from kombu.transport import TRANSPORT_ALIASES
@@ -26,16 +31,14 @@ from kombu.transport import TRANSPORT_ALIASES
 __all__: list[str] = []
 
 
-def _enable_worker_synchronization(**_: object) -> None:
-    """Let a new worker learn from the others which tasks are revoked. Celery does so only on brokers that it lists."""
-    from celery.worker.consumer import Gossip, Mingle  # Imported lazily, because only workers need it.
+def _on_worker_init(sender: Any, **_: object) -> None:
+    from relay.celery.worker import adapt_worker  # Imported lazily, because only workers need it.
 
-    Mingle.compatible_transports.add("relay")
-    Gossip.compatible_transports.add("relay")
+    adapt_worker(sender)
 
 
 TRANSPORT_ALIASES["relay"] = "relay.celery.transport:Transport"
 TRANSPORT_ALIASES["relays"] = "relay.celery.transport:Transport"
 TRANSPORT_ALIASES["relay-ws"] = "relay.celery.transport:WebSocketTransport"
 TRANSPORT_ALIASES["relay-wss"] = "relay.celery.transport:SecureWebSocketTransport"
-worker_init.connect(_enable_worker_synchronization)
+worker_init.connect(_on_worker_init)

@@ -18,7 +18,8 @@ from kombu.transport import virtual
 from kombu.utils.json import loads
 from msgspec import Raw
 
-from relay.celery.jobs import Envelope, encode, is_task, job_options
+from relay.celery.jobs import Envelope, encode, is_reply, is_task, job_options
+from relay.celery.prefetch import PrefetchedJob
 from relay.celery.receivers import (
     ACK,
     REJECT,
@@ -29,6 +30,7 @@ from relay.celery.receivers import (
     JobReceiver,
     Outcome,
     Receiver,
+    lenders,
 )
 from relay.celery.routing import Binding, is_remote_control
 from relay.celery.session import log
@@ -56,7 +58,12 @@ class Consumer(NamedTuple):
 
 
 class Channel(virtual.Channel):  # type: ignore[misc]
-    """A kombu channel, which has nothing to do with relay's channels. Those of one connection share a session."""
+    """A kombu channel, which has nothing to do with relay's channels. Those of one connection share a session.
+
+    Attributes:
+        gives_back_prefetched: Whether new consumers return the jobs that have not started when the node goes away.
+            Whoever sets this must claim each job before starting it.
+    """
 
     do_restore = False  # The node returns unacknowledged jobs to their queues.
 
@@ -65,8 +72,10 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         self._transport = connection  # kombu clears ``connection`` when the channel closes.
         self._routing = connection.routing
         self._credits = _CREDITS_WITHOUT_PREFETCH_LIMIT
+        self.gives_back_prefetched = False
         self._tags = itertools.count(1)
         self._unsettled: dict[int, Arrival] = {}
+        self._reply_tags: set[int] = set()
         self._temporary_queues: dict[str, BroadcastReceiver] = {}
         self._is_durable: BoundedTable[str, bool] = BoundedTable(_DECLARATIONS_MAX)
         """Whether each queue that was recently declared with ``auto_delete`` is also ``durable``."""
@@ -170,6 +179,11 @@ class Channel(virtual.Channel):  # type: ignore[misc]
 
         stored = self._routing.read_exchange(session, exchange, _EVENT_BINDINGS_AGE_S_MAX if is_event else 0)
         exchange_type = self.typeof(exchange, default=stored.type)
+        if exchange_type.type == "topic" and any(binding.pattern is None for binding in stored.bindings):
+            raise OperationalError(
+                f"relay: topic exchange {exchange} still has bindings from when it had another type; "
+                "give the exchange a new name, or remove those bindings with Queue.unbind_from"
+            )
         queues: set[str] = exchange_type.lookup(stored.bindings, exchange, routing_key, None)
         if is_task(message) and not queues and exchange_type.type != "fanout":
             raise OperationalError(
@@ -196,7 +210,13 @@ class Channel(virtual.Channel):  # type: ignore[misc]
     def basic_consume(
         self, queue: str, no_ack: bool, callback: Callable[[virtual.Message], object], consumer_tag: str, **kwargs: Any
     ) -> None:
-        receiver = self._temporary_queues.get(queue) or self._consume(queue, self._credits)
+        receiver: Receiver
+        if queue in self._temporary_queues:
+            receiver = self._temporary_queues[queue]
+        elif no_ack:
+            receiver = lenders[self._lender_key(queue)] = self._consume(queue, self._credits)
+        else:
+            receiver = self._consume(queue, self._credits, self.gives_back_prefetched)
         self._transport.consumers.append(Consumer(self, consumer_tag, receiver, no_ack, callback))
         self._transport.wakeup.set()  # Messages may have arrived already.
 
@@ -213,6 +233,11 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         receiver = self._temporary_queues.get(queue) or consumed.get(queue)
         if receiver is not None:
             return self.take_message(receiver, no_ack)
+
+        lender = lenders.get(self._lender_key(queue))
+        borrowed = None if lender is None else lender.lend()
+        if borrowed is not None:
+            return self._to_message(borrowed, no_ack)
         if not self._size(queue):
             return None
 
@@ -226,9 +251,15 @@ class Channel(virtual.Channel):  # type: ignore[misc]
 
     def take_message(self, receiver: Receiver, no_ack: bool) -> virtual.Message | None:
         """Return a receiver's next message, or None if it has none or that message is malformed."""
-        if not receiver.is_ready:
-            return None
         arrival = receiver.take()
+        return None if arrival is None else self._to_message(arrival, no_ack)
+
+    def prefetched_job(self, delivery_tag: int) -> PrefetchedJob | None:
+        """Return the job of an unsettled message, if it has to be claimed."""
+        arrival = self._unsettled.get(delivery_tag)
+        return None if arrival is None else arrival.prefetched
+
+    def _to_message(self, arrival: Arrival, no_ack: bool) -> virtual.Message | None:
         tag = next(self._tags)
         self._unsettled[tag] = arrival
         try:
@@ -242,13 +273,21 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             return None
         if no_ack:
             self._settle(tag, ACK)
+        elif is_reply(message.properties) and arrival.queue in self._is_durable:  # A reply queue has auto_delete.
+            self._reply_tags.add(tag)
         return message
 
     def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
         self._settle(delivery_tag, ACK)
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
-        self._settle(delivery_tag, REQUEUE if requeue else REJECT)
+        if not requeue:
+            self._settle(delivery_tag, REJECT)
+        elif delivery_tag in self._reply_tags:
+            # The rpc:// backend requeues a task's state whenever it has looked at it, which is no failure.
+            self._settle(delivery_tag, RELEASE)
+        else:
+            self._settle(delivery_tag, REQUEUE)
 
     def basic_recover(self, requeue: bool = False) -> None:
         for tag in sorted(self._unsettled, reverse=True):
@@ -262,16 +301,20 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         self.basic_recover()
         super().close()
 
-    def _consume(self, queue: str, credits: int) -> JobReceiver:
+    def _consume(self, queue: str, credits: int, gives_back_prefetched: bool = False) -> JobReceiver:
         session = self._transport.session
-        receiver = JobReceiver(session, self._transport.wakeup, queue)
+        receiver = JobReceiver(session, self._transport.wakeup, queue, gives_back_prefetched)
         session.request(receiver.consume, self._routing.queue_name(queue), credits)
         return receiver
+
+    def _lender_key(self, queue: str) -> object:
+        return self._transport.session.account, self._routing.queue_name(queue)
 
     def _own_consumers(self) -> list[Consumer]:
         return [consumer for consumer in self._transport.consumers if consumer.channel is self]
 
     def _settle(self, tag: int, outcome: Outcome) -> None:
+        self._reply_tags.discard(tag)
         arrival = self._unsettled.pop(tag, None)  # A task can finish after its channel has closed.
         if arrival is not None:
             arrival.settle(outcome)

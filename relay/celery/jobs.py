@@ -7,6 +7,7 @@ import os
 from datetime import datetime
 from typing import Any, Final
 
+from kombu.exceptions import OperationalError
 from kombu.utils.json import dumps
 from msgspec import Raw
 
@@ -15,6 +16,9 @@ from relay.wire.names import to_name
 Envelope = dict[str, Any]
 """A message as kombu prepares it, with the keys ``body``, ``headers`` and ``properties``, among others."""
 
+MESSAGE_BYTES_MAX: Final = 16 * 2**20
+"""The largest message that a worker accepts, whatever the node's limit."""
+
 _IDEMPOTENCY_KEY: Final = "relay_idempotency_key"
 _REPLY_TTL_MS: Final = 86_400_000
 """How long an unread result of the ``rpc://`` backend stays. Nobody deletes the queue of a caller that has exited."""
@@ -22,6 +26,11 @@ _REPLY_TTL_MS: Final = 86_400_000
 
 def is_task(message: Envelope) -> bool:
     return "task" in message["headers"]
+
+
+def is_reply(properties: dict[str, Any]) -> bool:
+    """Return whether a message with these properties is a result or a state of the ``rpc://`` backend."""
+    return "correlation_id" in properties and "reply_to" not in properties
 
 
 def encode(message: Envelope, exchange: str, routing_key: str) -> Raw:
@@ -36,7 +45,13 @@ def encode(message: Envelope, exchange: str, routing_key: str) -> Raw:
         properties["body_encoding"] = "base64"
         body = base64.b64encode(body).decode()
     text: str = dumps({**message, "body": body, "properties": properties})
-    return Raw(text.encode())
+    encoded = text.encode()
+    if len(encoded) > MESSAGE_BYTES_MAX:
+        raise OperationalError(
+            f"relay: the message has {len(encoded)} bytes, and workers accept at most {MESSAGE_BYTES_MAX} (16 MiB); "
+            "store the data elsewhere, and send a reference to it"
+        )
+    return Raw(encoded)
 
 
 def job_options(message: Envelope) -> dict[str, Any]:
@@ -58,7 +73,7 @@ def job_options(message: Envelope) -> dict[str, Any]:
         options["deliver_at"] = _due_time(headers.get("eta"))
     elif properties.get("expiration"):
         options["ttl_ms"] = max(1, int(properties["expiration"]))
-    elif "correlation_id" in properties and "reply_to" not in properties:
+    elif is_reply(properties):
         options["ttl_ms"] = _REPLY_TTL_MS
     return options
 

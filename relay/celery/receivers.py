@@ -13,7 +13,9 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
+from weakref import WeakValueDictionary
 
+from relay.celery.prefetch import PrefetchedJob
 from relay.celery.session import Session, log, to_kombu_error
 from relay.client.consumption import Consumption, Delivery
 from relay.client.events import Event
@@ -68,10 +70,11 @@ class Arrival(NamedTuple):
     body: bytes
     is_redelivered: bool = False
     settle: Callable[[Outcome], None] = lambda outcome: None
+    prefetched: PrefetchedJob | None = None
 
 
-def _set_unless_cancelled(future: asyncio.Future[Outcome], outcome: Outcome) -> None:
-    if not future.cancelled():  # A client that closes cancels its handlers.
+def _set_unless_done(future: asyncio.Future[Outcome], outcome: Outcome) -> None:
+    if not future.done():  # A client that closes cancels its handlers, and a node's stop settles prefetched jobs.
         future.set_result(outcome)
 
 
@@ -84,20 +87,25 @@ class Receiver:
         self._wakeup = wakeup
         self._arrivals: deque[Arrival] = deque()
         self._error: RelayError | None = None
+        self._has_stopped = False
 
     @property
     def is_ready(self) -> bool:
         return bool(self._arrivals) or self._error is not None
 
-    def take(self) -> Arrival:
-        """Return the next message of a receiver that is ready, or raise the error with which the node has ended it."""
+    def take(self) -> Arrival | None:
+        """Return the next message or None, or raise the error with which the node has ended this receiver."""
         if self._error is not None:
             raise to_kombu_error(self._error, is_closed=True) from self._error
-        return self._arrivals.popleft()
+        try:
+            return self._arrivals.popleft()
+        except IndexError:  # Checking first would not do, because another thread can borrow the message.
+            return None
 
     def stop(self) -> None:
         """Stop receiving. During an outage this does not wait, and the node learns of it when the client is back."""
-        if self._session.loop.is_inherited:
+        self._has_stopped = True
+        if not self._session.loop.is_running:
             return
         if self._session.client.state == "ready":
             self._session.loop.wait(self._stop())
@@ -120,9 +128,17 @@ class Receiver:
 
 
 class JobReceiver(Receiver):
-    """Consumes a stored queue. Its credits bound the buffer."""
+    """Consumes a stored queue. Its credits bound the buffer.
+
+    Args:
+        gives_back_prefetched: Whether a job that has not started returns to its queue when the node goes away.
+    """
 
     _consumption: Consumption
+
+    def __init__(self, session: Session, wakeup: Wakeup, queue: str, gives_back_prefetched: bool = False) -> None:
+        super().__init__(session, wakeup, queue)
+        self._gives_back_prefetched = gives_back_prefetched
 
     async def consume(self, name: str, credits: int) -> None:
         self._error = None  # An earlier attempt may have been refused during an election.
@@ -132,13 +148,34 @@ class JobReceiver(Receiver):
     def set_credits(self, credits: int) -> None:
         self._session.loop.call_soon(self._consumption.set_credits, credits)
 
+    def lend(self) -> Arrival | None:
+        """Return the next message for another connection, or None. Releasing it puts it back into this buffer."""
+        arrival = None if self._has_stopped or self._error is not None else self.take()
+        if arrival is None:
+            return None
+        return arrival._replace(settle=partial(self._settle_lent, arrival))
+
+    def _settle_lent(self, arrival: Arrival, outcome: Outcome) -> None:
+        if outcome is RELEASE and not self._has_stopped:
+            self._arrivals.appendleft(arrival)
+            self._wakeup.set()
+        else:
+            arrival.settle(outcome)
+
     async def _hold(self, delivery: Delivery) -> None:
         """Wait until Celery settles a job. The client renews the job's lease for as long as this runs."""
         outcome: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
-        settle = partial(self._session.loop.call_soon, _set_unless_cancelled, outcome)
-        self._arrivals.append(Arrival(self.queue, delivery.body, delivery.deliveries > 1, settle))
+        settle = partial(self._session.loop.call_soon, _set_unless_done, outcome)
+        prefetched = None
+        if self._gives_back_prefetched:
+            prefetched = PrefetchedJob(acknowledge=partial(settle, ACK), release=partial(settle, RELEASE))
+            self._session.prefetched.add(prefetched)
+
+        self._arrivals.append(Arrival(self.queue, delivery.body, delivery.deliveries > 1, settle, prefetched))
         self._wakeup.set()
         respond = await outcome
+        if prefetched is not None:
+            self._session.prefetched.remove(prefetched)
         if not delivery.settled:
             await respond(delivery)
 
@@ -149,6 +186,14 @@ class JobReceiver(Receiver):
             while self._arrivals:
                 # Each goes to the front of the queue, so this keeps their order.
                 self._arrivals.pop().settle(RELEASE)
+
+
+lenders: Final[WeakValueDictionary[object, JobReceiver]] = WeakValueDictionary()
+"""The receivers from whose buffers this process's other connections may take messages, by account and queue.
+
+After its first ``get()``, the ``rpc://`` backend keeps a consumer that it reads only during a ``get()``. All further
+results arrive there, while ``ready()`` and ``state`` look for them on another connection.
+"""
 
 
 class BroadcastReceiver(Receiver):

@@ -1,7 +1,8 @@
 """Runs the relay client of one kombu connection, and translates its errors.
 
 The client reconnects by itself, to any of the broker's URLs. A worker is not told of that, because Celery would drop
-its unacknowledged tasks, and those that are running would run a second time.
+its unacknowledged tasks, and those that are running would run a second time. ``prefetch`` says what becomes of the
+tasks that have not started.
 """
 
 from __future__ import annotations
@@ -15,10 +16,14 @@ from typing import Any, Final, TypeVar
 from kombu import Connection
 from kombu.exceptions import OperationalError
 
+from relay.celery.jobs import MESSAGE_BYTES_MAX
+from relay.celery.prefetch import PrefetchedJobs
 from relay.client.api import Client
 from relay.client.background import background_loop, client_options
+from relay.client.events import Event
 from relay.client.protocol.effects import Changed
 from relay.errors import ConfigError, ConnectionClosed, Full, RelayError, Unavailable
+from relay.wire.handshake import STOP_NOTICE
 
 T = TypeVar("T")
 
@@ -27,6 +32,7 @@ _DEFAULT_WEBSOCKET_PATH: Final = "/ws"
 _DEFAULT_TIMEOUT_S: Final = 4.0
 _RETRY_DELAY_S: Final = 0.2
 _CLOSE_TIMEOUT_S: Final = 2.0
+_FRAME_OVERHEAD_BYTES: Final = 65_536
 
 log = logging.getLogger("relay.celery")
 
@@ -44,16 +50,22 @@ def to_kombu_error(error: RelayError, *, is_closed: bool = False) -> Exception:
 
 
 class Session:
-    """A client in the background loop, for use from blocking code. Creating it connects."""
+    """A client in the background loop, for use from blocking code. Creating it connects.
+
+    Attributes:
+        account: A value that is equal for this process's sessions with the same nodes and login.
+    """
 
     def __init__(self, connection: Connection) -> None:
         self.loop = background_loop()
         self._timeout_s: float = connection.connect_timeout or _DEFAULT_TIMEOUT_S
         self._outage_reason = ""
+        self.prefetched = PrefetchedJobs()
         try:
             self.client = self.loop.wait(self._connect(connection))
         except RelayError as error:
             raise to_kombu_error(error) from error
+        self.account = (self.loop, frozenset(_node_urls(connection)), connection.userid, connection.password)
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run ``coroutine`` in the client's thread, and wait for its result."""
@@ -73,12 +85,12 @@ class Session:
             raise BrokerUnavailable(f"relay: the connection is lost: {self._outage_reason}")
 
     def close(self) -> None:
-        if not self.loop.is_inherited:
+        if self.loop.is_running:
             self.loop.wait(self._close())
 
     def close_soon(self) -> None:
         """Close without waiting, as a finalizer must, because it can run in the client's own thread."""
-        if not self.loop.is_inherited and self.client.state != "closed":
+        if self.loop.is_running and self.client.state != "closed":
             self.loop.submit(self._close())
 
     async def _connect(self, connection: Connection) -> Client:
@@ -89,10 +101,12 @@ class Session:
             request_timeout_s=self._timeout_s,
             close_timeout_s=_CLOSE_TIMEOUT_S,
             held_s_max=math.inf,  # Celery has time limits of its own.
+            frame_bytes_max=MESSAGE_BYTES_MAX + _FRAME_OVERHEAD_BYTES,
+            stop_notice=True,
         )
         user = connection.userid or ""
         secret = connection.password or ""
-        return await self.loop.connect(
+        client = await self.loop.connect(
             _node_urls(connection),
             user=user,
             password=secret if user else "",
@@ -100,9 +114,15 @@ class Session:
             options=options,
             on_state=self._on_state,
         )
+        client.on_push(STOP_NOTICE, self._on_stop_notice)
+        return client
+
+    def _on_stop_notice(self, event: Event) -> None:
+        self.prefetched.give_back()
 
     def _on_state(self, change: Changed) -> None:
         if change.state == "waiting":
+            self.prefetched.give_back()
             if not self._outage_reason:
                 log.warning("No connection to relay at %s: %s", change.address, change.reason)
             self._outage_reason = f"{change.address}: {change.reason}"

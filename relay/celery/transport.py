@@ -79,6 +79,8 @@ class Transport(virtual.Transport):  # type: ignore[misc]
 
     def drain_events(self, connection: Self, timeout: float | None = None) -> None:
         """Pass one message to its consumer. Raises ``TimeoutError`` if none arrives in time."""
+        if self._session is not None and self._session.loop.is_inherited:
+            raise BrokerUnavailable("relay: these consumers belong to the parent process; connect again after fork()")
         if not self.wait_until(self._deliver_one, timeout):
             raise TimeoutError
 

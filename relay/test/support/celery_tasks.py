@@ -10,6 +10,8 @@ from pathlib import Path
 
 from celery import Celery
 from celery.exceptions import Reject
+from celery.worker import state
+from celery.worker.control import control_command
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
@@ -44,6 +46,12 @@ def hold(label):
     """Run until the test calls ``CelerySite.finish``."""
     record.run(label)
     wait_until(Path(app.conf.site_folder, f"finish-{label}").exists, interval_s=0.05)
+
+
+@control_command()
+def revoke_hours_ago(_, task_id, hours):
+    state.revoked.add(task_id, now=time.monotonic() - hours * 3600)
+    return True
 
 
 @app.task(name="retry_once", bind=True, shared=False)
