@@ -9,6 +9,7 @@ import time
 
 import jwt
 from celery import chain
+from celery.app.task import Context
 from kombu import Connection, Exchange, Queue
 from kombu.common import Broadcast
 from kombu.exceptions import OperationalError
@@ -41,15 +42,37 @@ record.delay("after")
 """
 
 
+SERVER_WITHOUT_FORK_HOOKS = """
+import os
+from kombu import Queue
+from relay.celery.session import BrokerUnavailable
+from relay.test.support.celery_tasks import app, record
+from relay.test.support.hookless_fork import fork_without_hooks
+
+record.delay("before")
+connection = app.connection()
+connection.Consumer([Queue("replies")]).consume()
+if fork_without_hooks() == 0:
+    record.delay("child")
+    try:
+        connection.drain_events()
+    except BrokerUnavailable:
+        os._exit(0)
+assert os.wait()[1] == 0
+record.delay("after")
+"""
+
+
 def sign_token(**claims):
-    return jwt.encode({"sub": "ann", "exp": int(time.time()) + 600, **claims}, SECRET)
+    return jwt.encode({"sub": "ann", "realm": "shop", "exp": int(time.time()) + 600, **claims}, SECRET)
 
 
 class BrokerCase(SynchronousTestCase):
     def create_node(self, **rule):
         """Prepare a node for two sites and their browsers. ``rule`` applies to the default queue."""
         config = guide_config()
-        config["auth"]["static"] += guide_config("blog")["auth"]["static"]
+        # All are in one realm, where only their permissions keep them apart.
+        config["auth"]["static"] += [user | {"realm": "shop"} for user in guide_config("blog")["auth"]["static"]]
         config["auth"]["jwt"] = [{"algorithms": ["HS256"], "secret": SECRET, "permissions": BROWSER_PERMISSIONS}]
         config["user_budget"] = {"frame_bytes_max": "16KiB"}  # As in the file that relay init writes.
         config["queues"].append({"pattern": DEFAULT_QUEUE, **rule})
@@ -120,6 +143,12 @@ class PoolTests(BrokerCase):
     def test_forked_child_and_its_parent_both_send(self):
         site = self.start()
         subprocess.run([sys.executable, "-c", FORKING_SERVER], env=site.environment, check=True, timeout=TIMEOUT_S)
+        self.assertEqual(self.info()["waiting"], 3)
+
+    def test_child_sends_and_does_not_wait_for_its_parents_consumer_after_a_fork_without_hooks(self):
+        site = self.start()
+        command = [sys.executable, "-c", SERVER_WITHOUT_FORK_HOOKS]
+        subprocess.run(command, env=site.environment, check=True, timeout=TIMEOUT_S)
         self.assertEqual(self.info()["waiting"], 3)
 
     def test_growing_pool_takes_more_tasks(self):
@@ -216,6 +245,12 @@ class RoutingTests(BrokerCase):
         queues = [Queue(name, Exchange("files"), "key") for name in "ab"]
         self.assert_refused("bindings", site.send, "record", exchange="files", routing_key="key", declare=queues)
 
+    def test_bindings_from_before_a_change_of_type_are_named(self):
+        site = self.start()
+        Queue("old", Exchange("changed"), "old", channel=self.connect().default_channel).declare()
+        queue = Queue("new", Exchange("changed", "topic"), "new.#")
+        self.assert_refused("topic exchange changed still has bindings", site.send, "record", queue=queue)
+
     def test_headers_exchange_is_refused(self):
         self.start()
         self.assert_refused("use direct, topic or fanout", Exchange("x", "headers", self.connect().channel()).declare)
@@ -273,6 +308,171 @@ class ControlTests(BrokerCase):
         site = self.start()
         site.send("record", "a")
         self.assertEqual(site.app.control.purge(), 1)
+
+    def test_purge_deletes_delayed_tasks(self):
+        site = self.start()
+        site.send("record", "a", countdown=3600)
+        self.assertEqual(self.connect().SimpleQueue("celery").qsize(), 1)
+        self.assertEqual(site.app.control.purge(), 1)
+
+    def runs_after_old_revocation(self, **environment):
+        """Revoke a task 29 days ago, restart the worker, and return what has run once the task was due."""
+        site = self.start()
+        site.environment |= environment
+        statedb = f"--statedb={site.folder / 'state'}"
+        worker = site.start_worker(statedb, "--queues=media")
+        arguments = {"task_id": site.send("record", "revoked").id, "hours": 29 * 24}
+        self.assertTrue(
+            site.app.control.broadcast("revoke_hours_ago", arguments, reply=True, limit=1, timeout=TIMEOUT_S)
+        )
+        self.assertEqual(worker.stop(), 0)
+        site.start_worker(statedb)
+        self.wait_for_info(waiting=0)
+        return site.runs()
+
+    def test_revocation_outlasts_the_longest_delay(self):
+        self.assertEqual(self.runs_after_old_revocation(), [])
+
+    def test_sites_own_time_for_revocations_applies(self):
+        self.assertEqual(self.runs_after_old_revocation(CELERY_WORKER_REVOKE_EXPIRES="10800"), ["revoked"])
+
+
+class ResultTests(BrokerCase):
+    """The ``rpc://`` backend. This process stores the results itself, as a worker would."""
+
+    def setUp(self):
+        self.create_node().start()
+        self.site = self.create_site(result_backend="rpc://")
+
+    def store(self, result, value, state="SUCCESS"):
+        request = Context(reply_to=self.site.app.thread_oid, correlation_id=result.id)
+        self.site.app.backend.store_result(result.id, value, state, request=request)
+
+    def get_a_result(self):
+        result = self.site.send("record")
+        self.store(result, "first")
+        self.assertEqual(result.get(TIMEOUT_S), "first")
+        self.addCleanup(self.site.app.backend.result_consumer.stop)
+
+    def test_polling_finds_a_result_after_a_get(self):
+        self.get_a_result()
+        result = self.site.send("record")
+        self.store(result, "second")
+        wait_until(result.ready)
+        self.assertEqual((result.state, result.result, result.get(TIMEOUT_S)), ("SUCCESS", "second", "second"))
+
+    def test_get_finds_a_result_that_polling_has_passed_over(self):
+        self.get_a_result()
+        passed_over, polled = self.site.send("record"), self.site.send("record")
+        self.store(passed_over, "a")
+        self.store(polled, "b")
+        wait_until(polled.ready)
+        self.assertEqual(passed_over.get(TIMEOUT_S), "a")
+
+    def check_state_can_be_read_repeatedly(self):
+        result = self.site.send("record")
+        self.store(result, {"done": 1}, "PROGRESS")
+        wait_until(lambda: result.state == "PROGRESS")
+        self.assertEqual({result.state for _ in range(20)}, {"PROGRESS"})  # That is more than deliveries_max.
+        self.store(result, "last")
+        wait_until(result.successful)
+
+    def test_state_can_be_read_repeatedly(self):
+        self.check_state_can_be_read_repeatedly()
+
+    def test_state_can_be_read_repeatedly_after_a_get(self):
+        self.get_a_result()
+        self.check_state_can_be_read_repeatedly()
+
+    def test_state_does_not_have_to_be_delivered_again_after_a_get(self):
+        self.get_a_result()
+        result = self.site.send("record")
+        self.store(result, {"done": 1}, "PROGRESS")
+        wait_until(lambda: result.state == "PROGRESS")
+        self.request(lambda client: client.queue(f"shop.celery.{self.site.app.thread_oid}", "pause"))
+        self.assertEqual([result.state for _ in range(3)], ["PROGRESS"] * 3)
+
+
+class RestartTests(BrokerCase):
+    """Workers without ``acks_late``, whose one slot is taken while further tasks are prefetched."""
+
+    def start_busy_worker(self, pool, labels="ab", node_workers=1, **settings):
+        self.create_node().config["timing"]["stop_max_s"] = 3600  # The node stops only when no worker has a job.
+        self.node.config["workers"] = node_workers
+        self.node.start()
+        site = self.create_site(task_acks_late=False, **settings)
+        # Celery's main loop would retry a heartbeat until the node is back, and start nothing meanwhile.
+        options = ["--without-heartbeat", "--prefetch-multiplier=200", "--loglevel=INFO"]
+        self.worker = site.start_worker(*options, pool=pool, concurrency=1)
+        site.send("hold", "running")
+        site.wait_for_runs(1)
+        for label in labels:
+            site.send("record", label)
+        self.wait_for_info(ready=0)
+        return site
+
+    def check_tasks_wait_for_the_node(self, site, labels="ab"):
+        site.finish("running")
+        self.worker.wait_until(lambda: self.worker.log.count("has returned to its queue") == len(labels))
+        self.assertEqual(site.runs(), ["running"])
+        self.node.start()
+        site.wait_for_runs(1 + len(labels))
+        self.wait_for_info(waiting=0)
+        self.assertEqual(site.runs(), ["running", *labels])
+        wait_until(lambda: site.app.control.inspect(limit=1).reserved() == {"one@test": []})
+        self.assertNotIn("Traceback", self.worker.log)
+
+    def check_pool(self, pool, labels="ab", node_workers=1):
+        site = self.start_busy_worker(pool, labels, node_workers)
+        self.assertEqual(self.node.stop(), 0)
+        self.check_tasks_wait_for_the_node(site, labels)
+
+    def test_prefork_with_more_tasks_than_fit_on_the_stack(self):
+        self.check_pool("prefork", [str(number) for number in range(190)])
+
+    def test_threads(self):
+        self.check_pool("threads")
+
+    def test_solo(self):
+        self.check_pool("solo")
+
+    def test_gevent(self):
+        self.check_pool("gevent")
+
+    def test_node_with_worker_processes(self):
+        self.check_pool("threads", node_workers=2)
+
+    def test_node_that_fails_without_notice(self):
+        site = self.start_busy_worker("threads")
+        self.node.kill()
+        self.worker.wait_until(lambda: "No connection to relay" in self.worker.log)
+        self.check_tasks_wait_for_the_node(site)
+
+    def check_keeps_its_tasks(self, **attributes):
+        site = self.start_busy_worker("threads", task_annotations={"pause": attributes})
+        self.node.kill()
+        self.worker.wait_until(lambda: "No connection to relay" in self.worker.log)
+        site.finish("running")
+        self.assertEqual(site.wait_for_runs(3), ["running", "a", "b"])
+
+    def test_worker_with_one_acks_late_task_keeps_its_tasks(self):
+        self.check_keeps_its_tasks(acks_late=True)
+
+    def test_worker_with_a_strategy_of_its_own_keeps_its_tasks(self):
+        self.check_keeps_its_tasks(Strategy="celery.worker.strategy.default")
+
+    def test_other_clients_get_no_notice(self):
+        self.create_node().start()
+
+        async def collect_pushes(client):
+            pushes = []
+            client.on_push("**", pushes.append)
+            client.on_push("$node.stopping", pushes.append)
+            await asyncio.to_thread(self.node.stop)
+            await asyncio.to_thread(wait_until, lambda: client.state != "ready")
+            return pushes
+
+        self.assertEqual(self.request(collect_pushes), [])
 
 
 class FaultTests(BrokerCase):
@@ -383,6 +583,24 @@ class ErrorTests(BrokerCase):
     def test_oversized_task(self):
         site = self.start()
         self.assert_refused("frame_bytes_max", site.send, "record", "a" * 2**20)
+
+    def test_task_above_the_workers_limit(self):
+        self.create_node().config["limits"]["frame_bytes_max"] = "32MiB"
+        self.node.start()
+        self.assert_refused("workers accept at most", self.create_site().send, "record", "a" * 2**24)
+
+    def test_message_of_exactly_the_workers_limit_arrives(self):
+        self.create_node().config["limits"]["frame_bytes_max"] = "32MiB"
+        self.node.start()
+        connection = self.connect()
+        connection.connect_timeout = TIMEOUT_S
+        queue = connection.SimpleQueue("large", serializer="json")
+        queue.put("")
+        envelope_bytes = len(self.request(lambda client: anext(client.consume("shop.celery.large"))).body)
+        self.assertEqual(queue.get(timeout=TIMEOUT_S).payload, "")
+        text = "a" * (2**24 - envelope_bytes)
+        queue.put(text)
+        self.assertTrue(queue.get(timeout=TIMEOUT_S).payload == text)
 
     def test_countdown_is_too_long(self):
         site = self.start()

@@ -25,7 +25,7 @@ ISSUER = {"algorithms": ["HS256"], "secret": SECRET, "permissions": {"subscribe"
 
 
 def sign(**claims):
-    return jwt.encode({"sub": "ann", "exp": time.time() + 3600, **claims}, SECRET, "HS256")
+    return jwt.encode({"sub": "ann", "realm": "shop", "exp": time.time() + 3600, **claims}, SECRET, "HS256")
 
 
 async def new_member(layer, group="room"):
@@ -218,16 +218,24 @@ class ConsumerChannelTests(NodeTestCase):
 
     @layer_test
     async def test_blocking_code_sends_before_and_after_a_fork(self):
+        await self.check_sending_around("os.fork()")
+
+    @layer_test
+    async def test_blocking_code_sends_after_a_fork_without_hooks(self):
+        await self.check_sending_around("fork_without_hooks()")
+
+    async def check_sending_around(self, fork):
         layer = self.create_layer()
         channel = await new_member(layer)
         program = f"""if True:
             import os
             from asgiref.sync import async_to_sync
             from relay.channels import RelayChannelLayer
+            from relay.test.support.hookless_fork import fork_without_hooks
 
             layer = RelayChannelLayer(**{channel_layers(self.urls)["default"]["CONFIG"]})
             async_to_sync(layer.group_send)("room", dict(value="before"))
-            if is_parent := os.fork():
+            if is_parent := {fork}:
                 os.wait()
             async_to_sync(layer.group_send)("room", dict(value="parent" if is_parent else "child"))
         """

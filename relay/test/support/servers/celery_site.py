@@ -23,14 +23,18 @@ GUIDE = DOCS / "guides/celery-and-channels.md"
 PASSWORD, _HASH = generate_password()
 
 
-def guide_config(site="shop"):
-    """Return the guide's login and queue rule for a site of this name."""
+def guide_samples(language):
     if not GUIDE.exists():
         raise SkipTest("needs the repository")
+    return [sample.code for sample in samples(GUIDE) if sample.language == language]
+
+
+def guide_config(site="shop"):
+    """Return the guide's file and its queue rule for a site of this name, without the ports and the data directory."""
     config = {}
-    for sample in samples(GUIDE):
-        if sample.language == "yaml" and "shop.celery" in sample.code:
-            config |= yaml.safe_load(sample.code.replace("shop", site))
+    for code in guide_samples("yaml"):
+        config |= yaml.safe_load(code.replace("shop", site))
+    del config["listeners"], config["data"]
     config["auth"]["static"][0]["password_scrypt"] = _HASH.line()
     return config
 
@@ -55,10 +59,10 @@ class CelerySite(ExitStack):
 
     def __init__(self, url, **settings):
         super().__init__()
-        self._folder = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="relay-celery-")))
-        self.journal = self._folder / "journal"
+        self.folder = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="relay-celery-")))
+        self.journal = self.folder / "journal"
         self.journal.touch()
-        settings = {"broker_url": url, "task_acks_late": True, "site_folder": str(self._folder), **settings}
+        settings = {"broker_url": url, "task_acks_late": True, "site_folder": str(self.folder), **settings}
         self.environment = os.environ | {"SITE_SETTINGS": json.dumps(settings)}
         self.app = self.enter_context(Celery(set_as_current=False))
         self.app.conf.update(settings)
@@ -84,7 +88,7 @@ class CelerySite(ExitStack):
         return self.app.send_task(task, arguments, **options)
 
     def finish(self, label):
-        (self._folder / f"finish-{label}").touch()
+        (self.folder / f"finish-{label}").touch()
 
     def runs(self):
         """Return the labels that tasks have recorded, in order."""
