@@ -10,6 +10,7 @@ from typing import Any, Final
 from relay.backend._drivers import execute
 from relay.backend._http import encode_request
 from relay.backend._operations import body_field, enqueue_fields
+from relay.backend._triggers import Trigger
 from relay.errors import ConfigError
 from relay.wire.names import check_name
 from relay.wire.typed.stored_values import check_stored_value
@@ -49,6 +50,29 @@ class Outbox:
     def create_table(self) -> Any:
         """Create the table, for example in a migration."""
         return execute(self._connection, _CREATE_TABLE.format(table=self._table))
+
+    def create_trigger(self, table: str, channel: str) -> Any:
+        """Publish the text ``changed`` whenever a statement changes rows of ``table``, for example in a migration.
+
+        Each statement announces the channels of its old and new rows, once for all rows that share one. Values are
+        escaped as by ``to_segment``, and a row is skipped if a value is null or makes the name too long. ``TRUNCATE``
+        and writes that name one of the table's partitions are not announced.
+
+        The trigger runs with the rights of the role that creates it, so writers need none on the outbox. Do not grant
+        them ``EXECUTE`` on its function. Writes fail if the outbox or a named column is missing, so drop the trigger
+        before you rename or remove either. A table can have triggers for several channels, and creating one again is
+        harmless.
+
+        Args:
+            table: ``TABLE`` or ``SCHEMA.TABLE``, without quotes.
+            channel: The channel's name, in which braces name columns, as in ``board.{board_id}``. The first segment
+                cannot name one.
+        """
+        return execute(self._connection, Trigger(table, channel, self._table).create_statement())
+
+    def drop_trigger(self, table: str, channel: str) -> Any:
+        """Remove the trigger that ``create_trigger`` has created with these arguments, if there is one."""
+        return execute(self._connection, Trigger(table, channel, self._table).drop_statement())
 
     def publish(self, channel: str, value: Any, *, partition: int = 0, **options: Any) -> Any:
         """Publish a message to a channel's subscribers."""

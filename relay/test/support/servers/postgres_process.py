@@ -11,15 +11,16 @@ import psycopg
 
 from relay.test.support.polling import wait_until
 from relay.test.support.requirements import require
+from relay.test.support.servers.conda import conda_prefix
 from relay.test.support.servers.server_process import ServerProcess
 from relay.util.ports import free_port
 
 
 class PostgresProcess(ServerProcess):
-    """A new database cluster whose superuser needs no password."""
+    """A new database cluster whose superuser needs no password. ``package`` selects a version from conda-forge."""
 
-    def __init__(self):
-        self._programs = Path(require("postgres")).resolve().parent
+    def __init__(self, package=None):
+        self._programs = conda_prefix(package) / "bin" if package else Path(require("postgres")).resolve().parent
         super().__init__("postgres")
         self.port = free_port()
         self.dsn = f"postgresql://postgres@127.0.0.1:{self.port}/postgres"
@@ -27,6 +28,8 @@ class PostgresProcess(ServerProcess):
         if os.geteuid() == 0:  # PostgreSQL refuses to run as root.
             self.user = "nobody"
             shutil.chown(self.folder, self.user)
+            if package:  # That user may have no access to the checkout.
+                self._programs = shutil.copytree(self._programs.parent, self.folder / "conda", symlinks=True) / "bin"
 
     def start(self):
         """Start the server, with the data of its previous run if there was one, and wait until it responds."""
