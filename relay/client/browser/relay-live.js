@@ -160,12 +160,13 @@ class Query {
   /** Handles a channel that is heard from now on. `mayHaveMissed` says whether there was a gap before. */
   handleHeard(mayHaveMissed) {
     if (mayHaveMissed) this.gapCount += 1;
-    if (this.watches.every((watch) => watch.isHeard || watch.error)) {
+    const isSettled = this.watches.every((watch) => watch.isHeard || watch.error);
+    if (isSettled) {
       if (this.hasSeenOutage) this.scheduler.spread();
       this.hasSeenOutage = false;
     }
     // The first load is worth delaying until the last subscription, because only then can it miss nothing.
-    const isStarting = !this.scheduler.hasBeenAsked && !this.watches.every((watch) => watch.isHeard);
+    const isStarting = !this.scheduler.hasBeenAsked && !isSettled;
     if (mayHaveMissed && !isStarting) this.scheduler.request();
     this.report();
   }
@@ -344,8 +345,8 @@ class ChannelWatch {
     this.subscription = subscription;
     this.isRecovering = false;
     this.error = subscription.since ? undefined : missingHistoryError(this.channel);
+    if (this.error) this.giveUp();
     this.query.handleHeard(true);
-    if (this.error) this.query.ensureFirstLoad();
   }
 
   unsubscribe() {
@@ -374,10 +375,16 @@ class ChannelWatch {
     this.attempt = null;
     this.subscription = null;
     this.error = error?.code === DENIED ? deniedError(this.channel, error) : error;
-    this.hasGivenUp = !canRetry;
     if (canRetry) this.retryAfter(retryMs);
+    else this.giveUp();
     this.query.ensureFirstLoad();
     this.query.report();
+  }
+
+  giveUp() {
+    this.hasGivenUp = true;
+    // Many pages show only the status, which does not tell their developer what to change.
+    if (this.client.state !== "closed") console.warn(`relay: a live query stays stale: ${this.error.message}`);
   }
 
   retryAfter(delayMs) {

@@ -123,6 +123,13 @@ async function errorOf(query) {
   return query.get().error;
 }
 
+/** Returns the error of a channel that is not retried, which the console must show too. */
+async function finalErrorOf(query) {
+  const error = await errorOf(query);
+  assert.deepEqual(warnings.splice(0), [[`relay: a live query stays stale: ${error.message}`]]);
+  return error;
+}
+
 /** Runs `action` while the client is offline. Unless it `resumes`, it then starts a new session. */
 async function duringOutage(action, { resumes = false } = {}) {
   client.isOffline = true;
@@ -342,13 +349,13 @@ for (const seed of [1, 2, 3, 4, 5]) {
 
 test("a channel without a history is an error", async () => {
   const query = watch(new Board(), {}, { channels: "plain" });
-  assert.match((await errorOf(query)).message, /plain has no history.*history: \{\}/);
+  assert.match((await finalErrorOf(query)).message, /plain has no history.*history: \{\}/);
 });
 
 test("a denied channel is an error, and is tried again on request", async () => {
   const board = new Board("private");
   const query = watch(board);
-  const error = await errorOf(query);
+  const error = await finalErrorOf(query);
   assert.equal(error.code, ErrorCode.DENIED);
   assert.match(error.message, /`subscribe` permission.*`token`/);
   await client.refresh(sign({ permissions: { subscribe: [board.channel] } }));
@@ -377,7 +384,7 @@ test("a private channel is stale from its token's expiry until it has a new one"
 test("a subscription that the node ends is an error", async () => {
   const query = await watchUntilLive(new Board());
   await client.refresh(sign({ permissions: { subscribe: ["plain"] } }));
-  assert.equal((await errorOf(query)).code, ErrorCode.DENIED);
+  assert.equal((await finalErrorOf(query)).code, ErrorCode.DENIED);
 });
 
 test("a query that stops leaves the page's subscription and another query alone", async () => {
@@ -509,7 +516,7 @@ test("useLive loads nothing without a channel", async () => {
 test("useLive tries a new token, and keeps its value meanwhile", async () => {
   const board = new Board("private");
   const view = mount((token) => useLive(board.channel, board.load, [], { token }), sign({ channel: "private.other" }));
-  await errorOf(view);
+  await finalErrorOf(view);
   const renderCount = view.renders.length;
   view.render(sign({ channel: board.channel }));
   await shows(view, "live", 0);
