@@ -19,7 +19,7 @@ const LOAD_TIMEOUT_MS = 30_000;
 /** How long the first load waits for the subscriptions of a connected client, which saves a second load. */
 const FIRST_LOAD_WAIT_MS = 500;
 const SUBSCRIBE_RETRY_MS = 2000;
-const REPLAY_POLL_MS = 50;
+const QUICK_RETRY_MS = 50;
 
 const CONFIGURATION = 2;
 const DENIED = 21;
@@ -314,7 +314,7 @@ class ChannelWatch {
     this.hasGivenUp = false;
     const shared = this.client.subscriptions.get(this.channel);
     if (shared?.hasReplay && !shared.isEstablished) {
-      this.retryAfter(REPLAY_POLL_MS); // Overtaking the page's own request would cost the page its replay.
+      this.retryAfter(QUICK_RETRY_MS); // Overtaking the page's own request would cost the page its replay.
       return;
     }
 
@@ -323,10 +323,10 @@ class ChannelWatch {
     const onAnnouncement = whileCurrent(() => this.subscription && this.query.handleAnnouncement());
     const options = {
       token: this.token,
-      onEnd: whileCurrent((error) => this.fail(error, error.temporary || error.code === EXPIRED)),
+      onEnd: whileCurrent((error) => (error.code === EXPIRED ? this.replace() : this.fail(error, error.temporary))),
       _watcher: {
         onInterrupted: whileCurrent(() => this.awaitRecovery()),
-        onDisplaced: whileCurrent(() => this.fail(undefined, true, REPLAY_POLL_MS)),
+        onDisplaced: whileCurrent(() => this.replace()),
       },
     };
     let subscription;
@@ -371,11 +371,19 @@ class ChannelWatch {
     this.query.handleHeard(!isComplete);
   }
 
-  fail(error, canRetry, retryMs = SUBSCRIBE_RETRY_MS) {
+  /** Subscribes again, because the subscription has ended although nothing is wrong. */
+  replace() {
+    this.attempt = null;
+    this.subscription = null;
+    this.retryAfter(QUICK_RETRY_MS);
+    this.query.report();
+  }
+
+  fail(error, canRetry) {
     this.attempt = null;
     this.subscription = null;
     this.error = error?.code === DENIED ? deniedError(this.channel, error) : error;
-    if (canRetry) this.retryAfter(retryMs);
+    if (canRetry) this.retryAfter(SUBSCRIBE_RETRY_MS);
     else this.giveUp();
     this.query.ensureFirstLoad();
     this.query.report();

@@ -17,6 +17,7 @@ from relay.test.support.paths import JS, ROOT
 from relay.test.support.requirements import require
 from relay.test.support.servers import npm
 from relay.test.support.servers.node_process import running
+from relay.util.ports import free_port
 
 
 class PackageTests(SynchronousTestCase):
@@ -82,8 +83,12 @@ class PackageTests(SynchronousTestCase):
         self.project()
         for name in ("live_queries.mjs", "module_tools.mjs"):
             shutil.copy(JS / name, self.folder)
+        hook_port = free_port()
         config = {
             "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET, "leeway_s": 0}]},
+            "http_hooks": [
+                {"event": "subscribe", "names": ["board.approved"], "url": f"http://127.0.0.1:{hook_port}/"}
+            ],
             "channels": [
                 {"pattern": "board.*", "history": {}},
                 {"pattern": "private.*", "history": {}},
@@ -91,4 +96,4 @@ class PackageTests(SynchronousTestCase):
             ],
         }
         with running(config) as node:
-            self.node("live_queries.mjs", node.websocket, SECRET)
+            self.node("live_queries.mjs", node.websocket, SECRET, str(hook_port))

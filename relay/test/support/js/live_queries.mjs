@@ -1,8 +1,10 @@
-// node live_queries.mjs WS_URL SECRET: tests `live` and `useLive`, in a project that has the packed client installed.
+// node live_queries.mjs WS_URL SECRET HOOK_PORT: tests `live` and `useLive`, in a project that has the packed client.
 // Users may subscribe to `board.*` and `short.*`, which have histories, and to `plain`. `private.*` needs a token.
+// The node asks a hook at HOOK_PORT before it allows `board.approved`.
 
 import assert from "node:assert/strict";
 import { createHmac } from "node:crypto";
+import { createServer } from "node:http";
 import { after, afterEach, beforeEach, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { JSDOM } from "jsdom";
@@ -21,7 +23,7 @@ const { createRoot } = await import("react-dom/client");
 const warnings = [];
 console.error = console.warn = (...values) => warnings.push(values);
 
-const [url, secret] = process.argv.slice(2);
+const [url, secret, hookPort] = process.argv.slice(2);
 const PAUSE_MS = 5;
 /** Long enough for a load that should not happen to show itself. */
 const SETTLE_MS = 30 * PAUSE_MS;
@@ -164,7 +166,9 @@ test("announcements during a load cause one more, after it", async () => {
   const query = await watchUntilLive(board);
   const loadCount = board.loads.length;
   const release = board.hold();
-  for (let count = 0; count < 5; count += 1) await board.write();
+  await board.write();
+  await until("a load has begun", () => board.loads.length > loadCount);
+  for (let count = 0; count < 4; count += 1) await board.write();
   await until("all have arrived", () => client.position(board.channel).offset === 5);
   assert.equal(board.loads.length, loadCount + 1);
   release();
@@ -365,7 +369,7 @@ test("a denied channel is an error, and is tried again on request", async () => 
 
 test("a private channel is stale from its token's expiry until it has a new one", async () => {
   const board = new Board("private");
-  let lifetimeS = 2;
+  let lifetimeS = 3;
   let renewal;
   const token = async (channel) => {
     await renewal;
@@ -379,6 +383,28 @@ test("a private channel is stale from its token's expiry until it has a new one"
   lifetimeS = 600;
   allowRenewal();
   await shows(query, "live", 1);
+});
+
+test("a subscription whose approval has expired is replaced", async () => {
+  let approvalCount = 0;
+  const hook = createServer((request, response) => {
+    response.writeHead(200, { "Content-Type": "application/json", Connection: "close" });
+    response.end(JSON.stringify({ expires_in_s: approvalCount++ ? 600 : 1 }));
+  }).listen(Number(hookPort), "127.0.0.1");
+  cleanups.push(() => hook.close());
+  const query = watch(new Board(), {}, { channels: "board.approved" });
+  await until("it has been approved again", () => approvalCount === 2);
+  await shows(query, "live", 0);
+});
+
+test("a subscription that fails for the time being is tried again by itself", async () => {
+  const board = new Board("private");
+  client.options.connectTimeoutMs = 1000; // The client itself then does not repeat the token function.
+  let isFailing = true;
+  const query = watch(board, { token: (channel) => (isFailing ? Promise.reject(new Error("status 503")) : sign({ channel })) });
+  assert.equal((await errorOf(query)).message, "status 503");
+  isFailing = false;
+  await shows(query, "live", 0);
 });
 
 test("a subscription that the node ends is an error", async () => {
