@@ -25,6 +25,14 @@ VITE: Final = {"vite": "8.4.6"}
 WAMPY: Final = {"wampy": "8.0.2"}
 REACT_PROJECT: Final = REACT | TYPESCRIPT | {"jsdom": "26.1.0", "ws": "8.23.4", "@types/ws": "8.18.1"}
 """What it takes to compile a React page, and to run it in Node.js."""
+FRAMEWORKS: Final = REACT | {
+    "@tanstack/query-core": "5.109.1",
+    "esbuild": "0.28.2",
+    "htmx.org": "2.0.11",
+    "svelte": "5.65.0",
+    "vue": "3.5.49",
+}
+"""What it takes to bundle the recipes for live queries."""
 
 CLIENT: Final = PACKAGE / "client" / "browser"
 """The source directory of relay's own npm package."""

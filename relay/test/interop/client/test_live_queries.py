@@ -1,0 +1,147 @@
+"""Runs the guide to live queries with Django, PostgreSQL and Chromium. ``test_npm_package`` tests the module itself."""
+
+import hashlib
+import urllib.request
+
+import yaml
+from twisted.trial.unittest import SynchronousTestCase
+
+from relay.backend import Outbox
+from relay.test.support.doubts import sample_with
+from relay.test.support.polling import wait_until
+from relay.test.support.servers.board_site import GUIDE, BoardSite
+from relay.test.support.servers.browsers import Tab
+from relay.test.support.servers.cluster_processes import ClusterProcesses
+from relay.test.support.servers.node_process import WAIT_S, NodeProcess, merged
+from relay.test.support.servers.postgres_process import PostgresProcess
+from relay.test.support.servers.redis_process import RedisProcess
+
+API_KEY = "relay_the-key-of-the-site-in-these-tests-0123456789"
+READ_PARTS = """
+    const part = (selector, statusOf = (element) => element.className) => {
+        const element = document.querySelector(selector);
+        return element && `${statusOf(element)} ${element.textContent}`;
+    };
+    return {
+        list: part("#cards", ({ style }) => ({ 1: "live", 0.5: "stale" })[style.opacity]),
+        react: part("#react p"),
+        vue: part("#vue p"),
+        svelte: part("#svelte p"),
+        htmx: part("#board", ({ dataset }) => dataset.status),
+        tanstack: part("#tanstack"),
+    };
+"""
+RECIPES = ("react", "vue", "svelte", "htmx", "tanstack")
+
+
+class GuideTests(SynchronousTestCase):
+    """Each test is one visit, because starting the servers takes longer than using them."""
+
+    def test_one_node(self):
+        self.start_site([NodeProcess()])
+        self.check_writes()
+        self.check_failing_view()
+        self.check_crash_of_all_nodes()
+        self.check_page_that_opens_during_an_outage()
+        self.check_announcement_without_the_outbox()
+
+    def test_cluster(self):
+        self.start_site(list(ClusterProcesses().nodes.values()))
+        self.check_writes()
+        self.check_crash_of_all_nodes()
+
+    def test_two_redis_nodes(self):
+        redis = self.closed_later(RedisProcess()).start()
+        settings = {"store": {"kind": "redis"}, "redis": {"address": redis.address}}
+        self.start_site([NodeProcess(settings), NodeProcess(settings)])
+        self.check_writes()
+        self.check_crash_of_all_nodes()
+
+    def closed_later(self, resource):
+        self.addCleanup(resource.close)
+        return resource
+
+    def start_site(self, nodes):
+        self.nodes = [self.closed_later(node) for node in nodes]
+        postgres = self.closed_later(PostgresProcess()).start()
+        self.database = self.closed_later(postgres.connect())
+        self.site = self.closed_later(BoardSite(postgres))
+        self.site.start(nodes, API_KEY)
+        self.database.execute("INSERT INTO boards_board VALUES (7), (8)")
+        self.database.execute("INSERT INTO boards_card (board_id, votes) VALUES (7, 0), (7, 0)")
+
+        config = yaml.safe_load(sample_with(GUIDE, "bridges:").code.replace("8000", str(self.site.port)))
+        [listener] = config.pop("listeners")
+        key = {"name": "site", "hash": f"sha256${hashlib.sha256(API_KEY.encode()).hexdigest()}", "role": "publish"}
+        for node in nodes:
+            node.config = merged(node.config, config | {"api": {"keys": [key]}})
+            node.config["listeners"] = [listener | {"address": f"127.0.0.1:{node.web}"}]
+            node.environment = {"DATABASE_URL": postgres.dsn}
+        self.start_nodes()
+
+        self.tab = self.closed_later(Tab())
+        self.tab.driver.get(f"{self.site.url}/login")
+        self.tab.driver.get(f"{self.site.url}/boards/7")
+        self.expect("live", self.stored_votes())
+
+    def start_nodes(self):
+        for node in self.nodes:
+            node.start()
+
+    def kill_nodes(self):
+        for node in self.nodes:
+            node.kill()
+
+    def stored_votes(self):
+        rows = self.database.execute("SELECT votes FROM boards_card WHERE board_id = 7 ORDER BY id")
+        return "".join(f"{votes};" for (votes,) in rows)
+
+    def vote(self):
+        self.database.execute("UPDATE boards_card SET votes = votes + 1")
+
+    def expect(self, status, votes, names=("list", *RECIPES)):
+        def read_parts():
+            return self.tab.driver.execute_script(READ_PARTS)
+
+        def is_shown():
+            parts = read_parts()
+            return all(parts[name] == f"{status} {votes}" for name in names)
+
+        wait_until(is_shown, lambda: f"{status} {votes} in {read_parts()}: {self.tab.complaints()}", interval_s=0.1)
+
+    def check_writes(self):
+        for _ in range(4):
+            self.vote()
+        self.database.execute("INSERT INTO boards_card (board_id, votes) VALUES (7, 100)")
+        self.expect("live", "4;4;100;")
+        self.database.execute("UPDATE boards_card SET board_id = 8 WHERE votes = 100")
+        self.expect("live", "4;4;")
+
+    def check_failing_view(self):
+        votes = self.stored_votes()
+        self.site.failing.touch()
+        self.vote()
+        self.expect("stale", votes)
+        self.site.failing.unlink()
+        self.expect("live", self.stored_votes())
+
+    def check_crash_of_all_nodes(self):
+        self.kill_nodes()
+        self.expect("stale", self.stored_votes())
+        self.vote()
+        self.start_nodes()
+        self.expect("live", self.stored_votes())
+
+    def check_page_that_opens_during_an_outage(self):
+        self.kill_nodes()
+        self.vote()
+        self.tab.driver.refresh()
+        self.expect("stale", self.stored_votes(), RECIPES)
+        self.vote()
+        self.start_nodes()
+        self.expect("live", self.stored_votes())
+
+    def check_announcement_without_the_outbox(self):
+        Outbox(self.database).drop_trigger("boards_card", "board.{board_id}")
+        urllib.request.urlopen(f"{self.site.url}/boards/7/vote?votes=50", timeout=WAIT_S).close()
+        self.expect("live", "50;50;")
