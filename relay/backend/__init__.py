@@ -18,6 +18,7 @@ It needs no Twisted. ``Backend`` blocks, and ``AsyncBackend`` is for asyncio. ``
     _http                       URLs, bodies and error conversion for both transports
     outbox                      sends messages as part of a PostgreSQL transaction
     _drivers                    runs the outbox's statement with any supported database library
+    _triggers                   writes the SQL of the triggers that announce a table's changes
     webhooks                    verifies the requests that a node sends to the back end
     worker                      runs job handlers, in threads or on an event loop
     _threads                    the threads in which those handlers run
