@@ -120,6 +120,7 @@ EVERYDAY_COMMANDS: Final = (
     "docs",
     "new",
     "run",
+    "production",
     "demo",
     "config",
     "token",
@@ -127,7 +128,6 @@ EVERYDAY_COMMANDS: Final = (
     "subscribe",
     "call",
     "queue",
-    "expose",
     "status",
 )
 """The commands that ``relay --help`` lists, so that it fits on one screen."""

@@ -60,6 +60,16 @@ class TutorialCase(SynchronousTestCase):
 
 
 class PageTests(TutorialCase):
+    def test_production_writes_the_secrets_that_the_last_page_names(self):
+        page = DOCS / "getting-started" / "tutorial-deployment.md"
+        [commands] = [sample.code for sample in samples(page) if "relay production" in sample.code]
+        (self.project / ".venv").symlink_to(sys.prefix)
+        result = subprocess.run(["sh", "-ec", commands], cwd=self.project, capture_output=True, text=True, check=True)
+        self.assertNotIn("user_budget", result.stderr)
+        self.assertIn("https://chat.example.com", (self.project / "production" / "node1.yaml").read_text())
+        named = re.findall(r"production/[\w./-]+", page.read_text("utf-8"))
+        self.assertEqual([(self.project / name).is_file() for name in named], [True] * 3)
+
     def test_following_the_pages_recreates_the_example(self):
         """The first page's commands and the files that the pages show add up to the example, byte for byte."""
         [commands] = [
