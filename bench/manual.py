@@ -27,16 +27,16 @@ PAGES = {
 }
 """The page for each group that has its own part of the manual. All other groups are a part of "production"."""
 README_ROWS = {
-    "say-crossbar": "WAMP call to a handler that publishes, on the site of `relay new` | Crossbar.io",
-    "say-fastapi": "The same, compared with an endpoint without permissions or budgets | FastAPI",
-    "call-fastapi": "Call to a handler with msgspec, 16 in flight | FastAPI",
-    "call-pydantic-fastapi": "The same with pydantic, `@use_asyncio` and `validate_results` | FastAPI",
-    "jobs-celery": "Jobs, one at a time, counting the producer and the worker | Celery, synced",
-    "jobs-dramatiq": "The same | Dramatiq, synced",
-    "pairs": "One-to-one messages, 50 in flight | nats-server",
-    "web-single": "HTTP publishing to users, with history in memory, 16 in flight | Centrifugo",
-    "mqtt-persistent-qos1": "MQTT with QoS 1 to persistent sessions, which relay syncs | Mosquitto, unsynced",
-    "durable-3-16-one-group": "Durable cluster of three with one Raft group, 16 in flight | JetStream, synced",
+    "say-crossbar": "A chat message over WAMP, which a Python handler checks and publishes | Crossbar.io",
+    "say-fastapi": "The same, where the other server checks no permissions or quotas | FastAPI",
+    "call-fastapi": "A call to a Python handler that validates with msgspec | FastAPI with pydantic",
+    "call-pydantic-fastapi": "The same with pydantic and asyncio on both sides | FastAPI",
+    "jobs-celery": "Jobs that are each flushed to disk, counting the producer and the worker | Celery on Redis",
+    "jobs-dramatiq": "The same | Dramatiq on Redis",
+    "pairs": "Messages from one client to another, 50 at a time | nats-server",
+    "web-single": "A back end publishes to users over HTTP, with history in memory | Centrifugo",
+    "mqtt-persistent-qos1": "MQTT with QoS 1 to persistent sessions, which only relay flushes to disk | Mosquitto",
+    "durable-3-16-one-group": "Messages that a cluster of three flushes to disk, 16 at a time | NATS JetStream",
 }
 """The first two cells of each row in the README's table."""
 
