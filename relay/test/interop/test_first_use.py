@@ -216,45 +216,56 @@ class ReadmeTests(TerminalCase):
 
 
 class QuickStartTests(TerminalCase):
-    """The page and the plugin. ``test_doc_samples`` runs the quick start's other samples."""
+    """The project, its pages and the plugin. ``test_doc_samples`` runs the quick start's other samples."""
 
     def test_steps_work_in_order(self):
         self.use_installed_relay()
-        text = QUICK_START.read_text("utf-8")
-        self.follow(text)
-        (self.directory / "relay.yaml").write_text(self.next_step())
-
-        self.follow(text[text.index("## Your own page") : text.index("## Write a client")])
-        with self.serve_own_page():
-            self.connect_own_page()
-            self.call_plugin()
+        self.follow(QUICK_START.read_text("utf-8").partition("## A node for the guides")[0])
+        link = re.search(r"http://\S+#token=\S+", self.shell(self.next_step()))[0]
+        self.directory /= self.next_step().removeprefix("cd ")
+        with self.foreground(self.next_step(), "relay runs") as terminal:
+            self.chat(link)
+            self.open_own_page()
+            self.call_plugin(terminal)
+            self.open_autobahn_page()
         self.assertEqual(self.steps, [])
 
-    def serve_own_page(self):
-        site = scratch_directory()
-        (site / self.quoted(r"Save this as `(\S+)` in another new directory")).write_text(self.next_step())
+    def save(self, pattern):
+        (self.directory / self.quoted(pattern)).write_text(self.next_step())
 
+    def chat(self, link):
+        self.tab.driver.get(link)
+        self.assert_shows("body", "Logged in as ann")
+        self.tab.driver.switch_to.new_window("tab")
+        self.tab.driver.get(self.shell(self.next_step()).strip())
+        self.assert_shows("body", "Logged in as bob")
+
+    def open_own_page(self):
+        self.save(r"Save this as `(\S+)`. It subscribes")
+        self.tab.driver.get(self.quoted(r"open <(\S+)>, and publish"))
+        self.assert_shows("ul", "subscribed")
+        self.environment["RELAY_TOKEN"] = self.shell(f"{self.next_step()}; echo $RELAY_TOKEN").strip()
+        self.shell(self.next_step())
+        self.assert_shows("ul", self.quoted(r"The page shows `(.*?)`"))
+
+    def call_plugin(self, terminal):
+        self.save(r"Save this as `(\S+)` beside")
+        file = self.directory / "relay.yaml"
+        file.write_text(file.read_text().replace('["chat:ChatPlugin"]', self.quoted(r"list of plugins to `(.*?)`")))
+        wait_until(lambda: terminal.text.count("relay runs") > 1, lambda: terminal.text, timeout_s=TIMEOUT_S)
+        wait_until(lambda: self.shell("relay presence lobby --count").strip() != "0", "the page to reconnect")
+        self.assertEqual(self.shell(self.next_step()).strip(), self.quoted(r"It answers `(.*?)`"))
+        self.assert_shows("ul", self.quoted(r"and the page shows `(.*?)`"))
+
+    def open_autobahn_page(self):
+        self.save(r"procedures. Save this as `(\S+)`")
         # npm needs the machine's network, settings and cache.
         settings = os.environ | {"npm_config_prefer_offline": "true", "npm_config_audit": "false"}
         install = [*self.outside, "bash", "-ec", self.next_step()]
-        subprocess.run(install, cwd=site, env=settings, check=True, capture_output=True, timeout=TIMEOUT_S)
-        return self.foreground(self.next_step(), "Serving HTTP", site)
-
-    def connect_own_page(self):
-        with self.foreground(self.next_step(), "relay runs"):
-            self.tab.driver.get(self.quoted(r"Open <(\S+)>, and publish"))
-            self.assert_shows("ul", "subscribed")
-            self.shell(self.next_step())
-            self.assert_shows("ul", self.quoted(r"The page shows `(.*?)`"))
-
-    def call_plugin(self):
-        (self.directory / self.quoted(r"Save this as `(\S+)` beside")).write_text(self.next_step())
-        self.shell(self.next_step())
-        with self.foreground(self.next_step(), "relay runs"):
-            self.tab.driver.refresh()
-            self.assert_shows("ul", "subscribed")
-            self.assertEqual(self.shell(self.next_step()).strip(), self.quoted(r"It answers `(.*?)`"))
-            self.assert_shows("ul", self.quoted(r"and the page shows `(.*?)`"))
+        subprocess.run(install, cwd=self.directory, env=settings, check=True, capture_output=True, timeout=TIMEOUT_S)
+        self.tab.driver.get(self.quoted(r"go to <(\S+)> in the same tab"))
+        self.assert_shows("ul", "Autobahn is here")
+        self.assert_shows("ul", "Hello, Autobahn!")
 
 
 class StarterFileTests(TerminalCase):
