@@ -288,8 +288,8 @@ class Session:
         self.is_reconnect_expected = False
         """Whether the client was asked to reconnect immediately. If so, calls to the session wait for it."""
         self.wants_bind_notices = False
-        self.wants_stop_notice = False
         """Whether the client is told when a plugin sets its user (``relay.core.sessions.bind_notices``)."""
+        self.wants_stop_notice = False
         self.ended = False
         self.migration: MigrationBuffer | None = None
         """Set while the session is migrating to or from another node."""
