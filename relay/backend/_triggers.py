@@ -43,6 +43,7 @@ DECLARE
     watched regclass := {table};
     function_name text;
     insert_into text;
+    check_table text;
     item record;
 """
 _DROP: Final = """
@@ -63,6 +64,16 @@ _CREATE: Final = """
     SELECT format('%s.{prefix}%s()', relnamespace::regnamespace, left(encode(digest, 'hex'), 16))
     INTO function_name FROM pg_class, sha256(convert_to(relname, 'UTF8')) AS digest WHERE oid = watched;
 
+    -- A later GRANT on all functions lets other roles attach this one to their own tables, whose casts it would run.
+    -- The watched table is recognized for as long as it keeps either its name or its owner.
+    SELECT format(
+        'IF (TG_TABLE_SCHEMA, TG_TABLE_NAME) <> (%L, %L) THEN '
+        'IF (SELECT pg_get_userbyid(relowner) FROM pg_class WHERE oid = TG_RELID) NOT IN (current_user, %L) THEN '
+        'RAISE insufficient_privilege USING MESSAGE = ''this trigger is for another table; create it again''; '
+        'END IF; END IF;',
+        nspname, relname, pg_get_userbyid(relowner)
+    ) INTO check_table FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE pg_class.oid = watched;
+
     -- A dropped table leaves its function behind. Replacing that would keep its owner and its permissions.
     IF to_regprocedure(function_name) IS NOT NULL THEN
         EXECUTE 'DROP FUNCTION ' || function_name;
@@ -73,11 +84,11 @@ _CREATE: Final = """
         'SET search_path = pg_catalog, pg_temp SET jit = off AS %L',
         function_name,
         format(
-            'BEGIN IF TG_OP = ''INSERT'' THEN %1$s %2$s; '
+            'BEGIN %5$s IF TG_OP = ''INSERT'' THEN %1$s %2$s; '
             'ELSIF TG_OP = ''DELETE'' THEN %1$s %3$s; '
             'ELSE %1$s %4$s; '
             'END IF; RETURN NULL; END',
-            insert_into, {on_insert}, {on_delete}, {on_update}
+            insert_into, {on_insert}, {on_delete}, {on_update}, check_table
         )
     );
 

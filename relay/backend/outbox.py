@@ -58,10 +58,9 @@ class Outbox:
         escaped as by ``to_segment``, and a row is skipped if a value is null or makes the name too long. ``TRUNCATE``
         and writes that name one of the table's partitions are not announced.
 
-        The trigger runs with the rights of the role that creates it, so writers need none on the outbox. Do not grant
-        them ``EXECUTE`` on its function. Writes fail if the outbox or a named column is missing, so drop the trigger
-        before you rename or remove either. A table can have triggers for several channels, and creating one again is
-        harmless.
+        The trigger runs with the rights of the role that creates it, so writers need none on the outbox. Writes fail
+        if the outbox or a named column is missing, so drop the trigger before you rename or remove either. A table can
+        have triggers for several channels, and creating one again is harmless.
 
         Args:
             table: ``TABLE`` or ``SCHEMA.TABLE``, without quotes.

@@ -226,6 +226,22 @@ class PermissionTests(TriggerTestCase):
         self.outbox.create_trigger("card", BOARD)
         self.assert_clerk_cannot_use_the_function()
 
+    def test_later_grant_does_not_let_the_function_run_on_another_table(self):
+        self.execute("GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA public TO clerk")
+        [(function,)] = self.execute(FUNCTIONS)
+        self.clerk.execute(f"""
+            CREATE TEMPORARY TABLE card (board_id int);
+            CREATE TRIGGER own AFTER INSERT ON card REFERENCING NEW TABLE AS new_rows EXECUTE FUNCTION {function};
+        """)
+        self.assertRaises(errors.InsufficientPrivilege, self.clerk.execute, "INSERT INTO card VALUES (9)")
+        self.assert_clerk_can_write()
+
+    def test_table_may_get_another_name_or_owner(self):
+        self.execute("ALTER TABLE card RENAME TO ticket")
+        self.assertEqual(self.announced_by("UPDATE ticket SET votes = 1"), ["board.1", "board.2"])
+        self.execute("RESET ROLE; ALTER TABLE ticket RENAME TO card; ALTER TABLE card OWNER TO clerk")
+        self.assert_clerk_can_write()
+
     def test_writers_tables_do_not_replace_the_triggers(self):
         self.clerk.execute(
             "CREATE TEMPORARY TABLE relay_outbox (); CREATE TEMPORARY TABLE new_rows AS SELECT 9 AS board_id"
