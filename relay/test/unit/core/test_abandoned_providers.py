@@ -2,7 +2,7 @@
 
 from relay.errors import Conflict
 from relay.test.support.clusters.migration import MigratingClient
-from relay.test.unit.core.test_disconnected_providers import OLD_NODE, ProviderCase
+from relay.test.support.clusters.providers import OLD_NODE, ProviderCase
 from relay.wire import kinds
 
 

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 from twisted.logger import LogLevel, capturedLogs
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config, Limits, Listener, Proxies, Store
 from relay.config.auth import Anonymous, Auth, Jwt, ListenerAnonymous, Permit
-from relay.config.loader.load import load
 from relay.config.redis import Redis, RedisUsers
-from relay.core.auth.chain import allows_anonymous
+from relay.core.auth.chain import KINDS, external_credential_setting
 from relay.node.checks.warnings import anonymous_name_warnings, log_config_notes
 
 TOKENS = (Jwt(name="shop", algorithms=("HS256",), secret="s" * 32, permissions=Permit()),)
@@ -67,19 +64,10 @@ class AdviceTests(SynchronousTestCase):
         game = Listener(name="game", address="tcp:9000", anonymous=ListenerAnonymous(access="public", names=False))
         self.assertEqual(self.warnings_for(listeners=(*PUBLIC_LISTENERS, game), auth=Auth(jwt=TOKENS)), [])
 
-    def test_warning_explains_how_to_allow_anonymous(self):
-        """The setting that the warning suggests must really work."""
-        (line,) = self.warnings_for(listeners=PUBLIC_LISTENERS, auth=Auth(jwt=TOKENS))
-        self.assertIn("auth.jwt is configured", line)
-        self.assertEqual(self.levels, [LogLevel.warn])
-
-        file = Path(self.mktemp() + ".yaml")
-        file.write_text(f"auth:\n  {line.split('`')[1]}\n")
-        restored = load(str(file), {}).auth
-        self.assertTrue(allows_anonymous(Auth(jwt=TOKENS, order=restored.order)))
-
+    def test_choice_about_anonymous_sessions_is_not_warned_about(self):
         for auth in (
-            Auth(jwt=TOKENS, order=restored.order, anonymous=NAMELESS),
+            Auth(jwt=TOKENS),
+            Auth(jwt=TOKENS, order=KINDS, anonymous=NAMELESS),
             Auth(jwt=TOKENS, order=("jwt",)),
             Auth(jwt=TOKENS, allow_anonymous=True, anonymous=NAMELESS),
             Auth(jwt=TOKENS, anonymous=Anonymous(enabled=False)),
@@ -87,11 +75,10 @@ class AdviceTests(SynchronousTestCase):
             self.assertEqual(self.warnings_for(listeners=PUBLIC_LISTENERS, auth=auth), [])
 
     def test_redis_users_count_as_credentials(self):
-        for users, count in ((RedisUsers(), 0), (RedisUsers(auth_prefix="auth:", permissions=Permit()), 1)):
-            lines = self.warnings_for(
-                listeners=PUBLIC_LISTENERS, redis=Redis(users=users, api="permitted"), store=Store(kind="redis")
-            )
-            self.assertEqual(["redis.users.auth_prefix is configured" in line for line in lines], [True] * count)
+        with_logins = RedisUsers(auth_prefix="auth:", permissions=Permit())
+        for users, setting in ((RedisUsers(), ""), (with_logins, "redis.users.auth_prefix")):
+            config = Config(redis=Redis(users=users, api="permitted"), store=Store(kind="redis"))
+            self.assertEqual(external_credential_setting(config), setting)
 
     def test_possible_unnamed_proxy_is_warned_about(self):
         """A loopback listener may be behind a proxy that is not listed as trusted."""
