@@ -43,7 +43,8 @@ class Registration extends Interest {
     if (!this.waitsForName || error.code !== ErrorCode.CONFLICT) return false;
     if (this.isWaiting) return true;
     this.reportedAt = this.acceptedCount;
-    const text = `${error.message}; waiting until the name is free`;
+    const [cause] = error.message.split(";"); // The node's remedies are for clients that do not wait.
+    const text = `${cause}; waiting until the name is free`;
     if (this.client._hasListener?.("trouble")) this.report(refusal(error.code, text));
     else console.warn(`relay: ${text}`);
     return true;

@@ -434,7 +434,8 @@ class InterestRegistry(Generic[Options]):
                 interest.pending = self._deadlines.add(float("inf"), lambda now: None)
 
         if entry.name_retry is None:
-            self._effects.append(Notice(entry.name, Conflict(f"{conflict}; waiting until the name is free")))
+            cause, _, _ = str(conflict).partition(";")  # The node's remedies are for clients that do not wait.
+            self._effects.append(Notice(entry.name, Conflict(f"{cause}; waiting until the name is free")))
         self._stop_waiting_for_name(entry)
         entry.name_retry = self._deadlines.add(
             now + NAME_RETRY_S, lambda now: None if self._requests.closed else self._sync(entry, now)

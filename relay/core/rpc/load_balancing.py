@@ -29,7 +29,7 @@ SELECTION_FIELDS: Final = frozenset((kinds.PROVIDER, kinds.LABEL, kinds.ORDERING
 """The fields with which a caller can restrict the choice of provider."""
 _DEVICE_REMEDY: Final = (
     "; if that is an earlier run of this program, always connect with the same `device`, so that a new session "
-    "replaces the old one"
+    "replaces the old one; if it is a second copy, register with `wait_for_name`"
 )
 
 
