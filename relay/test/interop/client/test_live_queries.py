@@ -6,7 +6,7 @@ import urllib.request
 import yaml
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.backend import Outbox
+from relay.backend import Backend, Outbox
 from relay.test.support.doubts import sample_with
 from relay.test.support.polling import wait_until
 from relay.test.support.servers.board_site import GUIDE, BoardSite
@@ -44,6 +44,8 @@ class GuideTests(SynchronousTestCase):
         self.check_crash_of_all_nodes()
         self.check_page_that_opens_during_an_outage()
         self.check_announcement_without_the_outbox()
+        self.check_logout_on_another_device()
+        self.check_board_with_a_large_number()
 
     def test_cluster(self):
         self.start_site(list(ClusterProcesses().nodes.values()))
@@ -73,6 +75,7 @@ class GuideTests(SynchronousTestCase):
         config = yaml.safe_load(sample_with(GUIDE, "bridges:").code.replace("8000", str(self.site.port)))
         [listener] = config.pop("listeners")
         key = {"name": "site", "hash": f"sha256${hashlib.sha256(API_KEY.encode()).hexdigest()}", "role": "publish"}
+        key["may_log_out"] = True
         for node in nodes:
             node.config = merged(node.config, config | {"api": {"keys": [key]}})
             node.config["listeners"] = [listener | {"address": f"127.0.0.1:{node.web}"}]
@@ -136,7 +139,7 @@ class GuideTests(SynchronousTestCase):
         self.kill_nodes()
         self.vote()
         self.tab.driver.refresh()
-        self.expect("stale", self.stored_votes(), RECIPES)
+        self.expect("stale", self.stored_votes())
         self.vote()
         self.start_nodes()
         self.expect("live", self.stored_votes())
@@ -145,3 +148,19 @@ class GuideTests(SynchronousTestCase):
         Outbox(self.database).drop_trigger("boards_card", "board.{board_id}")
         urllib.request.urlopen(f"{self.site.url}/boards/7/vote?votes=50", timeout=WAIT_S).close()
         self.expect("live", "50;50;")
+
+    def check_logout_on_another_device(self):
+        Outbox(self.database).create_trigger("boards_card", "board.{board_id}")
+        [(user,)] = self.database.execute("SELECT id::text FROM auth_user")
+        with Backend(self.nodes[0].page, api_key=API_KEY) as backend:
+            self.assertTrue(backend.log_out(user))
+        self.vote()
+        self.expect("live", self.stored_votes(), ["list"])
+
+    def check_board_with_a_large_number(self):
+        """The site's templates write 1234 as 1,234."""
+        self.database.execute("INSERT INTO boards_board VALUES (1234)")
+        self.tab.driver.get(f"{self.site.url}/boards/1234")
+        self.expect("live", "", ["list"])
+        self.database.execute("INSERT INTO boards_card (board_id, votes) VALUES (1234, 5)")
+        self.expect("live", "5;", ["list"])

@@ -15,6 +15,7 @@ GUIDE = "guides/live-queries.md"
 _SETTINGS = """
 SECRET_KEY = "a secret of the tests"
 ALLOWED_HOSTS = ["127.0.0.1"]
+USE_THOUSAND_SEPARATOR = True
 ROOT_URLCONF = "boards.urls"
 DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
 INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "django.contrib.sessions", "boards"]
@@ -70,7 +71,7 @@ urlpatterns = [
 """
 _TEMPLATE = """<!doctype html>
 <title>Board</title>
-<ul id="cards">{% for card in cards %}<li>{{ card.votes }};</li>{% endfor %}</ul>
+<ul id="cards" style="opacity: 0.5">{% for card in cards %}<li>{{ card.votes }};</li>{% endfor %}</ul>
 <div id="react"></div><div id="vue"></div><div id="svelte"></div><div id="board"></div><p id="tanstack"></p>
 <script type="module" src="/files/recipes.js"></script>
 """
