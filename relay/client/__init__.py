@@ -26,6 +26,7 @@ queue_worker                runs the application's handler for queue messages
 supervised_worker           does that for a handler with a time limit, results or cancellation
 job_attempt                 supervises one run of such a handler
 running_jobs                interrupts and releases the jobs that outlast a stop
+last_values_view            a mapping that follows the last values of a pattern
 job_following               follows and cancels tracked jobs
 room_snapshots              buffers a game room's snapshots, and estimates its clock
 _room_requests              holds a player's moves while a new session regains the seat
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
     from relay.client.coordination.transactions import Delete, Get, Key, Put
     from relay.client.direct.conversation import Direct
     from relay.client.events import Answer, Call, Published, Pushed
+    from relay.client.last_values_view import LastValuesView
     from relay.client.options import ClientOptions, DirectSettings, KcpSettings, SecureChannel, TlsFiles
     from relay.client.protocol.connection import CannotConnect
     from relay.client.protocol.effects import Changed
@@ -67,8 +69,9 @@ if TYPE_CHECKING:
 __all__ = [
     "Answer", "ApplicationError", "Call", "CannotConnect", "Changed", "Client", "ClientOptions", "Consumption",
     "Delete", "Delivery", "Direct", "DirectSettings", "Event", "FailJob", "Get", "History", "JobInterrupted",
-    "JobStatus", "JoinedRoom", "KcpSettings", "Key", "LeaseLost", "Published", "Pushed", "Pushes", "Put", "Queued",
-    "Registration", "RelayError", "Replies", "RetryJob", "SecureChannel", "Subscription", "TlsFiles", "connect",
+    "JobStatus", "JoinedRoom", "KcpSettings", "Key", "LastValuesView", "LeaseLost", "Published", "Pushed", "Pushes",
+    "Put", "Queued", "Registration", "RelayError", "Replies", "RetryJob", "SecureChannel", "Subscription", "TlsFiles",
+    "connect",
 ]  # fmt: skip
 
 _EXPORTS = {
@@ -84,6 +87,7 @@ _EXPORTS = {
     "relay.client.protocol.effects": ("Changed",),
     "relay.client.queues": ("Queued",),
     "relay.client.rooms": ("JoinedRoom",),
+    "relay.client.last_values_view": ("LastValuesView",),
     "relay.client.subscriptions": ("Pushes", "Registration", "Replies", "Subscription"),
     "relay.errors": ("ApplicationError", "RelayError"),
     "relay.wire.events": ("Event", "History"),

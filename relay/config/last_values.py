@@ -29,5 +29,8 @@ class LastValues(Section, frozen=True, kw_only=True):
     ] = 1_000_000
     bytes_max: Annotated[
         Positive,
-        Meta(description="size of all last values together, which are kept in memory; further ones are refused"),
+        Meta(
+            description="size of all last values together, which are kept in memory; further ones are refused. "
+            "The logs of a process's views may take as much again"
+        ),
     ] = 268_435_456

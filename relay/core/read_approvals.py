@@ -32,7 +32,7 @@ from relay.core.channel_access import (
 from relay.wire import kinds, names
 from relay.wire._http_hooks import DeniedByHook, HookResponse
 from relay.wire._subscribe_fields import HOOK_DATA, HOOK_RESPONSE
-from relay.wire.handshake import SubscribeOptions, read
+from relay.wire.handshake import LastValuesOptions, SubscribeOptions, read
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -73,6 +73,8 @@ class ReadApprovals:
             return None
         if message.kind == kinds.SUBSCRIBE:
             return self._check_subscription(session, message)
+        if message.kind == kinds.LAST_VALUES and read(message, LastValuesOptions).view:
+            return self._check_view(session, message)
         if message.kind in READ_ACTIONS:
             return self._check_read(session, message)
         return None
@@ -113,6 +115,17 @@ class ReadApprovals:
         _check_before_asking(session, "subscribe", channel)
         data = message.get(HOOK_DATA, b"")
         response = await self._ask(session, "subscribe", channel, session.identity, session.peer, data)
+        return structs.replace(message, fields={**(message.fields or {}), HOOK_RESPONSE: response})
+
+    async def _check_view(self, session: Session, message: Message) -> Message | None:
+        """Ask about a view of last values as about any read. The view keeps the approval, as a subscription does."""
+        channel = message.name
+        names.check_pattern(channel)
+        if read(message, LastValuesOptions).token or not read_needs_approval(session, "subscribe", channel):
+            return None
+
+        _check_before_asking(session, "subscribe", channel)
+        response = await self._ask(session, "subscribe", channel, session.identity, session.peer)
         return structs.replace(message, fields={**(message.fields or {}), HOOK_RESPONSE: response})
 
     async def _check_read(self, session: Session, message: Message) -> None:

@@ -22,6 +22,8 @@ last_value_pages                        last values that are read from the store
 replicated_last_values                  last values in a cluster
 last_value_copies                       replacing the values of a process that may have missed changes
 last_value_completeness                 whether a process has all acknowledged values
+last_value_views, view_access           the requests of views, and who may make them
+last_value_feeds, last_value_log        the changes of the patterns that are viewed
 last_value_import                       moving a former single node's last values into a cluster
 presence, presence_grace                channel members, and join and leave events
 presence_handover                       one grace period across workers and nodes

@@ -29,9 +29,14 @@ class Authority(Protocol):
 
 
 class Completeness:
-    """The authorities of one process. A single process has none, and is always complete."""
+    """The authorities of one process. A single process has none, and is always complete.
+
+    Attributes:
+        unshared_reason: Why other nodes can acknowledge values that no authority knows of, or "" if they cannot.
+    """
 
     def __init__(self, hub: Hub) -> None:
+        self.unshared_reason = ""
         self._hub = hub
         self._authorities: list[Authority] = []
         self._starting_until_s = 0.0

@@ -47,6 +47,7 @@ TOKEN_PURPOSES: Final = {
     kinds.REFRESH: Purpose.REFRESH,
     kinds.BIND: Purpose.BIND,
     kinds.SUBSCRIBE: Purpose.SUBSCRIPTION,
+    kinds.LAST_VALUES: Purpose.SUBSCRIPTION,
 }
 
 GOODBYES_PER_S: Final = 500
@@ -265,6 +266,11 @@ class ConnectionAdmission:
             grant = grant_for(session, self.sessions.rights.revalidate(identity), message.name)
             prefix = "" if message.get(kinds.HAS_TOKEN) is True else message.get(kinds.NAME_PREFIX, "")
             self.router.channels.subscribe(session, message.name, options, message.seq, grant, prefix, message.fields)
+            return
+        if message.kind == kinds.LAST_VALUES:
+            rights = self.sessions.rights
+            grant = grant_for(session, rights.revalidate(identity), message.name)
+            self.router.channels.views.open(session, message, grant, rights.revalidate_subscription_token)
             return
 
         if message.kind == kinds.REFRESH and identity.user != session.user:

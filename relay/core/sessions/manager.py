@@ -554,6 +554,7 @@ class SessionManager:
         for name in list(session.subscriptions):
             router.channels.leave(session, name, away_s)
         router.channels.shared_subscriptions.on_session_ended(session)
+        router.channels.views.remove_all(session)
         for name in list(session.registrations):
             router.procedures.remove_provider(session, name)
         router.procedures.fail_calls_to(session)

@@ -294,7 +294,7 @@ class SessionRights:
         """Bring a subscription's grant up to date, or raise the error with which the subscription ends."""
         current = grant
         if grant is not None and grant.token is not None:
-            token = self._revalidate_subscription_token(grant.token)
+            token = self.revalidate_subscription_token(grant.token)
             if token is not grant.token:
                 current = SubscriptionGrant.of(token, name)
         elif grant is not None and grant.is_pending and not needs_approval(session, session.identity, name):
@@ -307,7 +307,8 @@ class SessionRights:
         if current is not grant:
             self._router.channels.grants.set(session, name, current)
 
-    def _revalidate_subscription_token(self, token: Identity) -> Identity:
+    def revalidate_subscription_token(self, token: Identity) -> Identity:
+        """Like ``revalidate``, but raise the error with which a subscription or view ends."""
         try:
             return self.revalidate(token)
         except errors.Unauthenticated as error:

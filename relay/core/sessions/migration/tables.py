@@ -72,6 +72,7 @@ def remove_departing(migrations: MigrationManager, session: Session) -> None:
     for name in groups.names_of(session):
         groups.leave(session, name)
     groups.on_session_ended(session)
+    router.channels.views.remove_all(session)
     for key in list(session.registrations):
         router.procedures.remove_provider(session, key)
 
