@@ -33,6 +33,8 @@ class SampleTests(SynchronousTestCase):
         self.assertGreater(figures["memory_topics"]["acknowledged"], 0)
         self.assertGreater(figures["jobs"]["cancelled"], 0)
         self.assertGreater(figures["retained"]["publications"], 0)
+        self.assertGreater(figures["retained"]["current_views"], 0)
+        self.assertGreater(figures["retained"]["stale_views"], 0)
         self.assertGreater(figures["holders"]["task_holders"], 1)
         for kind in ("publications", "puts", "in_memory", "reads"):
             self.assertGreater(figures["messages"][kind], 0)

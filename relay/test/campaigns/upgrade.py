@@ -58,6 +58,8 @@ class Upgrade(Campaign):
         """Create a cluster of old nodes on loopback."""
         cluster = RaftCluster(self.options, namespaces=False)
         cluster.workloads = ("keys", "messages", "mqtt", "terms")  # Every earlier version supports these.
+        if self.options.last_values:
+            cluster.workloads += ("retained",)
         return cluster
 
     def plan(self) -> list[Fault]:
@@ -175,6 +177,7 @@ def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add_version_options(parser)
     add_load_options(parser)
+    parser.add_argument("--last-values", action="store_true", help="also check last values and views; from version 1.0")
     parser.set_defaults(how=())  # It has steps of its own instead of the catalog's faults.
     parser.set_defaults(rate=600.0, workers=2)
     options = parser.parse_args(arguments)

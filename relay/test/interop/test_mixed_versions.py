@@ -74,7 +74,7 @@ class RollingUpgradeTests(SynchronousTestCase):
         self.assertEqual(len(RELEASES), len(list(DATA.glob("public*.json"))))
 
     def test_cluster_loses_nothing(self):
-        output_of(sys.executable, "-m", upgrade.__name__, "--python", previous_python(), "--rate=50")
+        output_of(sys.executable, "-m", upgrade.__name__, "--python", previous_python(), "--rate=50", "--last-values")
 
     def test_nodes_on_redis_lose_nothing(self):
         require("redis-server")

@@ -8,7 +8,7 @@ import contextlib
 
 from relay.errors import Denied, Unsupported
 
-WAYS_BY_NAME = frozenset(("name", "group", "history", "recovery", "last value", "members"))
+WAYS_BY_NAME = frozenset(("name", "group", "history", "recovery", "last value", "view", "members"))
 """The ways that name the channel. The others use a pattern."""
 
 
@@ -33,12 +33,16 @@ async def ways_into(client, channel, publish):
         subscription = await client.subscribe(channel, _ignore, on_end=_ignore, **options)
         await subscription.unsubscribe()
 
+    async def view():
+        (await client.last_values_view(channel)).close()
+
     requests = {
         "name": subscribe,
         "group": lambda: subscribe(group="outsiders"),
         "recovery": lambda: subscribe(last=10),
         "history": lambda: client.history(channel),
         "last value": lambda: client.last_values(channel),
+        "view": view,
         "members": lambda: client.presence(channel),
     }
     ways = set()

@@ -28,6 +28,7 @@ from relay.test.support.scenarios import (  # noqa: F401 - more scenarios
     client_job_scenarios,
     client_queue_scenarios,
     client_transport_scenarios,
+    client_view_scenarios,
 )
 from relay.test.support.scenarios.client_scenarios import Scenario, Scenarios
 from relay.test.support.servers.client_node import ClientNode

@@ -52,6 +52,28 @@ class AccessModelTests(ModelCase):
             run(AccessMachine, self.search, hooks, seed=1, examples=5, steps=25)
         self.assert_exercised("subscribe", "history", "presence", "last_values")
 
+    def test_views(self):
+        """A short search seldom changes the rights of a session with views, so this takes each way to do so."""
+        everything = {"subscribe": ["**"], "bind": ["bob"]}
+        configuration = Configuration(("jwt",), dict.fromkeys(PERMISSION_HOLDERS, everything), defaults_version=2)
+        machine = AccessMachine(self.search, MIXED_HOOKS)
+        self.addCleanup(machine.teardown)
+        machine.use_model(Model(configuration, MIXED_HOOKS, PLAIN_POLICY))
+        narrow = {"subscribe": ["room.*", "user.*"], "deny": {"subscribe": ["room.staff"]}}
+        for change in (
+            partial(machine.refresh, -1, narrow, {}),
+            partial(machine.bind, -1, Credential("token", "eve")),
+            partial(machine.bind_name, -1, "bob"),
+            partial(machine.revoke_token, 0),
+            partial(machine.log_out, "default", "ann"),
+            partial(machine.reload, {"permissions": dict.fromkeys(PERMISSION_HOLDERS, narrow)}),
+        ):
+            machine.start_session(RelayClient, machine.issue(Credential("token", "ann")), 0, ())
+            machine.open_views(number=-1, channel="news", changes={})
+            change()
+            machine.clients_get_exactly_what_they_may_read()
+        self.assert_exercised("view", "continue view")
+
     def test_pushes_to_procedures(self):
         """A short search seldom has the setting and the permissions that it decides about, so this takes each."""
         configuration = Configuration(("jwt",), {holder: {} for holder in PERMISSION_HOLDERS}, defaults_version=2)

@@ -175,6 +175,8 @@ class RelayClient(WebSocketClient):
 
     def log_in(self, node, login):
         self._received = 0
+        self._view_numbers = {}
+        self._partial_replies = []
         credentials = {"user": login.user, "password": login.password, "token": login.token}
         self._welcome = self._hello(node, login, realm=login.realm, **credentials)
         return True
@@ -238,6 +240,18 @@ class RelayClient(WebSocketClient):
     def last_values(self, name):
         return self._is_allowed("last_values", name, {})
 
+    def view(self, name, token="", is_open=False):
+        """Return the texts that a view shows, by channel, or None if it is refused. Open it again if the node asks."""
+        number = self._view_numbers.setdefault(name, len(self._view_numbers) + 1)
+        self._partial_replies.clear()
+        reply = self._request("last_values", name, {"view": number, "open": not is_open, "token": token})
+        if is_open and reply.get("error_name") in ("expired", "not_found"):
+            return self.view(name, token)
+        if reply["kind"] != "reply":
+            assert reply["error_name"] in ("denied", "unauthenticated", "expired"), reply
+            return None
+        return {frame["name"]: frame["body"]["text"] for frame in self._partial_replies}
+
     def refresh(self, token):
         return self._is_allowed("refresh", "", {"token": token})
 
@@ -273,6 +287,8 @@ class RelayClient(WebSocketClient):
                 self.deliveries.append(Delivery("join", frame["name"], frame["body"].get("user", "")))
             case "welcome" | "reply" | "error" if "more" not in frame.get("flags", ()):
                 self._replies.append(frame)
+            case "reply":
+                self._partial_replies.append(frame)
             case "goodbye":
                 raise EOFError(frame["body"])
 

@@ -238,6 +238,37 @@ class AccessMachine(Comparison):
                 expected = self.model.may_read(actor.session, what, name)
                 self.compare(actor, what, name, expected, getattr(actor.client, what)(name))
 
+    @precondition(lambda self: self.nodes.is_current)
+    @rule(number=draw.numbers, channel=draw.channels, changes=st.none() | draw.token_changes)
+    def open_views(self, number, channel, changes):
+        """View every channel and pattern. With ``changes``, the view of ``channel`` has a subscription token."""
+        with self.pick(number, "view") as actor:
+            session = actor.session
+            session.views = dict.fromkeys(CHANNELS + PATTERNS)
+            if changes is not None:
+                token = Credential("token", session.user, realm=session.realm, channel=channel)
+                session.views[channel] = self.issue(replace(token, **changes))
+            self.check_views(actor, is_open=False)
+
+    def check_views(self, actor, is_open=True):
+        session = actor.session
+        for name, token in list(session.views.items()):
+            channels = self.model.viewed_channels(session, name, token)
+            shown = actor.client.view(name, "" if token is None else self.text_of(token), is_open)
+            question = "continue view" if is_open else "view"
+            self.compare(actor, question, f"{name} {token or ''}", channels is not None, shown is not None)
+            if shown is None:
+                del session.views[name]
+            elif shown != dict.fromkeys(channels, last_value(session.realm)):
+                self.note(actor, f"was shown {shown}")
+                self.fail(actor, "a view has the wrong values")
+
+    def probe(self):
+        super().probe()
+        for actor in self.connected("view"):
+            with self.acting(actor):
+                self.check_views(actor)
+
     @rule(number=draw.numbers, count=st.booleans())
     def publish(self, number, count):
         with self.pick(number, "publish") as actor:

@@ -156,6 +156,7 @@ class Session:
     """A session. ``user`` differs from the identity's after a ``bind`` without a token. ``id`` may be unknown.
 
     Attributes:
+        views: The subscription token of each view of last values, or None if it has none.
         login_without_queues: A login whose own ``push`` has ceased to imply queues, which no reload gives back.
     """
 
@@ -165,6 +166,7 @@ class Session:
     is_open: bool = True
     id: str = ""
     login_without_queues: Identity | None = None
+    views: dict = field(default_factory=dict)
 
     @property
     def realm(self):
@@ -543,6 +545,21 @@ class Model:
         if name not in session.subscriptions and not self._hook_approves(session, name):
             return False
         return self.is_permitted_to_read(session, what, name) and self._authorizer_approves(session, name)
+
+    def viewed_channels(self, session, name, token=None):
+        """Return the channels that a view of last values shows now, or None if it is refused (delivery.md, "Views")."""
+        permissions = self._permissions(session)
+        if token is not None:
+            is_own = token.user == session.user and token.client in ("", session.id)
+            is_allowed = is_own and self._token_opens(session, token, name)
+        else:
+            may_subscribe = permissions.may_subscribe(name) and self._hook_approves(session, name)
+            is_allowed = may_subscribe or self.may_read(session, "last_values", name)
+        if not is_allowed or not self._authorizer_approves(session, name):
+            return None
+        if not is_pattern(name):
+            return {name}
+        return {channel for channel in CHANNELS if covers(name, channel) and not permissions.excludes(channel)}
 
     def meta_api_may_show(self, session, what, channel):
         """Like ``may_read``, but a subscription replaces the approval of a member list (wamp.md)."""

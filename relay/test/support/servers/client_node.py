@@ -7,6 +7,7 @@ import random
 import time
 from typing import Any
 
+import attrs
 from twisted.internet.defer import Deferred
 
 from relay.admin.metrics import MetricsEndpoint
@@ -212,6 +213,16 @@ class ClientNode:
         self.end_session(watcher)
         for session in list(self.hub.realms["default"].users[user]):
             self.sessions.close(session, kinds.KICKED)
+
+    def limit_permissions(self, user: str) -> None:
+        """Give a user's sessions the permissions of the user ``limited``."""
+        for session in list(self.hub.realms["default"].users[user]):
+            permissions = permissions_for(self.permit, user)
+            self.sessions.replace_identity(session, attrs.evolve(session.identity, permissions=permissions))
+
+    def count_viewed_patterns(self) -> int:
+        """Return the number of patterns of which any client has a view."""
+        return len(self.router.channels.views.feeds)
 
     def goodbye(self, reason: int) -> None:
         """Close every connection with a goodbye frame."""

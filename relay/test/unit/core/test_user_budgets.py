@@ -16,6 +16,7 @@ from relay.test.support.clusters.migration import RaceTestCase
 from relay.test.support.fixtures.budgets import BudgetCase, with_budget
 from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.fixtures.queue import QueueCore
+from relay.test.support.fixtures.views import Viewer
 from relay.wire import kinds
 from relay.wire.handshake import SubscribeOptions
 from relay.wire.names import GROUP_PREFIX
@@ -396,6 +397,11 @@ class PatternTests(BudgetCase):
 
     def test_pattern_of_another_session_is_refused(self):
         self.assertIn("user_budget.patterns_max", self.subscribe(self.second, "a.*"))
+
+    def test_view_takes_the_place_of_a_pattern(self):
+        self.request(self.eve, kinds.UNSUBSCRIBE, "a.*")
+        self.assertEqual([Viewer(self.second, "c.*", number).open() for number in (1, 2)], ["ok", "limit"])
+        self.assertIn("user_budget.patterns_max", self.subscribe(self.eve, "a.*"))
 
     def test_channel_is_not_refused(self):
         self.assertEqual(self.subscribe(self.second, "a.b"), "")
