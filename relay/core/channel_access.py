@@ -308,10 +308,14 @@ def needs_deny_filter(permissions: Permissions, name: str) -> bool:
     return permissions.rules["subscribe"].overlaps_denied(name) and names.is_pattern(name)
 
 
+def is_denied(session: Session, channel: str) -> bool:
+    """Return whether ``deny`` lists ``channel``, even if a token or the server has admitted the session to it."""
+    return session.identity.permissions.rules["subscribe"].overlaps_denied(channel)
+
+
 def is_excluded(session: Session, channel: str) -> bool:
     """Return whether ``deny`` withholds the events of ``channel`` from the session's pattern subscriptions."""
-    is_denied = session.identity.permissions.rules["subscribe"].overlaps_denied(channel)
-    return is_denied and not _has_entered(session, channel)
+    return is_denied(session, channel) and not _has_entered(session, channel)
 
 
 def may_receive_buffered(session: Session, channel: str) -> bool:

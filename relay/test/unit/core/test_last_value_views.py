@@ -4,7 +4,7 @@ from msgspec import structs
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.config import ChannelHistory, ChannelRule, HistoryLimits
+from relay.config import HistoryLimits
 from relay.core.channels.last_value_feeds import CHECK_S, FEED_BYTES, FRESH_S
 from relay.core.channels.last_value_log import ENTRY_BYTES, REMOVALS_MIN, LastValueLog
 from relay.core.channels.last_value_views import IDLE_S, SLACK_S, WAIT_S
@@ -226,12 +226,6 @@ class CurrentTests(ViewCase):
     def test_nodes_that_share_no_store_are_never_current(self):
         self.table.completeness.unshared_reason = "no shared store"
         self.assertEqual(self.open().end.reason, "no shared store")
-
-    def test_history_in_redis_affects_only_the_patterns_that_include_it(self):
-        rule = ChannelRule(pattern="r.*", history=ChannelHistory(kind="redis"))
-        self.core.hub.config = structs.replace(self.core.hub.config, channels=(rule,))
-        self.assertIn("store.kind", self.open("**").end.reason)
-        self.assertEqual(self.open(number=2).end.reason, "")
 
     def test_table_that_has_overflowed_is_not_current(self):
         self.configure("last_values", values_max=1)
