@@ -1,5 +1,6 @@
 """Tests how a table of last values tells committed values from live ones, and replaces itself with a copy."""
 
+from msgspec import structs
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -113,6 +114,14 @@ class CommitTests(TableCase):
         self.core.pass_time(1)
         self.assertEqual(self.visible(), {})
 
+    def test_live_value_gets_the_expiry_of_the_log(self):
+        self.publish("a", b"1")
+        self.core.pass_time(1.1)
+        ((value,), _), *_ = self.disk.waiting
+        self.values.apply_committed([structs.replace(value, expires_ms=value.at_ms + 2000)])
+        self.core.pass_time(QUIET_S + 1.1)
+        self.assertEqual(self.visible(), {})
+
     def test_older_commit_does_not_revive_a_live_deletion(self):
         self.publish("a", b"")
         self.values.apply_committed([self.stored("a", b"older")])
@@ -139,6 +148,16 @@ class CopyTests(TableCase):
         self.copy(self.stored("mem.a", b"old", offset=1), self.stored("mem.b", b"old", offset=1))
         self.copy(self.stored("mem.a", b"new", offset=2))
         self.assertEqual(self.visible(), {"mem.a": b"new"})
+
+    def test_copy_keeps_a_value_that_is_still_being_imported(self):
+        before = FakeLastValueStore()
+        before.values = {("default", "a"): self.stored("a", b"before")}
+        importer = self.values.prepare_import(before)
+        importer.load()
+        importer.start()
+        self.core.pass_time(QUIET_S + 1)
+        self.copy()
+        self.assertEqual(self.visible(), {"a": b"before"})
 
     def test_copy_does_not_undo_a_later_commit(self):
         self.begin_copy()

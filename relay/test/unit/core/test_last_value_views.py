@@ -7,6 +7,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.config import HistoryLimits
 from relay.core.channels.last_value_feeds import CHECK_S, FEED_BYTES, FRESH_S
 from relay.core.channels.last_value_log import ENTRY_BYTES, REMOVALS_MIN, LastValueLog
+from relay.core.channels.last_value_pages import LastValuePage
 from relay.core.channels.last_value_views import IDLE_S, SLACK_S, WAIT_S
 from relay.core.channels.last_values import LastValueEntry
 from relay.core.channels.replicated_last_values import ReplicatedLastValues
@@ -20,6 +21,10 @@ from relay.wire.binary import encode_frame
 from relay.wire.message import Message
 
 
+def stored(name, body):
+    return LastValue("default", name, encode_frame(Message(kinds.EVENT, name, body)), 0)
+
+
 class Leader:
     """An authority that the test can cut off."""
 
@@ -27,13 +32,13 @@ class Leader:
 
     def __init__(self):
         self.is_reachable = True
-        self.is_silent = False
+        self.answer = None
         self.confirmations = 0
 
     async def confirm(self):
         self.confirmations += 1
-        if self.is_silent:
-            await Deferred()
+        if self.answer is not None:
+            await self.answer
         if not self.is_reachable:
             raise Unavailable("no leader is known")
 
@@ -138,6 +143,17 @@ class ChangeTests(ViewCase):
         viewer.ask()
         self.assertEqual((len(viewer.values), viewer.end.more), (3, False))
 
+    def test_page_is_limited_in_bytes(self):
+        self.start(history=HistoryLimits(page_bytes_max=1024))
+        for name in "ab":
+            self.retain(f"s.{name}", bytes(1024))
+        self.assertEqual(self.open().page, ["s.a"])
+
+    def test_number_can_be_used_for_another_pattern(self):
+        self.retain("t.a", b"1")
+        self.open()
+        self.assertEqual((self.open("t.*").page, len(self.feeds)), (["t.a"], 1))
+
     def test_repeated_cursor_brings_the_same_changes(self):
         viewer = self.open()
         cursor = viewer.end.cursor
@@ -194,11 +210,12 @@ class CurrentTests(ViewCase):
         viewer.result(CHECK_S)
         self.assertGreater(viewer.end.current_ms, 0)
 
-    def test_check_that_hangs_does_not_count(self):
+    def test_check_counts_from_its_start(self):
         viewer = self.open()
-        self.leader.is_silent = True
-        viewer.ask()
-        viewer.result(FRESH_S + 0.4)
+        self.leader.answer = Deferred()
+        self.core.pass_time(CHECK_S + FRESH_S + 0.5)
+        self.leader.answer.callback(None)
+        viewer.ask(immediate=True)
         self.assertEqual(viewer.end.current_ms, 0)
 
     def test_node_that_is_behind_serves_only_viewers_without_values(self):
@@ -211,8 +228,7 @@ class CurrentTests(ViewCase):
     def test_only_committed_values_are_viewed(self):
         self.table.uncommitted = {}
         values = ReplicatedLastValues(self.core.hub, self.table)
-        stored = [LastValue("default", name, encode_frame(Message(kinds.EVENT, name, b"old")), 0) for name in "ab"]
-        values.apply_committed(stored)
+        values.apply_committed([stored(name, b"old") for name in "ab"])
         self.retain("a", b"")
         self.retain("b", b"live")
         viewer = self.open("*")
@@ -240,6 +256,52 @@ class CurrentTests(ViewCase):
         self.retain("s.a", b"1")
         self.core.pass_time(5 * CHECK_S)
         self.assertEqual((self.leader.confirmations, self.table.on_committed, self.feeds.bytes), (0, [], 0))
+
+
+class Source:
+    """A store whose reads the test answers."""
+
+    def __init__(self):
+        self.reads = []
+
+    def read_page(self, realm, pattern, after):
+        self.reads.append(Deferred())
+        return self.reads[-1]
+
+    def answer(self, **bodies):
+        self.reads.pop().callback(LastValuePage([stored(name, body) for name, body in bodies.items()], ""))
+
+
+class ReloadTests(ViewCase):
+    def setUp(self):
+        super().setUp()
+        self.source = self.table.source = Source()
+        self.viewer = Viewer(self.bob, "*")
+        self.viewer.open()
+        self.source.answer(kept=b"1", removed=b"1")
+        self.viewer.result()
+        self.feeds.reload()
+
+    def test_view_is_not_current_meanwhile(self):
+        self.viewer.ask()
+        self.assertEqual((self.viewer.end.current_ms, len(self.viewer.values)), (0, 2))
+
+    def test_viewer_gets_only_the_differences(self):
+        self.source.answer(kept=b"1", added=b"1")
+        self.viewer.ask()
+        self.assertEqual((self.viewer.page, self.viewer.end.reason), (["added", "removed"], ""))
+
+    def test_loaded_value_does_not_undo_a_later_change(self):
+        self.feeds.put(self.table.entry_of(stored("kept", b"2")))
+        self.source.answer(kept=b"1")
+        self.viewer.ask()
+        self.assertEqual(self.viewer.values, {"kept": b"2"})
+
+    def test_failed_read_removes_nothing_and_is_repeated(self):
+        self.source.reads.pop().errback(Unavailable("Redis is away"))
+        self.core.pass_time(CHECK_S + 0.1)
+        self.viewer.ask()
+        self.assertEqual((len(self.viewer.values), len(self.source.reads)), (2, 1))
 
 
 class LimitTests(ViewCase):

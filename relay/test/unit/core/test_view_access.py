@@ -1,7 +1,10 @@
 """Tests who may open a view of last values, who is asked about it, and when it ends."""
 
+import attrs
 from twisted.internet.defer import Deferred
 
+from relay.core.authorization import RESPONSE_CHANNEL_PREFIX
+from relay.core.channels.last_value_views import WAIT_S
 from relay.errors import Denied
 from relay.test.support.fixtures.channel_access import READER, ChannelAccessCase, Guard
 from relay.test.support.fixtures.credentials import Credentials, token
@@ -46,6 +49,14 @@ class AccessCase(ChannelAccessCase):
         self.assertEqual(viewer.open(**options), "ok")
         return viewer
 
+    def change_identity(self, client, **changes):
+        session = client.connection.session
+        session.identity = attrs.evolve(session.identity, **changes)
+
+    def set_rooms(self, client, *rooms):
+        permissions = client.connection.session.identity.permissions
+        self.change_identity(client, permissions=permissions.in_rooms(rooms))
+
     def refresh(self, client, permissions):
         self.assertEqual(self.result(client, kinds.REFRESH, body={"token": token("ann", permissions)}), "ok")
 
@@ -53,6 +64,46 @@ class AccessCase(ChannelAccessCase):
 class PermissionTests(AccessCase):
     def test_view_needs_the_permission_to_subscribe(self):
         self.assertEqual(Viewer(self.connect("ann", {"subscribe": ["news"]}), "room.*").open(), "denied")
+
+    def test_refused_view_does_not_replace_an_open_one(self):
+        viewer = self.open(self.connect("ann", {"subscribe": ["news"]}), "news")
+        self.assertEqual((Viewer(viewer.client, "room.*").open(), viewer.ask()), ("denied", "waiting"))
+
+    def test_names_of_the_node_are_refused(self):
+        self.assertEqual(Viewer(self.connect("ann", {"subscribe": ["$other"]}), "$other").open(), "denied")
+
+    def test_wildcard_does_not_reach_a_secret_channel(self):
+        self.start(http_hooks=[])
+        viewer = self.open(self.connect("ann", READER), "**")
+        self.retain(f"{RESPONSE_CHANNEL_PREFIX}secret", "news")
+        viewer.ask()
+        self.assertEqual(viewer.page, ["news"])
+
+    def test_authorizer_must_be_asked_about_another_role_or_other_rules(self):
+        for change in ({"authrole": "other"}, {"rules_digest": "other"}):
+            viewer = self.open(self.connect("ann", READER), "news")
+            self.change_identity(viewer.client, **change)
+            self.assertEqual(viewer.ask(), "expired")
+
+    def test_room_that_is_denied_brings_all_values_again(self):
+        ann = self.connect("ann", {"subscribe": ["room.*"], "deny": {"subscribe": ["room.{room}"]}})
+        viewer = self.open(ann, "room.*")
+        self.set_rooms(ann, "a")
+        self.assertEqual(viewer.ask(), "expired")
+
+    def test_rights_that_change_while_a_view_opens_do_not_end_it(self):
+        ann = self.connect("ann", READER)
+        viewer = self.open(ann, "room.*")
+        viewer.ask(open=True)
+        self.refresh(ann, WITHOUT_B)
+        self.assertEqual(viewer.result(), "unavailable")
+
+    def test_session_is_not_judged_while_its_grants_may_be_on_their_way(self):
+        ann = self.connect("ann", READER)
+        viewer = self.open(ann, "room.*")
+        viewer.ask()
+        ann.connection.session.migration = object()
+        self.assertEqual(viewer.result(WAIT_S + 0.1), "unavailable")
 
     def test_request_without_open_opens_nothing(self):
         self.assertEqual(Viewer(self.connect("ann", READER), "private.a").ask(), "not_found")
@@ -152,6 +203,19 @@ class ApprovalTests(AccessCase):
         viewer.result()
         self.retain("private.a")
         self.assertEqual((viewer.ask(), list(viewer.values)), ("ok", ["private.a"]))
+
+    def test_hook_is_not_asked_without_the_permission(self):
+        self.assertEqual(Viewer(self.connect("ann", {}), "private.a").open(), "denied")
+
+    def test_approval_does_not_outlast_the_permission(self):
+        ann = self.connect("ann", {"subscribe": ["private.{room}"]})
+        self.set_rooms(ann, "a")
+        viewer = Viewer(ann, "private.a")
+        viewer.open()
+        self.node.respond()
+        self.assertEqual(viewer.result(), "ok")
+        self.set_rooms(ann)
+        self.assertEqual(viewer.ask(), "denied")
 
     def test_approval_expires(self):
         viewer = self.ask_http_hook(expires_in_s=2)
