@@ -12,6 +12,7 @@ import itertools
 import json
 import socket
 import time
+from collections import deque
 from typing import NamedTuple
 from urllib.parse import quote, unquote
 
@@ -173,10 +174,13 @@ class TcpClient(Client):
 class RelayClient(WebSocketClient):
     credentials = ("token", "password", "cookie", "nothing")
 
+    def __init__(self, name):
+        super().__init__(name)
+        self._view_numbers = {}
+        self._partial_replies = deque(maxlen=100)
+
     def log_in(self, node, login):
         self._received = 0
-        self._view_numbers = {}
-        self._partial_replies = []
         credentials = {"user": login.user, "password": login.password, "token": login.token}
         self._welcome = self._hello(node, login, realm=login.realm, **credentials)
         return True
