@@ -37,7 +37,7 @@ CONSOLE: Final = tuple(
 CLIENT_CORE: Final = tuple(
     sorted(file.name for file in (_PACKAGE / "client/browser").iterdir() if file.name.startswith("relay-core-"))
 )
-"""The modules that relay.js is made of. They are served because the files of 1.0.0rc1 import them."""
+"""The modules that relay.js is made of. They are served because relay-views.js and 1.0.0rc1 import them."""
 STATIC: Final[dict[str, tuple[str, str]]] = {
     "": ("admin/static/index.html", "text/html; charset=utf-8"),
     "relay.js": ("client/browser/relay.js", "text/javascript; charset=utf-8"),
@@ -53,6 +53,8 @@ STATIC: Final[dict[str, tuple[str, str]]] = {
     "relay-jobs.d.ts": ("client/browser/relay-jobs.d.ts", "text/plain; charset=utf-8"),
     "relay-live.js": ("client/browser/relay-live.js", "text/javascript; charset=utf-8"),
     "relay-live.d.ts": ("client/browser/relay-live.d.ts", "text/plain; charset=utf-8"),
+    "relay-views.js": ("client/browser/relay-views.js", "text/javascript; charset=utf-8"),
+    "relay-views.d.ts": ("client/browser/relay-views.d.ts", "text/plain; charset=utf-8"),
     "relay-rooms.js": ("client/browser/relay-rooms.js", "text/javascript; charset=utf-8"),
     "relay-rooms.d.ts": ("client/browser/relay-rooms.d.ts", "text/plain; charset=utf-8"),
     "relay-counted.js": ("client/browser/relay-counted.js", "text/javascript; charset=utf-8"),
@@ -66,7 +68,14 @@ STATIC: Final[dict[str, tuple[str, str]]] = {
     **{f"console/{name}.js": (f"admin/console/{name}.js", "text/javascript; charset=utf-8") for name in CONSOLE},
 }
 """Maps each URL path to a file in the package and its content type."""
-REPLACEABLE: Final = ("relay-jobs.js", "relay-jobs.d.ts", "relay-live.js", "relay-live.d.ts")
+REPLACEABLE: Final = (
+    "relay-jobs.js",
+    "relay-jobs.d.ts",
+    "relay-live.js",
+    "relay-live.d.ts",
+    "relay-views.js",
+    "relay-views.d.ts",
+)
 """The paths that yield to a file in ``http.files``. List each new path here, since applications may already use it.
 
 ``CLIENT_CORE`` is left out, because only relay's own files import those modules.

@@ -53,6 +53,8 @@ const OPTION_NAMES = {
   "receiveFiles": ["accept", "onFile", "onProgress", "direct", "keepOnDirect"],
   "live": ["token", "pauseMs"],
   "useLive": ["token", "pauseMs"],
+  "lastValuesView": ["token", "timeoutMs", "signal"],
+  "useLastValues": ["token"],
   "useHistory": ["since", "pageSize", "eventsMax", "token"],
 };
 

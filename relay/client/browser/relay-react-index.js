@@ -7,3 +7,4 @@
 export { RelayProvider, useConnection, useHistory, usePresence, useRelay, useSubscription } from "./relay-react.js";
 export { useJob } from "./relay-react-jobs.js";
 export { useLive } from "./relay-react-live.js";
+export { useLastValues } from "./relay-react-views.js";

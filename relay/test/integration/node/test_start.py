@@ -224,7 +224,7 @@ class PublishedFileTests(SynchronousTestCase):
         self.addCleanup(node.close)
         public = node.folder / "public"
         public.mkdir()
-        for name in ("relay-jobs.js", "relay-live.js", "relay-queues.js"):
+        for name in ("relay-jobs.js", "relay-live.js", "relay-views.js", "relay-queues.js"):
             (public / name).write_bytes(b"// ours")
         node.config["listeners"][0]["http"] = {"files": str(public)}
         node.start()
@@ -235,6 +235,7 @@ class PublishedFileTests(SynchronousTestCase):
 
         self.assertEqual(download("relay-jobs.js"), b"// ours")
         self.assertEqual(download("relay-live.js"), b"// ours")
+        self.assertEqual(download("relay-views.js"), b"// ours")
         self.assertIn(b"followJob", download("relay-jobs.d.ts"))
         self.assertIn(b"class Queues", download("relay-queues.js"))
 

@@ -97,3 +97,11 @@ class PackageTests(SynchronousTestCase):
         }
         with running(config) as node:
             self.node("live_queries.mjs", node.websocket, SECRET, str(hook_port))
+
+    def test_views_of_last_values(self):
+        self.project()
+        for name in ("views.mjs", "module_tools.mjs"):
+            shutil.copy(JS / name, self.folder)
+        config = {"auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}]}, "limits": {"subscriptions_max": 3}}
+        with running(config) as node:
+            self.node("views.mjs", node.websocket, SECRET)

@@ -11,8 +11,9 @@ import { receiveFiles, sendFile } from "relay-messaging/files";
 import { cancelJob, followJob } from "relay-messaging/jobs";
 import { live } from "relay-messaging/live";
 import { Queues } from "relay-messaging/queues";
-import { RelayProvider, useHistory, useLive } from "relay-messaging/react";
+import { RelayProvider, useHistory, useLastValues, useLive } from "relay-messaging/react";
 import { Rooms } from "relay-messaging/rooms";
+import { lastValuesView } from "relay-messaging/views";
 import ts from "typescript";
 import { FakeSocket } from "./fake_socket.mjs";
 
@@ -99,6 +100,8 @@ const mistakes = {
   "live": (client) => live(client, "news", ignore, unknown),
   "useHistory": () => render(() => useHistory("news", unknown)),
   "useLive": () => render(() => useLive("news", ignore, [], unknown)),
+  "lastValuesView": (client) => lastValuesView(client, "news", ignore, unknown),
+  "useLastValues": () => render(() => useLastValues("news", unknown)),
 };
 
 /** Makes a mistake, and resolves with the names that its warning lists. The request itself may fail or never end. */

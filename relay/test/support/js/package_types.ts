@@ -6,8 +6,9 @@ import type { Direct } from "relay-messaging/direct";
 import { sendFile } from "relay-messaging/files";
 import { live } from "relay-messaging/live";
 import { Queues, type ConsumeOptions, type Delivery, type EnqueueOptions } from "relay-messaging/queues";
-import { useHistory, useJob, useLive, useRelay } from "relay-messaging/react";
+import { useHistory, useJob, useLastValues, useLive, useRelay } from "relay-messaging/react";
 import { Rooms } from "relay-messaging/rooms";
+import { lastValuesView } from "relay-messaging/views";
 
 interface Line { text: string }
 
@@ -44,6 +45,16 @@ live(relay, "chat", loadLine).get().value?.missing;
 useLive("chat", loadLine, [1], { token: (channel) => channel }).value?.text.length;
 // @ts-expect-error
 useLive("chat", loadLine).value?.missing;
+
+const lines = await lastValuesView<Line>(relay, "chat.*", (view, channels) => view.get(channels[0])?.value.text);
+for (const [channel, { value }] of lines) console.log(channel.length, value.text, lines.isCurrent, lines.error?.code);
+// @ts-expect-error
+lines.delete("chat.1");
+// @ts-expect-error
+lines.get("chat.1")?.value.missing;
+useLastValues<Line>("chat.*", { token: (pattern) => pattern }).values.get("chat.1")?.value.text.length;
+// @ts-expect-error
+useLastValues<Line>("chat.*").values.get("chat.1")?.value.missing;
 
 interface Paths {
   "/call/say": {
