@@ -51,6 +51,8 @@ type Client struct {
 	providers     routes[CallHandler]
 	callRoutes    routes[CallHandler]
 	consumers     map[string]*Consumer
+	views         map[uint64]*LastValuesView // by the number that the server knows them by
+	lastView      uint64
 	calls         map[uint32]*Request // the server's calls that have not been answered
 	runningCalls  int
 	runningJobs   []*job // in the order in which they began, including those of stopped consumers
@@ -92,6 +94,7 @@ func Connect(ctx context.Context, urls string, opts ...Option) (*Client, error) 
 		requests:    map[uint32]*outgoing{},
 		interests:   map[interestKey]*interest{},
 		consumers:   map[string]*Consumer{},
+		views:       map[uint64]*LastValuesView{},
 		calls:       map[uint32]*Request{},
 	}
 	c.ctx, c.cancel = context.WithCancelCause(context.Background())
@@ -150,8 +153,8 @@ func (c *Client) CloseAndRelease() {
 	c.Close()
 }
 
-// Drain closes the client gracefully. It stops all subscriptions, registrations and consumers, waits until their
-// handlers have processed what was already received, and flushes. The client is closed even if Drain fails.
+// Drain closes the client gracefully. It stops all subscriptions, views, registrations and consumers, waits until
+// their handlers have processed what was already received, and flushes. The client is closed even if Drain fails.
 //
 // A handler must not wait for Drain, because Drain waits for the handler.
 func (c *Client) Drain(ctx context.Context) error {
@@ -165,6 +168,9 @@ func (c *Client) Drain(ctx context.Context) error {
 		// This is repeated, because a subscription that was still getting its token can be added at any time.
 		for _, i := range c.interests {
 			i.leaveLocked()
+		}
+		for _, v := range c.views {
+			v.Close()
 		}
 		return len(c.interests) == 0 && c.workers == 0 && len(c.requests) == 0
 	})

@@ -56,7 +56,9 @@ type connection struct {
 	transport
 	activity  *activity
 	heartbeat time.Duration
-	wake      chan struct{} // wakes the writer
+	wake      chan struct{}   // wakes the writer
+	ctx       context.Context // cancelled when the connection has been lost
+	cancel    context.CancelFunc
 
 	// The fields below are guarded by Client.mu.
 	control  []*wireFrame // frames that bypass the outbox
@@ -169,6 +171,7 @@ func (c *Client) attempt(ctx context.Context, server server) (*connection, failu
 	ctx, cancel := context.WithTimeout(ctx, c.opts.connectTimeout)
 	defer cancel()
 	conn := &connection{activity: &activity{start: time.Now()}, wake: make(chan struct{}, 1)}
+	conn.ctx, conn.cancel = context.WithCancel(context.Background())
 	var err error
 	if conn.transport, err = openTransport(ctx, server, &c.opts, conn.activity); err != nil {
 		return nil, failure{err: err}
@@ -276,6 +279,7 @@ func (c *Client) serve(conn *connection) failure {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.conn = nil
+	conn.cancel()
 	c.broadcastLocked()
 	if silent != nil {
 		lost.err = silent

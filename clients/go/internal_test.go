@@ -293,3 +293,11 @@ func TestTruncatedWebSocketMessage(t *testing.T) {
 		}
 	}
 }
+
+func TestViewDiscardsAnAnswerThatLacksAReply(t *testing.T) {
+	f := &viewFollower{cursor: "before"}
+	_, err := f.apply(viewPage{viewEnd: viewEnd{Cursor: "after", Count: 1}})
+	if !isTemporary(err) || f.cursor != "before" {
+		t.Fatalf("got the error %v and the cursor %q", err, f.cursor)
+	}
+}

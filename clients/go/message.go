@@ -96,7 +96,7 @@ type Message struct {
 	Tags     map[string]string
 	// Time is when the server accepted the message. It is set for stored messages, and otherwise may be zero.
 	Time time.Time
-	// Retained reports that this is a channel's last value, as requested by [WithRetained].
+	// Retained reports that this is a channel's last value, from [WithRetained] or a [LastValuesView].
 	Retained bool
 }
 
