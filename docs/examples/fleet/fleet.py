@@ -69,16 +69,18 @@ class Fleet:
     async def deliver(self, job: Delivery) -> None:
         """Store a command where its device finds it. If this raises an exception, the queue tries again later."""
         command = job.decode(Command)
-        await self.client.publish(f"fleet.{command.device}.commands", {"speed": command.speed}, flags=["retained"])
+        await self.client.publish(f"fleet.{command.device}.commands", {"speed": command.speed})
 
     @singleton
     async def publish_summaries(self) -> None:
         """Tell the pages how the fleet is doing. However many nodes and workers there are, only one runs this."""
-        while True:
-            latest = await self.client.last_values("fleet.*.telemetry", limit=1_000_000)
-            low = [event.name.split(".")[1] for event in latest if self.needs_battery(event.body)]
-            await self.client.publish("fleet.summary", {"devices": len(latest), "low": low}, flags=["retained"])
-            await asyncio.sleep(self.options.summary_every_s)
+        async with await self.client.last_values_view("fleet.*.telemetry") as latest:
+            while latest.error is None:
+                low = sorted(name.split(".")[1] for name, event in latest.items() if self.needs_battery(event.body))
+                summary = {"devices": len(latest), "low": low, "current": latest.is_current}
+                await self.client.publish("fleet.summary", summary)
+                await asyncio.sleep(self.options.summary_every_s)
+            raise latest.error  # relay logs this, and runs the method again.
 
     def needs_battery(self, body: bytes) -> bool:
         try:

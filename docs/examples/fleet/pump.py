@@ -19,5 +19,5 @@ client.connect_async("127.0.0.1", port)  # This keeps trying while the node is d
 client.loop_start()
 
 for battery in itertools.cycle(range(100, 0, -1)):
-    client.publish(f"fleet/{name}/telemetry", json.dumps({**state, "battery": battery}), qos=1, retain=True)
+    client.publish(f"fleet/{name}/telemetry", json.dumps({**state, "battery": battery}), qos=1)
     time.sleep(1)

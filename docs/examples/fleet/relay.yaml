@@ -30,7 +30,11 @@ auth:
       permissions: *device
 
 channels:
-  - {pattern: "fleet.*.telemetry", history: {kind: durable, messages_max: 1000}}    # for one day, unless you set age_s_max
+  - pattern: "fleet.*.telemetry"
+    retained: true
+    history: {kind: durable, messages_max: 1000}    # for one day, unless you set age_s_max
+  - {pattern: "fleet.*.commands", retained: true}
+  - {pattern: fleet.summary, retained: true}
 
 queues:
   - {pattern: commands, backoff_s_max: 10}

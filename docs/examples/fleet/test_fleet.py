@@ -54,7 +54,7 @@ class FleetTests(TestCase):
 
     async def test_summary_names_a_low_battery(self):
         pump = await self.log_in_as_pump()
-        await pump.publish("fleet.pump-1.telemetry", {"speed": 0, "battery": 5}, flags=["retained"])
+        await pump.publish("fleet.pump-1.telemetry", {"speed": 0, "battery": 5})
         summaries = await self.ann.subscribe("fleet.summary")
         summary = await anext(event.value async for event in summaries if event.value["devices"])
-        self.assertEqual(summary, {"devices": 1, "low": ["pump-1"]})
+        self.assertEqual(summary, {"devices": 1, "low": ["pump-1"], "current": True})

@@ -139,7 +139,11 @@ class SummaryTests(FleetCase):
         ann = await self.log_in("ann")
         summaries = []
         await ann.subscribe("fleet.summary", lambda event: summaries.append(event.value))
-        await until(lambda: {"devices": 1001, "low": ["pump-1000"]} in summaries, lambda: summaries[-1:])
+        expected = {"devices": 1001, "low": ["pump-1000"], "current": True}
+        await until(lambda: expected in summaries, lambda: summaries[-1:])
+
+        await tester.publish("fleet.pump-1000.telemetry", b"")
+        await until(lambda: summaries[-1] == {"devices": 1000, "low": [], "current": True}, lambda: summaries[-1:])
 
 
 class AccessTests(FleetCase):

@@ -41,8 +41,9 @@ async function showFleet(session) {
   await session.subscribe("fleet.summary", showSummary, { get_retained: true });
 }
 
-function showSummary([{ devices, low }]) {
-  document.getElementById("summary").textContent = `Devices: ${devices}. Low battery: ${low.join(", ") || "none"}.`;
+function showSummary([{ devices, low, current }]) {
+  const warning = current ? "" : " This may be out of date.";
+  document.getElementById("summary").textContent = `Devices: ${devices}. Low battery: ${low.join(", ") || "none"}.${warning}`;
 }
 
 function addDevice(session, topic, subscribed) {
