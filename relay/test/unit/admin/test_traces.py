@@ -218,6 +218,13 @@ class TraceTests(ApiCase):
         self.assertEqual([trace.kind for trace in follower.received], ["subscribe", "subscribe", "call", "bind"])
         self.assertNotIn("hunter2", str(follower.received))
 
+    def test_token_of_a_view_is_never_shown(self):
+        follower = self.follow(user="ann")
+        self.ann.send(kinds.LAST_VALUES, "a", {"view": 1, "open": True, "token": "hunter2"})
+        self.core.pass_time(TIMEOUT_S + 2)
+        self.assertEqual([trace.kind for trace in follower.received], ["last_values"])
+        self.assertNotIn("hunter2", str(follower.received))
+
     def test_compressed_body_is_omitted(self):
         follower = self.follow(user="ann")
         body = gzip.compress(b'{"password": "hunter2"}')

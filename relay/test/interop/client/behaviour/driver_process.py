@@ -29,13 +29,19 @@ def driver_command(language, sources):
         command = [require("node"), "--experimental-websocket", "--no-warnings", HERE / "driver.mjs", modules]
         return command if sources == CURRENT_SOURCES else [*command, "earlier"]
 
+    return [build_go_program("driver.go", sources)]
+
+
+@functools.cache
+def build_go_program(name, sources):
+    """Build one of this package's Go files with the client from a tree of ``sources``, and return the program."""
     go = require("go-1.23", "checkout")
-    program = Path(tempfile.mkdtemp(dir=scratch_directory())) / "go-driver"
-    source = program.with_name("driver.go")
-    source.write_text(with_module_path((HERE / "driver.go").read_text("utf-8"), sources), "utf-8")
+    source = Path(tempfile.mkdtemp(dir=scratch_directory())) / name
+    program = source.with_name(f"go-{source.stem}")
+    source.write_text(with_module_path((HERE / name).read_text("utf-8"), sources), "utf-8")
     build = [go, "build", "-o", program, source]
     subprocess.run(build, cwd=sources / "clients" / "go", env={**os.environ, "GOWORK": "off"}, check=True, timeout=600)
-    return [program]
+    return program
 
 
 class DriverProcess:
