@@ -63,12 +63,14 @@ class NodeTests(SynchronousTestCase):
         with running({"workers": WORKERS, "channels": CHANNELS}) as node:
             asyncio.run(scenario(node))
 
-    def test_view_renews_its_token_until_that_is_refused(self):
+    def test_view_renews_its_token_through_failures_until_that_is_refused(self):
         calls = []
 
         def fetch_token():
             calls.append(time.time())
-            channel = "private.a" if len(calls) < 3 else "another"
+            if len(calls) in (1, 3):
+                raise OSError("the back end is down")
+            channel = "private.a" if len(calls) < 5 else "another"
             return sign({"sub": "ann", "channel": channel, "exp": int(time.time()) + 3})
 
         async def scenario(node):
@@ -78,7 +80,7 @@ class NodeTests(SynchronousTestCase):
                 view = await client.last_values_view("private.a", lambda view, channels: None, token=fetch_token)
                 self.assertEqual(list(view), ["private.a"])
                 await until(lambda: view.error)
-                self.assertEqual((type(view.error), len(view), len(calls)), (Denied, 0, 3))
+                self.assertEqual((type(view.error), len(view), len(calls)), (Denied, 0, 5))
 
         with running({"auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET, "leeway_s": 0}]}}) as node:
             asyncio.run(scenario(node))
