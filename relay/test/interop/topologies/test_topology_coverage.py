@@ -27,6 +27,7 @@ BEHAVIOURS_BY_GUIDE = {
     "http-hooks": [features.hook_rejects_before_anything_is_forwarded],
     "identity-providers": [admin.issued_token_is_valid_until_revoked],
     "key-value": [steady.keys_are_shared, steady.election_has_one_winner, features.watcher_sees_a_lease_expire],
+    "live-queries": [steady.histories_are_identical, changes.recovery_hides_no_gap],
     "long-jobs": [admin.tracked_job_is_followed_anywhere, admin.tracked_job_is_cancelled_anywhere],
     "logging": [admin.plugins_and_their_errors_are_listed_anywhere],
     "peer-to-peer": [steady.peers_exchange_signals, following.conversation_survives_a_crash],
