@@ -200,7 +200,7 @@ class Query {
     if (this.client.state === "closed") {
       this.closedError ??= new RequestError("the client is closed; create a new one", CONNECTION_CLOSED, false, "not_done");
     }
-    const error = this.loadError ?? this.closedError ?? this.watches.find((watch) => watch.error)?.error;
+    const error = this.loadError ?? this.closedError ?? this.watches.find((watch) => watch.problem)?.problem;
     const hearsAll = this.client.state === "open" && this.watches.every((watch) => watch.isHeard);
     const isCurrent = hearsAll && this.coveredGapCount === this.gapCount && !error;
     let status = "loading";
@@ -300,7 +300,12 @@ class ChannelWatch {
     this.isRecovering = false;
     this.hasGivenUp = false;
     this.error = undefined;
+    this.checkError = undefined; // Why the node could not read the history, as when it is cut off from the others.
     this.retryTimer = undefined;
+  }
+
+  get problem() {
+    return this.error ?? this.checkError;
   }
 
   get isHeard() {
@@ -320,13 +325,14 @@ class ChannelWatch {
 
     const attempt = (this.attempt = {});
     const whileCurrent = (handle) => (error) => this.attempt === attempt && handle(error);
-    const onAnnouncement = whileCurrent(() => this.subscription && this.query.handleAnnouncement());
+    const onAnnouncement = whileCurrent(() => this.subscription && this.handleAnnouncement());
     const options = {
       token: this.token,
       onEnd: whileCurrent((error) => (error.code === EXPIRED ? this.replace() : this.fail(error, error.temporary))),
       _watcher: {
         onInterrupted: whileCurrent(() => this.awaitRecovery()),
         onDisplaced: whileCurrent(() => this.replace()),
+        onChecked: whileCurrent((error) => this.handleCheck(error)),
       },
     };
     let subscription;
@@ -344,6 +350,7 @@ class ChannelWatch {
 
     this.subscription = subscription;
     this.isRecovering = false;
+    this.checkError = undefined;
     this.error = subscription.since ? undefined : missingHistoryError(this.channel);
     if (this.error) this.giveUp();
     this.query.handleHeard(true);
@@ -359,9 +366,23 @@ class ChannelWatch {
     subscription.unsubscribe().catch((error) => this.client._complain({ kind: "unsubscribe", name: this.channel }, error));
   }
 
+  handleAnnouncement() {
+    this.handleCheck(undefined);
+    this.query.handleAnnouncement();
+  }
+
+  /** Handles the result of the client's check for missed events. After a failure, only a new load is current. */
+  handleCheck(error) {
+    const hasReturned = this.checkError && !error;
+    this.checkError = error;
+    if (hasReturned) this.query.catchUp();
+    else if (error) this.query.report();
+  }
+
   /** Notes that the node has lost the subscription. The client subscribes again, and then dispatches `recovered`. */
   awaitRecovery() {
     this.isRecovering = true;
+    this.checkError = undefined; // The recovery is a check too.
     this.query.report();
   }
 

@@ -298,6 +298,19 @@ test("after a failed recovery, the status is stale until a new load has ended", 
   await shows(query, "live", 3);
 });
 
+test("a query is stale while its node cannot read the history", async () => {
+  const board = new Board();
+  const query = await watchUntilLive(board);
+  const cutOff = Object.assign(new Error("this node has lost Redis"), { temporary: true });
+  client._page = () => Promise.reject(cutOff);
+  client.positions.leftOut();
+  assert.equal(await errorOf(query), cutOff);
+
+  board.version = 1;
+  delete client._page;
+  await shows(query, "live", 1);
+});
+
 test("dropped frames cause a load", async () => {
   const board = new Board();
   const query = await watchUntilLive(board);
