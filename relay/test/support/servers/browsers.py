@@ -15,6 +15,7 @@ from selenium.webdriver.support.wait import WebDriverWait
 
 from relay.test.support.requirements import require
 from relay.test.support.servers.conda import conda_prefix
+from relay.util.ports import free_port
 
 WAIT_S = 20.0
 DESKTOP = (1366, 900)
@@ -59,7 +60,7 @@ class Tab:
             options.add_argument(argument)
         options.binary_location = require("chromium")
         options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
-        service = Service(require("chromedriver"))
+        service = Service(require("chromedriver"), port=free_port())
         self.driver: Any = webdriver.Chrome(options=options, service=service)
 
     def sign_in(self, page: str, name: str) -> None:
@@ -125,7 +126,7 @@ class FirefoxTab(Tab):
         options.binary_location = require("firefox")
         # Firefox would otherwise announce the candidates of WebRTC to the local network by mDNS.
         options.set_preference("media.peerconnection.ice.obfuscate_host_addresses", False)
-        service = webdriver.FirefoxService(str(conda_prefix(GECKODRIVER) / "bin" / "geckodriver"))
+        service = webdriver.FirefoxService(str(conda_prefix(GECKODRIVER) / "bin" / "geckodriver"), port=free_port())
         self.driver = webdriver.Firefox(options=options, service=service)
 
 
