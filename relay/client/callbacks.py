@@ -6,6 +6,7 @@ import inspect
 import logging
 from asyncio import CancelledError
 from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
 from typing import Any, Final, Protocol
 
 from relay.client.events import Event
@@ -59,6 +60,11 @@ class CallbackHost(Protocol):
         """Return whether the node's stop may have caused a job's error."""
 
 
+def _warn(runtime: Runtime, text: str) -> None:
+    warn = getattr(runtime, "_warn", logging.getLogger("relay.client").warning)
+    warn(text)
+
+
 class Callbacks:
     """Holds the callbacks that were passed to ``relay.client.api.open_client``, and calls application code safely."""
 
@@ -79,7 +85,7 @@ class Callbacks:
         self._host: CallbackHost | None = getattr(runtime, "callback_host", None)
         self._runtime = runtime
         self._log_throttle = ErrorLogThrottle(runtime.now)
-        self.mistakes = MistakeWarnings(self.warn)
+        self.mistakes = MistakeWarnings(partial(_warn, runtime))  # A bound method would make a cycle.
         exits = () if self._host is None else EXITS
         self.raised: tuple[type[BaseException], ...] = (*RAISED, *exits)
         self.failures: tuple[type[BaseException], ...] = (Exception, *exits)  # The same for awaiting.
@@ -187,8 +193,7 @@ class Callbacks:
 
     def warn(self, text: str) -> None:
         """Log a warning, with the standard library unless the runtime has a log of its own."""
-        warn = getattr(self._runtime, "_warn", logging.getLogger("relay.client").warning)
-        warn(text)
+        _warn(self._runtime, text)
 
     def log_error(self, what: str, error: BaseException) -> None:
         """Log an error, subject to a rate limit."""

@@ -112,6 +112,20 @@ async def read_history(scene):
     scene.client.position(name)
 
 
+@operation(REQUESTS, Client="last_values_view", LastValuesView="close items values")
+async def view_last_values(scene):
+    name = scene.name()
+    await scene.peer.publish(name, 1, flags=["retained"], ttl_ms=10_000)
+
+    async def read_view():
+        view = await scene.client.last_values_view(name, ignore)
+        view.items()
+        view.values()
+        view.close()
+
+    await scene.attempt(read_view)
+
+
 @operation(REQUESTS, Client="presence online")
 async def ask_for_presence(scene):
     await scene.attempt(scene.client.presence, scene.name())
