@@ -174,8 +174,8 @@ class CommandTests(unittest.TestCase):
         serve = self.start_command("serve", "slow", f"echo $$ > {mark}; sleep 600")
         await serve.wait_for_output(b"answering")
         err = await self.output("call", "slow", "--timeout", "5", status=5)
-        # Either the client's deadline or the node's can expire first.
-        self.assertRegex(err, "^relay: deadline: (the provider did not answer|no answer) in time\n$")
+        # The node's deadline, the provider's or the caller's can expire first.
+        self.assertRegex(err, "^relay: deadline(|: the provider did not answer in time|: no answer in time)\n$")
         pid = int(Path(mark).read_text())  # noqa: ASYNC240 - a test may wait for a file of two bytes
         await until_twisted(reactor, lambda: not is_running(pid))
         serve.process.send_signal(signal.SIGINT)
