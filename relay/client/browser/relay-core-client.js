@@ -583,6 +583,11 @@ export class Client extends EventTarget {
     return [...this._listeners.get(type).values()].some((options) => !options?.signal?.aborted);
   }
 
+  /** Calls a token function for an add-on module, which cannot import what is inside relay.js. */
+  _fetchToken(source) {
+    return fetchToken(source, this.options);
+  }
+
   _complain(message, error) {
     this.dispatchEvent(new CustomEvent("trouble", { detail: { message, error } }));
   }

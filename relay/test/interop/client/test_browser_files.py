@@ -29,9 +29,13 @@ def current_files(*names):
     return {name: CLIENT / name for name in names}
 
 
-def reachable_files():
-    """Return the names of the package's entry files, and of everything that they import."""
-    found = set(re.findall(r'"default": "\./(.+?)"', (CLIENT / "package.json").read_text("utf-8")))
+def entry_files(folder=CLIENT):
+    return set(re.findall(r'"default": "\./(.+?)"', (folder / "package.json").read_text("utf-8")))
+
+
+def reachable_files(entries):
+    """Return the names of the entry files, and of everything that they import today."""
+    found = set(entries)
     waiting = list(found)
     while waiting:
         source = (CLIENT / waiting.pop()).read_text("utf-8")
@@ -42,11 +46,17 @@ def reachable_files():
 
 
 class ImportTests(SynchronousTestCase):
-    def test_no_entry_file_needs_a_file_that_0_8_lacked(self):
-        self.assertEqual(reachable_files() - files_of(VERSION_0_8).keys(), set())
+    def test_no_entry_file_of_0_8_needs_a_file_that_it_lacked(self):
+        old_files = files_of(VERSION_0_8)
+        old_entries = entry_files(old_files["relay.js"].parent)
+        self.assertIn("relay-react-jobs.js", old_entries)
+        self.assertEqual(reachable_files(old_entries) - old_files.keys(), set())
+
+    def test_no_entry_file_needs_a_part_of_relay_js(self):
+        self.assertEqual([name for name in reachable_files(entry_files()) if name.startswith("relay-core-")], [])
 
     def test_each_error_class_exists_once_in_a_page(self):
-        sources = "".join((CLIENT / name).read_text("utf-8") for name in reachable_files())
+        sources = "".join((CLIENT / name).read_text("utf-8") for name in reachable_files(entry_files()))
         counts = Counter(re.findall(r"class (\w+) extends \w*Error\b", sources))
         self.assertIn("RelayError", counts)
         self.assertEqual([name for name, count in counts.items() if count > 1], [])
