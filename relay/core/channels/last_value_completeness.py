@@ -38,13 +38,13 @@ class Completeness:
     def __init__(self, hub: Hub) -> None:
         self.unshared_reason = ""
         self._hub = hub
-        self._authorities: list[Authority] = []
+        self._authorities: dict[Authority, Callable[[str], bool]] = {}
         self._starting_until_s = 0.0
-        self._readers: dict[object, tuple[TimerCall, Callable[[], object]]] = {}
+        self._readers: dict[object, tuple[TimerCall, str, Callable[[], object]]] = {}
 
-    def add(self, authority: Authority) -> None:
-        """Add an authority, while the node is being assembled."""
-        self._authorities.append(authority)
+    def add(self, authority: Authority, concerns: Callable[[str], bool] = lambda pattern: True) -> None:
+        """Add an authority, while the node is being assembled. Only readers of patterns that it ``concerns`` wait."""
+        self._authorities[authority] = concerns
         self._starting_until_s = self._hub.clock.seconds() + STARTING_S
 
     async def confirm(self) -> None:
@@ -52,28 +52,29 @@ class Completeness:
         for authority in self._authorities:
             await authority.confirm()
 
-    def when_caught_up(self, read: Callable[[], object]) -> None:
+    def when_caught_up(self, pattern: str, read: Callable[[], object]) -> None:
         """Call ``read`` now, unless the process has just started and is behind. Then wait up to ``CATCH_UP_WAIT_S``."""
-        if self._is_starting and len(self._readers) < WAITING_READERS_MAX:
+        if self._is_loading(pattern) and len(self._readers) < WAITING_READERS_MAX:
             key = object()
-            self._readers[key] = self._hub.wheel.call_later(CATCH_UP_WAIT_S, partial(self._release, key)), read
+            timer = self._hub.wheel.call_later(CATCH_UP_WAIT_S, partial(self._release, key))
+            self._readers[key] = timer, pattern, read
         else:
             read()
 
     def loading_ended(self) -> None:
-        """Let the waiting readers continue, if every authority has now loaded its values."""
-        if not self._is_starting:
+        """Let those readers continue whose authorities have now loaded their values."""
+        if all(authority.has_loaded for authority in self._authorities):
             self._starting_until_s = 0.0
-            for key in list(self._readers):
+        for key, (_, pattern, _) in list(self._readers.items()):
+            if key in self._readers and not self._is_loading(pattern):
                 self._release(key)
 
-    @property
-    def _is_starting(self) -> bool:
+    def _is_loading(self, pattern: str) -> bool:
         if self._hub.clock.seconds() >= self._starting_until_s:
             return False
-        return not all(authority.has_loaded for authority in self._authorities)
+        return any(not authority.has_loaded and concerns(pattern) for authority, concerns in self._authorities.items())
 
     def _release(self, key: object) -> None:
-        timer, read = self._readers.pop(key)
+        timer, _, read = self._readers.pop(key)
         timer.cancel()
         read()

@@ -267,6 +267,13 @@ class StartTests(TableCase):
         self.core.pass_time(2.1 - CATCH_UP_WAIT_S)
         self.assertEqual(self.bodies(), [b"old", b"old"])
 
+    def test_only_readers_of_the_missing_values_wait(self):
+        self.table.completeness.add(self.part, concerns=lambda pattern: pattern == "a")
+        self.ann.send(kinds.LAST_VALUES, "a")
+        self.assertEqual(self.bodies(), [])
+        self.ann.send(kinds.LAST_VALUES, "*")
+        self.assertEqual(self.bodies(), [b"old"])
+
     def test_later_pages_do_not_wait(self):
         self.ann.send(kinds.LAST_VALUES, "*", {"after": "0"})
         self.assertEqual(self.bodies(), [b"old"])
