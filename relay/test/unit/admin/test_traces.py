@@ -213,16 +213,10 @@ class TraceTests(ApiCase):
         self.ann.send(kinds.SUBSCRIBE, "a", {"token": "hunter2"})
         self.ann.send(kinds.SUBSCRIBE, "b", b"\x81\xa5token\xa7hunter2", codec=kinds.MSGPACK)
         self.ann.send(kinds.PULL, "login", {"args": [{"ticket": "hunter2"}, "eyJhbGci.hunter2.x"]}, codec=kinds.WAMP)
+        self.ann.send(kinds.LAST_VALUES, "a", {"view": 1, "open": True, "token": "hunter2"})  # It is not traced.
         self.ann.send(kinds.BIND, "", {"token": "hunter2"})
         self.core.pass_time(TIMEOUT_S + 2)
         self.assertEqual([trace.kind for trace in follower.received], ["subscribe", "subscribe", "call", "bind"])
-        self.assertNotIn("hunter2", str(follower.received))
-
-    def test_token_of_a_view_is_never_shown(self):
-        follower = self.follow(user="ann")
-        self.ann.send(kinds.LAST_VALUES, "a", {"view": 1, "open": True, "token": "hunter2"})
-        self.core.pass_time(TIMEOUT_S + 2)
-        self.assertEqual([trace.kind for trace in follower.received], ["last_values"])
         self.assertNotIn("hunter2", str(follower.received))
 
     def test_compressed_body_is_omitted(self):
