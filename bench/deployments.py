@@ -302,9 +302,9 @@ def relay_beside_centrifugo(nodes: int = 1, **sections: Any) -> Iterator[Deploym
 
 
 @contextlib.contextmanager
-def relay_for_centrifuge() -> Iterator[Deployment]:
+def relay_for_centrifuge(source: Path = ROOT) -> Iterator[Deployment]:
     """Run relay for Centrifuge clients. Every channel has presence and an in-memory history."""
-    with relay_beside_centrifugo(channels=room_histories("memory", HISTORY_MESSAGES)) as deployment:
+    with relay_beside_centrifugo(source=source, channels=room_histories("memory", HISTORY_MESSAGES)) as deployment:
         address = deployment.address("wss").removesuffix("/ws") + "/connection/websocket"
         yield attrs.evolve(deployment, dialects={"wss": "centrifuge"}, options={"address": address})
 
@@ -768,7 +768,7 @@ FOR_REVISIONS = (
     *("relay", "relay-cluster", "relay-hs256", "relay-durable-rooms", "relay-redis", "relay-redis-4"),
     *(name for name in STARTERS | STARTERS_ON_REDIS if name.startswith("relay-web")),
     *("relay-shop", "relay-shop-sdk", "relay-shop-asyncio", "relay-shop-pydantic", "relay-worker"),
-    *("relay-site", "relay-game", "relay-tunnels", "relay-durable-one-group"),
+    *("relay-site", "relay-game", "relay-tunnels", "relay-durable-one-group", "relay-centrifuge"),
 )
 """The deployments that another revision can run too."""
 
