@@ -1,0 +1,1 @@
+../../client/browser/relay-views.d.ts
