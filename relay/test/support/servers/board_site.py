@@ -50,10 +50,12 @@ def log_in(request):
     return HttpResponse()
 
 def show_board(request, pk):
+    board = Board.objects.get(pk=pk)
+    cards = list(board.card_set.order_by("pk"))
+    # This comes after the query, so that no answer shows a write that followed the file's creation.
     if os.path.exists("failing"):
         return HttpResponse("try again later", status=503)
-    board = Board.objects.get(pk=pk)
-    return render(request, "board.html", {"board": board, "cards": board.card_set.order_by("pk")})
+    return render(request, "board.html", {"board": board, "cards": cards})
 
 @transaction.atomic
 def vote(request, pk):
