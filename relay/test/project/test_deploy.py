@@ -343,7 +343,7 @@ class ChartTests(ChartCase):
         self.assertEqual(self.stop_deadline_s(image={"repository": "relay", "tag": "0.6.0"}), (None, None))
 
     def test_images_of_the_releases_with_a_stop_deadline_keep_it(self):
-        for tag in ("0.7.0", "0.8.0", "1.0.0rc1", "1.0.0"):
+        for tag in ("0.7.0", "0.8.0", "1.0.0rc1", "1.0.0", "1.1.0"):
             self.assertEqual(self.stop_deadline_s(image={"repository": "relay", "tag": tag}), ("55", None))
 
     def test_configured_stop_deadline_is_kept(self):

@@ -66,7 +66,7 @@ spec:
         {{- end }}
         {{- /* This is not in the shared file, which the pods of an older version still read during an upgrade. */}}
         {{- /* Another tag may name an image of an older version, which would refuse to start with this setting. */}}
-        {{- $hasStopDeadline := has (include "relay.imageTag" .) (list "0.7.0" "0.8.0" "1.0.0rc1" "1.0.0" .Chart.AppVersion) }}
+        {{- $hasStopDeadline := has (include "relay.imageTag" .) (list "0.7.0" "0.8.0" "1.0.0rc1" "1.0.0" "1.1.0" .Chart.AppVersion) }}
         {{- if and $hasStopDeadline (not (hasKey (.Values.config.timing | default dict) "stop_max_s")) }}
         {{- $grace := int .Values.terminationGracePeriodSeconds }}
         - name: RELAY_TIMING__STOP_MAX_S
