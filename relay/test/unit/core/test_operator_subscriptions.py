@@ -47,6 +47,19 @@ class AnsweredSubscriptionTestsMixin:
 class SameNodeTests(AnsweredSubscriptionTestsMixin, SynchronousTestCase):
     user_node = OPERATOR_NODE
 
+    def test_membership_waits_for_an_announcement_that_the_requests_overtake(self):
+        """Where names are announced through a shared table, the replies of the other nodes say nothing about it."""
+        waiting = []
+        self.patch(self.cluster.cores[OPERATOR_NODE].hub.remote_nodes, "when_announced", waiting.append)
+        answer = Deferred.fromCoroutine(self.memberships.change("default", "ann", "news", ""))
+        self.cluster.settle(0.1)
+        self.assertNoResult(answer)
+
+        for announced in waiting:
+            announced()
+        self.cluster.settle(0.1)
+        self.successResultOf(answer)
+
 
 class OtherNodeTests(AnsweredSubscriptionTestsMixin, SynchronousTestCase):
     user_node = 2

@@ -14,12 +14,13 @@ from relay.core.permissions import Permissions
 from relay.core.sessions.migration.incoming import IncomingMigration
 from relay.core.wamp import meta_directory, meta_feeds
 from relay.core.wamp.meta_events import TOPICS
+from relay.dialects.wamp import broker
 from relay.dialects.wamp.uris import wamp_id_of
 from relay.errors import Unavailable
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.clusters.migration import MigratingClient
 from relay.test.support.fixtures.wamp import ERROR, REGISTER, REGISTERED, SUBSCRIBE, WampNode
-from relay.test.support.samples.wamp_codes import INVOCATION, UNREGISTERED
+from relay.test.support.samples.wamp_codes import INVOCATION, SUBSCRIBED, UNREGISTERED
 from relay.wire import kinds
 
 MONITOR = replace(EVERYTHING, call=("**", "wamp.**"), subscribe=("**", "wamp.**"))
@@ -342,3 +343,36 @@ class EventTests(ClusterCase):
         self.ann.send(kinds.SUBSCRIBE, "room")
         self.cluster.settle(2)
         self.assertEqual(self.count_requests(), before)
+
+
+class EarlyEventTests(ClusterCase):
+    """Node 1 confirms a subscription only when the others know of it, and node 3 is slow to hear of it."""
+
+    def setUp(self):
+        super().setUp()
+        self.patch(broker, "EARLY_EVENTS_MAX", 2)
+        self.publisher = self.connect(1, "bob")
+        self.subscriber = self.listeners[1].client()
+        self.cluster.settle()
+
+    def publish_before_confirmation(self, *channels):
+        slow_link = self.cluster.transports[1]
+        slow_link.held.add(3)
+        self.subscriber.send(SUBSCRIBE, 1, {"match": "prefix", "get_retained": True}, "state.")
+        self.subscriber.node.door.turn()
+        for channel in channels:
+            self.request(self.publisher, kinds.PUBLISH, channel, "on")
+        slow_link.held.clear()
+        slow_link.carry(3)
+        self.cluster.settle(0.1)
+
+    def test_events_follow_the_confirmation(self):
+        self.publish_before_confirmation("state.a", "state.b")
+        confirmation, *events = self.subscriber.receive()
+        self.assertEqual(confirmation[0], SUBSCRIBED)
+        self.assertEqual([event[3]["topic"] for event in events], ["state.a", "state.b"])
+
+    def test_client_is_disconnected_beyond_the_limit(self):
+        self.publish_before_confirmation("state.a", "state.b", "state.c")
+        self.assertEqual(self.subscriber.receive(), [])
+        self.assertEqual(self.subscriber.closed, 1001)
