@@ -229,16 +229,18 @@ def header(name: str, version: int = 0) -> str:
     return text
 
 
-def node_sections(node: Node, version: int = 0, files: str = "") -> str:
+def node_sections(node: Node, version: int = 0, files: str = "", *, has_demo: bool = True) -> str:
     """Return the data directory and the listeners, which accept the same protocols in every deployment.
 
     Args:
         version: The file's version of the defaults, which need not be repeated.
         files: A directory whose pages replace the demo app.
+        has_demo: Whether the demo app's own files are still served beside them.
     """
     web_settings = "" if version else f"{_VERBATIM_URIS}{_URIS_COMMENT}\n"
     if files:
-        web_settings += f"    http: {{files: {files}, demo: false}}\n"
+        demo = "" if has_demo else ", demo: false"
+        web_settings += f"    http: {{files: {files}{demo}}}\n"
     return _NODE.format(
         data=node.data,
         pages="your pages" if files else "the demo app",
@@ -261,12 +263,17 @@ def access_sections(secret: str, keys: ApiKeys, version: int = 0, *, is_cluster:
     return "\n".join([auth, _api_section(keys, version), channels])
 
 
-def project_sections(secret: str, keys: ApiKeys, version: int) -> str:
-    """Return all sections for ``relay new``, beginning with those that a new user changes first."""
+def project_sections(secret: str, keys: ApiKeys, version: int, *, is_pinned: bool) -> str:
+    """Return all sections for ``relay new``, beginning with those that a new user changes first.
+
+    Args:
+        is_pinned: Whether ``--defaults`` chose the version. A script then gets the same settings from every release.
+    """
+    push_rule = "" if is_pinned else _PUSH_NEEDS_CALL
     sections = [
         _PLUGIN + _CHANNELS + _CHAT_CHANNEL,
-        _AUTH.format(secret=secret, order="", read_only="chat, ") + _PUSH_NEEDS_CALL + _AUTH_ORDER,
-        node_sections(Node(), version, files="./public"),
+        _AUTH.format(secret=secret, order="", read_only="chat, ") + push_rule + _AUTH_ORDER,
+        node_sections(Node(), version, files="./public", has_demo=is_pinned),
         _api_section(keys, version) + budget_sections(version),
     ]
     return "\n".join(sections)

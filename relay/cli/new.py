@@ -57,11 +57,10 @@ Only the second page, which has the same chat with Autobahn, needs npm:
     "--defaults",
     "version",
     type=click.IntRange(0, NEWEST_VERSION),
-    default=NEWEST_VERSION,
     metavar="N",
     help="Use this version of the defaults instead of the newest.",
 )
-def new(directory: Path, version: int) -> None:
+def new(directory: Path, version: int | None) -> None:
     """Start a project in DIRECTORY, and print the commands that run it.
 
     The project follows the newest defaults of the installed relay, so a script that must always get the same ones
@@ -94,13 +93,14 @@ def new(directory: Path, version: int) -> None:
     init.warn_about_busy_ports()
 
 
-def _write_configuration(path: Path, version: int, keys: ApiKeys) -> None:
+def _write_configuration(path: Path, chosen_version: int | None, keys: ApiKeys) -> None:
     """Write the configuration, and its secret to a file of its own, so that the project can be committed."""
     # There is no final newline, because a back end that reads the file would sign with it, and the node would not.
     secret_file = init.write_ignored_secret(path, generator.new_secret(), end="")
+    version = NEWEST_VERSION if chosen_version is None else chosen_version
     sections = [
         generator.header(path.name, version),
-        generator.project_sections(init.reference_to(secret_file), keys, version),
+        generator.project_sections(init.reference_to(secret_file), keys, version, is_pinned=chosen_version is not None),
     ]
     with path.open("x", encoding="utf-8") as file:
         file.write("\n".join(sections))

@@ -92,6 +92,11 @@ class NewProjectTests(InitCase):
         self.new()
         self.assertTrue(load(str(self.file), {}).auth.push_needs_call)
 
+    def test_chosen_defaults_leave_pushes_and_the_demo_as_in_1_0_0(self):
+        self.new("--defaults", "2")
+        self.assertFalse(load(str(self.file), {}).auth.push_needs_call)
+        self.assertIn("    http: {files: ./public}\n", self.file.read_text("utf-8"))
+
     def test_older_defaults_can_be_chosen(self):
         self.new("--defaults", "0")
         self.assertEqual(load(str(self.file), {}).defaults_version, 0)
