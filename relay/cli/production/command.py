@@ -79,6 +79,7 @@ def _write_setup(file: Path, reset: bool, new_secrets: bool, force: bool, **opti
     operator = find_operator(project)
     files |= render_host_files(project, site)
     files |= render_deploy_files(site, operator)
+    _spare_own_scripts(files, directory, project)
     if not new_secrets:
         secrets.refuse_to_replace(previous.secrets)
     if not force:
@@ -93,6 +94,17 @@ def _write_setup(file: Path, reset: bool, new_secrets: bool, force: bool, **opti
         echo(f"note: {note}", err=True)
     echo(f"\n{describe_steps(site, Site() if reset else previous.site, secrets, operator)}", multiline=True)
     echo("\nThe manual explains these steps, and updates, in docs/deployment/production.md.", multiline=True)
+
+
+def _spare_own_scripts(files: dict[str, str], directory: Directory, project: Project) -> None:
+    """Take out of ``files`` the scripts whose names the user has taken. Version 1.0.0 left those names free."""
+    for name in filter(directory.has_own_file, ("deploy.sh", "install-nginx.sh")):
+        files.pop(name)
+        files.pop("deploy.sh", None)  # It would run the user's script in the place of relay's.
+        project.notes.append(
+            f"{directory.path / name} is your own file, so relay's deploy.sh was not written; to get the script that "
+            "the steps mean, rename yours, and run the command again"
+        )
 
 
 def _store_of(site: Site) -> str:

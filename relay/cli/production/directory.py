@@ -59,6 +59,11 @@ class Directory:
                 f"settings to {OVERRIDES_FILE}, and give --force to overwrite the files"
             )
 
+    def has_own_file(self, name: str) -> bool:
+        """Return whether the user has a file of this name that no run has ever written."""
+        file = self.path / name
+        return name not in self.previous.digests and file.exists() and not _is_generated(file)
+
     def write(self, files: Mapping[str, str], site: Site, secrets: list[str]) -> None:
         """Write ``files``, delete those of hosts that have left, and record the run."""
         record = Record(site, secrets=secrets)
@@ -73,7 +78,7 @@ class Directory:
     def _is_left_over(self, name: str) -> bool:
         """Return whether a file is from a run that the user has undone, by restoring the others and the record."""
         is_unknown = bool(self.previous.digests) and name not in self.previous.digests
-        return is_unknown and (self.path / name).read_bytes().startswith(HEADER.rstrip().encode())
+        return is_unknown and _is_generated(self.path / name)
 
     def _read_record(self) -> Record:
         file = self.path / RECORD_FILE
@@ -83,6 +88,10 @@ class Directory:
             return msgspec.json.decode(read_text(str(file), FILE_BYTES_MAX, str(file)), type=Record)
         except msgspec.DecodeError as error:
             raise ConfigError(f"{file}: {error}; restore the file from version control") from None
+
+
+def _is_generated(file: Path) -> bool:
+    return file.read_bytes().startswith(HEADER.rstrip().encode())
 
 
 def _content(text: str) -> bytes:

@@ -382,6 +382,40 @@ class RepeatedRunTests(ProductionCase):
         self.assertIn("the data was in a cluster", self.generate("--redis=redis://10.0.0.9"))
 
 
+class OwnScriptTests(ProductionCase):
+    """Version 1.0.0 wrote no ``deploy.sh``, so operators have their own."""
+
+    def write_script(self, name):
+        Path("production").mkdir()
+        script = Path("production", name)
+        script.write_text("echo mine")
+        return script
+
+    def test_own_script_is_kept_even_with_force(self):
+        script = self.write_script("deploy.sh")
+        for options in ([NAME], [], ["--force"]):
+            self.assertIn("production/deploy.sh is your own", self.generate(*options))
+            self.assertEqual(script.read_text(), "echo mine")
+
+    def test_no_generated_script_runs_an_own_one(self):
+        script = self.write_script("install-nginx.sh")
+        self.generate(NAME)
+        self.assertEqual(script.read_text(), "echo mine")
+        self.assertFalse(Path("production/deploy.sh").exists())
+
+    def test_script_is_written_once_its_name_is_free(self):
+        script = self.write_script("deploy.sh")
+        self.generate(NAME)
+        script.unlink()
+        self.generate()
+        self.assertIn("--accept-pause", script.read_text())
+
+    def test_generated_script_that_was_replaced_is_an_edit(self):
+        self.generate(NAME)
+        Path("production/deploy.sh").write_text("echo mine")
+        self.assert_refused("production/deploy.sh")
+
+
 class SpellingTests(ProductionCase):
     def site(self):
         return json.loads(Path("production/site.json").read_text())["site"]
