@@ -25,7 +25,7 @@ from relay.errors import ConfigError
 
 @click.command()
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path), default="relay.yaml")
-@click.option("--name", "names", multiple=True, metavar="HOST", help="The public host name, such as chat.example.org.")
+@click.option("--name", metavar="HOST", help="The public host name, such as chat.example.org.")
 @click.option("--host", "hosts", multiple=True, metavar="HOST", help="A node's private address; repeat for each node.")
 @click.option("--redis", "redis_url", metavar="URL", help="Keep all state in this Redis instead of in a cluster.")
 @click.option("--origin", "origins", multiple=True, metavar="URL", help="Another site whose pages may connect.")

@@ -16,7 +16,7 @@ from relay.errors import ConfigError
 def apply_options(remembered: Site, options: Mapping[str, Any]) -> Site:
     """Return a checked site, in which each option that was given replaces the ``remembered`` one."""
     given = {
-        "name": _public_name(remembered, options["names"]),
+        "name": respell_host(options["name"] or "", "--name", [remembered.name]),
         "hosts": _hosts(remembered, options["hosts"], "--host"),
         "joining": _hosts(remembered, options["joining"], "--join"),
         "proxies": _hosts(remembered, options["proxies"], "--proxy"),
@@ -45,20 +45,22 @@ def apply_options(remembered: Site, options: Mapping[str, Any]) -> Site:
     return site
 
 
-def _public_name(remembered: Site, names: tuple[str, ...]) -> str:
-    spellings = {respell_host(name, "--name", [remembered.name]) for name in names}
-    if len(spellings) > 1:
-        raise ConfigError("--name: give one name; list the other sites whose pages may connect with --origin")
-    return next(iter(spellings), "")
-
-
 def _hosts(remembered: Site, values: tuple[str, ...], option: str) -> tuple[str, ...]:
-    return tuple(respell_host(host, option, remembered.known_hosts) for host in split_values(values))
+    hosts: list[str] = []
+    for text in split_values(values):
+        known = [*remembered.known_hosts, *hosts]
+        host = respell_host(text, option, known)
+        # A new name stays as it is typed, because it is also the ``node_name``.
+        is_new_name = host not in known and parse_address(host) is None and text.isascii()
+        hosts.append(text if is_new_name else host)
+    return tuple(hosts)
 
 
 def _check_new_hosts(site: Site, remembered: Site) -> None:
-    """Refuse an address at which the others could not reach a node. The site's earlier hosts are left alone."""
+    """Refuse an address at which a cluster could not reach a node. The site's earlier hosts are left alone."""
     hosts = site.hosts + site.joining
+    if len(hosts) < 2 or site.uses_redis:
+        return
     new_hosts = [host for host in hosts if host not in remembered.known_hosts]
     for host in new_hosts:
         address = parse_address(host)

@@ -428,6 +428,10 @@ class SpellingTests(ProductionCase):
             self.generate("--reset", f"--name={typed}")
             self.assertIn(f"/etc/letsencrypt/live/{name}/fullchain.pem", Path("production/nginx.conf").read_text())
 
+    def test_last_name_counts(self):
+        self.generate(NAME, "--name=staging.example.org")
+        self.assertEqual(self.site()["name"], "staging.example.org")
+
     def test_origins(self):
         for typed, origin in {
             "HTTPS://App.example.org:443/": "https://app.example.org",
@@ -443,6 +447,18 @@ class SpellingTests(ProductionCase):
         self.generate(NAME, "--host= 10.0.0.1, [FD00:0::A]", "--host=10.0.0.3 10.0.0.4")
         self.assertEqual(self.site()["hosts"], ["10.0.0.1", "fd00::a", "10.0.0.3", "10.0.0.4"])
 
+    def test_host_name_stays_as_typed_because_it_names_the_node(self):
+        self.generate(NAME, "--host=Web1", "--host=web2.internal.", "--proxy=10.0.0.9")
+        self.assertEqual([self.node(number).node_name for number in (1, 2)], ["Web1", "web2.internal."])
+
+    def test_single_node_may_listen_on_every_interface(self):
+        self.generate(NAME, "--host=0.0.0.0", "--proxy=10.0.0.9")
+        self.assertEqual(self.site()["hosts"], ["0.0.0.0"])
+
+    def test_node_on_redis_may_be_on_loopback_beside_nginx(self):
+        self.generate(NAME, "--host=127.0.0.1", *hosts(2), "--proxy=127.0.0.1,10.0.0.1", "--redis=redis://10.0.0.9")
+        self.assertIn("server 127.0.0.1:8080 ", Path("production/nginx.conf").read_text())
+
     def test_hosts_that_are_all_on_loopback(self):
         self.generate(NAME, "--host=127.0.0.1", "--host=127.0.0.2")
         self.assertEqual(len(self.node().cluster.peers), 2)
@@ -455,7 +471,6 @@ class SpellingTests(ProductionCase):
             ("cannot reach this address", NAME, *hosts(1, 2), "--host=127.0.0.1"),
             ("not an IP address", NAME, *hosts(1, 256), "--proxy=10.0.0.9"),
             ("not an IP address", NAME, "--host=10.0.3"),
-            ("give one name", NAME, "--name=www.example.org"),
             ("begins with xn--", "--name=straße.example.org"),
             ("give a scheme and a host", NAME, "--origin=https://app.example.org/chat"),
             ("root or may use sudo", NAME, "--ssh-user=ann; reboot"),
