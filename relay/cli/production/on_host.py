@@ -213,8 +213,8 @@ def _listed(numbers: set[int]) -> str:
 # --- commands for install.sh ------------------------------------------------------------------------------------------
 
 
-def check_update(installed: str, shipped: str) -> None:
-    """Refuse files with which the node would run old code, or would not start again."""
+def check_modules(installed: str, shipped: str) -> None:
+    """Refuse files with which the node could run old code."""
     hiding = find_hiding_files(Path(installed), Path(shipped))
     if hiding:
         raise Refusal(
@@ -222,6 +222,9 @@ def check_update(installed: str, shipped: str) -> None:
             f"them on each host, and try again: {', '.join(map(str, hiding))}"
         )
 
+
+def check_voters(shipped: str) -> None:
+    """Refuse files with which the node would not start again."""
     update = Installation(shipped)
     listed = update.peers(voting=True)
     running = running_voters() if listed else set()
@@ -281,7 +284,7 @@ def print_withdrawn_credentials(previous: str, current: str) -> None:
     print(", ".join(name for value, name in Installation(previous).credentials().items() if value not in remaining))
 
 
-def wait_until_ready() -> None:
+def wait_until_ready(problem_s_max: float) -> None:
     """Wait until the node is ready, and in touch with the majority if it has a cluster."""
     started_at = progress_at = time.monotonic()
     while True:
@@ -298,7 +301,7 @@ def wait_until_ready() -> None:
             return
         if status == http.HTTPStatus.OK:
             progress_at = now
-        if now - progress_at > PROBLEM_S_MAX or now - started_at > WAIT_S_MAX:
+        if now - progress_at > problem_s_max or now - started_at > WAIT_S_MAX:
             raise Refusal(f"the node is not ready: {text.strip()}")
         time.sleep(POLL_S)
 
@@ -354,11 +357,13 @@ def remove(*numbers: str) -> None:
 
 
 COMMANDS: Final[dict[str, Callable[..., None]]] = {
-    "check-update": check_update,
+    "check-modules": check_modules,
+    "check-voters": check_voters,
     "prepare-to-join": prepare_to_join,
     "lasting-changes": print_lasting_changes,
     "withdrawn-credentials": print_withdrawn_credentials,
-    "wait": wait_until_ready,
+    "wait": lambda: wait_until_ready(PROBLEM_S_MAX),
+    "wait-patiently": lambda: wait_until_ready(WAIT_S_MAX),
     "state": print_state,
     "has-joined": print_has_joined,
     "voters": print_voters,

@@ -88,7 +88,7 @@ class HostTests(SynchronousTestCase):
             self.assertEqual(host.install(), (0, expected))
 
     def assert_update_fails(self, *texts):
-        status, lines = self.hosts[0].install()
+        status, lines = self.hosts[0].install("--in-turn")
         self.assertEqual(status, 1, lines)
         for text in texts:
             self.assertIn(text, "\n".join(lines))
@@ -205,6 +205,24 @@ class HostTests(SynchronousTestCase):
         secret = "production/secrets/cluster.secret"
         self.assertEqual(self.installed_files()[secret], Path(secret).read_bytes())
         self.publish("the others carry the site")
+
+    def test_commands_of_1_0_0_replace_the_clusters_secret(self):
+        self.go_live(3)
+        Path("production/secrets/cluster.secret").unlink()
+        self.relay("production", "--new-secrets")
+        for host in self.hosts:
+            status, lines = host.install()
+            self.assertEqual(status, 0, lines)
+        self.publish("the cluster has formed again")
+
+    def test_command_of_1_0_0_only_names_a_deleted_file_that_could_hide_a_module(self):
+        Path("tools.py").touch()
+        self.go_live(1)
+        Path("tools").mkdir()
+        Path("tools.py").rename("tools/report.py")
+        status, lines = self.hosts[0].install()
+        self.assertEqual(status, 0, lines)
+        self.assertIn("/etc/relay/tools.py", "\n".join(lines))
 
     def test_host_goes_back_if_its_node_does_not_start(self):
         self.go_live(1)

@@ -39,12 +39,12 @@ class Host(ServerProcess):
         (self.folder / "etc/systemd/system").mkdir(parents=True)
         self._environment = inherited() | {"RELAY_DATA": self._relocate("/var/lib/relay")}
 
-    def install(self):
+    def install(self, *options):
         """Copy and start the project in the working directory. Return the status and the lines of output."""
         subprocess.run(["sh", "-ec", f"tar -cf - -X production/exclude . | ({self._relocate(UNPACK)})"], check=True)
 
         text = SYSTEM_COMMANDS + self._relocate((self.folder / "etc/relay-next/production/install.sh").read_text())
-        arguments = self._network.inside(self.number, ["sh", "-c", text, "install.sh", str(self.number)])
+        arguments = self._network.inside(self.number, ["sh", "-c", text, "install.sh", str(self.number), *options])
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         lines = []
         with subprocess.Popen(arguments, env=self._environment, text=True, **pipes) as shell:

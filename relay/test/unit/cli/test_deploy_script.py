@@ -27,6 +27,7 @@ case $2 in
     *install-nginx.sh*) action="nginx${key:+ with the key}" ;;
     *) action=$(printf '%s' "$2" | sed "s/.*production.install.sh/install/; s/.*python -I - //; s/ *'$//") ;;
 esac
+action=${action% --in-turn}
 case $action in
     state*) cat "$HOSTS/$host"; exit ;;
     has-joined*) cat "$HOSTS/has-joined"; exit ;;
@@ -84,6 +85,10 @@ class UpdateTests(DeployCase):
 
     def test_hosts_are_updated_in_turn(self):
         self.assertEqual(self.deploy("ready ready ready"), ["1: install 1", "2: install 2", "3: install 3", "1: nginx"])
+
+    def test_each_host_has_to_rejoin_the_others(self):
+        self.deploy("ready ready ready")
+        self.assertEqual((self.hosts / "commands").read_text().count(" --in-turn"), 3)
 
     def test_founders_do_not_wait_for_each_other(self):
         actions = self.deploy("founding stopped stopped")

@@ -5,8 +5,10 @@ import io
 import shutil
 import tempfile
 from pathlib import Path
+from types import SimpleNamespace
 
 from click.testing import CliRunner
+from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cli.main import cli
@@ -84,7 +86,8 @@ class WithdrawnCredentialTests(FilesCase):
 class VoterTests(FilesCase):
     def check(self, running, *options):
         self.patch(on_host, "running_voters", lambda: running)
-        self.compare("check-update", *options)
+        self.relay("production", *options)
+        on_host.main("check-voters", self.ship("next"))
 
     def test_dropped_voter_has_to_be_removed_first(self):
         with self.assertRaisesRegex(SystemExit, "voters 1, 2, but the running cluster has 1, 2, 3.*member remove 3"):
@@ -109,6 +112,23 @@ class VoterTests(FilesCase):
         self.assertEqual((joining.cluster.secret, joining.auth), (final.cluster.secret, final.auth))
         self.assertEqual(self.output_of("has-joined", shipped, "4"), "no")
         self.assertEqual(self.output_of("has-joined", self.ship("next", 4), "4"), "yes")
+
+
+class WaitTests(SynchronousTestCase):
+    """The node cannot reach its Redis for two minutes."""
+
+    def setUp(self):
+        self.clock = Clock()
+        self.patch(on_host, "time", SimpleNamespace(monotonic=self.clock.seconds, sleep=self.clock.advance))
+        self.patch(on_host, "request", lambda path: (503, "no Redis") if self.clock.seconds() < 120 else (200, ""))
+
+    def test_update_in_turn_gives_up(self):
+        with self.assertRaisesRegex(SystemExit, "not ready: no Redis"):
+            on_host.main("wait")
+
+    def test_command_of_1_0_0_outlasts_it(self):
+        on_host.main("wait-patiently")
+        self.assertEqual(self.clock.seconds(), 120)
 
 
 class HidingFileTests(SynchronousTestCase):
