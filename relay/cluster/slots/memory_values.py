@@ -16,10 +16,8 @@ from typing import TYPE_CHECKING, Final
 
 from relay.core.channels.last_value_copies import Page, TablePages, TablePart, read_pages
 from relay.core.channels.replicated_last_values import ReplicatedLastValues
-from relay.core.permissions import intersect
 from relay.errors import NotFound, RelayError, Unavailable, Unsupported
 from relay.interfaces.records import LastValue
-from relay.wire.names import is_pattern
 
 if TYPE_CHECKING:
     from relay.cluster.routing.internal_rpc import Answer, InternalRpc
@@ -67,7 +65,7 @@ class MemoryValues:
         self._parts: dict[int, TablePart] = {}
         self._leader_by_group: dict[int, tuple[int, int]] = {}
         self._searches: Counter[int] = Counter()
-        table.completeness.add(self, self._concerns)
+        table.completeness.add(self)
         rpc.register(READ, tuple[int, int, str | None], self._serve)
 
     def follow_leaders(self, groups: Iterable[int]) -> None:
@@ -87,11 +85,6 @@ class MemoryValues:
             if leader == node:
                 self._parts[group].invalidate()
 
-    @property
-    def has_loaded(self) -> bool:
-        """Whether the table has had the values of every group since the process started."""
-        return not self._is_used or (bool(self._parts) and all(part.has_loaded for part in self._parts.values()))
-
     async def confirm(self) -> None:
         """Raise ``RelayError`` unless the table has every value that the leaders have acknowledged so far."""
         if not self._is_used:
@@ -105,13 +98,6 @@ class MemoryValues:
     @property
     def _is_used(self) -> bool:
         return any(rule.history is not None and rule.history.kind == "memory" for rule in self._hub.config.channels)
-
-    def _concerns(self, pattern: str) -> bool:
-        """Return whether a name or pattern can match a channel whose history is in memory."""
-        if not is_pattern(pattern):
-            return self._table.history_kind(pattern) == "memory"
-        rules = (rule for rule in self._hub.config.channels if rule.history and rule.history.kind == "memory")
-        return any(intersect(rule.pattern, pattern) for rule in rules)
 
     def _covers(self, group: int, realm: str, channel: str) -> bool:
         return self._table.history_kind(channel) == "memory" and self._leaders.group(realm, channel) == group

@@ -39,11 +39,6 @@ class ReplicaValues:
             self._parts[slot] = TablePart(self._hub, self._values, partial(self._covers, slot), partial(_read, slot))
         self._invalidate()
 
-    @property
-    def has_loaded(self) -> bool:
-        """Whether the table has caught up with every group since the node started."""
-        return bool(self._parts) and all(part.has_loaded for part in self._parts.values())
-
     async def confirm(self) -> None:
         """Raise ``RelayError`` unless the table has every value that any node has acknowledged so far."""
         if not self._parts:

@@ -111,7 +111,6 @@ class TablePart:
 
         self._is_copying = False
         self.has_loaded = True
-        self._table.completeness.loading_ended()
 
     async def _pause_for(self, delay_s: float) -> None:
         self._pause = Deferred()

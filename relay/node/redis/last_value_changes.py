@@ -33,9 +33,6 @@ class ChangeFollower:
     It reads a partition's changes when Redis announces one, and those of all partitions for each confirmation.
     """
 
-    has_loaded = True
-    """Plain readers ask Redis themselves, so they have nothing to wait for."""
-
     def __init__(self, core: CoreService, store: RedisLastValues, peers: PeerNodes) -> None:
         self._clock = core.hub.clock
         self._table = core.router.last_values

@@ -101,11 +101,6 @@ class PrimaryValues:
         """Fetch a copy of worker 0's table, because changes may have been missed."""
         self._part.invalidate()
 
-    @property
-    def has_loaded(self) -> bool:
-        """Whether the worker has had a complete copy since it started."""
-        return self._part.has_loaded
-
     async def confirm(self) -> None:
         """Raise ``RelayError`` unless the table has every value that worker 0 has committed so far."""
         await self._request(None)

@@ -120,7 +120,6 @@ class Nodes:
             for store in self._stores:
                 self.sessions[store] = Sessions(self.clock, ports[store], self.performed)
             self._wait_until_ready()
-            self.begin_tick()  # Right after the first election, readers may wait for the last values.
             self._cleanup = self._cleanup.pop_all()
         return self
 

@@ -5,7 +5,6 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.core.channels import last_value_copies
-from relay.core.channels.last_value_completeness import CATCH_UP_WAIT_S, STARTING_S
 from relay.core.channels.last_value_copies import PAGE_WAIT_S, RETRY_S_MIN, TablePages, TablePart, read_pages
 from relay.core.channels.replicated_last_values import QUIET_MS, ReplicatedLastValues, WorkerLastValues
 from relay.errors import Unavailable, Unsupported
@@ -243,49 +242,20 @@ class PageTests(TableCase):
 
 
 class StartTests(TableCase):
+    """A node that is still fetching its first copy answers with what it has, as 1.0.0 did."""
+
     def setUp(self):
         super().setUp()
         self.table.completeness.add(self.part)
         self.values.apply_committed([self.stored("a", b"old")])
         self.begin_copy()
 
-    def bodies(self):
-        return [message.body for message in self.ann.receive() if message.name == "a"]
-
-    def test_readers_wait_until_the_node_has_caught_up(self):
+    def test_read_is_answered_at_once(self):
         self.ann.send(kinds.LAST_VALUES, "*")
+        self.assertEqual([message.body for message in self.ann.receive() if message.name == "a"], [b"old"])
+
+    def test_last_values_precede_live_events(self):
         self.ann.send(kinds.SUBSCRIBE, "*", {"retained": True})
-        self.core.pass_time(1)
-        self.reads.pop().callback([self.stored("a", b"new")])
-        self.assertEqual(self.bodies(), [b"new", b"new"])
-
-    def test_readers_wait_two_seconds_at_most(self):
-        self.ann.send(kinds.LAST_VALUES, "*")
-        self.ann.send(kinds.SUBSCRIBE, "*", {"retained": True})
-        self.core.pass_time(CATCH_UP_WAIT_S - 0.1)
-        self.assertEqual(self.bodies(), [])
-        self.core.pass_time(2.1 - CATCH_UP_WAIT_S)
-        self.assertEqual(self.bodies(), [b"old", b"old"])
-
-    def test_only_readers_of_the_missing_values_wait(self):
-        self.table.completeness.add(self.part, concerns=lambda pattern: pattern == "a")
-        self.ann.send(kinds.LAST_VALUES, "a")
-        self.assertEqual(self.bodies(), [])
-        self.ann.send(kinds.LAST_VALUES, "*")
-        self.assertEqual(self.bodies(), [b"old"])
-
-    def test_later_pages_do_not_wait(self):
-        self.ann.send(kinds.LAST_VALUES, "*", {"after": "0"})
-        self.assertEqual(self.bodies(), [b"old"])
-
-    def test_nobody_waits_for_a_later_copy(self):
-        self.reads.pop().callback([self.stored("a", b"new")])
-        self.begin_copy()
-        self.ann.send(kinds.LAST_VALUES, "*")
-        self.assertEqual(self.bodies(), [b"new"])
-
-    def test_nobody_waits_for_a_node_that_stays_behind(self):
-        self.core.pass_time(STARTING_S)
-        reader = self.core.connect("bob")
-        seq = reader.send(kinds.LAST_VALUES, "*")
-        self.assertEqual(reader.reply_to(seq).body, b"old")
+        self.publish("b", b"live")
+        self.core.pass_time(3)
+        self.assertEqual([event.name for event in self.ann.receive(kinds.EVENT)], ["a", "b"])

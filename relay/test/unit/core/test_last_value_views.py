@@ -28,8 +28,6 @@ def stored(name, body):
 class Leader:
     """An authority that the test can cut off."""
 
-    has_loaded = True
-
     def __init__(self):
         self.is_reachable = True
         self.answer = None
