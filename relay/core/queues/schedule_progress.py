@@ -1,8 +1,8 @@
 """Records how far each schedule has got, so that a node can tell a skipped run from one that was enqueued.
 
-A run is *settled* once a node has enqueued it, or has logged that it was skipped. Every node keeps the time of each
-schedule's last settled run in a file. The nodes of a cluster, or on the Redis store, also keep it in a shared table, so
-that a node does not report the runs that others have enqueued while it was down.
+A run is *settled* once the node has enqueued it, or has logged that it was skipped. The time of each schedule's last
+settled run is kept in a file. Nodes that share a store keep none, because another node may have enqueued the run. A
+shared table would tell them, but each write to it takes a revision from the history that the keys' watchers rely on.
 
 Only the log depends on these times, so the file is not synced. If they are lost, a skipped run goes unreported. A power
 cut just after a run can get that run reported as skipped, and so can a release up to 1.0.0, which records nothing.
@@ -18,17 +18,9 @@ from typing import Final
 import msgspec
 from twisted.logger import Logger
 
-from relay.core.internode.interfaces import ISynchronizedTables
-
 FILE_NAME: Final = "schedule-progress.json"
-TABLE: Final = "schedule_progress"
 
 log = Logger()
-
-
-class _Row(msgspec.Struct, frozen=True):
-    name: str
-    settled_s: float
 
 
 class ScheduleProgress:
@@ -38,7 +30,11 @@ class ScheduleProgress:
         self._file: Path | None = None
         self._own: dict[str, float] = {}
         self._saved: dict[str, float] = {}
-        self._shared: dict[str, float] = {}
+
+    @property
+    def is_loaded(self) -> bool:
+        """Whether this node records its progress."""
+        return self._file is not None
 
     def load(self, directory: Path) -> None:
         """Read the file, if there is an intact one."""
@@ -48,24 +44,20 @@ class ScheduleProgress:
         self._saved = dict(self._own)
 
     def settled_s(self, name: str, horizon_s: float) -> float | None:
-        """Return the time of the last run that any node has settled, or None if that is unknown.
+        """Return the time of the last settled run, or None if that is unknown.
 
         A time after ``horizon_s`` comes from a wrong clock, and is ignored.
         """
-        times = (self._own.get(name), self._shared.get(name))
-        return max((time for time in times if time is not None and time <= horizon_s), default=None)
+        time_s = self._own.get(name)
+        return time_s if time_s is not None and time_s <= horizon_s else None
 
-    def settle(self, name: str, until_s: float, tables: ISynchronizedTables | None) -> None:
-        """Record that the runs up to ``until_s`` are settled. Raises ``Full``."""
+    def settle(self, name: str, until_s: float) -> None:
+        """Record that the runs up to ``until_s`` are settled."""
         self._own[name] = until_s
-        if tables is not None and self._shared.get(name) != until_s:
-            tables.want(TABLE, name, msgspec.json.encode(_Row(name, until_s)))
 
-    def keep_only(self, names: Collection[str], tables: ISynchronizedTables | None) -> None:
-        """Forget the schedules that have been removed. Raises ``Full``."""
+    def keep_only(self, names: Collection[str]) -> None:
+        """Forget the schedules that have been removed."""
         for name in self._own.keys() - names:
-            if tables is not None and name in self._shared:
-                tables.want(TABLE, name, None)
             del self._own[name]
 
     def save(self) -> None:
@@ -78,11 +70,3 @@ class ScheduleProgress:
             log.warn("skipped runs of schedules may go unreported after the next restart: {error}", error=str(error))
         else:
             self._saved = dict(self._own)
-
-    def row_changed(self, value: bytes | None, before: bytes | None) -> None:
-        """Follow a change of the shared table."""
-        if value is not None:
-            row = msgspec.json.decode(value, type=_Row)
-            self._shared[row.name] = row.settled_s
-        elif before is not None:
-            self._shared.pop(msgspec.json.decode(before, type=_Row).name, None)

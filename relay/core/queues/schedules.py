@@ -11,7 +11,7 @@ within the last ``missed_s`` seconds, and its schedule existed then. The store k
 the job cannot run twice. Each job also remembers the last due time that it handled, so the job does not run again if
 the clock is set back. That time is forgotten only if the clock jumps back by more than ``CORRECTED_S``.
 
-A run that is too late is skipped, with a warning in the log. ``schedule_progress`` tells which runs those are.
+A run that is too late is skipped. Where ``schedule_progress`` can tell which runs those are, the log warns of them.
 """
 
 from __future__ import annotations
@@ -29,7 +29,6 @@ from relay.core.queues.schedule_progress import ScheduleProgress
 from relay.core.queues.schedule_records import ScheduleRecords
 from relay.errors import ConfigError, Conflict, RelayError
 from relay.interfaces.records import QueuePut
-from relay.util.coroutines import start_coroutine
 from relay.wire import kinds
 from relay.wire.bodies import body_of
 from relay.wire.message import Message
@@ -248,7 +247,6 @@ class Scheduler:
         self._is_sharing = False
         self.progress = ScheduleProgress()
         self._advances: dict[str, Advance] = {}
-        self._is_settling = False
         hub.clock_watch.listeners.append(self._clock_set)
 
     def start(self) -> None:
@@ -325,6 +323,11 @@ class Scheduler:
             job.abandon_earlier_runs()
 
     def _job_advanced(self, name: str, advance: Advance) -> None:
+        if not self.progress.is_loaded:
+            return
+        if not self._advances:
+            # The timer lets the schedules that are due together share one write.
+            self._hub.wheel.call_later(0, self._settle)
         waiting = self._advances.get(name)
         if waiting is not None:
             # The run before this one may have been enqueued, and must not then count as abandoned.
@@ -332,32 +335,16 @@ class Scheduler:
             abandoned_s = waiting.abandoned_s if was_enqueued else max(waiting.abandoned_s, advance.abandoned_s)
             advance = Advance(abandoned_s, max(waiting.last_s, advance.last_s))
         self._advances[name] = advance
-        if not self._is_settling:
-            self._is_settling = True
-            # The timer lets the schedules that are due together share one write.
-            self._hub.wheel.call_later(0, self._start_settling)
 
-    def _start_settling(self) -> None:
-        settling = start_coroutine(self._settle())
-        settling.addErrback(lambda failure: log.failure("recording the schedules' progress failed", failure))
-
-    async def _settle(self) -> None:
-        """Report the abandoned runs that no node has enqueued, and record how far the jobs have got."""
-        tables = self._hub.shared_tables
-        try:
-            if tables is not None:
-                await tables.synchronize()
-            for name in list(self._advances):
-                self._settle_job(name, self._advances[name], tables)
-                del self._advances[name]
-            self.progress.keep_only(self._running, tables)
-        except RelayError:
-            self._hub.wheel.call_later(SHARE_RETRY_S, self._start_settling)
-            return
-        self._is_settling = False
+    def _settle(self) -> None:
+        """Report the abandoned runs that were not enqueued, and record how far the jobs have got."""
+        advances, self._advances = self._advances, {}
+        for name, advance in advances.items():
+            self._settle_job(name, advance)
+        self.progress.keep_only(self._running)
         self.progress.save()
 
-    def _settle_job(self, name: str, advance: Advance, tables: ISynchronizedTables | None) -> None:
+    def _settle_job(self, name: str, advance: Advance) -> None:
         job = self._running.get(name)
         if job is None:
             return
@@ -365,7 +352,7 @@ class Scheduler:
         if settled_s is None:
             settled_s = advance.last_s
         job.report_skipped_runs(max(settled_s, self.records.since_s(name)), advance.abandoned_s)
-        self.progress.settle(name, max(settled_s, advance.last_s), tables)
+        self.progress.settle(name, max(settled_s, advance.last_s))
 
     def _clock_set(self, by_s: float) -> None:
         for job in list(self._running.values()):

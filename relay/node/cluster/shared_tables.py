@@ -12,7 +12,6 @@ from relay.core.auth.revocation_sync import TABLE as REVOKED
 from relay.core.auth.revocation_sync import RevocationSync
 from relay.core.channels.memberships import MEMBERS
 from relay.core.journal.filters import TABLE as JOURNAL_FILTERS
-from relay.core.queues.schedule_progress import TABLE as SCHEDULE_PROGRESS
 from relay.core.queues.schedule_records import TABLE as SCHEDULES
 from relay.core.queues.schedules import Scheduler
 from relay.core.sessions.manager import SessionManager
@@ -39,7 +38,6 @@ class SharedTableSync:
             REVOKED: revocation_sync.row_changed,
             JOURNAL_FILTERS: sessions.persistence.journal.filters.row_changed,
             SCHEDULES: schedules.records.row_changed,
-            SCHEDULE_PROGRESS: schedules.progress.row_changed,
         }
 
     def local_rows(self) -> list[KeyRecord]:

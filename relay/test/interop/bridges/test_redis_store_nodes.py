@@ -166,9 +166,7 @@ class NodeTests(SynchronousTestCase):
 
             await self.assert_has_state(successor)
             self.assertEqual(len(api(successor, "queue.peek", queue="cron")["messages"]), 1)
-            # One of the keys is the schedule's progress, which is recorded in the background.
-            show_status = ("raft", "status", "--url", successor.tcp, "--token", token("ann"))
-            await until(lambda: " 4 keys" in run_cli(*show_status).stdout, lambda: run_cli(*show_status).stdout)
+            self.assertIn(" 3 keys", run_cli("raft", "status", "--url", successor.tcp, "--token", token("ann")).stdout)
             async with await login(successor) as client:
                 self.assertEqual((await client.call("$raft.get", {"key": "colour"})).value["value"], "blue")
                 events = []

@@ -503,7 +503,6 @@ NOT_CARRIED = {
     "keys relay.internal.import.": _OF_CLUSTER,
     "keys relay.internal.key_groups": _OF_CLUSTER,
     "shared table journal": "the nodes derive it from their sessions",
-    "shared table schedule_progress": "only the log depends on it",
     "shared table schedules": "the nodes derive it from schedules.json",
 }
 """The places whose contents no ``Kind`` checks, each with the reason."""

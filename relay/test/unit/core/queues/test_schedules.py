@@ -13,7 +13,6 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.config import Config
 from relay.config.queues import QueueRule
 from relay.config.schedules import Schedule
-from relay.core.queues import schedule_progress
 from relay.core.queues.schedule_records import FILE_NAME
 from relay.core.queues.schedules import RETRY_S, SHARE_RETRY_S, CronTimes
 from relay.errors import ConfigError, Unavailable
@@ -234,29 +233,19 @@ class SharedRows:
 
     def __init__(self):
         self.rows = {}
-        self.progress_rows = {}
         self.is_available = True
         self.records = None
-        self.progress = None
-
-    def attach(self, core):
-        self.records = core.queues.schedules.records
-        self.progress = core.queues.schedules.progress
-        core.add_collaborators(shared_tables=self)
 
     async def synchronize(self):
         if not self.is_available:
             raise Unavailable("there is no leader")
         for value in self.rows.values():
             self.records.row_changed(value, None)
-        for value in self.progress_rows.values():
-            self.progress.row_changed(value, None)
 
     def want(self, table, name, value):
-        rows = self.progress_rows if table == schedule_progress.TABLE else self.rows
-        rows[name] = value
+        self.rows[name] = value
         if value is None:
-            del rows[name]
+            del self.rows[name]
 
 
 class SharedScheduleTests(NewScheduleTests):
@@ -269,8 +258,9 @@ class SharedScheduleTests(NewScheduleTests):
         self.tables = SharedRows()
 
     def prepare(self, core):
-        self.tables.attach(core)
+        self.tables.records = core.queues.schedules.records
         self.tables.records.store_created_s = lambda: self.store_created_s
+        core.add_collaborators(shared_tables=self.tables)
 
     def restart_after_the_hour(self, core, *schedules):
         if self.tables.rows:
@@ -376,48 +366,3 @@ class SkippedRunTests(ScheduleCase):
         self.log.clear()
         self.restart(core, 3600 + 420)
         self.assert_skipped(1)
-
-
-class SharedSkippedRunTests(SkippedRunTests):
-    """The same rules hold if every node starts with an empty data directory, and only the tables last."""
-
-    def setUp(self):
-        super().setUp()
-        self.tables = SharedRows()
-
-    def prepare(self, core):
-        self.tables.attach(core)
-
-    def restart(self, core, at_s, *schedules):
-        core.pass_time(1)
-        if self.tables.rows:
-            self.replace_disk()
-        return super().restart(core, at_s, *schedules)
-
-    def test_run_of_another_node_is_not_reported(self):
-        stopped = self.started()
-        stopped.pass_time(1)
-        own_directory = self.directory
-        self.replace_disk()
-        other = self.run_until(self.started(before=stopped), 5)
-
-        self.directory = own_directory
-        self.started(before=other, away_s=1800).pass_time(1)
-        self.assertEqual(self.skipped(), [])
-
-    def test_report_waits_for_the_table(self):
-        core = self.run_until(self.started(), 5)
-        self.tables.is_available = False
-        core.set_clock(3600 + 600)
-        core.pass_time(5)
-        self.assertEqual(self.skipped(), [])
-        self.tables.is_available = True
-        core.pass_time(2 * SHARE_RETRY_S)
-        self.assert_skipped(1)
-
-    def test_row_of_a_removed_schedule_is_deleted(self):
-        core = self.run_until(self.started(), 5)
-        core.hub.reconfigure(Config(schedules=(YEARLY,)))
-        core.queues.schedules.reconfigure()
-        core.pass_time(1)
-        self.assertEqual(list(self.tables.progress_rows), ["other"])
