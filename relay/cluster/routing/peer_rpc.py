@@ -30,6 +30,11 @@ class PeerRpc:
         self._rpc = InternalRpc(exchange, node_of=int, process_id=int, ops=(PEER_REQUEST, PEER_RESPONSE), early=False)
         exchange.add_peer_callbacks(self._rpc.process_lost, self._rpc.process_ready)
 
+    @property
+    def timeout_s(self) -> float:
+        """How long a request waits for its response by default."""
+        return self._peers.options.answer_s
+
     def register(self, method: str, content_type: Any, handler: Callable[[Any], object]) -> None:
         """Serve ``method`` with ``handler``."""
 
@@ -63,7 +68,7 @@ class PeerRpc:
             else:
                 response.errback(error)
 
-        timeout = self._wheel.call_later(timeout_s or self._peers.options.answer_s, lambda: self._rpc.abandon(number))
+        timeout = self._wheel.call_later(timeout_s or self.timeout_s, lambda: self._rpc.abandon(number))
         number = self._rpc.request(node, method, content, result_type, done)
         return response
 

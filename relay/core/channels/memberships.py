@@ -12,6 +12,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
+from twisted.internet.defer import Deferred, DeferredList
 
 from relay import errors
 from relay.core.channel_access import Reason, SubscriptionGrant, grant_of
@@ -111,7 +112,8 @@ class Memberships:
 
         if requests is None:
             return
-        await self._until_routed(realm, user)
+        if role is not None:
+            await self._until_routed(realm, user)
         if tables is not None:
             # A process that does not respond gets the change from the table later.
             await requests.call_each(requests.peers(), SYNCHRONIZE, (realm, user, channel), None)
@@ -161,7 +163,8 @@ class Memberships:
     async def _apply_and_announce(self, change: tuple[str, str, str, str | None]) -> None:
         realm, user, channel, role = change
         self._apply(realm, user, channel, role)
-        await self._until_routed(realm, user)
+        if role is not None:
+            await self._until_routed(realm, user)
 
     async def _subscribe_and_announce(self, request: SessionSubscription) -> bool:
         has_changed = self._subscribe_local_sessions(request)
@@ -170,8 +173,14 @@ class Memberships:
 
     async def _until_routed(self, realm: str, user: str) -> None:
         """Wait until every process sends the user's new channels here, because the operator may publish at once."""
-        if self._sessions(realm, user):
-            await until_announced(self._hub)
+        requests = self._hub.peer_requests
+        if requests is None or not self._sessions(realm, user):
+            return
+        # A silent process must not delay the answer until the operator's process has given up on this one.
+        timeout: Deferred[None] = Deferred()
+        timer = self._hub.wheel.call_later(requests.timeout_s / 2, lambda: timeout.callback(None))
+        await DeferredList([until_announced(self._hub), timeout], fireOnOneCallback=True)
+        timer.cancel()
 
     # --- this process -----------------------------------------------------------------------------------------------
 

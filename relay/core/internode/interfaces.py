@@ -33,6 +33,10 @@ class PeerRequests(Protocol):
 
     node: NodeId
 
+    @property
+    def timeout_s(self) -> float:
+        """How long a request waits for its response by default."""
+
     def register(self, method: str, content_type: Any, handler: Callable[[Any], object]) -> None:
         """Serve ``method``. The handler receives the content, and returns a result, a Deferred or a coroutine."""
 

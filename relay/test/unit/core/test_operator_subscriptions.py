@@ -10,11 +10,12 @@ from relay.wire import kinds
 
 OPERATOR_NODE = 1
 PUBLISHER_NODE = 3
+ANSWER_S = 0.5
 
 
 class AnsweredSubscriptionTestsMixin:
     def setUp(self):
-        self.cluster = MessageCluster(3)
+        self.cluster = MessageCluster(3, answer_s=ANSWER_S, ack_wait_s=2 * ANSWER_S)
         for node, core in self.cluster.cores.items():
             requests = PeerRpc(self.cluster.messages[node], core.hub.wheel)
             core.add_collaborators(peer_requests=requests)
@@ -43,6 +44,13 @@ class AnsweredSubscriptionTestsMixin:
     def test_membership(self):
         self.assert_gets_next_publication(self.memberships.change("default", "ann", "news", ""))
 
+    def test_silent_node_does_not_fail_the_subscription_of_one_session(self):
+        self.cluster.transports[self.user_node].held.add(PUBLISHER_NODE)
+        request = SessionSubscription("default", "ann", "news", "", self.ann.connection.session.id, 0)
+        answer = Deferred.fromCoroutine(self.memberships.subscribe_sessions(request))
+        self.cluster.settle(3 * ANSWER_S)
+        self.assertTrue(self.successResultOf(answer))
+
 
 class SameNodeTests(AnsweredSubscriptionTestsMixin, SynchronousTestCase):
     user_node = OPERATOR_NODE
@@ -63,3 +71,11 @@ class SameNodeTests(AnsweredSubscriptionTestsMixin, SynchronousTestCase):
 
 class OtherNodeTests(AnsweredSubscriptionTestsMixin, SynchronousTestCase):
     user_node = 2
+
+    def test_unsubscription_does_not_wait_for_the_routes(self):
+        Deferred.fromCoroutine(self.memberships.change("default", "ann", "news", ""))
+        self.cluster.settle(0.05)
+        self.cluster.transports[self.user_node].held.add(PUBLISHER_NODE)
+        answer = Deferred.fromCoroutine(self.memberships.change("default", "ann", "news", None))
+        self.cluster.settle(0.05)
+        self.successResultOf(answer)
