@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from twisted.internet.defer import Deferred
 
@@ -21,6 +21,9 @@ if TYPE_CHECKING:
     from relay.core.channels.replicated_last_values import ReplicatedLastValues
     from relay.core.hub import Hub
 
+LEADER_SEARCH_S: Final = 2.0
+"""After this time, a starting node that knows of no leader has nobody to catch up with."""
+
 
 class ReplicaValues:
     """The ``Authority`` for the last values in the Raft logs."""
@@ -30,11 +33,14 @@ class ReplicaValues:
         self._values = values
         self._slots = slots
         self._parts: dict[SlotGroup, TablePart] = {}
+        self._searching_until_s = 0.0
         values.table.completeness.add(self)
+        values.table.completeness.is_catching_up = self._is_catching_up
         slots.on_skipped.append(lambda is_affected: self._invalidate())
 
     def start(self) -> None:
         """Start catching up. Call this once the stored values have been loaded."""
+        self._searching_until_s = self._hub.clock.seconds() + LEADER_SEARCH_S
         for slot in self._slots:
             self._parts[slot] = TablePart(self._hub, self._values, partial(self._covers, slot), partial(_read, slot))
         self._invalidate()
@@ -48,6 +54,13 @@ class ReplicaValues:
         await wait_for_deliveries(self._hub)
         for part in self._parts.values():
             part.check()
+
+    def _is_catching_up(self) -> bool:
+        if not self._parts:
+            return True
+        behind = [slot for slot, part in self._parts.items() if not part.has_loaded and not slot.caught_up]
+        is_searching = self._hub.clock.seconds() < self._searching_until_s
+        return any(is_searching or slot.group.leader for slot in behind)
 
     def _invalidate(self) -> None:
         for part in self._parts.values():

@@ -1,10 +1,14 @@
 """Tests how a table of last values tells committed values from live ones, and replaces itself with a copy."""
 
+from types import SimpleNamespace
+
 from msgspec import structs
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.cluster.slots.replica_values import LEADER_SEARCH_S, ReplicaValues
 from relay.core.channels import last_value_copies
+from relay.core.channels.last_value_completeness import CATCH_UP_WAIT_S
 from relay.core.channels.last_value_copies import PAGE_WAIT_S, RETRY_S_MIN, TablePages, TablePart, read_pages
 from relay.core.channels.replicated_last_values import QUIET_MS, ReplicatedLastValues, WorkerLastValues
 from relay.errors import Unavailable, Unsupported
@@ -242,20 +246,85 @@ class PageTests(TableCase):
 
 
 class StartTests(TableCase):
-    """A node that is still fetching its first copy answers with what it has, as 1.0.0 did."""
-
     def setUp(self):
         super().setUp()
         self.table.completeness.add(self.part)
         self.values.apply_committed([self.stored("a", b"old")])
         self.begin_copy()
+        self.is_behind = True
+        self.table.completeness.is_catching_up = lambda: self.is_behind
 
-    def test_read_is_answered_at_once(self):
+    def bodies(self):
+        return [message.body for message in self.ann.receive() if message.name == "a"]
+
+    def test_read_waits_until_the_node_has_caught_up(self):
         self.ann.send(kinds.LAST_VALUES, "*")
-        self.assertEqual([message.body for message in self.ann.receive() if message.name == "a"], [b"old"])
+        self.core.pass_time(1)
+        self.reads.pop().callback([self.stored("a", b"new")])
+        self.is_behind = False
+        self.core.pass_time(0.2)
+        self.assertEqual(self.bodies(), [b"new"])
+
+    def test_read_waits_two_seconds_at_most(self):
+        self.ann.send(kinds.LAST_VALUES, "*")
+        self.core.pass_time(CATCH_UP_WAIT_S - 0.1)
+        self.assertEqual(self.bodies(), [])
+        self.core.pass_time(2.1 - CATCH_UP_WAIT_S)
+        self.assertEqual(self.bodies(), [b"old"])
+
+    def test_later_pages_do_not_wait(self):
+        self.ann.send(kinds.LAST_VALUES, "*", {"after": "0"})
+        self.assertEqual(self.bodies(), [b"old"])
+
+    def test_read_does_not_wait_for_a_copy_on_a_node_that_has_caught_up(self):
+        self.is_behind = False
+        self.ann.send(kinds.LAST_VALUES, "*")
+        self.assertEqual(self.bodies(), [b"old"])
 
     def test_last_values_precede_live_events(self):
         self.ann.send(kinds.SUBSCRIBE, "*", {"retained": True})
         self.publish("b", b"live")
         self.core.pass_time(3)
         self.assertEqual([event.name for event in self.ann.receive(kinds.EVENT)], ["a", "b"])
+
+
+class LaggingGroup:
+    """A Raft group that never confirms a read."""
+
+    def __init__(self):
+        self.group = SimpleNamespace(leader=0)
+        self.caught_up = False
+
+    def catch_up(self, done, flush):
+        pass
+
+
+class Groups(list):
+    def __init__(self, *groups):
+        super().__init__(groups)
+        self.on_skipped = []
+
+
+class CatchingUpTests(TableCase):
+    def setUp(self):
+        super().setUp()
+        self.slot = LaggingGroup()
+        self.replica = ReplicaValues(self.core.hub, self.values, Groups(self.slot))
+        self.is_catching_up = self.table.completeness.is_catching_up
+
+    def test_node_is_behind_until_it_has_loaded_its_stored_values(self):
+        self.assertTrue(self.is_catching_up())
+
+    def test_node_is_behind_until_its_leader_has_confirmed(self):
+        self.replica.start()
+        self.slot.group.leader = 2
+        self.core.pass_time(2 * LEADER_SEARCH_S)
+        self.assertTrue(self.is_catching_up())
+        self.slot.caught_up = True
+        self.assertFalse(self.is_catching_up())
+
+    def test_node_that_finds_no_leader_has_nobody_to_catch_up_with(self):
+        self.replica.start()
+        self.assertTrue(self.is_catching_up())
+        self.core.pass_time(LEADER_SEARCH_S + 0.1)
+        self.assertFalse(self.is_catching_up())
