@@ -1,8 +1,8 @@
 """Records how far each schedule has got, so that a node can tell a skipped run from one that was enqueued.
 
 A run is *settled* once the node has enqueued it, or has logged that it was skipped. The time of each schedule's last
-settled run is kept in a file. Nodes that share a store keep none, because another node may have enqueued the run. A
-shared table would tell them, but each write to it takes a revision from the history that the keys' watchers rely on.
+settled run is kept in a file. A node that shares its store cannot tell whether another one has enqueued a run. A shared
+table would tell it, but each write to that takes a revision from the history that the keys' watchers rely on.
 
 Only the log depends on these times, so the file is not synced. If they are lost, a skipped run goes unreported. A power
 cut just after a run can get that run reported as skipped, and so can a release up to 1.0.0, which records nothing.
@@ -24,17 +24,17 @@ log = Logger()
 
 
 class ScheduleProgress:
-    """The Unix time of each schedule's last settled run."""
+    """The Unix time of each schedule's last settled run.
+
+    Attributes:
+        is_store_shared: Whether other nodes may have enqueued the runs that this one has missed.
+    """
 
     def __init__(self) -> None:
+        self.is_store_shared = False
         self._file: Path | None = None
         self._own: dict[str, float] = {}
         self._saved: dict[str, float] = {}
-
-    @property
-    def is_loaded(self) -> bool:
-        """Whether this node records its progress."""
-        return self._file is not None
 
     def load(self, directory: Path) -> None:
         """Read the file, if there is an intact one."""

@@ -11,7 +11,7 @@ within the last ``missed_s`` seconds, and its schedule existed then. The store k
 the job cannot run twice. Each job also remembers the last due time that it handled, so the job does not run again if
 the clock is set back. That time is forgotten only if the clock jumps back by more than ``CORRECTED_S``.
 
-A run that is too late is skipped. Where ``schedule_progress`` can tell which runs those are, the log warns of them.
+A run that is too late is skipped, with a warning in the log. ``schedule_progress`` tells which runs those are.
 """
 
 from __future__ import annotations
@@ -168,17 +168,20 @@ class RecurringJob:
         last_s = self._times.last(self._created_s)
         self._on_advance(self.config.name, Advance(last_s, last_s))
 
-    def report_skipped_runs(self, after_s: float, until_s: float) -> None:
+    def report_skipped_runs(self, after_s: float, until_s: float, *, is_store_shared: bool) -> None:
         """Log a warning if any run was due after ``after_s``, up to and including ``until_s``."""
         first_s = self._times.next(after_s)
         if first_s is None or first_s > until_s:
             return
         first = self._times.format(first_s)
         last = self._times.format(self._times.last(until_s))
+        runs = f"the run of {first}" if first == last else f"the runs from {first} to {last}"
+        if is_store_shared:
+            runs += ", unless another node was running then"
         log.warn(
             "schedule {name}: skipped {runs}; only the latest run is made up, within missed_s ({missed_s:g} s)",
             name=self.config.name,
-            runs=f"the run of {first}" if first == last else f"the runs from {first} to {last}",
+            runs=runs,
             missed_s=self.config.missed_s,
         )
 
@@ -323,8 +326,6 @@ class Scheduler:
             job.abandon_earlier_runs()
 
     def _job_advanced(self, name: str, advance: Advance) -> None:
-        if not self.progress.is_loaded:
-            return
         if not self._advances:
             # The timer lets the schedules that are due together share one write.
             self._hub.wheel.call_later(0, self._settle)
@@ -351,7 +352,8 @@ class Scheduler:
         settled_s = self.progress.settled_s(name, horizon_s=self._hub.clock_watch.now() + CORRECTED_S)
         if settled_s is None:
             settled_s = advance.last_s
-        job.report_skipped_runs(max(settled_s, self.records.since_s(name)), advance.abandoned_s)
+        after_s = max(settled_s, self.records.since_s(name))
+        job.report_skipped_runs(after_s, advance.abandoned_s, is_store_shared=self.progress.is_store_shared)
         self.progress.settle(name, max(settled_s, advance.last_s))
 
     def _clock_set(self, by_s: float) -> None:

@@ -32,6 +32,7 @@ class SkippedRunTests(SynchronousTestCase):
         node.start().wait_until((node.folder / "data" / FILE_NAME).exists)
         restart_after_a_run(node)
         node.wait_until(lambda: "schedule tick: skipped the run" in node.log)
+        self.assertNotIn("another node", node.log)
         self.assertNotIn("Traceback", node.log)
 
     def test_single_node(self):
@@ -70,9 +71,9 @@ class SharedStoreTests(SynchronousTestCase):
             before = asyncio.run(revision_after_two_runs(node))
             self.assertEqual(asyncio.run(revision_after_two_runs(node)), before)
 
-    def test_run_that_another_node_may_have_enqueued_is_not_reported(self):
+    def test_warning_says_that_another_node_may_have_enqueued_the_run(self):
         with running(self.settings) as node:
             asyncio.run(revision_after_two_runs(node))
             restart_after_a_run(node)
-            asyncio.run(revision_after_two_runs(node))
-            self.assertNotIn("skipped", node.log)
+            node.wait_until(lambda: "schedule tick: skipped the run" in node.log)
+            self.assertIn("unless another node was running then", node.log)
