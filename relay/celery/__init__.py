@@ -17,7 +17,7 @@ session    the relay client behind a connection, and its errors
 routing    the names on the node, and the bindings of queues to exchanges
 jobs       turns a message into a job of a relay queue
 receivers  passes messages from the client's thread to Celery's
-prefetch   gives back the jobs that have not started when a node goes away
+prefetch   gives back the jobs that have not started when a node stops
 pool_gate  keeps a worker from starting the tasks that it has given back
 worker     adapts a Celery worker to relay when it starts
 =========  ===============================================================

@@ -61,7 +61,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
     """A kombu channel, which has nothing to do with relay's channels. Those of one connection share a session.
 
     Attributes:
-        gives_back_prefetched: Whether new consumers return the jobs that have not started when the node goes away.
+        gives_back_prefetched: Whether new consumers return the jobs that have not started when the node stops.
             Whoever sets this must claim each job before starting it.
     """
 

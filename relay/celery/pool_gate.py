@@ -102,6 +102,6 @@ def _prefetched_job(request: object) -> PrefetchedJob | None:
 
 
 def _forget(request: Request) -> None:
-    log.info("Task %s[%s] has returned to its queue, because the node went away", request.name, request.id)
+    log.info("Task %s[%s] has returned to its queue, because the node was stopped", request.name, request.id)
     request.message.requeue()  # The job is settled already, so this only makes the channel forget it.
     state.task_ready(request)

@@ -1,11 +1,13 @@
-"""Gives back the jobs that a worker has prefetched but not started, when its node goes away.
+"""Gives back the jobs that a worker has prefetched but not started, when its node stops.
 
 Without ``acks_late``, Celery runs a task at most once: it acknowledges the task as it starts it. A worker that started
 one during a restart of the node could not acknowledge it, and the node would then give it to another worker too.
 
 A stopping node tells its workers so, and then waits for their jobs. Each job is either claimed by the pool or given
-back, whichever comes first, so the acks of the claimed ones still arrive. A worker does the same when it loses its
-connection without notice, but an ack that is on its way can then be lost.
+back, whichever comes first, so the acks of the claimed ones still arrive.
+
+A worker that loses its connection without notice keeps its jobs, and runs them. Its session may well be resumed, and a
+task that waited for that could expire.
 """
 
 from __future__ import annotations

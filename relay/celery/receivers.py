@@ -131,7 +131,7 @@ class JobReceiver(Receiver):
     """Consumes a stored queue. Its credits bound the buffer.
 
     Args:
-        gives_back_prefetched: Whether a job that has not started returns to its queue when the node goes away.
+        gives_back_prefetched: Whether a job that has not started returns to its queue when the node stops.
     """
 
     _consumption: Consumption

@@ -60,6 +60,7 @@ class Session:
         self.loop = background_loop()
         self._timeout_s: float = connection.connect_timeout or _DEFAULT_TIMEOUT_S
         self._outage_reason = ""
+        self._is_node_stopping = False
         self.prefetched = PrefetchedJobs()
         try:
             self.client = self.loop.wait(self._connect(connection))
@@ -118,16 +119,20 @@ class Session:
         return client
 
     def _on_stop_notice(self, event: Event) -> None:
+        self._is_node_stopping = True
         self.prefetched.give_back()
 
     def _on_state(self, change: Changed) -> None:
         if change.state == "waiting":
-            self.prefetched.give_back()
+            if self._is_node_stopping:
+                self.prefetched.give_back()  # A job from another process of the node can follow the notice.
             if not self._outage_reason:
                 log.warning("No connection to relay at %s: %s", change.address, change.reason)
             self._outage_reason = f"{change.address}: {change.reason}"
-        elif change.state == "ready" and self._outage_reason:
-            log.warning("Connected to relay at %s", change.address)
+        elif change.state == "ready":
+            self._is_node_stopping = False
+            if self._outage_reason:
+                log.warning("Connected to relay at %s", change.address)
             self._outage_reason = ""
 
     async def _retry(self, request: Callable[[], Awaitable[T]]) -> T:

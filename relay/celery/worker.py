@@ -37,7 +37,7 @@ def _prolong_revocations() -> None:
 
 
 class RunAtMostOnce(bootsteps.StartStopStep):  # type: ignore[misc]
-    """Has a worker without ``acks_late`` give back its prefetched tasks when the node goes away."""
+    """Has a worker without ``acks_late`` give back its prefetched tasks when the node stops."""
 
     requires = (Tasks,)
 

@@ -396,8 +396,9 @@ class ResultTests(BrokerCase):
 class RestartTests(BrokerCase):
     """Workers without ``acks_late``, whose one slot is taken while further tasks are prefetched."""
 
-    def start_busy_worker(self, pool, labels="ab", node_workers=1, **settings):
-        self.create_node().config["timing"]["stop_max_s"] = 3600  # The node stops only when no worker has a job.
+    def start_busy_worker(self, pool, labels="ab", node_workers=1, stop_max_s=3600, **settings):
+        """Start the node and the worker. By default, the node stops only when no worker has a job."""
+        self.create_node().config["timing"]["stop_max_s"] = stop_max_s
         self.node.config["workers"] = node_workers
         self.node.start()
         site = self.create_site(task_acks_late=False, **settings)
@@ -442,18 +443,30 @@ class RestartTests(BrokerCase):
     def test_node_with_worker_processes(self):
         self.check_pool("threads", node_workers=2)
 
-    def test_node_that_fails_without_notice(self):
-        site = self.start_busy_worker("threads")
-        self.node.kill()
-        self.worker.wait_until(lambda: "No connection to relay" in self.worker.log)
-        self.check_tasks_wait_for_the_node(site)
-
-    def check_keeps_its_tasks(self, **attributes):
-        site = self.start_busy_worker("threads", task_annotations={"pause": attributes})
-        self.node.kill()
+    def check_tasks_run_without_the_node(self, site):
         self.worker.wait_until(lambda: "No connection to relay" in self.worker.log)
         site.finish("running")
         self.assertEqual(site.wait_for_runs(3), ["running", "a", "b"])
+
+    def test_worker_keeps_its_tasks_if_the_connection_is_lost_without_notice(self):
+        site = self.start_busy_worker("threads")
+        self.node.kill()
+        self.check_tasks_run_without_the_node(site)
+
+    def test_worker_keeps_its_tasks_in_an_outage_that_follows_a_restart(self):
+        site = self.start_busy_worker("threads")
+        self.assertEqual(self.node.stop(), 0)
+        self.node.start()
+        self.worker.wait_until(lambda: self.worker.log.count("] received") == 5)
+        outages = self.worker.log.count("No connection to relay")
+        self.node.kill()
+        self.worker.wait_until(lambda: self.worker.log.count("No connection to relay") > outages)
+        self.check_tasks_run_without_the_node(site)
+
+    def check_keeps_its_tasks(self, **attributes):
+        site = self.start_busy_worker("threads", stop_max_s=2, task_annotations={"pause": attributes})
+        self.node.stop()
+        self.check_tasks_run_without_the_node(site)
 
     def test_worker_with_one_acks_late_task_keeps_its_tasks(self):
         self.check_keeps_its_tasks(acks_late=True)
