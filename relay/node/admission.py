@@ -100,6 +100,9 @@ class AdmissionService(NodeService):
         return Deferred.fromCoroutine(self._finish_jobs())
 
     def _send_stop_notices(self) -> None:
+        config = self._node.config
+        if config.store.kind == "memory" and config.cluster is None:
+            return  # The queues end with this node, so a job that a consumer gave back would be lost.
         for session in list(self.admission.hub.sessions.values()):
             if session.wants_stop_notice and session.peer is not None:
                 session.send(Message(kinds.PUSH, STOP_NOTICE))

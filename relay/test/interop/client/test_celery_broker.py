@@ -396,10 +396,11 @@ class ResultTests(BrokerCase):
 class RestartTests(BrokerCase):
     """Workers without ``acks_late``, whose one slot is taken while further tasks are prefetched."""
 
-    def start_busy_worker(self, pool, labels="ab", node_workers=1, stop_max_s=3600, **settings):
+    def start_busy_worker(self, pool, labels="ab", node_workers=1, stop_max_s=3600, store="sqlite", **settings):
         """Start the node and the worker. By default, the node stops only when no worker has a job."""
         self.create_node().config["timing"]["stop_max_s"] = stop_max_s
         self.node.config["workers"] = node_workers
+        self.node.config["store"] = {"kind": store}
         self.node.start()
         site = self.create_site(task_acks_late=False, **settings)
         # Celery's main loop would retry a heartbeat until the node is back, and start nothing meanwhile.
@@ -461,6 +462,11 @@ class RestartTests(BrokerCase):
         outages = self.worker.log.count("No connection to relay")
         self.node.kill()
         self.worker.wait_until(lambda: self.worker.log.count("No connection to relay") > outages)
+        self.check_tasks_run_without_the_node(site)
+
+    def test_worker_keeps_its_tasks_if_the_queue_ends_with_the_node(self):
+        site = self.start_busy_worker("threads", stop_max_s=2, store="memory")
+        self.node.stop()
         self.check_tasks_run_without_the_node(site)
 
     def check_keeps_its_tasks(self, **attributes):
