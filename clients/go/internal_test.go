@@ -202,6 +202,55 @@ func TestGroupEventBeforeTheReplyIsKept(t *testing.T) {
 	}
 }
 
+// firstEventAroundReply subscribes to the names in turn, and returns the body of the last subscription's first event.
+// The server sends the event "early" before that subscription's reply, and "late" after it.
+func firstEventAroundReply(t *testing.T, names ...string) string {
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	dialer, accept := scriptedDialer(t)
+	bodies := make(chan string, 1)
+	go func() {
+		defer close(bodies)
+		c, err := Connect(ctx, "tcp://server.invalid", dialer, OnError(nil))
+		if err != nil {
+			return
+		}
+		defer c.Close()
+		var sub *Subscription
+		for _, name := range names {
+			if sub, err = c.SubscribeSync(ctx, name); err != nil {
+				return
+			}
+		}
+		if m, err := sub.Next(ctx); err == nil {
+			bodies <- string(m.Data)
+		}
+	}()
+
+	s := accept()
+	s.write(jsonFrame(kindWelcome, "", map[string]string{"session": "s1", "secret": "x"}))
+	for range names[1:] {
+		s.write(&wireFrame{Kind: kindReply, Seq: s.expect(kindSubscribe).Seq})
+	}
+	reply := &wireFrame{Kind: kindReply, Seq: s.expect(kindSubscribe).Seq}
+	early := &wireFrame{Kind: kindEvent, Name: "news", Body: []byte("early")}
+	late := &wireFrame{Kind: kindEvent, Name: "news", Body: []byte("late")}
+	s.write(early, reply, late)
+	return <-bodies
+}
+
+func TestEventBeforeTheReplyIsKept(t *testing.T) {
+	if body := firstEventAroundReply(t, "news"); body != "early" {
+		t.Errorf("the first event is %q", body)
+	}
+}
+
+func TestEventBeforeTheReplyStaysWithAnEarlierSubscription(t *testing.T) {
+	if body := firstEventAroundReply(t, "*", "news"); body != "late" {
+		t.Errorf("the first event is %q", body)
+	}
+}
+
 func TestUnknownAndInvalidFrames(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()

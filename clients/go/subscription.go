@@ -409,7 +409,7 @@ func (c *Client) eventLocked(f *wireFrame) {
 		subs = []*Subscription{named}
 	}
 	for _, s := range subs {
-		if (s.active || s.receivesEarly(f)) && (f.Flags&flagRetained == 0 || s.opts.Retained) {
+		if (s.active || s.receivesEarly(f, subs)) && (f.Flags&flagRetained == 0 || s.opts.Retained) {
 			s.offerLocked(item{message: f}, len(f.Body))
 		}
 	}
@@ -420,15 +420,17 @@ func (c *Client) eventLocked(f *wireFrame) {
 
 // receivesEarly reports whether an event is for a subscription that the server has not confirmed yet. In a cluster, the
 // first events can precede the reply. But the server sends an event once per session, so it may be another
-// subscription's replay, or come again in this one's.
-func (s *Subscription) receivesEarly(f *wireFrame) bool {
+// subscription's replay, or come again in this one's. If a confirmed subscription is among those that match it, it may
+// also be older than this one.
+func (s *Subscription) receivesEarly(f *wireFrame, matching []*Subscription) bool {
 	if f.Has(fieldGroup) {
 		return true
 	}
 	isLive := !f.Has(fieldAcceptedAt) && f.Flags&flagRetained == 0
 	// The events of a channel with a history follow the reply, unless the subscription is to a pattern.
 	followsReply := f.Has(fieldOffset) && f.Name == s.name
-	return s.joins > 0 && isLive && !followsReply
+	mayBeOlder := slices.ContainsFunc(matching, func(other *Subscription) bool { return other.active })
+	return s.joins > 0 && isLive && !followsReply && !mayBeOlder
 }
 
 // isOnlyReceiverOf reports whether an event belongs to the subscription's replay, and is older than all patterns.

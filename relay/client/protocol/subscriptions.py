@@ -14,7 +14,8 @@ temporarily unavailable. The subscription ends only if the server rejects the re
 A new subscription is *muted* while the events that arrive cannot be its own: until the server has answered an earlier
 ``unsubscribe`` of the same name, or, if it starts with a replay, until its own reply. Other subscriptions are not,
 because in a cluster their first events can precede that reply. So can those of a channel without a history, which
-therefore reach a subscription that is waiting for its replay.
+therefore reach a subscription that is waiting for its replay, unless an earlier subscription accounts for them: they
+may then be older than the new one.
 """
 
 from __future__ import annotations
@@ -205,11 +206,12 @@ class InterestRegistry(Generic[Options]):
         """Return the entries that an event is for. Do not modify the list."""
         entries: list[_Entry[Any]] = self._patterns.match(event.name)
         named = self._entries.get(event.name)
-        if named is None or not named.is_muted or event.name in self._pending_leaves:
+        if named is None or not named.is_muted or self.is_leaving(event.name):
             return entries
         # The entry waits for a replay, which cannot bring an event that has no position.
         may_come_again = event.flags & kinds.RETAINED or event.get(kinds.OFFSET) is not None
-        return entries if may_come_again else [*entries, named]
+        may_be_older = any(entry.confirmed is not None for entry in entries)
+        return entries if may_come_again or may_be_older else [*entries, named]
 
     def is_leaving(self, name: str) -> bool:
         """Return whether the server has yet to confirm the removal of an entry whose pattern matches ``name``."""

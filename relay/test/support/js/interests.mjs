@@ -256,6 +256,24 @@ const checks = {
     assert.deepEqual(values, [1, 2]);
   },
 
+  async "a replay without a history gets no earlier event of a pattern"(ann) {
+    await ann.subscribe("overlap.*");
+    ann.publish("overlap.a", "earlier", { ack: false });
+    const values = [];
+    await ann.subscribe("overlap.a", ({ value }) => values.push(value), { last: 5 });
+    await ann.publish("overlap.a", "later");
+    assert.deepEqual(values, ["later"]);
+  },
+
+  async "a replay without a history gets no event of a pattern that was left"(ann) {
+    const pattern = await ann.subscribe("left.*");
+    ann.publish("left.a", "earlier", { ack: false });
+    const values = [];
+    await Promise.all([pattern.unsubscribe(), ann.subscribe("left.a", ({ value }) => values.push(value), { last: 5 })]);
+    await ann.publish("left.a", "later");
+    assert.deepEqual(values, ["later"]);
+  },
+
   async "a change that a new session refuses does not end the subscription"(ann) {
     const values = [];
     const subscription = await ann.subscribe("changed", ({ value }) => values.push(value));

@@ -117,6 +117,26 @@ class SubscriptionTests(GivingUpWithHandle, ConnectedCase):
         self.reconnect()
         self.assertEqual(seen, [1, 2])
 
+    def subscribe_behind_a_patterns_event(self, leaves_pattern):
+        """Return what a replay of a channel without a history gets, if a pattern's event is still on its way."""
+        publisher = self.connect()
+        earlier = self.wait(self.client.subscribe("*", ignore))
+        self.cut()
+        self.wait(publisher.publish("plain", "earlier"))
+        if leaves_pattern:
+            earlier.cancel()
+        seen = []
+        self.client.subscribe("plain", lambda event: seen.append(event.value), last=5)
+        self.reconnect()
+        self.wait(publisher.publish("plain", "later"))
+        return seen
+
+    def test_replay_without_a_history_gets_no_earlier_event_of_a_pattern(self):
+        self.assertEqual(self.subscribe_behind_a_patterns_event(leaves_pattern=False), ["later"])
+
+    def test_replay_without_a_history_gets_no_event_of_a_pattern_that_was_left(self):
+        self.assertEqual(self.subscribe_behind_a_patterns_event(leaves_pattern=True), ["later"])
+
 
 class RegistrationTests(GivingUp, ConnectedCase):
     def join(self):
