@@ -54,6 +54,9 @@ class ClusterClock:
     Args:
         wall_s: Returns the system clock's Unix time.
         steady_s: Returns a monotonic time.
+
+    Attributes:
+        find_voters: Returns the voters that this node knows of now.
     """
 
     def __init__(self, node: NodeId, wall_s: Callable[[], float], steady_s: Callable[[], float]) -> None:
@@ -61,6 +64,7 @@ class ClusterClock:
         self._node = node
         self._monotonic_s = steady_s
         self._voters: Collection[int] = ()
+        self.find_voters: Callable[[], Collection[int]] = lambda: self._voters
         self._readings: dict[int, deque[float]] = {}
         self._agreed_offset: float | None = None  # the cluster's time minus the monotonic time
         self._is_disputed = False
@@ -101,6 +105,16 @@ class ClusterClock:
             self._monotonic_s() - self._older_release_since_s.get(node, math.inf) >= OLDER_VOTER_S
             for node in self._voters
         )
+
+    def try_to_agree(self) -> bool:
+        """Return whether the cluster's time is known, after comparing the clocks again if it was not.
+
+        A starting node takes the founders for the voters until it has applied its log. If those have been replaced, it
+        can be ready before the next periodic comparison.
+        """
+        if self._agreed_offset is None:
+            self.update_agreed_time(self.find_voters())
+        return self._agreed_offset is not None
 
     def agreed_ms(self) -> int | None:
         """Return the cluster's time in Unix milliseconds, or None if this process has never seen a majority agree.

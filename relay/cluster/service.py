@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
@@ -142,7 +142,8 @@ class ClusterService(Service):
         self.groups: MultiRaft | None = None
         self.founders = config.founders
         self.clock = clock or ClusterClock(identity.node, time.time, time.monotonic)
-        self.clock.update_agreed_time(self.founders)
+        self.clock.find_voters = self._find_voters
+        self._compare_clocks()
         self.storage = storage
         self._machines = machines
         self._colocates_leaders = config.leaders == "colocated"
@@ -380,8 +381,11 @@ class ClusterService(Service):
             groups.batcher.outbound.send_clock(max(0, int(self.clock.system_s() * 1000)))
 
     def _compare_clocks(self) -> None:
+        self.clock.update_agreed_time(self._find_voters())
+
+    def _find_voters(self) -> Collection[int]:
         voters = () if self.groups is None else self.groups.groups[KV_GROUP].status().voters
-        self.clock.update_agreed_time(voters or self.founders)
+        return voters or self.founders
 
     def absent_nodes(self) -> set[NodeId]:
         """Return the nodes that this one has failed to reach or to discover."""

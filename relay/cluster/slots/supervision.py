@@ -75,7 +75,7 @@ class ReplicaSupervisor:
         if self._store.damage:
             return REBUILDING
         # Older nodes do not send their time, so until they are upgraded this node has to trust its own clock.
-        if self._level.allows(LEVEL_1) and self._clock.agreed_ms() is None:
+        if self._level.allows(LEVEL_1) and not self._clock.try_to_agree():
             return NO_TIME
         return ""
 

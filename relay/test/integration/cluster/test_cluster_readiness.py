@@ -123,3 +123,35 @@ class ReadinessTests(SynchronousTestCase):
             self.assertEqual((page.last, page.stale), (1, True))
             with self.assertRaises(Unavailable):
                 await client.history("kept.b")
+
+
+async def change_member(node, change, member):
+    """Change the membership, and repeat that until the member has caught up."""
+    async with await connect(node.tcp) as client:
+
+        async def has_changed():
+            try:
+                await client.call(f"$admin.cluster.{change}", {"node": member})
+            except (Conflict, Unavailable):
+                return False
+            return True
+
+        await until(has_changed, f"{change} {member}")
+
+
+class ReplacedFounderTests(SynchronousTestCase):
+    def test_restarted_node_accepts_writes_as_soon_as_it_is_ready(self):
+        with cluster(3, 2, channels=CHANNELS, cluster={"startup_grace": False}) as nodes:
+            first = nodes.nodes[1]
+            wait_for(first, 200)
+            for founder, successor in ((2, 4), (3, 5)):
+                nodes.nodes[successor].start()
+                for change, member in (("add", successor), ("promote", successor), ("remove", founder)):
+                    asyncio.run(change_member(first, change, member))
+                nodes.nodes[founder].stop()
+
+            first.stop()
+            peers = first.config["cluster"]["peers"]
+            first.config["cluster"]["peers"] = [peer | {"voter": True} for peer in peers if peer["node"] not in (2, 3)]
+            first.start().wait_until(lambda: readiness(first)[0] == 200)
+            asyncio.run(publish(first))

@@ -35,6 +35,12 @@ class ClockTests(SynchronousTestCase):
         self.receive_reading(3, self.wall_s - 2)
         self.assertEqual((self.clock.agreed_ms(), self.clock.now(), self.problems()), (999_998_000, 1_000_000, []))
 
+    def test_new_voters_count_before_the_next_periodic_comparison(self):
+        self.receive_reading(4, self.wall_s)
+        self.assertFalse(self.clock.try_to_agree())
+        self.clock.find_voters = lambda: (1, 4, 5)
+        self.assertTrue(self.clock.try_to_agree())
+
     def test_an_outvoted_node_uses_the_time_of_the_others(self):
         for node in (2, 3):
             self.clock.handshake_received(node, ["level 1", "clock 500000000"])
