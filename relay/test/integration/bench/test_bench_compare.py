@@ -193,7 +193,7 @@ class ManualTests(SynchronousTestCase):
     def test_readme_gets_the_ratio(self):
         shutil.copy(CHECKOUT / "README.md", self.docs)
         self.write(self.save_run(("jobs-celery", "ratio", 77)), call="update_readme(runs, docs / 'README.md')")
-        self.assertIn("| Celery, synced | 77.00 (77.0\N{EN DASH}77.0) |", (self.docs / "README.md").read_text("utf-8"))
+        self.assertIn("| Celery on Redis | 77.00 (77.0\N{EN DASH}77.0) |", (self.docs / "README.md").read_text("utf-8"))
 
     def test_run_against_another_revision_is_refused(self):
         result = self.write(self.save_run(("calls", "ratio", 1), is_for_manual=False))
