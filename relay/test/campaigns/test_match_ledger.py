@@ -67,3 +67,9 @@ class ViolationTests(SynchronousTestCase):
 
     def test_silent_rollback(self):
         self.assertIn("not told", self.violations(rollbacks=0))
+
+    def test_outdated_final_state(self):
+        self.assertIn("final state differs", self.violations(count=3))
+
+    def test_room_that_is_closed_while_set_aside_has_no_final_state(self):
+        self.assertEqual(self.violations(count=3, was_set_aside=True), "")

@@ -40,7 +40,8 @@ class Result(msgspec.Struct):
 class PlayerRecord(msgspec.Struct):
     """What one player has seen. ``count`` is the number of moves in the latest state.
 
-    With ``is_operator``, the player ends the match with ``room.close``, which was confirmed at ``closed_s``.
+    With ``is_operator``, the player ends the match with ``room.close``, which was confirmed at ``closed_s``. If the
+    room ``was_set_aside`` then, it ends without a final state, because its ``view`` may be what hangs.
     """
 
     receipts: list[Receipt] = []
@@ -53,6 +54,7 @@ class PlayerRecord(msgspec.Struct):
     match: str = ""
     is_operator: bool = False
     closed_s: float = math.inf
+    was_set_aside: bool = False
 
 
 def find_violations(players: list[PlayerRecord], results: list[Result], *, has_crash: bool, is_full: bool) -> list[str]:
@@ -112,7 +114,7 @@ def _check_player(player: PlayerRecord, result: Result, copies: list[list[Receip
         yield "it accepted a move after room.close was confirmed"
     if any([move] != result.moves[-1:] for move in player.winning_moves):
         yield "a player saw an end that was undone"
-    if player.reason == "closed" and player.count != len(result.moves):
+    if player.reason == "closed" and not player.was_set_aside and player.count != len(result.moves):
         yield "a player's final state differs from the result"
     if player.reason not in ("closed", "lost") or player.left_s < result.ended_s:
         yield f"a player's seat ended early or not at all: {player.reason!r}"

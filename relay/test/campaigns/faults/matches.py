@@ -129,8 +129,12 @@ class Matches(Workload):
                 self.counts["closes_failed"] += 1
             else:
                 player.closed_s = time.monotonic()
+                player.was_set_aside = self.has_crash and self._has_been_set_aside(room.name)
                 self.counts["closes"] += 1
                 return
+
+    def _has_been_set_aside(self, name: str) -> bool:
+        return any(f"the room {name} is not resumed" in node.log for node in self.deployment.nodes.values())
 
     async def _play(self, room: JoinedRoom, player: PlayerRecord, is_short: bool = False) -> None:
         while not room.reason:
