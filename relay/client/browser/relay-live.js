@@ -428,7 +428,7 @@ function missingHistoryError(channel) {
 }
 
 function deniedError(channel, cause) {
-  const text = `${cause.message}; add ${channel} to the user's \`subscribe\` permission, or pass a subscription token `
-    + "as the option `token`";
+  const text = `${cause.message}; if the user lacks the \`subscribe\` permission for ${channel}, add it, or pass a `
+    + "subscription token as the option `token`";
   return new RequestError(text, DENIED, false, "not_done");
 }

@@ -9,7 +9,7 @@
 // If a gap cannot be filled, the client dispatches "recovered" with {channel, recovered: false} and continues from the
 // newest event.
 
-import { matches } from "./relay-form.js";
+import { RequestError, matches } from "./relay-form.js";
 
 const PAGE = 1000;
 const FILLS_MAX = 4;
@@ -17,6 +17,7 @@ const TRIES_MAX = 5;
 const FILL_RETRY_MS = 1000;
 const SESSIONS_MAX = 16;
 
+const staleHistoryError = () => new RequestError("the node cannot reach a majority of its cluster", 43, true, "not_done");
 const unborn = (track) => track.offset === 0 && track.epoch.startsWith("-");
 
 /** Returns whether a subscription with these options skips some of its channel's events. */
@@ -320,7 +321,7 @@ export class Positions {
     try {
       while (more && current()) {
         const page = await this.client._page(track.name, { after: track.offset, limit: PAGE, epoch: track.epoch });
-        if (current()) this._reportCheck(track, undefined);
+        if (current()) this._reportCheck(track, page.end.stale ? staleHistoryError() : undefined);
         more = current() && this._page(track, page);
       }
     } catch (error) {

@@ -311,6 +311,23 @@ test("a query is stale while its node cannot read the history", async () => {
   await shows(query, "live", 1);
 });
 
+test("a query is stale while its node has only a copy of the history that may be old", async () => {
+  const board = new Board();
+  const query = await watchUntilLive(board);
+  const readPage = client._page.bind(client);
+  client._page = async (...request) => {
+    const { messages, end } = await readPage(...request);
+    return { messages, end: { ...end, stale: true } };
+  };
+  client.positions.leftOut();
+  assert.match((await errorOf(query)).message, /majority/);
+
+  board.version = 1;
+  delete client._page;
+  client.positions.leftOut();
+  await shows(query, "live", 1);
+});
+
 test("dropped frames cause a load", async () => {
   const board = new Board();
   const query = await watchUntilLive(board);
