@@ -293,9 +293,17 @@ class RoomGateway:
         if ending is not None and session_may(session, "call", "room", room):
             self._forget_room(session, room)
             self.deliver_ending(session, room, ending)
+        elif key is None and self._goes_on_without(session, room):
+            # The host crashed while it was saving this session's join, so that join fails. A returning player tries
+            # again, but would give the seat up if the room were reported as lost.
+            self._forget_room(session, room)
         else:
             body = msgspec.json.encode(RoomEvent(room, "", "lost"))
             self._leave_room(session, room, Message(kinds.PUSH, rooms.LEFT, body, kinds.JSON))
+
+    def _goes_on_without(self, session: Session, room: str) -> bool:
+        stored = self._stored_rooms
+        return stored is not None and stored.goes_on_without(session.realm.name, room, session.id)
 
     def _may_return(self, session: Session, room: str, location: RoomLocation) -> bool:
         if self._stored_rooms is None:

@@ -89,6 +89,11 @@ class RoomLookups:
         sessions = self._sessions_by_room.get((realm, room))
         return sessions is None or session in sessions
 
+    def goes_on_without(self, realm: str, room: str, session: str) -> bool:
+        """Return whether the last ``refresh`` has found a checkpoint of the room that has only other sessions."""
+        sessions = self._sessions_by_room.get((realm, room), [])
+        return bool(sessions) and session not in sessions
+
     async def refresh(self) -> None:
         """Look up the rooms about which ``may_return`` has been asked since the last time."""
         if self._is_refreshing:

@@ -805,6 +805,19 @@ class SpaceTests(CheckpointCase):
         self.wait(0.3)
         self.assertRaises(errors.Unavailable, again.join, ROOM, key=self.ann.seat["key"])
 
+    def test_client_keeps_its_seat_if_the_host_crashes_while_saving_its_return(self):
+        self.cut.add(self.home.links.node_id)
+        again = self.player("ann")
+        again.client.send(kinds.PULL, "$room.join", {"room": ROOM, "key": self.ann.seat["key"]})
+        self.wait(0.3)
+        self.kill(self.home)
+        self.wait(0.1)
+        again.client.inbox.clear()
+        self.wait(RECOVERY_S + 10)
+        self.assertEqual([message.body for message in again.client.receive(kinds.PUSH)], [])
+        again.join(ROOM, key=self.ann.seat["key"])
+        self.assertEqual(again.seat["member"], self.ann.seat["member"])
+
     def test_join_that_does_not_fit_fails_and_spares_the_match(self):
         self.set_limits(value_bytes_max=1000)
         self.assertRaises(errors.Unavailable, self.player("bob").join, ROOM, info="x" * 1000)
