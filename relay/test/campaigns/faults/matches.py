@@ -168,7 +168,23 @@ class Matches(Workload):
         self._players.clear()
         self._games.clear()
         self.long_players.clear()
+        if not problems:
+            problems = await self.converge(partial(self._close_abandoned_rooms, await self.connect(0, CLIENT)))
         return problems[:SHOWN_MAX]
+
+    async def _close_abandoned_rooms(self, client: Client) -> list[str]:
+        """Close the rooms whose creators got no answer, and name those that were still there.
+
+        They would otherwise hold their seats through later rounds, and add up the crashes of unrelated faults.
+        """
+        try:
+            names = [row["room"] for row in (await client.call("$admin.room.list", {})).value["rooms"]]
+            for name in names:
+                await client.call("$admin.room.close", {"room": name})
+                self.counts["abandoned"] += 1
+        except RelayError as error:
+            return [f"an abandoned room cannot be closed: {error}"]
+        return [f"{name} is still there after room.close" for name in names]
 
     def _read_results(self) -> dict[str, list[Result]]:
         *lines, _unfinished = self._table.read_bytes().split(b"\n")
