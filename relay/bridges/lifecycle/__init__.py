@@ -22,6 +22,7 @@ State:
 
 When a node pauses or returns:
     - Audits wait until the node has expired, and then close the events of its clients, who may still be connected.
+    - A cluster's node closes the events from its own store only while it reaches a majority.
     - When it returns, the tables are exchanged. An event that one side has closed and the other still has open is
       *disputed*, and is announced again under a new ID if its subject is present.
     - On Redis, audits also wait while a process in the roster is unreachable. A node that is cut off keeps its last

@@ -321,6 +321,8 @@ class LifecycleTracker:
         for start in range(0, len(newest_first), SUBJECTS_PER_REQUEST):
             events = newest_first[start : start + SUBJECTS_PER_REQUEST]
             absent = await self._finder.find_absent({event.subject for event in events})
+            if any(event.subject in absent and event.id in self._loaded_ids for event in events):
+                await self._require_majority()
             # The node may have begun to stop during the wait, which leaves its open events to the others.
             if not self._is_running:
                 return
@@ -329,6 +331,15 @@ class LifecycleTracker:
                 if event.subject in absent and event.id in self._table.by_id:
                     self._subject_absent(event, is_confirmed=event.id in previous)
             await deferLater(self._hub.clock, 0)
+
+    async def _require_majority(self) -> None:
+        """Raise ``RelayError`` if this node is cut off from its cluster, whose clients would all seem to be gone.
+
+        A node that starts like that often needs another restart, and would then forget what it has to announce again.
+        """
+        tables = self._hub.shared_tables
+        if tables is not None:
+            await tables.synchronize()
 
     def _subject_absent(self, event: OpenEvent, *, is_confirmed: bool) -> None:
         counterpart = _counterpart_of(event.decode(), int(self._hub.unix_time() * 1000))

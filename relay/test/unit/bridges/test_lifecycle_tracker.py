@@ -17,6 +17,7 @@ from relay.config.bridges import Bridge, Sink
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.core.lifecycle_subjects import SubjectFinder
 from relay.core.sessions.local_sessions import LocalSessions
+from relay.errors import Unavailable
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fakes_app import FakeAgent
 from relay.test.support.fixtures.mqtt import MqttNode
@@ -38,6 +39,16 @@ class AcceptingAgent(FakeAgent):
     def request(self, *arguments, **options):
         self.clock.callLater(0, self.answer, 200)
         return super().request(*arguments, **options)
+
+
+class Quorum:
+    """Stands for the shared tables, which a node can read only while it reaches a majority."""
+
+    is_reached = False
+
+    async def synchronize(self):
+        if not self.is_reached:
+            raise Unavailable("there is no leader")
 
 
 class CounterpartTests(SynchronousTestCase):
@@ -112,6 +123,19 @@ class CounterpartTests(SynchronousTestCase):
 
         joined, left = [event for event in self.received() if event["event"] in ("joined", "left")]
         self.assertEqual(left, joined | {"event": "left", "id": joined["id"] + "-end", "at": left["at"]})
+
+    def test_node_that_starts_without_a_majority_waits_for_one(self):
+        self.start_cluster(1)
+        self.enter(1)
+        self.kill(1)
+        self.start_node(1)
+        quorum = Quorum()
+        self.cluster.cores[1].add_collaborators(shared_tables=quorum)
+        self.cluster.settle(AUDITS_S)
+        self.assertEqual(self.names(*DEPARTURE), [])
+
+        quorum.is_reached = True
+        self.assert_one_visit()
 
     def connect_device(self, node):
         MqttNode(core=self.cluster.cores[node]).connected("sensor", clean=False)
