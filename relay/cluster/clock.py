@@ -54,9 +54,6 @@ class ClusterClock:
     Args:
         wall_s: Returns the system clock's Unix time.
         steady_s: Returns a monotonic time.
-
-    Attributes:
-        find_voters: Returns the voters that this node knows of now.
     """
 
     def __init__(self, node: NodeId, wall_s: Callable[[], float], steady_s: Callable[[], float]) -> None:
@@ -64,7 +61,7 @@ class ClusterClock:
         self._node = node
         self._monotonic_s = steady_s
         self._voters: Collection[int] = ()
-        self.find_voters: Callable[[], Collection[int]] = lambda: self._voters
+        self._find_voters: Callable[[], Collection[int]] = lambda: self._voters
         self._readings: dict[int, deque[float]] = {}
         self._agreed_offset: float | None = None  # the cluster's time minus the monotonic time
         self._is_disputed = False
@@ -106,6 +103,10 @@ class ClusterClock:
             for node in self._voters
         )
 
+    def set_voter_source(self, find_voters: Callable[[], Collection[int]]) -> None:
+        """Set the function that returns the voters that this node knows of at the moment."""
+        self._find_voters = find_voters
+
     def try_to_agree(self) -> bool:
         """Return whether the cluster's time is known, after comparing the clocks again if it was not.
 
@@ -113,7 +114,7 @@ class ClusterClock:
         can be ready before the next periodic comparison.
         """
         if self._agreed_offset is None:
-            self.update_agreed_time(self.find_voters())
+            self.update_agreed_time(self._find_voters())
         return self._agreed_offset is not None
 
     def agreed_ms(self) -> int | None:

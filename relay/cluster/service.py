@@ -142,7 +142,7 @@ class ClusterService(Service):
         self.groups: MultiRaft | None = None
         self.founders = config.founders
         self.clock = clock or ClusterClock(identity.node, time.time, time.monotonic)
-        self.clock.find_voters = self._find_voters
+        self.clock.set_voter_source(self._find_voters)
         self._compare_clocks()
         self.storage = storage
         self._machines = machines

@@ -35,7 +35,7 @@ class ReplicaValues:
         self._parts: dict[SlotGroup, TablePart] = {}
         self._searching_until_s = 0.0
         values.table.completeness.add(self)
-        values.table.completeness.is_catching_up = self._is_catching_up
+        values.table.completeness.delay_readers_while(self._is_catching_up)
         slots.on_skipped.append(lambda is_affected: self._invalidate())
 
     def start(self) -> None:

@@ -51,6 +51,10 @@ class Completeness:
         for authority in self._authorities:
             await authority.confirm()
 
+    def delay_readers_while(self, is_catching_up: Callable[[], bool]) -> None:
+        """Set the function that says whether the node is catching up, while the node is being assembled."""
+        self.is_catching_up = is_catching_up
+
     def when_caught_up(self, read: Callable[[], object]) -> None:
         """Call ``read`` now, unless the node is catching up. Then wait for that, up to ``CATCH_UP_WAIT_S``."""
         must_wait = bool(self._readers) or self.is_catching_up()  # A reader does not overtake those before it.

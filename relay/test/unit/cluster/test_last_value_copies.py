@@ -252,7 +252,7 @@ class StartTests(TableCase):
         self.values.apply_committed([self.stored("a", b"old")])
         self.begin_copy()
         self.is_behind = True
-        self.table.completeness.is_catching_up = lambda: self.is_behind
+        self.table.completeness.delay_readers_while(lambda: self.is_behind)
 
     def bodies(self):
         return [message.body for message in self.ann.receive() if message.name == "a"]

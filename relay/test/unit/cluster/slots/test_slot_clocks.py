@@ -38,7 +38,7 @@ class ClockTests(SynchronousTestCase):
     def test_new_voters_count_before_the_next_periodic_comparison(self):
         self.receive_reading(4, self.wall_s)
         self.assertFalse(self.clock.try_to_agree())
-        self.clock.find_voters = lambda: (1, 4, 5)
+        self.clock.set_voter_source(lambda: (1, 4, 5))
         self.assertTrue(self.clock.try_to_agree())
 
     def test_an_outvoted_node_uses_the_time_of_the_others(self):
