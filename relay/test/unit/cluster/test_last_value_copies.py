@@ -7,7 +7,7 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cluster.slots.replica_values import LEADER_SEARCH_S, ReplicaValues
-from relay.core.channels import last_value_copies
+from relay.core.channels import last_value_completeness, last_value_copies
 from relay.core.channels.last_value_completeness import CATCH_UP_WAIT_S
 from relay.core.channels.last_value_copies import PAGE_WAIT_S, RETRY_S_MIN, TablePages, TablePart, read_pages
 from relay.core.channels.replicated_last_values import QUIET_MS, ReplicatedLastValues, WorkerLastValues
@@ -270,6 +270,21 @@ class StartTests(TableCase):
         self.core.pass_time(CATCH_UP_WAIT_S - 0.1)
         self.assertEqual(self.bodies(), [])
         self.core.pass_time(2.1 - CATCH_UP_WAIT_S)
+        self.assertEqual(self.bodies(), [b"old"])
+
+    def test_read_does_not_overtake_one_that_waits(self):
+        first = self.ann.send(kinds.LAST_VALUES, "*")
+        self.is_behind = False
+        second = self.ann.send(kinds.LAST_VALUES, "*")
+        self.core.pass_time(0.2)
+        answered = [reply.seq for reply in self.ann.receive(kinds.REPLY) if reply.name == "a"]
+        self.assertEqual(answered, [first, second])
+
+    def test_read_is_answered_at_once_if_too_many_wait(self):
+        self.patch(last_value_completeness, "WAITING_READERS_MAX", 1)
+        self.ann.send(kinds.LAST_VALUES, "*")
+        self.assertEqual(self.bodies(), [])
+        self.ann.send(kinds.LAST_VALUES, "*")
         self.assertEqual(self.bodies(), [b"old"])
 
     def test_later_pages_do_not_wait(self):

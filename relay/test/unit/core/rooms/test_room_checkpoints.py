@@ -805,7 +805,7 @@ class SpaceTests(CheckpointCase):
         self.wait(0.3)
         self.assertRaises(errors.Unavailable, again.join, ROOM, key=self.ann.seat["key"])
 
-    def test_client_keeps_its_seat_if_the_host_crashes_while_saving_its_return(self):
+    def crash_host_while_saving_a_return(self):
         self.cut.add(self.home.links.node_id)
         again = self.player("ann")
         again.client.send(kinds.PULL, "$room.join", {"room": ROOM, "key": self.ann.seat["key"]})
@@ -813,10 +813,21 @@ class SpaceTests(CheckpointCase):
         self.kill(self.home)
         self.wait(0.1)
         again.client.inbox.clear()
+        return again
+
+    def test_client_keeps_its_seat_if_the_host_crashes_while_saving_its_return(self):
+        again = self.crash_host_while_saving_a_return()
         self.wait(RECOVERY_S + 10)
         self.assertEqual([message.body for message in again.client.receive(kinds.PUSH)], [])
         again.join(ROOM, key=self.ann.seat["key"])
         self.assertEqual(again.seat["member"], self.ann.seat["member"])
+
+    def test_returning_client_is_told_if_the_room_has_left_the_store(self):
+        again = self.crash_host_while_saving_a_return()
+        self.keys.state.delete([pair.key for pair in self.stored(OWNERS) + self.stored()])
+        self.wait(RECOVERY_S + 10)
+        [push] = again.client.receive(kinds.PUSH)
+        self.assertEqual((push.name, msgspec.json.decode(push.body)["name"]), ("$room.left", "lost"))
 
     def test_join_that_does_not_fit_fails_and_spares_the_match(self):
         self.set_limits(value_bytes_max=1000)
