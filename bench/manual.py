@@ -36,7 +36,9 @@ README_ROWS = {
     "pairs": "Messages from one client to another, 50 at a time | nats-server",
     "web-single": "A back end publishes to users over HTTP, with history in memory | Centrifugo",
     "mqtt-persistent-qos1": "MQTT with QoS 1 to persistent sessions, which only relay flushes to disk | Mosquitto",
-    "durable-3-16-one-group": "Messages that a cluster of three flushes to disk, 16 at a time | NATS JetStream",
+    "durable-3-16-one-group": (
+        "Messages that a cluster of three with one Raft group flushes to disk, 16 at a time | NATS JetStream"
+    ),
 }
 """The first two cells of each row in the README's table."""
 
