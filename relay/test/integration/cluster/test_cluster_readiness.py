@@ -139,6 +139,16 @@ async def change_member(node, change, member):
         await until(has_changed, f"{change} {member}")
 
 
+def wait_until_not_a_voter(node, member):
+    """Wait until ``node`` sees ``member`` among the voters of no Raft group."""
+
+    def has_left_every_group():
+        groups = json.loads(run(node, "cluster", "show", "--json").stdout)["groups"]
+        return not any(str(member) in group["voters"] for group in groups)
+
+    node.wait_until(has_left_every_group)
+
+
 class ReplacedFounderTests(SynchronousTestCase):
     def test_restarted_node_accepts_writes_as_soon_as_it_is_ready(self):
         with cluster(3, 2, channels=CHANNELS, cluster={"startup_grace": False}) as nodes:
@@ -148,7 +158,11 @@ class ReplacedFounderTests(SynchronousTestCase):
                 nodes.nodes[successor].start()
                 for change, member in (("add", successor), ("promote", successor), ("remove", founder)):
                     asyncio.run(change_member(first, change, member))
+                # The histories' Raft groups change their voters later, and need the founder until they have.
+                wait_until_not_a_voter(first, founder)
                 nodes.nodes[founder].stop()
+                status = run(first, "cluster", "status", "--wait", str(WAIT_S))
+                self.assertEqual(status.exit_code, 0, status.output)
 
             first.stop()
             peers = first.config["cluster"]["peers"]
