@@ -141,14 +141,14 @@ class LocalNode:
             return 0, 0
         if target.budget_name:
             self._hub.budgets.charge_backlogs(target.budget_name, sessions, message)
-        return len(sessions), self._hub.deliver(message, self._fences.filter_receivers(sessions))
+        return len(sessions), self._hub.deliver(message, self._fences.filter_receivers(sessions, message))
 
     def _push_all(self, realm: str, target: Target, message: Message) -> Outcome:
         local_realm = self._hub.realms.get(realm)
         if local_realm is None:
             return 0, 0
         sessions = receivers_of_broadcast(local_realm, target, message)
-        return len(sessions), self._hub.deliver(message, self._fences.filter_receivers(sessions))
+        return len(sessions), self._hub.deliver(message, self._fences.filter_receivers(sessions, message))
 
     def _count_receivers(self, realm: str, target: Target, message: Message) -> Outcome:
         local_realm = self._hub.realms.get(realm)

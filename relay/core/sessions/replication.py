@@ -469,6 +469,9 @@ class ReplicatedSessions:
                 now_ms = int(self._hub.unix_time() * 1000)
                 stored.generation = max(stored.generation + GENERATIONS_PER_ADOPTION, now_ms)
                 stored.mark_changed()
+                was_connected = not found.ends_ms
+                if was_connected and self._hub.migrations is not None:
+                    self._hub.migrations.fences.fence_adopted(session)
                 GapFill(session, stored.positions, self._sessions.persistence.histories, review).start()
 
     def _create_placeholder(self, record: StoredSession) -> Session:

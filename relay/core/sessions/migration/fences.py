@@ -21,6 +21,11 @@ that a delayed announcement cannot replace a newer one.
 
 Announcements start only when all nodes have the feature ``fences``. Their fence is lifted after 60 seconds, or by the
 next announcement.
+
+A session that is adopted from a lost node (see ``relay.core.sessions.replication``) gets the first kind of fence too,
+because that node may only be cut off, and may have delivered its own backlog to the client. This fence discards only
+unreliable messages. The others may have been acknowledged, so they must not be lost. The journal or a durable history
+recognizes their repetitions, but one that only subscriptions with QoS 0 receive is in neither, and can arrive twice.
 """
 
 from __future__ import annotations
@@ -30,6 +35,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from relay.util.node_ids import NodeMask
+from relay.wire import kinds
 from relay.wire.internode import FENCES, OFFER, DeliveryTally, Target
 from relay.wire.message import Message
 
@@ -81,12 +87,17 @@ class MigrationFences:
 
     # --- filtering --------------------------------------------------------------------------------------------------
 
-    def filter_receivers(self, sessions: Iterable[Session]) -> Iterable[Session]:
-        """Return those of ``sessions`` that may receive the message that has just arrived from another node."""
+    def filter_receivers(self, sessions: Iterable[Session], message: Message) -> Iterable[Session]:
+        """Return those of ``sessions`` that may receive ``message``, which has just arrived from another node."""
         source_mask = self._migrations.source.node
         if not (source_mask and self.receivers):
             return sessions
-        return [session for session in sessions if self.receivers.get(session, source_mask) & source_mask]
+        is_reliable = not message.flags & kinds.UNRELIABLE
+        return [
+            session
+            for session in sessions
+            if self.receivers.get(session, source_mask) & source_mask or (is_reliable and _was_adopted(session))
+        ]
 
     def is_late(self, message: Message) -> bool:
         """Return whether ``message`` has just arrived from a node that the sending session has migrated away from."""
@@ -152,6 +163,10 @@ class MigrationFences:
         elif not self._poll_scheduled:
             self._poll()
 
+    def fence_adopted(self, session: Session) -> None:
+        """Stop a newly adopted session from receiving the unreliable messages in the backlog of any lost node."""
+        self.fence_receiver(session, self._migrations.others_mask())
+
     def forget(self, session: Session) -> None:
         """Remove a session that has ended or left this node."""
         self.receivers.pop(session, None)
@@ -190,3 +205,7 @@ class MigrationFences:
 
         if waiting:
             self._migrations.remote_nodes.send_message("-", Target(OFFER, node=node), Message(0), None, answered)
+
+
+def _was_adopted(session: Session) -> bool:
+    return session.persistent is not None and session.persistent.adopted

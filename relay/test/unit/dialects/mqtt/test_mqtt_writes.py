@@ -203,3 +203,69 @@ class ClusterTests(StoredSessionCase):
         self.exchange(self.bob, publish("t", b"a", 1, 1))
         self.assertEqual(payloads_of(self.all.until(self.ann.receive)), [b"a"])
         self.test_qos_0_deliveries_are_not_written()
+
+
+class StalledLinkTests(StoredSessionCase):
+    """Node 1 has ``ann`` and ``eve``. It is cut off, and its links for messages keep their backlog."""
+
+    def setUp(self):
+        self.begin()
+        for node in (2, 3):
+            self.exchange(self.connected(node, f"listener-{node}"), subscribe(1, "t"))
+        self.ann = self.connected(1, "ann", clean=False)
+        self.exchange(self.ann, subscribe(1, "t"))
+        self.eve = self.connected(1, "eve")
+
+    def cut_off(self):
+        for other in (2, 3):
+            self.all.slots.groups.cut(1, other)
+            self.all.messages.transports[1].held.add(other)
+            self.all.messages.transports[other].held.add(1)
+
+    def mend(self):
+        for other in (2, 3):
+            self.all.slots.groups.restore_link(1, other)
+            for source, target in ((1, other), (other, 1)):
+                transport = self.all.messages.transports[source]
+                transport.held.remove(target)
+                transport.carry(target)
+        self.all.run(1)
+
+    def wait_for_adoption(self):
+        """Return the node that adopts the session of ``ann``."""
+        self.all.run(8)
+        (adopter,) = set(self.holders("ann")) - {1}
+        return adopter
+
+    def assert_not_repeated(self, choose_node):
+        self.cut_off()
+        self.exchange(self.eve, publish("t", b"before"))
+        self.assertEqual(payloads_of(self.ann.receive()), [b"before"])
+        ann = self.connected(choose_node(self.wait_for_adoption()), "ann", clean=False)
+        self.exchange(self.bob, publish("t", b"during"))
+        self.mend()
+        self.exchange(self.eve, publish("t", b"after"))
+        self.assertEqual(payloads_of(ann.inbox + ann.receive()), [b"during", b"after"])
+
+    def test_qos_0_is_not_repeated_on_the_adopting_node(self):
+        self.assert_not_repeated(lambda adopter: adopter)
+
+    def test_qos_0_is_not_repeated_on_a_third_node(self):
+        self.assert_not_repeated(lambda adopter: 3 if adopter == 2 else 2)
+
+    def test_qos_1_publication_in_the_backlog_reaches_the_adopted_session(self):
+        self.cut_off()
+        self.ann.lose()
+        self.exchange(self.eve, publish("t", b"late", 1, 1))
+        ann = self.connected(self.wait_for_adoption(), "ann", clean=False)
+        self.mend()
+        self.assertEqual(payloads_of(ann.receive()), [b"late"])
+
+    def test_session_that_was_offline_gets_the_backlog(self):
+        self.ann.lose()
+        self.all.run(0.5)
+        self.cut_off()
+        self.exchange(self.eve, publish("t", b"late"))
+        ann = self.connected(self.wait_for_adoption(), "ann", clean=False)
+        self.mend()
+        self.assertEqual(payloads_of(ann.receive()), [b"late"])
