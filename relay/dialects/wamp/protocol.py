@@ -470,8 +470,9 @@ class WampProtocol(DialectProtocol, OversizeHandler):
         return encoded.autobahn_python_error if self._is_autobahn_python else ""
 
     def result_decoding_error(self, result: object) -> str:
-        """Return why a RESULT with the argument ``result`` would make this client disconnect, or ""."""
-        if not self._is_autobahn_python:
+        """Return why a RESULT with the argument ``result`` cannot be encoded or would disconnect the client, or ""."""
+        # CBOR's encoder limits the depth, so a payload that it accepts alone can be too deep inside a result.
+        if not self._is_autobahn_python and self.serializer is not serializers.CBOR:
             return ""
         try:
             tail = self.serializer.tail((msgspec.json.encode([result]), b""))

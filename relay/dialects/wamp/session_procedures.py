@@ -276,7 +276,7 @@ class SessionProcedures:
         # The entry is checked at the depth that it will have in the result.
         reason = self.wamp.result_decoding_error({"events": [entry]} if events.is_paged else [entry])
         if reason:
-            text = f"a stored event of {events.channel!r} was not sent to autobahn-python, which could not decode it"
+            text = f"a stored event of {events.channel!r} was not sent to a client that is unable to receive it"
             self.wamp.setting.warn("wamp event", f"{text}: {reason}")
             return
         events.collected.append(entry)

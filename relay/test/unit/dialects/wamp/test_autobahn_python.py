@@ -1,5 +1,6 @@
 """Tests that a message which autobahn-python cannot decode fails by itself, and does not reach that client."""
 
+import cbor2
 import msgspec
 import txaio
 from autobahn.wamp.exception import ProtocolError
@@ -8,7 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.config.wamp import Wamp
 from relay.dialects.wamp import serializers
 from relay.dialects.wamp.autobahn_python import find_decoding_error
-from relay.dialects.wamp.codes import CALL, ERROR, EVENT, HELLO, INVOCATION, PUBLISH, YIELD
+from relay.dialects.wamp.codes import CALL, ERROR, EVENT, HELLO, INVOCATION, PUBLISH, RESULT, YIELD
 from relay.dialects.wamp.handshake import ENCRYPTED
 from relay.protocols.websocket import frames_of
 from relay.test.support.fixtures.listener import MASK
@@ -18,13 +19,15 @@ from relay.wire.websocket import BINARY, client_frame
 NUMBERED = {1: "a"}
 NAMED = {"text": 1, b"bytes": 2}
 DEEP = b"[" * 600 + b"]" * 600
+# cbor2 decodes up to 400 levels, and encodes up to 500.
+DEEP_FOR_CBOR = b"[" * 440 + b"]" * 440
 ARGUMENTS = (
     rb'"\u0000x"',
     rb'"\u0000eA=="',
     rb'"\"\u0000x"',
     rb'{"\u0000x":1}',
     b'"%b"' % (b"1" * 5000),
-    DEEP,
+    DEEP_FOR_CBOR,
     b'"%b"' % DEEP,
     b"[" * 300 + b"]" * 300,
     b"[%b{}]" % (b"{}," * 600),
@@ -45,7 +48,7 @@ class DecodingTests(SynchronousTestCase):
                 decode(message)
 
     def test_prediction_agrees_with_autobahn_for_json(self):
-        self.assert_predicts(serializers.JSON, "JsonSerializer", (*ARGUMENTS, b"1" * 5000))
+        self.assert_predicts(serializers.JSON, "JsonSerializer", (*ARGUMENTS, DEEP, b"1" * 5000))
 
     def test_prediction_agrees_with_autobahn_for_cbor(self):
         self.assert_predicts(serializers.CBOR, "CBORSerializer", ARGUMENTS)
@@ -161,6 +164,8 @@ class AnswerTests(BackEndCase):
 
 class MsgPackClient(WampClient):
     subprotocol = "wamp.2.msgpack"
+    encode = staticmethod(msgspec.msgpack.encode)
+    decode = staticmethod(msgspec.msgpack.decode)
 
     def __init__(self, node, features):
         super().__init__(node)
@@ -168,12 +173,51 @@ class MsgPackClient(WampClient):
         self.receive()
 
     def send(self, *message):
-        self.transport.feed(client_frame(BINARY, msgspec.msgpack.encode(message), MASK))
+        self.transport.feed(client_frame(BINARY, self.encode(message), MASK))
 
     def receive(self):
         self.node.core.clock.advance(0)
         self.node.door.turn()
-        return [msgspec.msgpack.decode(data) for opcode, data in frames_of(self.transport.take()) if opcode == BINARY]
+        return [self.decode(data) for opcode, data in frames_of(self.transport.take()) if opcode == BINARY]
+
+
+class CborClient(MsgPackClient):
+    subprotocol = "wamp.2.cbor"
+    encode = staticmethod(cbor2.dumps)
+    decode = staticmethod(cbor2.loads)
+
+
+class CborDepthTests(SynchronousTestCase):
+    def setUp(self):
+        self.node = WampNode()
+        self.user = self.node.client()
+
+    def publish_then_ordinary(self, argument):
+        for request, each in enumerate((argument, b'"later"'), start=1):
+            self.user.send_raw(b'[%d,%d,{},"kept.x",[%b]]' % (PUBLISH, request, each))
+        self.assertEqual(self.user.receive(), [])
+
+    def test_only_the_deep_calls_fail(self):
+        callee = CborClient(self.node, {ENCRYPTED: True})
+        callee.register("com.greet")
+        for request, argument in enumerate((DEEP_FOR_CBOR, DEEP, b'"ann"'), start=1):
+            self.user.send_raw(b'[%d,%d,{},"com.greet",[%b]]' % (CALL, request, argument))
+        self.assertEqual([message[-1] for message in callee.receive()], [["ann"]])
+        self.assertCountEqual([answer[:3] for answer in self.user.receive()], [[ERROR, CALL, 1], [ERROR, CALL, 2]])
+
+    def test_encoder_limits_the_depth_for_every_library(self):
+        """Without a limit, it overflows the C stack on values that Python 3.13 decodes from JSON."""
+        subscriber = CborClient(self.node, {})
+        subscriber.subscribe("kept.x")
+        self.publish_then_ordinary(DEEP)
+        self.assertEqual([message[-1] for message in subscriber.receive()], [["later"]])
+
+    def test_event_that_is_too_deep_only_inside_a_result_does_not_fail_the_history(self):
+        self.publish_then_ordinary(b"[" * 499 + b"]" * 499)
+        reader = CborClient(self.node, {})
+        answer = reader.ask(CALL, {}, "wamp.subscription.get_events", [reader.subscribe("kept.x")])
+        self.assertEqual(answer[0], RESULT, answer)
+        self.assertEqual([event["args"] for event in answer[3][0]], [["later"]])
 
 
 class MapKeyTests(SynchronousTestCase):
