@@ -486,15 +486,22 @@ class ReplicatedSessions:
         """End a session that another node has adopted.
 
         That node now owns the session's wills, and the client must reconnect.
+
+        The store reports a loss only once, and would take a later write of the whole session for a new session, which
+        replaces the adopted one. So even a copy that is migrating must never be written again.
         """
         self._released.discard(number)
         session = self._sessions_by_number.pop(number, None)
         if session is not None and self._sessions.wills.has_held(session):
             self._wills.pop(session, None)
             self._sessions.wills.discard_held(session)
-        if session is None or self._hub.sessions.get(session.id) is not session:
+        if session is None:
             return
-        if session.migration is not None and not isinstance(session.migration, GapFill):
+        if self._hub.sessions.get(session.id) is not session:
+            if session.persistent is not None:
+                # It has just left for another node. This turns the retry of a failed write into the removal of nothing.
+                session.persistent.number = 0
+                session.unacked = None
             return
 
         log.info("session {id} of {user!r} was taken over by another node", id=session.id, user=session.user)

@@ -61,6 +61,32 @@ class StoredSessionCase(SynchronousTestCase):
         return payloads
 
 
+class StalledLinkCase(StoredSessionCase):
+    """Node 1 can be cut off in such a way that its links for messages keep their backlog."""
+
+    def cut_off(self):
+        for other in (2, 3):
+            self.all.slots.groups.cut(1, other)
+            self.all.messages.transports[1].held.add(other)
+            self.all.messages.transports[other].held.add(1)
+
+    def mend_raft(self):
+        for other in (2, 3):
+            self.all.slots.groups.restore_link(1, other)
+
+    def mend_messages(self):
+        for other in (2, 3):
+            for source, target in ((1, other), (other, 1)):
+                transport = self.all.messages.transports[source]
+                transport.held.remove(target)
+                transport.carry(target)
+
+    def mend(self):
+        self.mend_raft()
+        self.mend_messages()
+        self.all.run(1)
+
+
 class Qos2Case(StoredSessionCase):
     """``ann`` subscribes on node 1, and ``bob`` publishes to ``topic`` on node 2."""
 

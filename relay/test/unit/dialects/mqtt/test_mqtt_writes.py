@@ -7,7 +7,7 @@ from relay.cluster.routing.reachability import PeerReachability
 from relay.core.sessions.replication import ReplicatedSessions
 from relay.dialects.mqtt.session_state import SUBSCRIPTIONS
 from relay.errors import Full
-from relay.test.support.clusters.stored_session_case import StoredSessionCase
+from relay.test.support.clusters.stored_session_case import StalledLinkCase, StoredSessionCase
 from relay.test.support.fixtures.mqtt import MqttNode, ack, publish, subscribe, unsubscribe
 from relay.test.support.fixtures.session_store import FakeSessionStore
 from relay.test.support.samples.mqtt_codes import PUBACK
@@ -205,7 +205,7 @@ class ClusterTests(StoredSessionCase):
         self.test_qos_0_deliveries_are_not_written()
 
 
-class StalledLinkTests(StoredSessionCase):
+class StalledLinkTests(StalledLinkCase):
     """Node 1 has ``ann`` and ``eve``. It is cut off, and its links for messages keep their backlog."""
 
     def setUp(self):
@@ -215,21 +215,6 @@ class StalledLinkTests(StoredSessionCase):
         self.ann = self.connected(1, "ann", clean=False)
         self.exchange(self.ann, subscribe(1, "t"))
         self.eve = self.connected(1, "eve")
-
-    def cut_off(self):
-        for other in (2, 3):
-            self.all.slots.groups.cut(1, other)
-            self.all.messages.transports[1].held.add(other)
-            self.all.messages.transports[other].held.add(1)
-
-    def mend(self):
-        for other in (2, 3):
-            self.all.slots.groups.restore_link(1, other)
-            for source, target in ((1, other), (other, 1)):
-                transport = self.all.messages.transports[source]
-                transport.held.remove(target)
-                transport.carry(target)
-        self.all.run(1)
 
     def wait_for_adoption(self):
         """Return the node that adopts the session of ``ann``."""
