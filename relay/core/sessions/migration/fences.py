@@ -23,9 +23,10 @@ Announcements start only when all nodes have the feature ``fences``. Their fence
 next announcement.
 
 A session that is adopted from a lost node (see ``relay.core.sessions.replication``) gets the first kind of fence too,
-because that node may only be cut off, and may have delivered its own backlog to the client. This fence discards only
-unreliable messages. The others may have been acknowledged, so they must not be lost. The journal or a durable history
-recognizes their repetitions, but one that only subscriptions with QoS 0 receive is in neither, and can arrive twice.
+because that node may have delivered the backlog of any link to the client. No markers are sent in an adoption, so the
+fence applies to every node until it has replied. It discards only unreliable messages. The others may have been
+acknowledged, so they must not be lost. The journal or a durable history recognizes their repetitions, but one that only
+subscriptions with QoS 0 receive is in neither, and can arrive twice.
 """
 
 from __future__ import annotations
@@ -84,6 +85,7 @@ class MigrationFences:
         self.receivers: dict[Session, int] = {}
         self.announcement_numbers: dict[Session, int] = {}
         self._poll_scheduled = False
+        self._probes_scheduled = False
 
     # --- filtering --------------------------------------------------------------------------------------------------
 
@@ -164,8 +166,13 @@ class MigrationFences:
             self._poll()
 
     def fence_adopted(self, session: Session) -> None:
-        """Stop a newly adopted session from receiving the unreliable messages in the backlog of any lost node."""
-        self.fence_receiver(session, self._migrations.others_mask())
+        """Stop a newly adopted session from receiving the unreliable messages in the backlog of any other node."""
+        # A stalled node counts as reachable until it has been silent for long, and again from its first late frame.
+        self.fence_receiver(session, 0)
+        # The client may connect before the next poll. Sessions that are adopted together share these requests.
+        if not self._probes_scheduled:
+            self._probes_scheduled = True
+            self._migrations.hub.clock.callLater(0, self._probe_all)
 
     def forget(self, session: Session) -> None:
         """Remove a session that has ended or left this node."""
@@ -184,8 +191,12 @@ class MigrationFences:
         self._poll_scheduled = bool(self.receivers)
         if self.receivers:
             self._wheel.call_later(POLL_S, self._poll)
-            for peer in self._migrations.remote_nodes.describe_peers():
-                self._probe(peer.bit)
+            self._probe_all()
+
+    def _probe_all(self) -> None:
+        self._probes_scheduled = False
+        for peer in self._migrations.remote_nodes.describe_peers():
+            self._probe(peer.bit)
 
     def _probe(self, node: NodeMask) -> None:
         """Ask ``node`` whether it is running, and let fenced sessions receive the messages that follow its reply."""

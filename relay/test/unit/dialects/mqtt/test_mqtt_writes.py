@@ -4,6 +4,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.cluster.routing.reachability import PeerReachability
+from relay.core.sessions.migration import fences
 from relay.core.sessions.replication import ReplicatedSessions
 from relay.dialects.mqtt.session_state import SUBSCRIPTIONS
 from relay.errors import Full
@@ -237,6 +238,31 @@ class StalledLinkTests(StalledLinkCase):
 
     def test_qos_0_is_not_repeated_on_a_third_node(self):
         self.assert_not_repeated(lambda adopter: 3 if adopter == 2 else 2)
+
+    def test_qos_0_is_not_repeated_by_a_stalled_node_that_does_not_count_as_lost(self):
+        stalled = self.all.messages.transports[2]
+        stalled.held.add(3)
+        self.exchange(self.bob, publish("t", b"before"))
+        self.assertEqual(payloads_of(self.ann.receive()), [b"before"])
+        self.all.kill(1)
+        ann = self.connected(3, "ann", clean=False)
+        stalled.held.remove(3)
+        stalled.carry(3)
+        self.all.run(0.5)
+        self.exchange(self.bob, publish("t", b"after"))
+        self.assertEqual(payloads_of(ann.inbox + ann.receive()), [b"after"])
+
+    def test_qos_0_of_a_healthy_node_arrives_as_soon_as_the_client_has_continued(self):
+        self.patch(fences, "POLL_S", 60)
+        names = ("dan", "fay", "gus", "hal")
+        for name in names:
+            self.exchange(self.connected(1, name, clean=False), subscribe(1, "t"))
+        self.all.kill(1)
+        self.all.run(3)
+        clients = [self.connected(self.holders(name)[0], name, clean=False) for name in names]
+        for node in (2, 3):
+            self.exchange(self.connected(node, f"publisher-{node}"), publish("t", b"%d" % node))
+        self.assertEqual([payloads_of(client.receive()) for client in clients], [[b"2", b"3"]] * len(names))
 
     def test_qos_1_publication_in_the_backlog_reaches_the_adopted_session(self):
         self.cut_off()
