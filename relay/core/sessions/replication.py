@@ -488,7 +488,7 @@ class ReplicatedSessions:
         That node now owns the session's wills, and the client must reconnect.
 
         The store reports a loss only once, and would take a later write of the whole session for a new session, which
-        replaces the adopted one. So even a copy that is migrating must never be written again.
+        replaces the adopted one. So a persistent session must never be written again, even if it is migrating.
         """
         self._released.discard(number)
         session = self._sessions_by_number.pop(number, None)
@@ -499,10 +499,13 @@ class ReplicatedSessions:
             return
         if self._hub.sessions.get(session.id) is not session:
             if session.persistent is not None:
-                # It has just left for another node. This turns the retry of a failed write into the removal of nothing.
+                # It has just left for another node, but a failed write may still await its retry. Without a buffer the
+                # session counts as ended, and without a number its end deletes nothing from the store.
                 session.persistent.number = 0
                 session.unacked = None
             return
+        if session.persistent is None and session.migration is not None:
+            return  # Only its wills were adopted. This is the only copy, and its client may be waiting to resume it.
 
         log.info("session {id} of {user!r} was taken over by another node", id=session.id, user=session.user)
         self._discard(session, "another node has taken it over")

@@ -480,6 +480,32 @@ class WillTests(StoredSessionCase):
         self.all.run(WAIT_S_MAX)
         self.assertEqual([reply.seq for reply in moved.receive(kinds.REPLY)], [seq])
 
+    def test_session_finishes_its_move_although_its_will_has_been_adopted(self):
+        hello = {"user": "eve", "features": ["resume"]}
+        eve = FakeClient(self.all.cores[1])
+        eve.send(kinds.HELLO, "", hello, seq=0)
+        [frame] = self.all.until(lambda: eve.receive(kinds.WELCOME))
+        welcome = read(frame, Welcome)
+        eve.send(kinds.WILL, "status", b"gone", delay_ms=20_000)
+        received = len(self.all.until(eve.receive))
+        [session] = self.all.cores[1].hub.sessions.values()
+        self.all.partition(1)
+        self.all.run(3)
+
+        # The move waits for node 2's marker, and node 1 learns of the adoption in that time.
+        self.all.messages.join(1)
+        self.all.run(0.3)
+        self.all.messages.transports[2].held.add(1)
+        moved = FakeClient(self.all.cores[3])
+        resume = {"session": welcome.session, "secret": welcome.secret, "received": received}
+        moved.send(kinds.HELLO, "", hello | {"resume": resume}, seq=0)
+        self.all.until(lambda: session.migration)
+        for other in (2, 3):
+            self.all.slots.groups.restore_link(1, other)
+
+        [frame] = self.all.until(lambda: moved.receive(kinds.WELCOME))
+        self.assertEqual(read(frame, Welcome).session, welcome.session)
+
     def test_connection_is_lost_while_it_waits(self):
         self.stall_writes()
         ann = self.start_connecting()
