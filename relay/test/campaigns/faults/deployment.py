@@ -36,6 +36,8 @@ class Deployment:
         parts: What can fail. A fault applies if the deployment has the part that the fault targets.
         workloads: The names of the workloads whose promises the deployment makes.
         takeover_s: How long a node must be silent before the others have certainly taken over its work.
+        unseen_leaderless_s: How long the keys have no leader after its loss, although writes succeed. With Raft, the
+            first acknowledged write shows that there is a leader again.
         error_words: What no node may log.
         epochs_may_change: Whether this round's fault is one after which durable histories get new epochs.
         clocks_may_be_wrong: Whether this round's fault sets a node's clock.
@@ -61,6 +63,7 @@ class Deployment:
     )
     size = 3
     takeover_s = 0.0
+    unseen_leaderless_s = 0.0
     memory_channels: tuple[str, ...] = MEMORY_CHANNELS
     error_words: tuple[str, ...] = ("Unhandled",)
 

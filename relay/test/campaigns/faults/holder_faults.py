@@ -55,8 +55,10 @@ async def _wait_for_successors(scene: Scene, node: FaultNode) -> None:
         lambda: all(find_successors()) and scene.keys.recovered_s(scene.struck_s),
         f"the lock or the task of node {node.node} has no successor",
     )
-    # The first acknowledged write shows when a majority had a leader again.
+    # A renewal just before the fault gets its deadline only from the next leader, so the lease runs from then.
     led_s = scene.keys.recovered_s(scene.struck_s) or scene.struck_s
+    if node is scene.leader:
+        led_s = max(led_s, scene.struck_s + scene.deployment.unseen_leaderless_s)
     allowed_s = LEASE_S + scene.deployment.options.grace
     for successor in filter(None, find_successors()):
         scene.problems += check_takeover(successor, struck_s=scene.struck_s, led_s=led_s, allowed_s=allowed_s)

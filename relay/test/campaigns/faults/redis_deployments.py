@@ -36,6 +36,7 @@ class RedisDeployment(NetworkedDeployment):
         self.redis = self.create_servers(options.valkey)
         super().__init__(options, namespaces=namespaces)
         self.takeover_s = options.silent + 1.5
+        self.unseen_leaderless_s = options.silent
         self.proxies: dict[int, RedisProxy] = defaultdict(RedisProxy)
         self.failed_shard: int | None = None
 
