@@ -67,6 +67,11 @@ class Device:
         """Whether it is connected, and its subscriptions have been confirmed."""
         return self._writer is not None and not self._unconfirmed
 
+    def add_filter(self, filter_: str) -> None:
+        """Subscribe to a further filter with QoS 2 on the next connection."""
+        id_ = SUBSCRIBE_ID - len(self._subscriptions)
+        self._subscriptions[id_] = self._unconfirmed[id_] = filter_, 2
+
     async def run(self) -> None:
         """Stay connected until cancelled."""
         while True:

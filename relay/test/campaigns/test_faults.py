@@ -31,6 +31,7 @@ class SampleTests(SynchronousTestCase):
         self.assertGreater(figures["mqtt"]["qos_0"], 0)
         self.assertGreater(figures["absent_members"]["inherited"], 0)
         self.assertGreater(figures["memory_topics"]["acknowledged"], 0)
+        self.assertGreater(figures["roaming_sessions"]["subscriptions"], 0)
         self.assertGreater(figures["jobs"]["cancelled"], 0)
         self.assertGreater(figures["retained"]["publications"], 0)
         self.assertGreater(figures["retained"]["current_views"], 0)

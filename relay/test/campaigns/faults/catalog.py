@@ -52,6 +52,7 @@ from relay.test.campaigns.faults.raft_cluster import (
 from relay.test.campaigns.faults.redis_deployments import RedisCluster, RedisHistories, Sentinel, SingleRedis
 from relay.test.campaigns.faults.retained import RetainedValues
 from relay.test.campaigns.faults.retries import Retries
+from relay.test.campaigns.faults.roaming_sessions import RoamingSessions
 from relay.test.campaigns.faults.rollbacks import Rollbacks
 from relay.test.campaigns.faults.scene import Scene
 from relay.test.campaigns.faults.schedules import Schedules
@@ -85,6 +86,7 @@ WORKLOADS: Final = {
     "mqtt": MqttDevices,
     "absent_members": AbsentMembers,
     "memory_topics": MemoryTopics,
+    "roaming_sessions": RoamingSessions,
     "retries": Retries,
     "rollbacks": Rollbacks,
     "schedules": Schedules,

@@ -216,7 +216,7 @@ class Workers(SingleNode):
 class NetworkedDeployment(Deployment):
     """Several nodes. These methods need network namespaces, and ``mend`` undoes them."""
 
-    workloads = (*Deployment.workloads, "absent_members", "memory_topics")
+    workloads = (*Deployment.workloads, "absent_members", "memory_topics", "roaming_sessions")
 
     def cut(self, node: FaultNode, ways: str = "both") -> None:
         """Drop a node's incoming packets, its outgoing packets or both. ``ways`` is ``in``, ``out`` or ``both``."""
