@@ -36,8 +36,8 @@ class Deployment:
         parts: What can fail. A fault applies if the deployment has the part that the fault targets.
         workloads: The names of the workloads whose promises the deployment makes.
         takeover_s: How long a node must be silent before the others have certainly taken over its work.
-        unseen_leaderless_s: How long the keys have no leader after its loss, although writes succeed. With Raft, the
-            first acknowledged write shows that there is a leader again.
+        unseen_leaderless_s: How long it takes to replace a failed leader of the keys, if writes succeed without one.
+            It is 0 with Raft, where the first acknowledged write shows that there is a leader again.
         error_words: What no node may log.
         epochs_may_change: Whether this round's fault is one after which durable histories get new epochs.
         clocks_may_be_wrong: Whether this round's fault sets a node's clock.

@@ -16,7 +16,7 @@ from relay.test.campaigns.mqtt_device import Device
 from relay.test.support.polling import holds_within, until
 
 STAY_S: Final = 1.0
-"""The time on one node. It is short, so that a device leaves a failed node before the others have given that up."""
+"""The time on one node. It is short, so that a device leaves a failed node before the others detect the failure."""
 ATTEMPT_S: Final = 3.0
 
 
