@@ -1,7 +1,7 @@
 """Opens data directories that earlier revisions wrote, and checks through real nodes that nothing is missing.
 
-``relay/test/tools/make_format.py`` wrote the fixtures in ``relay/test/data``: ``formatN`` with version 0.N.
-Never regenerate them; add a new fixture when the format changes.
+``relay/test/tools/make_format.py`` wrote the fixtures in ``relay/test/data``: ``formatN`` with version 0.N up
+to 0.8, and then with 1.0.0rc1, 1.0.0 and 1.1.0. Never regenerate them; add a new fixture when the format changes.
 """
 
 from __future__ import annotations
@@ -391,6 +391,12 @@ class FixtureCase(SynchronousTestCase):
             while not await dan.last_values("salary"):  # noqa: ASYNC110
                 await asyncio.sleep(0.1)
             self.assertFalse(await bob.last_values("salary"))
+
+    async def check_yaml_1_1_document(self):
+        """A document keeps the value that YAML 1.1 gave it when it was stored."""
+        async with await aio.connect(self.nodes[0].tcp, user="ops", password=PASSWORD) as ops:
+            document = await ops.config.get("hours", dict[str, object])
+        self.assertEqual(document.value, {"open": False})
 
     async def check_membership(self):
         """The server still subscribes the user."""
@@ -810,3 +816,67 @@ class Format9RedisStoreTests(Format8RedisStoreTests):
     async def check_state(self):
         await super().check_state()
         await self.check_restricted_last_value()
+
+
+class Format10NodeTests(Format9NodeTests):
+    """A node without a cluster, written by version 1.0.0."""
+
+    archive = DATA / "format10" / "node.tar.xz"
+    record = DATA / "format10" / "written.json"
+
+    async def check_other_files(self):
+        await super().check_other_files()
+        await self.check_yaml_1_1_document()
+
+
+class Format10ClusterTests(Format9ClusterTests):
+    """A cluster of three nodes, written by version 1.0.0."""
+
+    archive = DATA / "format10" / "cluster.tar.xz"
+    record = DATA / "format10" / "cluster.json"
+
+    async def check_other_files(self):
+        await super().check_other_files()
+        await self.check_yaml_1_1_document()
+
+
+class Format10RedisTests(Format3RedisTests):
+    """Histories in Redis, written by version 1.0.0."""
+
+    record = DATA / "format10" / "redis.json"
+
+
+class Format10RedisStoreTests(Format9RedisStoreTests):
+    """All state in Redis, written by version 1.0.0."""
+
+    record = DATA / "format10" / "redis_store.json"
+
+    async def check_state(self):
+        await super().check_state()
+        await self.check_yaml_1_1_document()
+
+
+class Format11NodeTests(Format10NodeTests):
+    """A node without a cluster, written by version 1.1.0."""
+
+    archive = DATA / "format11" / "node.tar.xz"
+    record = DATA / "format11" / "written.json"
+
+
+class Format11ClusterTests(Format10ClusterTests):
+    """A cluster of three nodes, written by version 1.1.0."""
+
+    archive = DATA / "format11" / "cluster.tar.xz"
+    record = DATA / "format11" / "cluster.json"
+
+
+class Format11RedisTests(Format3RedisTests):
+    """Histories in Redis, written by version 1.1.0."""
+
+    record = DATA / "format11" / "redis.json"
+
+
+class Format11RedisStoreTests(Format10RedisStoreTests):
+    """All state in Redis, written by version 1.1.0."""
+
+    record = DATA / "format11" / "redis_store.json"

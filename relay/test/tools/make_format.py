@@ -77,6 +77,8 @@ LOGOUT_TIME = BEGINNING + 10.5
 PASSWORD = "correct horse"
 JWT_SECRET = "the secret of the stored data fixtures"
 CANCEL_KEY = "the key that cancels a stored job"
+HOURS = "open: no"
+"""A document that YAML 1.1 and 1.2 read differently."""
 FILE_CONTENT = bytes(range(256)) * 4
 CLUSTER = {"name": "kept", "secret": "the secret of the stored cluster", "keys": {"election_ttl_s": 3600}}
 RAFT_GROUPS = 4
@@ -114,6 +116,7 @@ def configuration(webhook: int, password: str) -> Written:
             {"pattern": "jobs.dead", "history": history},
         ],
         "history": {"idempotency_window_s": DAY_S},
+        "schedules": [{"name": "summer", "cron": "0 3 1 7 *", "queue": "summer"}],
         "queues": [
             {"pattern": "jobs", "idempotency_s": DAY_S, "dead_letter": "jobs.dead"},
             {"pattern": "$inbox", "idempotency_s": DAY_S},
@@ -239,9 +242,10 @@ async def keys(node: NodeProcess) -> list[Written]:
 
 
 async def key_group_and_document(node: NodeProcess) -> Written:
-    """Store a key in a key group and a document of application configuration, and return the key."""
+    """Store a key in a key group and two documents of application configuration, and return the key."""
     async with await aio.connect(node.tcp, user="ops", password=PASSWORD) as ops:
         await ops.config.put("prices", "coffee: 3", format="yaml")
+        await ops.config.put("hours", HOURS, format="yaml")
         await ops.key_group("orders").put("state/17", "closed")
         return (await ops.pull("$keys.orders.get", {"key": "state/17"})).value
 
