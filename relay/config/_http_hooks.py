@@ -40,7 +40,7 @@ class EndpointSettings(Section, frozen=True, kw_only=True):
             "result's channels, show a subscribe result's `info` in publications, and send the session's ID in a "
             "connect request"
         ),
-    ] = False
+    ] = True
 
 
 class HttpHook(EndpointSettings, frozen=True, kw_only=True):

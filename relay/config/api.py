@@ -57,7 +57,7 @@ class ApiKey(Section, frozen=True, kw_only=True):
         bool, Meta(description="whatever its role, the key may run `token.revoke` for the users in `names`")
     ] = False
     authrole: AuthRole = ""
-    confined: _Confined = False
+    confined: _Confined = True
 
 
 class ApiCertificate(Section, frozen=True, kw_only=True):
@@ -70,7 +70,7 @@ class ApiCertificate(Section, frozen=True, kw_only=True):
         tuple[Name, ...], Meta(description="names that the certificate may send messages to; see `api.keys`")
     ] = ("**",)
     authrole: AuthRole = ""
-    confined: _Confined = False
+    confined: _Confined = True
 
 
 class Api(Section, frozen=True, kw_only=True):

@@ -89,6 +89,7 @@ EVERYTHING = Permit(
     direct=("**",),
     expose=("**",),
 )
+NOTHING = Permit()
 
 
 class Anonymous(Section, frozen=True, kw_only=True):
@@ -112,14 +113,14 @@ class Anonymous(Section, frozen=True, kw_only=True):
     beside_plugins: Annotated[
         bool,
         Meta(description="keep anonymous access although a plugin authenticates; false: it ends, as with `auth.jwt`"),
-    ] = True
+    ] = False
     any_realm: Annotated[
         bool,
         Meta(
             description="let anonymous clients choose their realm; false: only the listener's. For WAMP, "
             "`wamp.realms` decides"
         ),
-    ] = True
+    ] = False
 
 
 class ListenerAnonymous(Section, frozen=True, kw_only=True):
@@ -163,7 +164,7 @@ class StaticUser(Section, frozen=True, kw_only=True):
         ),
     ]
     realm: Annotated[Name, Meta(description="the user's realm")] = "default"
-    permissions: Annotated[Permit, Meta(description="permissions of the user's sessions")] = EVERYTHING
+    permissions: Annotated[Permit, Meta(description="permissions of the user's sessions")] = NOTHING
     subscriptions: Annotated[
         tuple[Name, ...], Meta(description="channels to which the user's sessions are subscribed automatically")
     ] = ()
@@ -178,7 +179,7 @@ class KeyUser(Section, frozen=True, kw_only=True):
         str, Meta(pattern="^[A-Za-z0-9+/]{43}=$", description="the user's public key: 32 bytes of Ed25519 in base64")
     ]
     realm: Annotated[Name, Meta(description="the user's realm")] = "default"
-    permissions: Annotated[Permit, Meta(description="permissions of the user's sessions")] = EVERYTHING
+    permissions: Annotated[Permit, Meta(description="permissions of the user's sessions")] = NOTHING
     subscriptions: Annotated[
         tuple[Name, ...], Meta(description="channels to which the user's sessions are subscribed automatically")
     ] = ()
@@ -199,7 +200,7 @@ class WampUser(Section, frozen=True, kw_only=True):
         Meta(description="for `cryptosign`: Ed25519 public keys, 64 hex digits each"),
     ] = ()
     realm: Annotated[Name, Meta(description="the user's realm")] = "default"
-    permissions: Annotated[Permit, Meta(description="permissions of the user's sessions")] = EVERYTHING
+    permissions: Annotated[Permit, Meta(description="permissions of the user's sessions")] = NOTHING
     subscriptions: Annotated[
         tuple[Name, ...], Meta(description="channels to which the user's sessions are subscribed automatically")
     ] = ()
@@ -255,7 +256,7 @@ class Jwt(Section, frozen=True, kw_only=True):
     jwks_timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for fetching the key set"), ADVANCED] = 5.0
     jwks_recheck_sessions: Annotated[
         bool, Meta(description="require a new token from the sessions whose signing key has left the key set")
-    ] = False
+    ] = True
     audience: Annotated[
         str | tuple[Text, ...],
         Meta(
@@ -278,7 +279,7 @@ class Jwt(Section, frozen=True, kw_only=True):
     leeway_s: Annotated[Seconds, Meta(description="tolerance for `exp`, `nbf` and `iat`")] = 5.0
     require_expiry: Annotated[
         bool, Meta(description="refuse tokens without `exp`, unless `age_s_max` limits their lifetime")
-    ] = False
+    ] = True
     age_s_max: Annotated[
         Seconds,
         Meta(
@@ -310,7 +311,7 @@ class Jwt(Section, frozen=True, kw_only=True):
             "tokens give no access to the API"
         ),
     ] = ""
-    permissions: Annotated[Permit, Meta(description="permissions for tokens that name none")] = EVERYTHING
+    permissions: Annotated[Permit, Meta(description="permissions for tokens that name none")] = NOTHING
     guest_permissions: Annotated[
         Permit | None, Meta(description="replaces `permissions` for tokens without a user; null: they are rejected")
     ] = None
@@ -340,7 +341,7 @@ class CallOut(EndpointSettings, frozen=True, kw_only=True):
     """
 
     name: Annotated[Name, Meta(description="name in logs and metrics, and for `auth.order`")] = "http"
-    permissions: Annotated[Permit, Meta(description="permissions to use if the response has none")] = EVERYTHING
+    permissions: Annotated[Permit, Meta(description="permissions to use if the response has none")] = NOTHING
     guest_permissions: Annotated[
         Permit | None, Meta(description="replaces `permissions` if the response has an empty user")
     ] = None
@@ -354,7 +355,7 @@ class JanusTokens(Section, frozen=True, kw_only=True):
     """Authentication with the tokens of Janus clients. See docs/integrations/fabrica.md."""
 
     key: Annotated[Secret, Meta(description="AES key that encrypts the tokens (Janus' `account_aes_key`)")]
-    permissions: Annotated[Permit, Meta(description="permissions of sessions with these tokens")] = EVERYTHING
+    permissions: Annotated[Permit, Meta(description="permissions of sessions with these tokens")] = NOTHING
     subscriptions: Annotated[
         tuple[Text, ...], Meta(description="channels to which these sessions are subscribed automatically")
     ] = ()
@@ -409,7 +410,7 @@ class Procedures(Section, frozen=True, kw_only=True):
             description="admit the authenticator's roles, and guests beside it, even if no permissions, rules or "
             "authorizer restrict them"
         ),
-    ] = True
+    ] = False
     timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for a reply")] = 5.0
     cached_max: Annotated[
         Positive, Meta(description="authorizer results with `cache` that are kept for each session"), ADVANCED
@@ -480,13 +481,13 @@ class Auth(Section, frozen=True, kw_only=True):
     ] = False
     local_sys_topics: Annotated[
         bool, Meta(description="let clients on this machine subscribe to `$SYS` without a permission that names it")
-    ] = True
+    ] = False
     push_implies_enqueue: Annotated[
         bool,
         Meta(
             description="let `push` decide about queues if a login's permissions have no `enqueue`; false: allow none"
         ),
-    ] = True
+    ] = False
     full_permissions_imply_enqueue: Annotated[
         bool,
         Meta(
@@ -494,18 +495,18 @@ class Auth(Section, frozen=True, kw_only=True):
             "false: `push_implies_enqueue` decides"
         ),
         ADVANCED,
-    ] = True
+    ] = False
     push_needs_call: Annotated[
         bool,
         Meta(description="let a push run a procedure only if the permission `call` allows that procedure too"),
-    ] = False
+    ] = True
     allow_empty_bind: Annotated[
         bool,
         Meta(
             description="let every session drop its user with an empty `bind`; false: only if its permission `bind` "
             "lists the user of its login"
         ),
-    ] = True
+    ] = False
     allow_publisher_info: Annotated[
         bool,
         Meta(
@@ -513,7 +514,7 @@ class Auth(Section, frozen=True, kw_only=True):
             "see as the publisher's `connInfo`; false: remove it from their publications, and hide their "
             "member info from Centrifuge clients"
         ),
-    ] = True
+    ] = False
     duplicate_device: Annotated[
         DuplicateDevice,
         Meta(

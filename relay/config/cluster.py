@@ -274,7 +274,7 @@ class Cluster(Section, frozen=True, kw_only=True):
             "`local`: local sessions over plain TCP or a Unix socket that may call everything; "
             "`permitted`: no one else; `auto`: like `local` for anonymous sessions, until the node has credentials"
         ),
-    ] = "local"
+    ] = "auto"
     members: ClusterMembers = ClusterMembers()
     keys: ClusterKeys = ClusterKeys()
     messages: ClusterMessages = ClusterMessages()

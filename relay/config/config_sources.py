@@ -28,7 +28,7 @@ class ConfigSource(Section, frozen=True, kw_only=True):
     writable: Annotated[bool, Meta(description="write the changes that clients make back to the source")] = False
     allow_empty: Annotated[
         bool, Meta(description="delete the entries if the source becomes empty; off: keep them, and report a problem")
-    ] = True
+    ] = False
 
     def covers(self, realm: str, name: str) -> bool:
         """Return whether the entry ``name`` of ``realm`` is under this source's prefix."""

@@ -146,7 +146,7 @@ class Limits(Section, frozen=True, kw_only=True):
             le=100,
             description="share of the keys, by number and by size, that one realm's `$config` documents may take",
         ),
-    ] = 100
+    ] = 10
     detached_sessions_max: Annotated[
         Positive, Meta(description="sessions without a connection that can be resumed, on the node")
     ] = 100_000

@@ -63,7 +63,7 @@ class Mqtt(Section, frozen=True, kw_only=True):
     packet_items_max: Annotated[
         Count,
         Meta(description="filters and user properties in one packet; more close the connection. 0: no limit"),
-    ] = 0
+    ] = 1000
     procedures: Annotated[
         tuple[Name, ...],
         Meta(

@@ -135,62 +135,62 @@ class Handlers(Section, frozen=True, kw_only=True):
     ] = 1.5
     wait_in_tests: Annotated[
         bool, Meta(description="`relay.testing` waits for plugins to start and components to join before a test runs")
-    ] = False
+    ] = True
     cancel_start: Annotated[
         bool, Meta(description="a stopping node cancels a plugin's unfinished `start` before it calls `stop`")
-    ] = False
+    ] = True
     cancel_jobs: Annotated[
         bool, Meta(description="a stopping node interrupts the plugins' unfinished jobs before it calls `stop`")
-    ] = False
+    ] = True
     terminate_forks: Annotated[
         bool,
         Meta(description="SIGTERM and `terminate()` end a process that a plugin has forked; false: it ignores them"),
-    ] = False
+    ] = True
     validate_results: Annotated[
         bool,
         Meta(
             description="a result whose return annotation names a pydantic model has only the declared fields; "
             "as in FastAPI, a call's model also validates a returned dictionary or dataclass"
         ),
-    ] = False
+    ] = True
     export_metrics: Annotated[
         bool,
         Meta(description="`/metrics` includes the application's metrics in `prometheus_client`'s default registry"),
-    ] = False
+    ] = True
     serialize_results: Annotated[
         bool,
         Meta(
             description="with `validate_results`, every result and room's state has only the declared fields, with "
             "their serializers, aliases, computed fields and defaults, so that it fits its OpenAPI schema"
         ),
-    ] = False
+    ] = True
     strict_annotations: Annotated[
         bool,
         Meta(
             description="refuse to start, instead of warning, if a handler or room has an annotation that relay cannot "
             "enforce. See docs/reference/typed-values.md"
         ),
-    ] = False
+    ] = True
     stable_schema_names: Annotated[
         bool, Meta(description="in OpenAPI, the name by which a procedure refers to a type does not depend on others")
-    ] = False
+    ] = True
     keep_empty_text: Annotated[
         bool, Meta(description="an empty text reaches a handler's only parameter, instead of selecting its default")
-    ] = False
+    ] = True
     strict_key_arguments: Annotated[
         bool,
         Meta(description="`$raft`, the key groups and `$config.put` refuse an unknown argument, instead of warning"),
-    ] = False
+    ] = True
     decompress_for_hooks: Annotated[
         bool, Meta(description="`before_message` and `before_publish` get a compressed body decompressed")
-    ] = False
+    ] = True
     costly_body_bytes_max: Annotated[
         Positive | None,
         Meta(
             description="largest value that is validated with a pydantic model whose refusal can exhaust the memory; "
             "it also limits the depth. See docs/reference/typed-values.md"
         ),
-    ] = None
+    ] = 16_384
     working_directory: Annotated[
         str,
         Meta(
@@ -207,11 +207,11 @@ class Handlers(Section, frozen=True, kw_only=True):
     running_per_client_max: Annotated[
         Count,
         Meta(description="handlers that a process may run for one user, or one session without a user; 0: no limit"),
-    ] = 0
+    ] = 1000
     hook_timeout_s: Annotated[
         Seconds,
         Meta(description="a plugin's hook is cancelled after this time, and refuses what it guards; 0: never"),
-    ] = 0
+    ] = 30.0
 
 
 class Log(Section, frozen=True, kw_only=True):
@@ -235,10 +235,10 @@ class Log(Section, frozen=True, kw_only=True):
     ] = msgspec.field(default_factory=lambda: {"twisted": "warn", "log_legacy": "warn"})
     extra_fields: Annotated[
         bool, Meta(description="JSON entries and their exports include the `extra` fields of Python's `logging`")
-    ] = False
+    ] = True
     journal_priorities: Annotated[
         bool, Meta(description="if standard output is systemd's journal, give each line its priority"), NEEDS_RESTART
-    ] = False
+    ] = True
     syslog: Annotated[Syslog | None, Meta(description="also send the log to a syslog server"), NEEDS_RESTART] = None
     otlp: Annotated[
         OtlpLogs | None, Meta(description="also send the log to an OpenTelemetry collector"), NEEDS_RESTART
@@ -349,7 +349,7 @@ class Config(Section, frozen=True, kw_only=True):
     ] = ()
     yaml_1_2_documents: Annotated[
         bool, Meta(description="read the YAML documents of `$config` as YAML 1.2, unless they name another version")
-    ] = False
+    ] = True
     plugin_settings: Annotated[
         dict[str, dict[str, Any]],
         Meta(description="settings of application plugins, by the plugin's name; see docs/guides/plugins.md"),

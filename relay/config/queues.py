@@ -148,21 +148,21 @@ class QueueLimits(Section, frozen=True, kw_only=True):
             description="if a tracked job's result has no room in the store, pause its queue until it has; "
             "false: the job becomes a dead letter"
         ),
-    ] = False
+    ] = True
     require_node_to_cancel: Annotated[
         bool,
         Meta(
             description="if each node has its own queues, a cancellation in the API must name the job's node; "
             "false: it acts on the node that receives it"
         ),
-    ] = False
+    ] = True
     deliveries_include_restarts: Annotated[
         bool,
         Meta(
             description="a job's `deliveries` includes one to an outside consumer that the stop of a single node cut "
             "short; false: the next delivery repeats its number"
         ),
-    ] = False
+    ] = True
     early_max: Annotated[
         Count,
         Meta(

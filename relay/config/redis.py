@@ -7,7 +7,7 @@ from msgspec import Meta
 from relay.config._credentials import AuthRole
 from relay.config._local_access import LocalAccess
 from relay.config._markers import DIALED, INPUT_PATH, NOT_PRIVATE
-from relay.config.auth import EVERYTHING, Permit
+from relay.config.auth import NOTHING, Permit
 from relay.config.cluster import ClusterKeys, ClusterMessages
 from relay.config.types import Name, PositiveSeconds, Seconds, Secret, SecretRef, Section, Text
 
@@ -38,7 +38,7 @@ class RedisUsers(Section, frozen=True, kw_only=True):
     ] = 5.0
     permissions: Annotated[
         Permit, Meta(description="permissions of users who log in with a password from `auth_prefix`")
-    ] = EVERYTHING
+    ] = NOTHING
     authrole: AuthRole = ""
 
 
@@ -127,4 +127,4 @@ class Redis(Section, frozen=True, kw_only=True):
     api: Annotated[
         LocalAccess,
         Meta(description="with `store.kind: redis`, who may use the key-value store; see `cluster.api`"),
-    ] = "local"
+    ] = "auto"

@@ -54,28 +54,28 @@ class Rooms(Section, frozen=True, kw_only=True):
     ] = "default"
     await_closed: Annotated[
         bool, Meta(description="wait for an awaitable that a room's plain `def closed` returns, as for `async def`")
-    ] = False
+    ] = True
     false_refuses: Annotated[
         bool, Meta(description="a room's `admit`, `created` or `joined` refuses the client if it returns False")
-    ] = False
+    ] = True
     validate_requests: Annotated[
         bool,
         Meta(description="a player's request must fit the annotations of the room's `asked`, and is converted to them"),
         NEEDS_RESTART,
-    ] = False
+    ] = True
     require_hidden_fields: Annotated[
         bool,
         Meta(
             description="a room that fits `move_bytes_max` only without its hidden fields, or that would lose a "
             "secret, does not migrate; false: it migrates without them"
         ),
-    ] = False
+    ] = True
     expand_as_subscriber: Annotated[
         bool,
         Meta(description="expand `{room}` in the permissions of `as_subscriber`; false: it is ordinary text there"),
         NEEDS_RESTART,
         ADVANCED,
-    ] = False
+    ] = True
     warnings: Annotated[
         bool, Meta(description="warn about rooms that would lose data in a migration, or have invalid settings")
     ] = True

@@ -37,11 +37,11 @@ class StoredSessions(Section, frozen=True, kw_only=True):
             "its remaining ones at its next login, which tells its client; false: it continues, and the node logs "
             "a warning"
         ),
-    ] = True
+    ] = False
     require_replication: Annotated[
         bool,
         Meta(
             description="in a cluster or with the Redis store, disconnect a client whose will or new session cannot be "
             "replicated; false: these can be confirmed while only in memory, as sessions beyond `sessions_max` are"
         ),
-    ] = False
+    ] = True

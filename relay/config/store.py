@@ -91,4 +91,4 @@ class Store(Section, frozen=True, kw_only=True):
             description="on a single node, the subscriptions that plugins or operators make for users survive a "
             "restart, as they always do in a cluster or with the Redis store"
         ),
-    ] = False
+    ] = True

@@ -76,7 +76,7 @@ class Tunnels(Section, frozen=True, kw_only=True):
             description="for this long after the node starts, or another one with tunnels stops or is lost, a host "
             "whose tunnel may reopen gets 503 instead of 404"
         ),
-    ] = 0.0
+    ] = 15.0
     clients_max: Annotated[Positive, Meta(description="clients with tunnels, on the node")] = 1000
     streams_max: Annotated[Positive, Meta(description="connections at once through one client")] = 1024
     streams_per_address_max: Annotated[

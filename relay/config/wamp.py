@@ -65,8 +65,8 @@ class Wamp(Section, frozen=True, kw_only=True):
     ] = "auto"
     testaments_max: Annotated[
         Positive, Meta(description="testaments (events published after a session ends) per session")
-    ] = 100
-    testament_bytes_max: Annotated[Positive, Meta(description="total size of a session's testaments")] = 1_048_576
+    ] = 10
+    testament_bytes_max: Annotated[Positive, Meta(description="total size of a session's testaments")] = 16_384
     methods: Annotated[
         tuple[WampMethod, ...],
         Meta(description="accepted login methods; a client gets the first of its own that is listed. Empty: all"),
@@ -87,14 +87,14 @@ class Wamp(Section, frozen=True, kw_only=True):
             description="how URIs map to names. `escaped`: `%`, `*` and a leading `$` become `%25`, `%2A` and `%24`, "
             "so clients cannot use a name with `%2E`. `verbatim`: the URI is the name, as in permissions"
         ),
-    ] = "escaped"
+    ] = "verbatim"
     strict_map_keys: Annotated[
         bool,
         Meta(
             description="do not send autobahn-python a MessagePack map whose keys are neither strings nor bytes, which "
             "disconnects it unless it uses u-msgpack"
         ),
-    ] = False
+    ] = True
     cookie: Annotated[LoginCookie | None, Meta(description="remember logins by cookie; null: no")] = None
     http_bridges: Annotated[tuple[HttpBridge, ...], Meta(description="paths for publishing and calling over HTTP")] = ()
 

@@ -104,8 +104,6 @@ DEFAULTS: Final[dict[Version, dict[str, Tree]]] = {
         "store.keep_memberships": True,
         "queue_limits.deliveries_include_restarts": True,
         "queue_limits.require_node_to_cancel": True,
-        "listeners.*.mqtt.payload_bytes_max": "auto",
-        "standby_listeners.*.mqtt.payload_bytes_max": "auto",
         "listeners.*.mqtt.packet_items_max": 1000,
         "standby_listeners.*.mqtt.packet_items_max": 1000,
         "listeners.*.wamp.testaments_max": 10,
