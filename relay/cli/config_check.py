@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from relay.config import Config
 from relay.config.loader.error_messages import is_caused_by_placeholder
 from relay.config.loader.file_notes import file_notes, variable_notes
-from relay.config.loader.load import review, settings_left_to_version
+from relay.config.loader.load import review
 from relay.config.loader.parsers import FILE_BYTES_MAX
 from relay.config.loader.schema import Path
 from relay.config.types import Sent
@@ -30,7 +30,6 @@ from relay.node.checks.config_sources import code_overlaps
 from relay.node.checks.costly_models import costly_model_warnings
 from relay.node.checks.declarations import declaration_warnings
 from relay.node.checks.hook_names import misspelt_hook_warnings, misspelt_room_method_warnings
-from relay.node.checks.missing_access import omitted_permission_warnings
 from relay.node.checks.plugin_settings import located_settings_problems
 from relay.node.checks.preflight import IN_USE, check_ports, unwritable_directories
 from relay.node.checks.read_hooks import read_hook_warnings
@@ -94,7 +93,6 @@ def examine(
     warnings = [*file_notes(file), *variable_notes(environ)]
     warnings += [f"{error}; a node would not start here" for error in missing_rooms]
     warnings += [message for message, _ in notes(config)]
-    warnings += omitted_permission_warnings(config, settings_left_to_version(file, environ))
     warnings += declaration_warnings(plugins, sys.modules.keys() - earlier_modules)
     warnings += [text for plugin in plugins for text in misspelt_hook_warnings(plugin)]
     warnings += read_hook_warnings(config, plugins)
@@ -159,14 +157,11 @@ def _without_side_effects(errors: list[str], bad_paths: list[Path]) -> list[str]
 
 def _annotation_warnings(config: Config, plugins: list[Any]) -> list[str]:
     """Return the warnings about annotations that the node would log. Raises ``ConfigError`` if it would not start."""
-    is_strict = config.handlers.strict_annotations
-    # A released plugin's ``routes`` may open or reset what its running node uses, so the configuration must opt in.
-    may_call_routes = is_strict or config.handlers.costly_body_bytes_max is not None
     warnings = []
     gaps: set[str] = set()
     types: list[tuple[str, Any]] = []
     with visit_working_directory(config), redirect_stdout(sys.stderr):
-        for plugin in plugins if may_call_routes else ():
+        for plugin in plugins:
             try:
                 instances = handler_objects(plugin, config)
             except ConfigError as error:  # Its ``routes`` may need something that only the node has.
@@ -178,15 +173,14 @@ def _annotation_warnings(config: Config, plugins: list[Any]) -> list[str]:
         for reference in config.rooms.classes:
             with suppress(ConfigError):  # A missing module already has its note.
                 room_class = import_attribute(reference, "rooms.classes")
-                room_types = RoomTypes([room_class], validates_requests=config.rooms.validate_requests)
+                room_types = RoomTypes([room_class], validates_requests=True)
                 types += room_types.parameter_types()
                 gaps.update(room_types.annotation_gaps())
                 warnings += room_types.request_warnings()
                 warnings += misspelt_room_method_warnings(room_class)
                 warnings += inherited_channel_warnings(config, room_class.pattern)
-    if is_strict:
-        refuse_gaps(sorted(gaps))
-    return warnings + sorted(gaps) + costly_model_warnings(config.handlers, types)
+    refuse_gaps(sorted(gaps))
+    return warnings + costly_model_warnings(config.handlers, types)
 
 
 def _import_application(config: Config, file: str) -> tuple[list[Any], list[str], list[str], list[ConfigError]]:
@@ -241,7 +235,7 @@ def _import_rooms(config: Config) -> tuple[list[str], list[ConfigError]]:
 
         try:
             RoomTypes([*valid_classes, room_class])  # It may have the pattern of an earlier one.
-            check_checkpoints(config, RoomTypes([room_class], validates_requests=config.rooms.validate_requests))
+            check_checkpoints(config, RoomTypes([room_class], validates_requests=True))
         except ConfigError as error:
             errors.append(str(error))
         else:

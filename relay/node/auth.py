@@ -33,7 +33,6 @@ from relay.errors import Unauthenticated
 from relay.interfaces import IPeer
 from relay.interfaces.problems import Problem
 from relay.node.checks.warnings import anonymous_name_warnings
-from relay.node.checks.wide_access import plugin_beside_guests_warnings
 from relay.node.core import CoreService
 from relay.node.hook_formats import hook_format
 from relay.node.service import NodeService, NodeServices
@@ -201,20 +200,16 @@ class AuthService(NodeService):
         self._default_realms = _default_realms(config)
 
     def _warn_about_plugins(self, config: Config) -> None:
-        """Warn that a plugin's authenticator leaves anonymous access on, and changes how its clients are treated.
+        """Warn that a plugin's authenticator changes how anonymous clients are treated.
 
         Once users can be authenticated, an anonymous client that gives a user name is rejected by default, because it
         could pose as a real user. If a plugin is the only authenticator, the warning has to come from here, because the
         configuration check does not load plugins.
         """
         plugins = authenticating_plugins(self._node[CoreService].plugins)
-        if not plugins:
+        if not plugins or credential_settings(config.auth) or external_credential_setting(config):
             return
-        plugin = plugins[0]
-        warnings = list(plugin_beside_guests_warnings(config, plugin.name))
-        if not (credential_settings(config.auth) or external_credential_setting(config)):
-            warnings += anonymous_name_warnings(config, f"the plugin {plugin.name}", plugins)
-        for text in warnings:
+        for text in anonymous_name_warnings(config, f"the plugin {plugins[0].name}", plugins):
             log.warn("{sentence}", sentence=text)
 
     def _install_authorizer(self, config: Config) -> None:

@@ -24,7 +24,7 @@ The application:
 Valid settings with surprising effects:
     mqtt_histories                   memory histories that weaken MQTT's QoS in a cluster
     warnings, per_node               general warnings, and features that nodes do not share
-    guards, wide_access              access rules that have no effect, or grant more than they seem to
+    guards                           access rules that have no effect
     room_channels                    channels whose kept messages a later room of the same name inherits
     history_limits                   the default limits of durable histories
     costly_models                    pydantic models with which one message could end the node

@@ -32,12 +32,6 @@ def check_anonymous(config: Config) -> Iterator[str]:
     auth = config.auth
     if auth.allow_anonymous or not allows_anonymous(auth, not external_credential_setting(config)):
         return
-    plugin_hint = ""
-    if not auth.anonymous.beside_plugins:
-        plugin_hint = (
-            ". If a plugin checks your logins, choose auth.anonymous.enabled: false, "
-            "which keeps guests out even if the plugin is missing"
-        )
     for index, listener in enumerate(config.listeners):
         try:
             parsed_address = parse_endpoint(listener.address)
@@ -49,7 +43,9 @@ def check_anonymous(config: Config) -> Iterator[str]:
             yield (
                 f"listeners[{index}].address: other machines can reach {listener.address}, and anonymous sessions are "
                 "allowed. Listen on 127.0.0.1, set auth.anonymous.enabled: false, or confirm it with "
-                f"auth.allow_anonymous: true, or for this listener alone with anonymous.access: public{plugin_hint}"
+                "auth.allow_anonymous: true, or for this listener alone with anonymous.access: public. If a plugin "
+                "checks your logins, choose auth.anonymous.enabled: false, which keeps guests out even if the plugin "
+                "is missing"
             )
 
 

@@ -10,6 +10,9 @@ from relay.config import Listener
 from relay.errors import ConfigError
 from relay.wire.server_urls import parse_http_url
 
+NAMED_MAX: Final = 3
+"""The most entries that one message names. A file may have thousands of users."""
+
 _HTTP_URL: Final = re.compile(r"https?://[A-Za-z0-9._:\[\]-]+([/?][!-~]*)?")
 
 
@@ -32,6 +35,14 @@ def check_http_url(path: str, url: object) -> Iterator[str]:
             yield f"{path}: the URL contains characters that must be percent-encoded"
     except ValueError as error:
         yield f"{path}: {error}"
+
+
+def name_settings(settings: list[str]) -> str:
+    """List the first few ``settings``, and count the rest."""
+    named = ", ".join(settings[:NAMED_MAX])
+    if len(settings) > NAMED_MAX:
+        named += f" and {len(settings) - NAMED_MAX} more"
+    return named
 
 
 def has_duplicates(values: Sequence[Hashable]) -> bool:

@@ -15,7 +15,7 @@ def costly_model_warnings(config: Handlers, parameter_types: Iterable[tuple[str,
     """Return a warning for each costly shape. ``parameter_types`` pairs a method's name with an annotation of it."""
     bytes_max = config.costly_body_bytes_max
     if bytes_max is None:
-        effect = f"one invalid message can end the node, unless you set {SETTING} or defaults_version: 2"
+        effect = f"one invalid message can end the node, unless you set {SETTING}"
     else:
         effect = f"values above {bytes_max} bytes or {DEPTH_MAX} levels are refused, in a union sooner ({SETTING})"
     findings = {(where, cause) for where, annotation in parameter_types for cause in _find_causes(annotation)}

@@ -50,10 +50,3 @@ def read_hook_warnings(config: Config, plugins: Iterable[Any]) -> Iterator[str]:
                     yield f"the plugin {plugin.name}: read_names: `{pattern}` {mistake}"
         elif is_list and patterns:
             yield f"the plugin {plugin.name}: read_names guards nothing without the hook before_read; define that"
-        elif not is_list and getattr(plugin, "before_subscribe", None) is not None:
-            yield (
-                f"the plugin {plugin.name}: before_subscribe does not protect a channel's contents, which a refused "
-                "user can still read through a pattern, a group, its history, its last value or its members. Use the "
-                "hook before_read, or `deny` in the permissions. If it is not meant to, give the plugin the attribute "
-                "read_names = []"
-            )

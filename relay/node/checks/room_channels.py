@@ -8,8 +8,8 @@ from relay.config import Config
 from relay.config.auth import Permit
 from relay.config.loader.schema import dotted
 from relay.core.permissions import OWN_NAME, OWN_ROOM, intersect
+from relay.node.checks.common import name_settings
 from relay.node.checks.guards.sections import walk_sections
-from relay.node.checks.wide_access import name_settings
 
 
 def inherited_channel_warnings(config: Config, room_pattern: str) -> Iterator[str]:

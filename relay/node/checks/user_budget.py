@@ -8,15 +8,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from msgspec import UNSET
-
 from relay.config import Config
-from relay.config.auth import EVERYTHING, Permit
+from relay.config.auth import Permit
 from relay.config.loader.schema import dotted
 from relay.config.user_budget import UserBudget
-from relay.core.authorization import explicit_patterns
 from relay.core.budgets.storage import HOUR_S
-from relay.core.permissions import Permissions
 from relay.node.checks.guards.sections import walk_sections
 from relay.wire.names import is_pattern
 
@@ -42,21 +38,14 @@ def _unlimited_lifetime_warnings(config: Config) -> Iterator[str]:
     for path, section in walk_sections(config):
         if "auth" not in path and "anonymous" not in path:
             continue  # The other permissions are those of linked servers.
-        # Unrestricted credentials have a warning of their own.
-        if not isinstance(section, Permit) or section is EVERYTHING or "**" in (section.unmetered or ()):
+        if not isinstance(section, Permit) or "**" in (section.unmetered or ()):
             continue
-        if any(map(is_pattern, _enqueue_patterns(config, section))):
+        if any(map(is_pattern, section.enqueue or ())):
             yield (
                 f"{dotted(path)}: jobs never expire, so user_budget only slows down a user who fills queues of their "
                 "own choice; list the queues in `enqueue`, without wildcards"
             )
             return  # A file may have thousands of users with the same permissions.
-
-
-def _enqueue_patterns(config: Config, permit: Permit) -> tuple[str, ...]:
-    if permit.enqueue is not UNSET:
-        return permit.enqueue
-    return explicit_patterns(Permissions(permit), "push") if config.auth.push_implies_enqueue else ()
 
 
 def _share_warnings(config: Config, budget: UserBudget) -> Iterator[str]:

@@ -26,14 +26,13 @@ from relay.node.checks.components import component_warnings
 from relay.node.checks.guards.report import guard_warnings
 from relay.node.checks.limits import memory_budget_warnings, message_size_notes
 from relay.node.checks.logouts import logout_warnings
-from relay.node.checks.missing_access import refused_login_warnings
+from relay.node.checks.missing_access import omitted_permission_warnings, refused_login_warnings
 from relay.node.checks.mqtt_histories import memory_history_warnings
 from relay.node.checks.per_node import per_node_warnings
 from relay.node.checks.published_directories import hidden_file_warnings, published_directory_warnings
 from relay.node.checks.redis import redis_warnings
 from relay.node.checks.secrets import secret_warnings
 from relay.node.checks.user_budget import budget_warnings
-from relay.node.checks.wide_access import push_beyond_call_warnings, unrestricted_credential_warnings
 from relay.node.endpoints import parse_endpoint
 
 log = Logger(namespace="relay.node.advice")
@@ -77,7 +76,7 @@ def log_setting_warnings(subject: str, settings: object, root: Path) -> None:
 
 def log_guard_warnings(config: Config) -> None:
     """Log the access settings that cannot take effect, or are missing. ``log_config_notes`` includes them."""
-    for text in (*guard_warnings(config), *unrestricted_credential_warnings(config), *refused_login_warnings(config)):
+    for text in (*guard_warnings(config), *omitted_permission_warnings(config), *refused_login_warnings(config)):
         log.warn("{sentence}", sentence=text)
 
 
@@ -93,9 +92,7 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
         yield text, True
     for text in guard_warnings(config):
         yield text, True
-    for text in unrestricted_credential_warnings(config):
-        yield text, True
-    for text in push_beyond_call_warnings(config):
+    for text in omitted_permission_warnings(config):
         yield text, True
     for text in refused_login_warnings(config):
         yield text, True

@@ -8,7 +8,6 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.config import Config
 from relay.config.loader.load import review
 from relay.node.checks.guards.report import guard_warnings
-from relay.node.checks.wide_access import push_beyond_call_warnings
 from relay.test.support.doc_samples import pages, samples
 from relay.test.support.paths import DEPLOY, EXAMPLES, ROOT
 
@@ -43,8 +42,7 @@ class ShippedAccessTests(SynchronousTestCase):
                 key["hash"] = f"sha256${index:064}"  # The real ones are filled in at installation.
             path.write_text(yaml.safe_dump(settings))
             config, *_ = review(str(path), {})
-            texts = (*guard_warnings(config), *push_beyond_call_warnings(config))
-            warnings += [f"{place}: {text}" for text in texts]
+            warnings += [f"{place}: {text}" for text in guard_warnings(config)]
         self.assertEqual(warnings, [])
 
     def test_every_order_reaches_passwords(self):

@@ -6,8 +6,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from relay.config import Config
-from relay.config.auth import EVERYTHING, CallOut, Jwt, Procedures
-from relay.config.loader.versioned_defaults import is_default
+from relay.config.auth import NOTHING, CallOut, Jwt, Procedures
 from relay.core.auth.anonymous import NAME as ANONYMOUS
 from relay.core.auth.chain import (
     IF_ALONE,
@@ -16,7 +15,6 @@ from relay.core.auth.chain import (
     credential_settings,
     external_credential_setting,
 )
-from relay.core.auth.dynamic import authorizer_for
 
 
 class _Authenticator(NamedTuple):
@@ -122,7 +120,7 @@ def _redis_user_warnings(config: Config) -> Iterator[str]:
             "auth.static is not reached, because redis.users.auth_prefix decides about every password; move these "
             "users to Redis"
         )
-    if not users.auth_prefix and not is_default(config, ("redis", "users", "permissions"), users.permissions):
+    if not users.auth_prefix and users.permissions != NOTHING:
         yield (
             "redis.users.permissions: applies only to users whose passwords are in Redis; set redis.users.auth_prefix, "
             "or move the permissions to the auth section"
@@ -130,28 +128,12 @@ def _redis_user_warnings(config: Config) -> Iterator[str]:
 
 
 def _guest_warnings(config: Config) -> Iterator[str]:
-    """Warn if anonymous access and the authenticator procedure disagree about who decides on guests."""
-    auth = config.auth
-    if auth.procedures is None or not auth.procedures.authenticator:
+    """Warn if the authenticator procedure is meant to decide about guests, but there are none."""
+    procedures = config.auth.procedures
+    if procedures is None or not procedures.authenticator or ANONYMOUS not in procedures.methods:
         return
-    open_listeners = [listener for listener in config.listeners if anonymous_settings_for(config, listener).enabled]
-    if ANONYMOUS in auth.procedures.methods:
-        if not open_listeners:
-            yield (
-                "auth.procedures.methods: the authenticator is never asked about guests, because no listener admits "
-                "them; give a listener an `anonymous` section, or remove anonymous from the methods"
-            )
-        return
-
-    unguarded = []
-    for listener in open_listeners:
-        is_public = auth.allow_anonymous if listener.anonymous is None else listener.anonymous.access == "public"
-        settings = anonymous_settings_for(config, listener)
-        has_authorizer = authorizer_for(auth, settings.authrole or ANONYMOUS, listener.realm) is not None
-        if is_public and settings.permissions == EVERYTHING and not has_authorizer:
-            unguarded.append(listener.label)
-    if unguarded and auth.procedures.allow_unrestricted:
+    if not any(anonymous_settings_for(config, listener).enabled for listener in config.listeners):
         yield (
-            f"auth.procedures.authenticator is not asked about guests on listener {', '.join(unguarded)}, who may do "
-            "everything; add anonymous to auth.procedures.methods, or restrict the anonymous permissions"
+            "auth.procedures.methods: the authenticator is never asked about guests, because no listener admits "
+            "them; give a listener an `anonymous` section, or remove anonymous from the methods"
         )

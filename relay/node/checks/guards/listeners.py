@@ -9,7 +9,6 @@ from typing import Final
 
 from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config import Config, Listener
-from relay.core.auth.chain import credential_settings, external_credential_setting
 from relay.http.origin import DEFAULT_PORTS
 
 _ORIGIN: Final = re.compile(r"null|\*[^/]*|[^/]+://[^/]*")
@@ -31,7 +30,6 @@ def listener_warnings(config: Config) -> Iterator[str]:
     if config.direct.turn is not None:
         yield from _network_warnings(config.direct.turn.allow, config.direct.turn.deny, "direct.turn")
     yield from _api_warnings(config)
-    yield from _local_access_warnings(config)
 
 
 def _bypass_warnings(listener: Listener, setting: str) -> Iterator[str]:
@@ -114,18 +112,4 @@ def _duplicate_warnings(setting: str, field: str, values: Sequence[str]) -> Iter
             yield (
                 f"{setting}[{index}]: its role, realm and names are ignored, because {setting}[{last_index[value]}] "
                 f"has the same {field}; remove one of them"
-            )
-
-
-def _local_access_warnings(config: Config) -> Iterator[str]:
-    """Warn about the defaults with which a plain proxy opens the key-value store to ordinary users."""
-    if not (credential_settings(config.auth) or external_credential_setting(config)):
-        return
-    sections = {"cluster": config.cluster, "redis": config.redis if config.store.kind == "redis" else None}
-    for name, section in sections.items():
-        if section is not None and section.api == "local":
-            yield (
-                f"{name}.api is `local`, so a user who may call `**` can use `$raft` from this machine, or through a "
-                "proxy on it that forwards plain TCP. Set it to `permitted`, and give operators an admin API key or "
-                "the permission to call `$raft.**`"
             )

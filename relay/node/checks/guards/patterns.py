@@ -44,7 +44,7 @@ def pattern_warnings(config: Config) -> Iterator[str]:
                 continue
             for setting, pattern in _patterns_in(value, (*path, name)):
                 own_separators = separators if _holds_channels(section, name) else ""
-                mistake = _describe_mistake(pattern, _placeholders_for(config, section, name), own_separators, has_wamp)
+                mistake = _describe_mistake(pattern, _placeholders_for(section, name), own_separators, has_wamp)
                 if name == "user_channels" and (OWN_NAME in pattern or OWN_ROOM in pattern):
                     mistake = mistake or _ONLY_OWN_CHANNELS
                 if mistake:
@@ -84,15 +84,13 @@ def _holds_channels(section: Struct, name: str) -> bool:
     return isinstance(section, ChannelRule | SubscriberPermit) or name in CHANNEL_LISTS
 
 
-def _placeholders_for(config: Config, section: Struct, name: str) -> tuple[str, ...]:
+def _placeholders_for(section: Struct, name: str) -> tuple[str, ...]:
     """Return the placeholders that relay expands in the setting ``name`` of ``section``."""
     if isinstance(section, Permit):
         return (OWN_NAME, OWN_ROOM) if name in (*IN_ROOMS, "user_channels") else (OWN_NAME,)
-    if isinstance(section, DeniedChannels):
+    if isinstance(section, DeniedChannels | SubscriberPermit):
         return (OWN_NAME, OWN_ROOM)
-    if isinstance(section, SubscriberPermit) and config.rooms.expand_as_subscriber:
-        return (OWN_NAME, OWN_ROOM)
-    if isinstance(section, SubscriberPermit | Jwt | CallOut):
+    if isinstance(section, Jwt | CallOut):
         return (OWN_NAME,)
     return ()
 

@@ -29,7 +29,6 @@ TARGETS = (
     "core/wamp/meta_visibility.py",
     "dialects/wamp/handshake.py",
     "nat/ice/turn/*.py",
-    "node/checks/wide_access.py",
     "node/redis/*.py",
 )
 
@@ -46,13 +45,13 @@ OTHER_UNIT_TESTS = (
     "test_in_process_access",
     "test_network_operations",
     "test_raft_procedures",
+    "test_revocation_warnings",
     "test_secure_listener",
     "test_shared_tables",
     "test_side_files",
     "test_tunnel_usage",
     "test_turn",
     "test_upload_access",
-    "test_wide_access",
 )
 EXCLUDED_TESTS = re.compile("model|garbage|fastpath|storms|grpc_schema")
 """Slow or randomized modules."""

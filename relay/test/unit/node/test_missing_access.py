@@ -10,10 +10,9 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.cli.config_check import examine
 from relay.config import Config
 from relay.node.checks.warnings import notes
-from relay.node.checks.wide_access import plugin_beside_guests_warnings
 from relay.test.support.fixtures.logins import JWT
 
-STRICT = {"authenticator": "app.decide", "allow_unrestricted": False}
+STRICT = {"authenticator": "app.decide"}
 STAFF = {"name": "staff", "permissions": {"subscribe": ["news"]}}
 
 
@@ -22,10 +21,10 @@ def notes_on_permissions(**auth):
 
 
 class OmittedPermissionTests(SynchronousTestCase):
-    def check(self, issuer, version=1, **settings):
+    def check(self, issuer, **settings):
         self.patch(sys, "path", list(sys.path))
         file = Path(self.mktemp() + ".json")
-        settings |= {"defaults_version": version, "listeners": [{"address": "127.0.0.1:0"}], "auth": {"jwt": [issuer]}}
+        settings |= {"listeners": [{"address": "127.0.0.1:0"}], "auth": {"jwt": [issuer]}}
         file.write_text(json.dumps(settings))
         errors, found = examine(str(file), {})
         self.assertEqual(errors, [])
@@ -38,8 +37,9 @@ class OmittedPermissionTests(SynchronousTestCase):
     def test_written_permissions_may_be_empty(self):
         self.assertEqual(self.check(JWT | {"permissions": {}}), [])
 
-    def test_version_0(self):
-        self.assertEqual(self.check(JWT, version=0), [])
+    def test_many_users_make_one_warning(self):
+        (note,) = notes_on_permissions(static=[{"name": "ann", "password_scrypt": "hash"}] * 100)
+        self.assertIn("auth.static[2] and 97 more", note)
 
     def test_sections_that_admit_no_users(self):
         self.assertEqual(self.check(JWT | {"token_kind": "subscription"}, redis={"users": {}}), [])
@@ -61,7 +61,3 @@ class RefusedLoginTests(SynchronousTestCase):
     def test_guests_that_get_their_role_from_the_authenticator(self):
         procedures = STRICT | {"roles": [STAFF], "methods": ["anonymous"]}
         self.assertEqual(notes_on_permissions(procedures=procedures, allow_anonymous=True), [])
-
-    def test_no_warning_about_guests_that_a_plugin_keeps_out(self):
-        config = msgspec.convert({"auth": {"anonymous": {"beside_plugins": False}}}, Config)
-        self.assertEqual(list(plugin_beside_guests_warnings(config, "shop")), [])

@@ -13,7 +13,7 @@ from relay.test.support.fixtures.in_process import InProcessCase
 from relay.test.support.scenarios.config_commands import CommandCase
 
 SITE = {"handlers": {"discover": False, "plugins": [f"{__name__}:Doorman"]}}
-WARNING = "the plugin doorman: before_subscribe does not protect a channel's contents"
+WARNING = "the plugin doorman: read_names guards nothing"
 
 
 def hook(self, *arguments):
@@ -22,7 +22,7 @@ def hook(self, *arguments):
 
 class Doorman:
     name = "doorman"
-    before_subscribe = hook
+    read_names = ("staff.*",)
 
 
 def load(**attributes):
@@ -57,7 +57,7 @@ class ReadNamesTests(SynchronousTestCase):
     def test_name_of_the_server(self):
         self.assert_refused("belong to the server", read_names=["$user.*"])
 
-    def test_parameters_of_before_subscribe(self):
+    def test_wrong_parameters(self):
         with self.assertRaisesRegex(ConfigError, r"before_read\(self, session, channel\)"):
             load(before_read=lambda self, session, name, message: None, read_names=["staff"])
 
@@ -71,19 +71,6 @@ class ReadNamesTests(SynchronousTestCase):
 
     def test_method_of_that_name_in_a_plugin_without_the_hook(self):
         self.assertEqual(warnings_about(read_names=hook), [])
-
-
-class BeforeSubscribeTests(SynchronousTestCase):
-    def test_warning_names_the_remedies(self):
-        (warning,) = warnings_about(before_subscribe=hook)
-        for remedy in ("before_read", "`deny`", "read_names = []"):
-            self.assertIn(remedy, warning)
-
-    def test_plugin_with_both_hooks(self):
-        self.assertEqual(warnings_about(before_subscribe=hook, before_read=hook, read_names=["staff.*"]), [])
-
-    def test_author_can_silence_it(self):
-        self.assertEqual(warnings_about(before_subscribe=hook, read_names=[]), [])
 
 
 class StartTests(InProcessCase):
