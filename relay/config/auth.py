@@ -397,9 +397,9 @@ class Procedures(Section, frozen=True, kw_only=True):
         tuple[Name, ...],
         Meta(
             description="roles whose actions the authorizer checks: `anonymous`, `user`, the `authrole` of a "
-            "credential, or a role that the authenticator assigns"
+            "credential, or a role that the authenticator assigns. It is required with `authorizer`"
         ),
-    ] = ("anonymous",)
+    ] = ()
     realm: Annotated[Name, Meta(description="realm in which both procedures are registered")] = "default"
     roles: Annotated[
         tuple[Role, ...], Meta(description="valid roles; empty: any role is accepted and has all permissions")

@@ -76,6 +76,11 @@ def _check_procedures(config: Config) -> Iterator[str]:
         return
     if procedures.authenticator and procedures.authenticators:
         yield "auth.procedures: set either authenticator or authenticators"
+    if procedures.authorizer and not procedures.authorized_roles:
+        yield (
+            "auth.procedures.authorized_roles: is required with `authorizer`, which is asked only about these roles; "
+            "list those that it must check, as in `authorized_roles: [anonymous, user]`"
+        )
     for first, second in combinations(procedures.authenticators, 2):
         is_general = not (first.listeners and second.listeners)
         if first.method == second.method and (is_general or set(first.listeners) & set(second.listeners)):

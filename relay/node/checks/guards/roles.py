@@ -79,11 +79,9 @@ def _own_check_warnings(config: Config, procedures: Procedures) -> Iterator[str]
 def _authorizer_warnings(config: Config, procedures: Procedures) -> Iterator[str]:
     setting = "auth.procedures.authorized_roles"
     if not procedures.authorizer:
-        if procedures.authorized_roles not in ((), Procedures().authorized_roles):
+        if procedures.authorized_roles:
             yield f"{setting}: has no effect without an authorizer; set auth.procedures.authorizer"
         return
-    if not procedures.authorized_roles:
-        yield f"{setting}: is empty, so the authorizer is never asked; list the roles that it must check"
 
     known_roles = _configured_roles(config, procedures)
     exception = ", unless a plugin assigns it" if config.handlers.plugins else ""
@@ -91,7 +89,7 @@ def _authorizer_warnings(config: Config, procedures: Procedures) -> Iterator[str
     for role in procedures.authorized_roles:
         if role in known_roles:
             continue
-        # The default, `anonymous`, is reported even so: an application does not give that role to its users.
+        # An application does not give the role `anonymous` to its users.
         may_be_assigned = role != "anonymous" and _application_assigns_roles(config, procedures)
         if not may_be_assigned:
             yield (
