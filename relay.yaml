@@ -3,10 +3,9 @@
 #     twistd relay --config=relay.yaml        (or: relay run)
 #
 # It accepts connections from this machine only, and asks for no login. Before you let anyone else connect, run
-# "relay init --defaults 2", which replaces this file with one that requires tokens.
+# "relay init", which replaces this file with one that requires tokens.
 # docs/reference/configuration.md has all settings.
 
-defaults_version: 2
 data: ./relay-data
 
 # Without a "listeners" section, the node opens:

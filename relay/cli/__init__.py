@@ -11,6 +11,7 @@ Commands:
     restart_check                       the program with which a running node checks that it could restart
     new, project_template/              ``relay new``
     init, raft_init, _config_generator  ``relay init`` and ``relay cluster init``
+    _retired                            accepts or refuses ``--defaults``
     production                          ``relay production``
     config, config_check, config_docs   ``relay config``, and the configuration reference
     docs, manual                        ``relay docs``, and where its pages are

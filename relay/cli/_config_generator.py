@@ -1,7 +1,7 @@
 """Generates the configurations of ``relay new``, ``relay init``, ``relay cluster init`` and ``relay demo``.
 
 A configuration is a sequence of the sections below. Users' scripts append sections to the generated files, and a
-section cannot appear twice, so an existing command must not start to write another one.
+section cannot appear twice, so a command that starts to write another one needs an upgrade step.
 """
 
 from __future__ import annotations
@@ -24,12 +24,6 @@ _HEADER: Final = """\
 # Validate this file with "relay config check {name}". See all settings with "relay config show {name}".
 """
 
-_VERSION: Final = """\
-%YAML 1.2
----
-defaults_version: {version}                 # the defaults for whatever this file leaves out; no upgrade changes them
-"""
-
 _NODE: Final = """\
 data: {data}                 # the data directory
 
@@ -43,11 +37,7 @@ listeners:                          # local only; for remote clients use tcp:{st
   - name: stream                    # TCP clients
     address: tcp:{stream_port}:interface=127.0.0.1
     protocols: [relay, wamp, mqtt]  # with logins, MQTT clients send a token as the password
-{stream_settings}\
 """
-
-_VERBATIM_URIS: Final = "    wamp: {uris: verbatim}"
-_URIS_COMMENT: Final = "          # WAMP's URIs are the names in permissions, such as user.ann@example%2Ecom.orders"
 
 _AUTH: Final = """\
 auth:                               # every client needs a token: relay token create ann
@@ -56,19 +46,28 @@ auth:                               # every client needs a token: relay token cr
     - name: own
       algorithms: [HS256]
       secret: {secret}
-      permissions:                  # for tokens that specify none
-        publish: [lobby, "room.**", "user.{{user}}.**"]
-        subscribe: [{read_only}lobby, "room.**", "user.{{user}}.**"]
-        presence: [{read_only}lobby, "room.**"]
-        push: ["**"]
+      permissions:                  # for tokens that specify none; whatever is not listed is denied
+{permissions}\
+        push: []                    # users and procedures that users may push to
         enqueue: []                 # queues that users may add jobs to; the HTTP API's keys may use all
-        call: ["**"]
-        register: ["hello.{{user}}"]
+"""
+
+_DEMO_PERMISSIONS: Final = """\
+        publish: [lobby, "user.{user}.**"]
+        subscribe: [lobby, "user.{user}.**"]
+        presence: [lobby]
+        call: ["hello.*"]
+        register: ["hello.{user}"]
+"""
+
+_PROJECT_PERMISSIONS: Final = """\
+        publish: [lobby, "user.{user}.**"]
+        subscribe: [chat, lobby, "user.{user}.**"]
+        presence: [chat, lobby]
+        call: ["chat.*"]
 """
 
 _AUTH_ORDER: Final = "  order: [key, static, jwt, http, procedure]    # every way to log in except anonymous\n"
-
-_PUSH_NEEDS_CALL: Final = "  push_needs_call: true             # a push runs a procedure only if call allows that too\n"
 
 _API: Final = """\
 api:
@@ -107,28 +106,7 @@ _KEYS: Final = """\
       session_listeners: [stream]   # where the relay command may use it as --token
 """
 
-_KEYS_BEFORE_VERSION_2: Final = """\
-    # Both keys act only in the realm "default". To log out other tenants' users, add realm: NAME, or realm: "" for all.
-    - name: backend                 # may only publish, push, enqueue, call and log users out
-      role: publish
-      hash: {backend_hash}
-      may_log_out: true
-    - name: operator                # may do everything in its realm, also in the console
-      role: admin
-      hash: {operator_hash}
-      session_listeners: [stream]   # where the relay command may use it as --token
-"""
-
-_BUDGET_OF_VERSION_1: Final = """\
-user_budget:                        # so that one user cannot block the others; API keys and plugins have no budget
-  bytes_per_hour_max: 4MiB          # stored in histories, inboxes, queues and retained messages
-  names_per_hour_max: 100           # different channels, inboxes and queues that they are stored in
-  inbox_ttl_s: 7d                   # how long a user's push waits in an inbox before it is deleted
-  calls_max: 100                    # unanswered calls to connected services; plugins have a limit of their own
-  sessions_max: 50                  # to exempt a service from all this, give it the permission unmetered: ["**"]
-"""
-
-_BUDGET_AND_LIMITS: Final = """\
+BUDGET_SECTIONS: Final = """\
 user_budget:                        # so that one user cannot block the others; API keys and plugins have no budget
   inbox_ttl_s: 7d                   # how long a user's push waits in an inbox before it is deleted
   frame_bytes_max: 16KiB            # a user's largest message; a larger one can keep the node busy for a second
@@ -144,7 +122,6 @@ cluster:
   name: {name}
   node: {number}
   listen: {listen}
-  api: auto                         # with credentials, "relay raft" needs an admin key as --token
   peers:                            # the same on all nodes
 """
 
@@ -221,67 +198,46 @@ class ApiKeys:
     operator: str = field(default_factory=new_api_key)
 
 
-def header(name: str, version: int = 0) -> str:
-    """Return the beginning of the file ``name``, which selects a version of the defaults."""
-    text = _HEADER.format(name=name)
-    if version:
-        text += _VERSION.format(version=version)
-    return text
+def header(name: str) -> str:
+    """Return the beginning of the file ``name``."""
+    return _HEADER.format(name=name)
 
 
-def node_sections(node: Node, version: int = 0, files: str = "", *, has_demo: bool = True) -> str:
+def node_sections(node: Node, files: str = "") -> str:
     """Return the data directory and the listeners, which accept the same protocols in every deployment.
 
     Args:
-        version: The file's version of the defaults, which need not be repeated.
         files: A directory whose pages replace the demo app.
-        has_demo: Whether the demo app's own files are still served beside them.
     """
-    web_settings = "" if version else f"{_VERBATIM_URIS}{_URIS_COMMENT}\n"
-    if files:
-        demo = "" if has_demo else ", demo: false"
-        web_settings += f"    http: {{files: {files}{demo}}}\n"
     return _NODE.format(
         data=node.data,
         pages="your pages" if files else "the demo app",
         web_port=node.web_port,
-        web_settings=web_settings,
+        web_settings=f"    http: {{files: {files}}}\n" if files else "",
         stream_port=node.stream_port,
-        stream_settings="" if version else f"{_VERBATIM_URIS}\n",
     )
 
 
-def budget_sections(version: int) -> str:
-    """Return the sections that limit one user. The files for earlier versions of the defaults stay as they were."""
-    return _BUDGET_AND_LIMITS if version >= 2 else _BUDGET_OF_VERSION_1
-
-
-def access_sections(secret: str, keys: ApiKeys, version: int = 0, *, is_cluster: bool = False) -> str:
+def access_sections(secret: str, keys: ApiKeys, *, is_cluster: bool = False) -> str:
     """Return the sections that require a login. ``secret`` is the YAML value of the secret that signs tokens."""
-    auth = _AUTH.format(secret=secret, order=_AUTH_ORDER, read_only="")
+    auth = _AUTH.format(secret=secret, order=_AUTH_ORDER, permissions=_DEMO_PERMISSIONS)
     channels = _CHANNELS_OF_A_CLUSTER if is_cluster else _CHANNELS
-    return "\n".join([auth, _api_section(keys, version), channels])
+    return "\n".join([auth, _api_section(keys), channels])
 
 
-def project_sections(secret: str, keys: ApiKeys, version: int, *, is_pinned: bool) -> str:
-    """Return all sections for ``relay new``, beginning with those that a new user changes first.
-
-    Args:
-        is_pinned: Whether ``--defaults`` chose the version. A script then gets the same settings from every release.
-    """
-    push_rule = "" if is_pinned else _PUSH_NEEDS_CALL
+def project_sections(secret: str, keys: ApiKeys) -> str:
+    """Return all sections for ``relay new``, beginning with those that a new user changes first."""
     sections = [
         _PLUGIN + _CHANNELS + _CHAT_CHANNEL,
-        _AUTH.format(secret=secret, order="", read_only="chat, ") + push_rule + _AUTH_ORDER,
-        node_sections(Node(), version, files="./public", has_demo=is_pinned),
-        _api_section(keys, version) + budget_sections(version),
+        _AUTH.format(secret=secret, order="", permissions=_PROJECT_PERMISSIONS) + _AUTH_ORDER,
+        node_sections(Node(), files="./public"),
+        _api_section(keys) + BUDGET_SECTIONS,
     ]
     return "\n".join(sections)
 
 
-def _api_section(keys: ApiKeys, version: int) -> str:
-    entries = _KEYS if version >= 2 else _KEYS_BEFORE_VERSION_2
-    return _API + entries.format(backend_hash=hash_of(keys.backend), operator_hash=hash_of(keys.operator))
+def _api_section(keys: ApiKeys) -> str:
+    return _API + _KEYS.format(backend_hash=hash_of(keys.backend), operator_hash=hash_of(keys.operator))
 
 
 def cluster_section(node: Node, peers: Sequence[Node], secret: str | None, name: str = "relay") -> str:

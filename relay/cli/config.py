@@ -5,7 +5,6 @@ Like a node, ``check`` and ``show`` apply ``RELAY_…`` environment variables.
 
 from __future__ import annotations
 
-import json
 import os
 import sys
 from collections.abc import Callable
@@ -15,16 +14,15 @@ import click
 import msgspec
 import yaml
 
+from relay.cli._retired import retired_defaults_option
 from relay.cli.terminal import ask_for_new_password, echo, echo_json
 from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config import Config
-from relay.config.auth import EVERYTHING
 from relay.config.imports.defaults import default_notes
 from relay.config.loader import load as config_load
 from relay.config.loader.invisible import cleaned
 from relay.config.loader.protocol_plugins import load_plugin
-from relay.config.loader.schema import as_written
-from relay.config.loader.versioned_defaults import NEWEST_VERSION
+from relay.config.loader.retired import retired_notes
 from relay.errors import ConfigError
 
 SCHEMA_DIALECT = "https://json-schema.org/draft/2020-12/schema"
@@ -53,9 +51,8 @@ def check(file: str, as_json: bool, connect: bool, for_reload: bool, embedded_pl
     This also reads certificates, imports plugins and rooms, and tests directories and ports. Some problems, such as a
     port in use, may no longer exist when the node starts. Those are reported as notes instead of errors.
     If the application uses pydantic, the plugins' routes() are called, to check their models.
-    If FILE does not have the newest defaults_version, the changes that would affect it are listed too. With --json,
-    "newer_defaults" has the new values, also for features that FILE does not use.
-    Except with --for-reload, it also prints the default limits that apply to durable histories, as information.
+    Except with --for-reload, it also prints the default limits that apply to durable histories, and the retired
+    settings that you can delete, as information.
 
     With --connect, it logs in to Redis, PostgreSQL and brokers, and checks the versions and permissions that the
     configuration needs of the first two. It also connects to the URLs of hooks, webhooks and key sets, but sends no
@@ -66,20 +63,15 @@ def check(file: str, as_json: bool, connect: bool, for_reload: bool, embedded_pl
     problems, notes = examine(
         file, os.environ, connect, checks_models=True, for_reload=for_reload, embedded_plugins=embedded_plugins
     )
-    newer_defaults = {} if problems else config_load.changes_in_newest_defaults(file, os.environ)
-    info = [] if problems or for_reload else _describe_default_limits(file)
+    info = [] if problems or for_reload else _collect_information(file)
     if as_json:
         report: dict[str, object] = {"valid": not problems, "problems": problems}
         if notes:
             report["notes"] = notes
         if info:
             report["info"] = info
-        if newer_defaults:
-            report["newer_defaults"] = newer_defaults
         echo_json(report)
     else:
-        if newer_defaults:
-            _print_newer_defaults(file)
         for text in info:
             echo(f"{file}: info: {text}", err=True)
         for note in notes:
@@ -91,34 +83,11 @@ def check(file: str, as_json: bool, connect: bool, for_reload: bool, embedded_pl
     return 2 if problems else 0
 
 
-def _describe_default_limits(file: str) -> list[str]:
+def _collect_information(file: str) -> list[str]:
     from relay.node.checks.history_limits import default_limit_notes
 
     written = config_load.written_settings(file, os.environ)
-    return list(default_limit_notes(config_load.read(file, os.environ), written))
-
-
-def _print_newer_defaults(file: str) -> None:
-    from relay.node.plugins import load_plugins
-
-    handlers = config_load.read(file, os.environ).handlers
-    # The listed plugins are not created a second time. Without any, this finds the installed ones.
-    has_plugins = bool(handlers.plugins or load_plugins(handlers))
-    changes = config_load.relevant_default_changes(file, os.environ, has_plugins)
-    if not changes:
-        return
-    heading = f"`defaults_version: {NEWEST_VERSION}` would change these settings; see docs/reference/defaults.md"
-    echo(f"{file}: {heading}", err=True)
-    for name, (old, new) in changes.items():
-        echo(f"  {name}: {_describe_default(old)} -> {_describe_default(new)}", err=True)
-
-
-def _describe_default(value: object) -> str:
-    if value is None:
-        return "not set"
-    if value == as_written(EVERYTHING):
-        return "everything but `bind`"
-    return json.dumps(value)
+    return [*default_limit_notes(config_load.read(file, os.environ), written), *retired_notes(written)]
 
 
 @config.command()
@@ -163,23 +132,15 @@ class _ServerChoice(click.Choice):  # type: ignore[type-arg]  # generic only sin
 @click.argument("file", type=click.Path())
 @click.option("--run-components", is_flag=True, help="Run the router's Autobahn components inside the node.")
 @click.option("--raft", is_flag=True, help="Convert a cluster with a size to a Raft cluster instead of a mesh.")
-@click.option(
-    "--defaults",
-    "version",
-    type=click.IntRange(0, NEWEST_VERSION),
-    default=0,
-    metavar="N",
-    help="Use this version of the defaults; a new site should use 2. Clients have the same access with each.",
-)
-def import_(server: str, file: str, run_components: bool, raft: bool, version: int) -> None:
+@retired_defaults_option
+def import_(server: str, file: str, run_components: bool, raft: bool) -> None:
     """Convert FILE, the configuration of another SERVER, and print the result. Comments list what was not converted.
 
     If an access rule cannot be converted, the command prints the result, names the rule, and fails. If a node would
-    refuse the resulting settings, it warns. With --defaults 1 or higher, it then prints only the reasons, and fails.
+    refuse the resulting settings, it prints only the reasons, and fails.
     """
     from relay.cli.config_check import find_import_conflicts
     from relay.config.imports.source_file import AccessNote
-    from relay.config.imports.versions import with_defaults_version
 
     system = next((system for system in BUILTIN_INTEGRATIONS if system.importer_name == server), None)
     if raft and run_components:
@@ -200,22 +161,14 @@ def import_(server: str, file: str, run_components: bool, raft: bool, version: i
         converted, notes = plugin.import_config(file)
         notes = [*notes, *default_notes(converted, notes)]
 
-    try:
-        msgspec.convert(converted, Config)
-    except msgspec.ValidationError as error:
-        raise ConfigError(f"{file}: {error}") from None
-    if version:
-        converted, version_notes = with_defaults_version(converted, version)
-        notes = [*notes, *version_notes]
+    config_load.validate_settings(msgspec.json.decode(msgspec.json.encode(converted)), file)
     comments = "".join(f"# {' '.join(note.split())}\n" for note in notes)
     text = f"{dump_yaml(msgspec.to_builtins(converted))}\n{comments}"
     conflicts = find_import_conflicts(text)
-    if conflicts and version:
+    if conflicts:
         summary = f"{file}: a node would refuse the result; change what leads to these settings, and import it again:"
         raise ConfigError("\n".join([summary, *conflicts]))
     echo(text, end="", multiline=True)
-    for conflict in conflicts:  # A script for an earlier release may go on to correct the result.
-        echo(f"relay: warning: a node would refuse the result until you correct it: {conflict}", err=True)
 
     access_notes = [note for note in notes if isinstance(note, AccessNote)]
     if access_notes:

@@ -4,24 +4,21 @@ from __future__ import annotations
 
 import json
 import re
-from functools import cache
 from typing import Any, Final
 
 import msgspec
 import msgspec.inspect as inspect
 
 from relay.config._markers import ADVANCED, has_marker
-from relay.config.auth import EVERYTHING
+from relay.config.auth import EVERYTHING, NOTHING
 from relay.config.loader import schema
 from relay.config.loader.load import RESTART
-from relay.config.loader.versioned_defaults import DEFAULTS, EACH_ENTRY, NEWEST_VERSION
 from relay.config.types import NAME_BYTES_MAX, SECONDS_MAX, WHOLE_MAX, SecretRef
 
 INTRODUCTION: Final = """\
 # Configuration reference
 
-Every setting, with its default in a configuration that has `defaults_version: {version}`. If an earlier
-[version of the defaults](defaults.md) has another, that follows in parentheses. A file without that line has version 0.
+Every setting, with its default.
 
 [Configuring relay](../deployment/configuration.md) explains files, units, secrets and
 environment variables. [`relay.yaml`](../examples/relay.yaml) is an example, and `relay config docs` prints this page.
@@ -97,7 +94,7 @@ def page() -> str:
     """Return the reference as Markdown."""
     all_sections = sections()
     common_rows = [f"| {_link_to_setting(path, all_sections)} | {use} |" for path, use in COMMON_SETTINGS.items()]
-    parts = [INTRODUCTION.format(version=NEWEST_VERSION, common_rows="\n".join(common_rows))]
+    parts = [INTRODUCTION.format(common_rows="\n".join(common_rows))]
     earlier_tables: Tables = {}
     for paths, type_info in all_sections.values():
         parts.append(f"## {_title(paths)}\n")
@@ -167,7 +164,7 @@ def _describe_settings(
     subsections = []
     fields_by_row = {}
     for field in type_info.fields:
-        default = _describe_versioned_default(type_info.cls, field)
+        default = describe_default(field)
         if schema.description(field.type) or default:
             fields_by_row[_format_row(field, default, all_sections)] = field
         else:  # A subsection that has only its own description and defaults.
@@ -364,32 +361,8 @@ def _format_quantity(name: str, number: float) -> str:
     return str(number).removesuffix(".0")
 
 
-def _describe_versioned_default(section_class: type, field: inspect.Field) -> str:
-    """Format a setting's newest default, followed by those of earlier versions."""
-    newest = describe_default(field)
-    earlier: list[str] = []
-    for version, value in _changed_defaults().get((section_class, field.encode_name), {}).items():
-        earlier.insert(0, f"before version {version}: {newest}")
-        newest = _format_value(field.encode_name, value)
-    return f"{newest} ({'; '.join(earlier)})" if earlier else newest
-
-
-@cache
-def _changed_defaults() -> dict[tuple[type, str], dict[int, object]]:
-    """Return the values that each version gives a setting, oldest first, by its section's class and its name."""
-    changes: dict[tuple[type, str], dict[int, object]] = {}
-    for version, rows in DEFAULTS.items():
-        for name, value in rows.items():
-            *steps, setting = name.split(".")
-            parent = schema.at(tuple(0 if step == EACH_ENTRY else step for step in steps))
-            section = schema.section(parent) if parent is not None else None
-            if section is not None:  # An entry of a mapping, such as a logger's level, has no row of its own.
-                changes.setdefault((section.cls, setting), {})[int(version)] = value
-    return changes
-
-
 def describe_default(field: inspect.Field) -> str:
-    """Format a setting's default value in version 0 of the defaults."""
+    """Format a setting's default value."""
     if field.required:
         return "*required*"
     return _format_value(field.encode_name, schema.default(field))
@@ -399,6 +372,8 @@ def _format_value(name: str, value: object) -> str:
     """Format a default of the setting ``name``."""
     if value is msgspec.UNSET:
         return "not set"
+    if value is NOTHING:
+        return "none"
     if value == EVERYTHING:
         return "everything but `bind`"
     if isinstance(value, msgspec.Struct) and not without_defaults(value):

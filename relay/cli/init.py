@@ -17,10 +17,10 @@ from twisted.internet.abstract import isIPv6Address
 
 from relay.cli import _config_generator as generator
 from relay.cli._config_generator import ApiKeys, Node
+from relay.cli._retired import retired_defaults_option
 from relay.cli.terminal import echo
 from relay.config import Config
 from relay.config._redis_url import parse_redis_url
-from relay.config.loader.versioned_defaults import NEWEST_VERSION
 from relay.errors import ConfigError
 from relay.node.checks.preflight import check_ports
 from relay.util import platforms
@@ -28,11 +28,8 @@ from relay.util.extras import install_hint
 
 SECRETS_DIRECTORY: Final = "relay-secrets"
 GIT_TIMEOUT_S: Final = 10
-SAMPLE_SHA256: Final = (
-    "48b18b83f499d07506d4918cf0ce7294545746a9dd5004f7e84789d889904c4c",
-    "ee96ba2f76f87fc81c7b3168192ed870a64d0842b3c4e69258b013849407bdd2",
-)
-"""The digests of the repository's ``relay.yaml``, now and in 0.8. This command replaces no other file."""
+SAMPLE_SHA256: Final = "fb9e079f671b3e7d4a2b1e90b8796301733dc9de47b051a083f7e9f60502fbc0"
+"""The digest of the repository's ``relay.yaml``. This command replaces no other file."""
 LOCAL_NODES_MAX: Final = 9
 
 
@@ -46,23 +43,18 @@ LOCAL_NODES_MAX: Final = 9
     type=click.IntRange(1, LOCAL_NODES_MAX),
     help="Set up a cluster with this many nodes on this machine.",
 )
-@click.option(
-    "--defaults",
-    "version",
-    type=click.IntRange(0, NEWEST_VERSION),
-    metavar="N",
-    help="Use this version of the defaults; a new site should use 2. From 1, each user also gets a budget.",
-)
-def init(file: str, redis_url: str | None, hosts: tuple[str, ...], node_count: int | None, version: int | None) -> None:
+@retired_defaults_option
+def init(file: str, redis_url: str | None, hosts: tuple[str, ...], node_count: int | None) -> None:
     """Write a starter configuration to FILE (by default relay.yaml), and print the next steps.
 
     The file contains a new secret for signing tokens. It also sets up two API keys, one for a back end and one for an
-    operator. The keys are printed only once. The configuration always uses the ports 8080 and 8000.
+    operator, and a budget for each user. The keys are printed only once. Users may use the channel lobby and their own
+    channels, and call hello.NAME; add what your application needs. The file always has the ports 8080 and 8000.
 
     All nodes of a cluster use the same file, and the command that starts each of them is printed.
 
     If git would track FILE, the secrets go into the directory relay-secrets beside it, which git ignores. A Redis
-    password always goes there. From --defaults 1, a missing .gitignore is written if git would track relay-data.
+    password always goes there. A missing .gitignore is written if git would track relay-data.
     """
     if sum((redis_url is not None, bool(hosts), node_count is not None)) > 1:
         raise click.UsageError("give only one of --redis, --host and --nodes")
@@ -88,12 +80,11 @@ def init(file: str, redis_url: str | None, hosts: tuple[str, ...], node_count: i
 
     keys = ApiKeys()
     sections = [
-        generator.header(path.name, version or 0),
-        generator.node_sections(peers[0] if peers else Node(), version or 0),
-        generator.access_sections(secret, keys, version or 0, is_cluster=bool(peers)),
+        generator.header(path.name),
+        generator.node_sections(peers[0] if peers else Node()),
+        generator.access_sections(secret, keys, is_cluster=bool(peers)),
+        generator.BUDGET_SECTIONS,
     ]
-    if version:
-        sections.append(generator.budget_sections(version))
     if redis is not None:
         sections.append(_redis_sections(path, redis))
     if peers:
@@ -103,7 +94,7 @@ def init(file: str, redis_url: str | None, hosts: tuple[str, ...], node_count: i
     create_private_file(path, "\n".join(sections))
 
     echo(f"wrote {written}")
-    _keep_data_out_of_git(path.parent, may_write=bool(version))
+    _keep_data_out_of_git(path.parent)
     _print_next_steps(file, peers, keys)
     if redis is not None:
         echo(f"\nTo add a node, copy {file} and any {SECRETS_DIRECTORY} directory to another host.", multiline=True)
@@ -113,9 +104,6 @@ def init(file: str, redis_url: str | None, hosts: tuple[str, ...], node_count: i
         echo(
             f"\nCopy {file} and any {SECRETS_DIRECTORY} directory to every host, and keep them private.", multiline=True
         )
-    if version is None:
-        hint = f"a new site is safer with `relay init --defaults {NEWEST_VERSION}`, or with `relay new DIRECTORY`"
-        echo(f"\nnote: this file has the defaults of earlier releases; {hint}", err=True, multiline=True)
     warn_about_busy_ports()
 
 
@@ -209,17 +197,17 @@ def _is_unmodified_sample(path: Path) -> bool:
     if not path.is_file():
         return False
     content = path.read_bytes().replace(b"\r\n", b"\n")  # git may have converted the line endings.
-    return hashlib.sha256(content).hexdigest() in SAMPLE_SHA256
+    return hashlib.sha256(content).hexdigest() == SAMPLE_SHA256
 
 
-def _keep_data_out_of_git(directory: Path, may_write: bool) -> None:
+def _keep_data_out_of_git(directory: Path) -> None:
     """Write a ``.gitignore``, or else a note, if git would track the data. The user's own file is never changed."""
     data = directory / Node().data
     if not _would_git_track(data, is_directory=True):
         return
 
     gitignore = directory / ".gitignore"
-    if may_write and not os.path.lexists(gitignore):
+    if not os.path.lexists(gitignore):
         gitignore.write_text(f"{data.name}/\n", encoding="utf-8")
     else:
         echo(f"note: add {data.name}/ to your .gitignore, because the node keeps its data there", err=True)

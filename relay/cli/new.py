@@ -15,10 +15,10 @@ import click
 from relay.cli import _config_generator as generator
 from relay.cli import init
 from relay.cli._config_generator import ApiKeys
+from relay.cli._retired import retired_defaults_option
 from relay.cli.terminal import echo
 from relay.cli.tokens import DAY_S, login_link
 from relay.config.loader.load import load
-from relay.config.loader.versioned_defaults import NEWEST_VERSION
 from relay.core.auth.token_issuer import make_token
 from relay.errors import ConfigError
 
@@ -53,18 +53,9 @@ Only the second page, which has the same chat with Autobahn, needs npm:
 
 @click.command()
 @click.argument("directory", type=click.Path(file_okay=False, path_type=Path))
-@click.option(
-    "--defaults",
-    "version",
-    type=click.IntRange(0, NEWEST_VERSION),
-    metavar="N",
-    help="Use this version of the defaults instead of the newest.",
-)
-def new(directory: Path, version: int | None) -> None:
+@retired_defaults_option
+def new(directory: Path) -> None:
     """Start a project in DIRECTORY, and print the commands that run it.
-
-    The project follows the newest defaults of the installed relay, so a script that must always get the same ones
-    should pass --defaults. The version is written into the project, and upgrading relay does not change it.
 
     The project has a configuration with logins and a budget for each user, a typed plugin, a chat page for relay's own
     client and one for Autobahn, tests and a .gitignore. If DIRECTORY already has a .gitignore, that is kept. If it has
@@ -79,7 +70,7 @@ def new(directory: Path, version: int | None) -> None:
 
     (directory / "public").mkdir(parents=True, exist_ok=True)
     keys = ApiKeys()
-    _write_configuration(directory / CONFIG_FILE, version, keys)
+    _write_configuration(directory / CONFIG_FILE, keys)
     for name, template in templates.items():
         with (directory / name).open("xb") as file:
             file.write((TEMPLATE_DIRECTORY / template).read_bytes())
@@ -93,15 +84,11 @@ def new(directory: Path, version: int | None) -> None:
     init.warn_about_busy_ports()
 
 
-def _write_configuration(path: Path, chosen_version: int | None, keys: ApiKeys) -> None:
+def _write_configuration(path: Path, keys: ApiKeys) -> None:
     """Write the configuration, and its secret to a file of its own, so that the project can be committed."""
     # There is no final newline, because a back end that reads the file would sign with it, and the node would not.
     secret_file = init.write_ignored_secret(path, generator.new_secret(), end="")
-    version = NEWEST_VERSION if chosen_version is None else chosen_version
-    sections = [
-        generator.header(path.name, version),
-        generator.project_sections(init.reference_to(secret_file), keys, version, is_pinned=chosen_version is not None),
-    ]
+    sections = [generator.header(path.name), generator.project_sections(init.reference_to(secret_file), keys)]
     with path.open("x", encoding="utf-8") as file:
         file.write("\n".join(sections))
 

@@ -11,11 +11,11 @@ from typing import Any, Final, NoReturn
 import click
 
 from relay.cli import raft_locks
+from relay.cli._retired import retired_defaults_option
 from relay.cli.aliases import alias
 from relay.cli.client import connection
 from relay.cli.confirmation import require_confirmation
 from relay.cli.raft_locks import key_group_option
-from relay.config.loader.versioned_defaults import NEWEST_VERSION
 
 REMOVAL_WARNING: Final = "Remove node {node} from the cluster permanently."
 
@@ -72,14 +72,7 @@ def _run(name: str, options: dict[str, Any]) -> NoReturn:
 @click.option("--name", default="relay", show_default=True, help="The cluster's name.")
 @click.option("--force", is_flag=True, help="Replace existing files.")
 @click.option("--json", "as_json", is_flag=True, help="Print the files' names as JSON.")
-@click.option(
-    "--defaults",
-    "version",
-    type=click.IntRange(0, NEWEST_VERSION),
-    default=0,
-    metavar="N",
-    help="Use this version of the defaults; a new site should use 2.",
-)
+@retired_defaults_option
 def init(**options: Any) -> int:
     """Write a configuration file for each node of a new cluster to DIRECTORY: n1.yaml, n2.yaml and so on.
 

@@ -35,7 +35,6 @@ def write_files(
     name: str,
     force: bool,
     as_json: bool,
-    version: int,
 ) -> int:
     """Write the files and return the exit status."""
     if len(hosts) not in (1, nodes):
@@ -71,8 +70,6 @@ def write_files(
 
     for file, node in zip(files, peers, strict=True):
         header = _HEADER.format(node=node.number, nodes=nodes, file=file)
-        if version:
-            header += f"\ndefaults_version: {version}\n"
         sections = [header, node_sections(node), cluster_section(node, peers, secret, name)]
         file.write_text("\n".join(sections), "utf-8")
 

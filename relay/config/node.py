@@ -214,6 +214,9 @@ class Handlers(Section, frozen=True, kw_only=True):
     ] = 30.0
 
 
+_TWISTED_LEVELS: dict[str, Level] = {"twisted": "warn", "log_legacy": "warn"}
+
+
 class Log(Section, frozen=True, kw_only=True):
     """Log format, destination and levels."""
 
@@ -232,7 +235,7 @@ class Log(Section, frozen=True, kw_only=True):
     levels: Annotated[
         dict[str, Level],
         Meta(description="levels for individual loggers, by the name at the start of their lines: `relay.core: debug`"),
-    ] = msgspec.field(default_factory=lambda: {"twisted": "warn", "log_legacy": "warn"})
+    ] = msgspec.field(default_factory=_TWISTED_LEVELS.copy)
     extra_fields: Annotated[
         bool, Meta(description="JSON entries and their exports include the `extra` fields of Python's `logging`")
     ] = True
@@ -244,20 +247,14 @@ class Log(Section, frozen=True, kw_only=True):
         OtlpLogs | None, Meta(description="also send the log to an OpenTelemetry collector"), NEEDS_RESTART
     ] = None
 
+    def __post_init__(self) -> None:
+        # Naming a logger of one's own must not bring Twisted's routine notices into the log.
+        msgspec.structs.force_setattr(self, "levels", _TWISTED_LEVELS | self.levels)
+
 
 class Config(Section, frozen=True, kw_only=True):
     """The configuration of one node."""
 
-    defaults_version: Annotated[
-        int,
-        Meta(
-            ge=0,
-            le=2,
-            description="which defaults apply to the settings that are left out; a new site should use 2. See "
-            "docs/reference/defaults.md",
-        ),
-        LIVE,
-    ] = 0
     data: Annotated[
         Text,
         Meta(description="data directory; relay creates it if it is missing"),

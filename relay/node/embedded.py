@@ -26,7 +26,6 @@ from relay.config import Config
 from relay.config.loader.error_messages import is_caused_by_placeholder, prefix_with_source
 from relay.config.loader.load import follow_secrets, load, load_settings, review
 from relay.config.loader.protocol_plugins import register_protocols
-from relay.config.loader.versioned_defaults import check_applied
 from relay.config.types import Sent
 from relay.core.sessions.internal_session import SEQ
 from relay.dialects.registry import protocols
@@ -138,7 +137,7 @@ class RelayService(MultiService):
     ) -> RelayService:
         """Create a service from a dictionary with the structure of a configuration file.
 
-        Unlike a ``Config``, it can have a ``defaults_version``. The ``RELAY_…`` variables do not override it.
+        The ``RELAY_…`` variables do not override it.
         """
         service = cls(load_settings(settings, os.environ), reactor)
         service._on_fatal = on_fatal
@@ -314,7 +313,6 @@ class RelayService(MultiService):
         except (msgspec.ValidationError, TypeError) as error:
             raise ConfigError(f"the configuration is invalid: {error}") from None
 
-        check_applied(config)
         config = follow_secrets(config, os.environ)
         register_protocols(config)
         for name in {name for listener in config.listeners for name in listener.protocols} - set(protocols()):

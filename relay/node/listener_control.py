@@ -224,7 +224,7 @@ class ListenerControl:
         directory = os.path.dirname(file.path) if file is not None and file.path is not None else ""
         log_setting_warnings(f"the settings of the listener {name!r}", settings, ("listeners", 0))
         try:
-            return read_listener(name, settings, os.environ, directory, self._node.config)
+            return read_listener(name, settings, os.environ, directory)
         except ConfigError as error:
             raise Conflict(str(error)) from None
 

@@ -10,8 +10,8 @@ import { several } from "./format.js";
 import { chooser } from "./nodes.js";
 import { Polled } from "./reader.js";
 
-/** Return whether the operator has changed a setting. Older nodes report no `default_value`. @param {SettingShown} setting */
-const isChanged = (setting) => (setting.default_value ? setting.value !== setting.default_value : !setting.default);
+/** Return whether the operator has changed a setting. @param {SettingShown} setting */
+const isChanged = (setting) => !setting.default;
 
 export class Settings extends Polled {
   /** @param {URLSearchParams} state */

@@ -194,11 +194,9 @@ class SettingShown(Reply, frozen=True, kw_only=True):
 
     path: Annotated[str, field(1, "path of the setting, such as limits.frame_bytes_max")]
     value: Annotated[str, field(2, "the value as JSON, with secrets masked")]
-    default: Annotated[bool, field(3, "true: the value is the default under `defaults_version: 0`")]
+    default: Annotated[bool, field(3, "true: the value is the default")]
     about: Annotated[str, field(4, "description of the setting")]
-    default_value: Annotated[
-        str, field(5, "the default under the node's `defaults_version`, as JSON; empty: none, or not reported")
-    ] = ""
+    default_value: Annotated[str, field(5, "the default as JSON; empty: none")] = ""
 
 
 class ConfigShown(Reply, frozen=True, kw_only=True):

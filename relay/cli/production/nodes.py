@@ -18,7 +18,6 @@ from relay.cli.production.site import ADMIN_PORT, Site
 from relay.config import Listener
 from relay.config.loader.load import validate_settings
 from relay.config.loader.parsers import Tree
-from relay.config.loader.versioned_defaults import NEWEST_VERSION, version_of
 from relay.config.loader.yaml_versions import TAG_PREFIX, type_in_1_2
 from relay.errors import ConfigError
 from relay.node.endpoints import parse_endpoint
@@ -49,7 +48,7 @@ class Operator(NamedTuple):
 def find_operator(project: Project) -> Operator:
     """Return the most powerful API key, and its listener. Call this after ``configure_nodes``."""
     config = project.validate()
-    key = min(config.api.keys, key=lambda each: (each.role != "admin", each.confined and bool(each.realm)))
+    key = min(config.api.keys, key=lambda each: (each.role != "admin", bool(each.realm)))
     listeners = [each for each in config.listeners if each.label in key.session_listeners and _is_local(each)]
     endpoints = [parse_endpoint(each.address) for each in listeners if "relay" in each.protocols]
     ports = [endpoint.options["port"] for endpoint in endpoints if endpoint.kind == "tcp"]
@@ -188,8 +187,6 @@ def _note_weak_settings(project: Project, site: Site) -> None:
             f"to keep it, write `history: {{kind: durable}}` in {project.file.name}. By default, even that keeps only "
             "one day and 1,000 messages: docs/guides/history.md"
         )
-    if version_of(project.settings) < NEWEST_VERSION:
-        project.notes.append(f"a site is safer with `defaults_version: {NEWEST_VERSION}`: docs/reference/defaults.md")
     if config.user_budget is None:
         project.notes.append("without a `user_budget`, one user can fill a node: docs/deployment/overload.md")
     if site.cluster is not None and len(site.nodes) == 2:

@@ -6,8 +6,7 @@ parser_limits     rejects documents that would be expensive to parse
 yaml_versions     reads YAML 1.2, and finds the values that YAML 1.1 reads differently
 xml_file          parses XML
 env               applies ``RELAY_*`` environment variables
-versioned_defaults  fills in the defaults that ``defaults_version`` selects
-default_relevance   decides which of those defaults can affect a configuration
+retired           accepts retired settings at their remaining value, and refuses others with the upgrade step
 fabrica_env       reads the variables with which Fabrica describes a deployment
 _urls             moves the parts of a server's URL into the settings that they stand for
 _secret_text      the type of a secret whose reference has been resolved

@@ -22,20 +22,16 @@ import yaml
 from relay.config.loader import schema
 from relay.config.loader.error_messages import format_for_error, suggest_closest
 from relay.config.loader.parsers import Tree, parse_json, parse_yaml
+from relay.config.loader.retired import is_retired
 from relay.config.loader.schema import Path, dotted
-from relay.config.loader.versioned_defaults import default_at
 from relay.errors import ConfigError
 
 PREFIX: Final = "RELAY_"
 LEVEL: Final = "__"
 
 
-def override(
-    tree: dict[str, Tree], environ: Mapping[str, str], remote: Tree = None, version: int = 0
-) -> dict[Path, str]:
+def override(tree: dict[str, Tree], environ: Mapping[str, str], remote: Tree = None) -> dict[Path, str]:
     """Apply the ``RELAY_*`` variables to ``tree``, which the caller then merges over the registry's ``remote`` tree.
-
-    ``version`` selects the defaults from which a section begins if neither tree has it.
 
     Return a mapping from each path that was set to the name of the variable that set it. Raises ``ConfigError`` if a
     variable names no setting. Invalid values are detected later, during validation.
@@ -43,7 +39,7 @@ def override(
     variables = [variable for variable in environ if _is_override(variable)]
     sources: dict[Path, str] = {}
     for variable in sorted(variables, key=_application_order):
-        _apply_variable(tree, variable, environ[variable], remote, version, sources)
+        _apply_variable(tree, variable, environ[variable], remote, sources)
     return sources
 
 
@@ -65,7 +61,7 @@ def _is_override(variable: str) -> bool:
     if not variable.startswith(PREFIX):
         return False
     steps = _split_variable(variable)
-    return len(steps) > 1 or schema.at((steps[0],)) is not None
+    return len(steps) > 1 or schema.at((steps[0],)) is not None or is_retired((steps[0],))
 
 
 def _application_order(variable: str) -> tuple[int, list[tuple[int, str]]]:
@@ -74,9 +70,7 @@ def _application_order(variable: str) -> tuple[int, list[tuple[int, str]]]:
     return len(steps), [(int(step), "") if step.isdecimal() else (0, step) for step in steps]
 
 
-def _apply_variable(
-    tree: dict[str, Tree], variable: str, value: str, remote: Tree, version: int, sources: dict[Path, str]
-) -> None:
+def _apply_variable(tree: dict[str, Tree], variable: str, value: str, remote: Tree, sources: dict[Path, str]) -> None:
     """Set one value in ``tree``, creating its parent sections if necessary.
 
     The paths of the value and of the new sections are recorded in ``sources``.
@@ -87,7 +81,7 @@ def _apply_variable(
     steps = _split_variable(variable)
     for depth, name in enumerate(steps):
         step: str | int = int(name) if isinstance(section, list) and name.isdecimal() else name
-        inner = schema.child(type_info, step)
+        inner = inspect.StrType() if is_retired((*path, step)) else schema.child(type_info, step)
         if inner is None or (isinstance(step, int) and step > len(section)):
             raise ConfigError(f"{variable}: {_explain_missing(type_info, section, path, step)}")
 
@@ -105,7 +99,7 @@ def _apply_variable(
             # Sections are merged later, but a local list replaces the registry's, so it must begin as a copy.
             _set_entry(section, step, copy.deepcopy(remote) if isinstance(remote, list) else {})
         elif existing is None or (schema.accepts_reference(inner) and isinstance(existing, str)):
-            default = default_at(path, version)
+            default = schema.default_at(path)
             _set_entry(section, step, default if isinstance(default, dict | list) else _empty_container(inner))
             sources[path] = variable
 

@@ -23,13 +23,12 @@ import yaml
 
 from relay.config import Config, Listener
 from relay.config._markers import DIALED, has_marker
-from relay.config.auth import EVERYTHING
-from relay.config.loader import plugin_values, redaction, schema, versioned_defaults
+from relay.config.auth import EVERYTHING, NOTHING
+from relay.config.loader import plugin_values, redaction, schema
 from relay.config.loader._reload import plan_reload, restart_settings
 from relay.config.loader._secret_text import SecretText as SecretText
 from relay.config.loader._urls import expand_urls
 from relay.config.loader.coercion import coerce_to_type
-from relay.config.loader.default_relevance import is_relevant
 from relay.config.loader.env import override, variable_at, variables_for
 from relay.config.loader.error_messages import explain, insert_placeholder, not_one_of
 from relay.config.loader.fabrica_env import with_fabrica_variables
@@ -38,6 +37,7 @@ from relay.config.loader.parsers import Tree, describe_yaml_error, parse_yaml, r
 from relay.config.loader.paths import expand_all_paths
 from relay.config.loader.paths import resolve_file_path as expand_path
 from relay.config.loader.protocol_plugins import register_protocols
+from relay.config.loader.retired import remove_retired
 from relay.config.loader.schema import Path, dotted
 from relay.config.loader.source_overlap import source_overlaps
 from relay.config.registry import Registry
@@ -113,31 +113,6 @@ def validate_settings(settings: Tree, source: str) -> Config:
     return _validate(copy.deepcopy(settings), lambda path: source)
 
 
-def changes_in_newest_defaults(path: str | None, environ: Mapping[str, str]) -> dict[str, Tree]:
-    """Return the settings that the newest ``defaults_version`` would change, with their new values."""
-    changes = versioned_defaults.changes_in_newest_version(_read_merged(path, environ).tree)
-    return {dotted(setting_path): value for setting_path, value in changes.items()}
-
-
-def relevant_default_changes(
-    path: str | None, environ: Mapping[str, str], has_plugins: bool
-) -> dict[str, tuple[Tree, Tree]]:
-    """Return the old and new values of those ``changes_in_newest_defaults`` that can affect the node."""
-    config = read(path, environ)
-    changes = versioned_defaults.changes_in_newest_version(_read_merged(path, environ).tree)
-    return {
-        dotted(setting_path): (versioned_defaults.default_at(setting_path, config.defaults_version), value)
-        for setting_path, value in changes.items()
-        if is_relevant(config, setting_path, has_plugins)
-    }
-
-
-def settings_left_to_version(path: str | None, environ: Mapping[str, str]) -> list[Path]:
-    """Return the settings that a configuration leaves out, and that its ``defaults_version`` fills in."""
-    tree = _read_merged(path, environ).tree
-    return list(versioned_defaults.fill_defaults(tree, versioned_defaults.version_of(tree)))
-
-
 def written_settings(path: str | None, environ: Mapping[str, str]) -> Tree:
     """Return the settings that a configuration gives, without any defaults."""
     return _read_merged(path, environ).tree
@@ -145,23 +120,19 @@ def written_settings(path: str | None, environ: Mapping[str, str]) -> Tree:
 
 def effective_value(settings: Tree, environ: Mapping[str, str], setting_path: Path) -> Tree:
     """Return one setting's value, from its variable, ``settings`` or the defaults, without validating anything."""
-    variables = variables_for(environ, ("defaults_version",), setting_path)
+    variables = variables_for(environ, setting_path)
     tree = _with_variables(_Layer(settings, dotted), variables).tree
     value = value_at(tree, setting_path)
-    return versioned_defaults.default_at(setting_path, versioned_defaults.version_of(tree)) if value is None else value
-
-
-def _convert(tree: Tree) -> Config:
-    """Complete ``tree`` with the defaults of its version, and convert it. Raises ``msgspec.ValidationError``."""
-    versioned_defaults.fill_defaults(tree, versioned_defaults.version_of(tree))
-    return versioned_defaults.mark_applied(msgspec.convert(tree, Config))
+    return schema.default_at(setting_path) if value is None else value
 
 
 def _validate(tree: Tree, source: Callable[[Path], str]) -> Config:
     """Convert a whole configuration. Raises ``ConfigError`` for the first error."""
+    for setting_path, message in remove_retired(tree):
+        raise ConfigError(f"{source(setting_path)}: {message}")
     _keep_queue_limits_strict(tree)
     try:
-        config = _convert(tree)
+        config = msgspec.convert(tree, Config)
     except msgspec.ValidationError as error:
         raise ConfigError(explain(error, tree, source)) from None
     except RecursionError:
@@ -171,28 +142,23 @@ def _validate(tree: Tree, source: Callable[[Path], str]) -> Config:
     return config
 
 
-def read_listener(
-    name: str, settings: object, environ: Mapping[str, str], folder: str = "", node: Config | None = None
-) -> Listener:
+def read_listener(name: str, settings: object, environ: Mapping[str, str], folder: str = "") -> Listener:
     """Parse one listener's settings, given as a dictionary or YAML text, and resolve its secrets.
 
     Args:
         folder: An additional directory in which to look for the files that the settings name.
-        node: The configuration whose defaults apply.
 
     Raises:
         BadBody: The settings are malformed.
         ConfigError: A protocol is unknown, or a path or secret cannot be resolved.
     """
-    config = read_part(settings, "settings", "{address: tcp:9000, protocols: [relay]}", "listeners", name, node)
+    config = read_part(settings, "settings", "{address: tcp:9000, protocols: [relay]}", "listeners", name)
     for problem in _unknown_protocols(config, lambda path: "settings"):
         raise ConfigError(problem)
     return follow_secrets(expand_all_paths(config, environ, folder), environ).listeners[0]
 
 
-def read_part(
-    part: object, called: str, example: str, section: str, name: str | None = None, node: Config | None = None
-) -> Config:
+def read_part(part: object, called: str, example: str, section: str, name: str | None = None) -> Config:
     """Return a ``Config`` in which only ``section`` is set. Raises ``BadBody`` if ``part`` is invalid.
 
     Args:
@@ -200,7 +166,6 @@ def read_part(
         called: The name for ``part`` in error messages.
         example: A valid value to show in error messages.
         name: If given, the section is a list and ``part`` is its only entry, with this name.
-        node: The configuration whose defaults apply.
     """
     if isinstance(part, str):
         text = part
@@ -218,10 +183,10 @@ def read_part(
     if name:
         part = {"name": name, **part}
     tree = coerce_to_type({section: part if name is None else [part]})
-    if node is not None:
-        tree["defaults_version"] = int(node.defaults_version)
+    for _, message in remove_retired(tree):
+        raise BadBody(f"{called}: {message}")
     try:
-        return _convert(tree)
+        return msgspec.convert(tree, Config)
     except msgspec.ValidationError as error:
         raise BadBody(explain(error, tree, lambda path: called)) from None
     except RecursionError:
@@ -245,11 +210,12 @@ def review(
     """
     problems: list[str] = []
     tree, source = _read_merged(path, environ, problems, sent)
+    problems += [f"{source(setting_path)}: {message}" for setting_path, message in remove_retired(tree)]
     _keep_queue_limits_strict(tree)
     invalid_paths: list[Path] = []
     while True:
         try:
-            config = _convert(tree)
+            config = msgspec.convert(tree, Config)
             break
         except msgspec.ValidationError as error:
             text = explain(error, tree, source)
@@ -358,7 +324,7 @@ def remote_config_source(path: str | None, environ: Mapping[str, str]) -> tuple[
         return None
     tree = {name: tree[name] for name in ("data", "registry") if name in tree}
     try:
-        config = _convert(tree)
+        config = msgspec.convert(tree, Config)
     except msgspec.ValidationError as error:
         raise ConfigError(explain(error, tree, source)) from None
     config = follow_secrets(expand_all_paths(config, environ, os.path.dirname(path or "")), environ)
@@ -392,7 +358,7 @@ def _read_local(path: str | None, tab_errors: list[str] | None = None, sent: Sen
         tree, find_line = read_sent(sent, path, [] if tab_errors is None else tab_errors)
     elif path is not None:
         if path.endswith((".yaml", ".yml")) and "\0" not in path and not os.path.lexists(path):
-            command = f"relay init --defaults {versioned_defaults.NEWEST_VERSION} {shlex.quote(path)}"
+            command = f"relay init {shlex.quote(path)}"
             raise ConfigError(f"{path}: No such file or directory; create it with: {command}")
         tree, find_line = read_file(path, tab_errors)
 
@@ -411,10 +377,7 @@ def _with_variables(file: _Layer, environ: Mapping[str, str], remote: Tree = Non
     if not isinstance(file.tree, dict):
         return file
     tree = copy.deepcopy(file.tree)
-    # The version comes first, because it decides the defaults of the sections that the other variables create.
-    override(tree, variables_for(environ, ("defaults_version",)))
-    version = versioned_defaults.version_of(_merge(remote, tree))
-    overrides = override(tree, environ, remote, version)
+    overrides = override(tree, environ, remote)
     return _Layer(coerce_to_type(tree), lambda path: variable_at(overrides, path) or file.source(path))
 
 
@@ -556,7 +519,7 @@ def _map_secrets(
     Each secret is replaced by ``map_secret(secret, path)``, each address that relay dials by
     ``map_address(address, path)``, and every other setting by ``map_other(value)``.
     """
-    if value is EVERYTHING:
+    if value is EVERYTHING or value is NOTHING:
         return value  # Its identity tells the checks that the file has left `permissions` out.
     if isinstance(value, tuple):
         return tuple(

@@ -195,6 +195,16 @@ def at(path: Path) -> inspect.Type | None:
     return type_info
 
 
+def default_at(path: Path) -> Any:
+    """Return a setting's default as a file would write it, or None if it has none."""
+    parent = at(path[:-1])
+    struct_type = section(parent) if parent is not None else None
+    setting = field(struct_type, str(path[-1])) if struct_type is not None else None
+    if setting is None or setting.required:
+        return None
+    return as_written(default(setting))
+
+
 def words(shape: inspect.Type) -> str:
     """Describe the valid values of ``shape``, as a phrase that can follow the word "expected" in an error message."""
     if accepts_reference(shape):

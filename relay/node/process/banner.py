@@ -112,7 +112,7 @@ def _sign_in_hint(config: Config, path: str) -> str:
         return f"sign in with the API key of {' or '.join(names[:3])}"
     command = _relay_command()
     if not path:
-        return f"needs an API key: {command} init --defaults 2 writes a file with one; start again with that file"
+        return f"needs an API key: {command} init writes a file with one; start again with that file"
 
     add_key = f"{command} key api operator --role admin --add-to {shlex.quote(os.path.abspath(path))}"
     if not IS_POSIX:
