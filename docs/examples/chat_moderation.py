@@ -87,9 +87,6 @@ class ChatModeration:
         # A client may be able to clear session.user with an empty bind, but never acting_user.
         if session.identity.acting_user in self._muted:
             raise Refused("you are muted")
-        if message.fields is not None and kinds.FILTERS in message.fields:
-            # Without handlers.decompress_for_hooks, a compressed body would bypass the word filter.
-            raise Refused("publications in rooms must not be compressed")
         if message.codec not in (kinds.TEXT, kinds.JSON):
             raise Refused("publications in rooms must be text or JSON")
         text = message.body.decode("utf-8", "replace")

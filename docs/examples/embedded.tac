@@ -78,7 +78,6 @@ application = service.Application("shop")
 
 relay = RelayService.from_settings(
     {
-        "defaults_version": 2,
         "data": "relay-data",
         "listeners": [{"name": "clients", "address": f"tcp:{CLIENT_PORT}:interface=127.0.0.1"}],
         "auth": {"anonymous": {"enabled": False}},

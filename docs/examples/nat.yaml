@@ -1,8 +1,6 @@
 # A node that lets clients detect their NAT type: relay run --config=docs/examples/nat.yaml
 # Anyone may connect, but has no other permissions. See docs/guides/peer-to-peer.md.
 
-defaults_version: 2
-
 listeners:
   - {name: clients, address: "tcp:8000"}
   - {name: stun, address: "udp:0.0.0.0:3478", transport: stun}

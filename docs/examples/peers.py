@@ -15,7 +15,7 @@ from relay.service import RelayService
 
 
 async def listen(reactor, port):
-    settings = {"defaults_version": 2, "listeners": [{"address": f"tcp:{port}:interface=127.0.0.1"}]}
+    settings = {"listeners": [{"address": f"tcp:{port}:interface=127.0.0.1"}]}
     relay = RelayService.from_settings(settings, reactor)
     relay.startService()
     reactor.addSystemEventTrigger("before", "shutdown", relay.stopService)

@@ -3,7 +3,6 @@
 #
 #   relay run --config=docs/examples/relay.yaml
 
-defaults_version: 2
 data: ./relay-data                  # the node's identity and stored messages
 
 listeners:
@@ -32,7 +31,6 @@ listeners:
 auth:
   order: [static, jwt]              # tried in order; without "anonymous", every client needs credentials
   anonymous: {enabled: false}
-  push_needs_call: true             # a push runs a procedure only if call allows that too
   static:
     # The hash of "correct horse". Create your own with "relay config password".
     - name: ann
@@ -66,4 +64,4 @@ channels:                           # the first matching rule applies
 
 log:
   format: json
-  levels: {twisted: warn, relay.core.auth: debug}
+  levels: {relay.core.auth: debug}

@@ -1,5 +1,4 @@
 # In this directory: relay run, then open http://127.0.0.1:8080/ and run python bots.py
-defaults_version: 2
 listeners:
   - name: web
     address: tcp:8080:interface=127.0.0.1

@@ -1,5 +1,4 @@
 # In this directory: relay run, then relay call home.add '{"a": 2, "b": 3}' --codec json
-defaults_version: 2
 
 handlers:
   plugins: ["call_log:CallLog"]

@@ -1,5 +1,4 @@
 # In this directory: start forward_logs.py, then relay run
-defaults_version: 2
 
 log:
   otlp:

@@ -3,8 +3,6 @@
 #
 #   relay run --config=docs/examples/cluster/n2.yaml
 
-defaults_version: 2
-
 data: ./relay-data/n2                 # the data directory
 
 listeners:                          # local only; for remote clients use tcp:8002 with tls

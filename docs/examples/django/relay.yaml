@@ -1,7 +1,5 @@
 # start.py runs relay with this file, and adds the API key. See docs/guides/django.md.
 
-defaults_version: 2
-
 listeners:
   - name: web
     address: 127.0.0.1:8080

@@ -1,5 +1,4 @@
 # The passwords are in README.md. Replace them before other machines can reach this node.
-defaults_version: 2
 
 listeners:
   - name: web

@@ -3,7 +3,6 @@
 #
 #   relay run --config=docs/examples/redis/n1.yaml
 
-defaults_version: 2
 node_name: n1
 data: ./relay-data/redis-n1         # holds no messages, so you can delete it while the node is stopped
 

@@ -3,7 +3,6 @@
 #
 #   relay run --config=docs/examples/redis/n2.yaml
 
-defaults_version: 2
 node_name: n2
 data: ./relay-data/redis-n2         # holds no messages, so you can delete it while the node is stopped
 

@@ -1,4 +1,3 @@
-defaults_version: 2
 listeners:
   - name: web
     address: tcp:8080:interface=127.0.0.1
