@@ -31,6 +31,7 @@ from typing import Final, TypeVar
 from urllib.parse import parse_qsl
 
 import attrs
+import msgspec
 from twisted.internet.defer import CancelledError, Deferred
 
 from relay.admin.dispatcher import Caller
@@ -652,7 +653,9 @@ def source_of(caller: Caller) -> str:
 
     The identifier changes whenever the caller's realm, permissions, confinement or ``authrole`` change.
     """
-    parts = [caller.source, caller.realm, sorted(caller.permissions), caller.name_permissions.permit]
+    # Stored sessions have an identifier without ``enqueue``, which a key has for the same names as ``push``.
+    permit = msgspec.structs.replace(caller.name_permissions.permit, enqueue=msgspec.UNSET)
+    parts = [caller.source, caller.realm, sorted(caller.permissions), permit]
     if caller.authrole:  # Without one, the identifier must be the same as in earlier versions.
         parts.append(caller.authrole)
     if caller.is_confined:
@@ -683,7 +686,7 @@ def caller_for(name: str, config: ApiKey | ApiCertificate, source: bytes) -> Cal
         may_log_out=isinstance(config, ApiKey) and config.may_log_out,
         source=source,
         authrole=config.authrole,
-        is_confined=config.confined and config.role == "admin" and bool(config.realm),
+        is_confined=config.role == "admin" and bool(config.realm),
     )
 
 
@@ -702,5 +705,5 @@ def _permit_for_names(names: tuple[str, ...]) -> Permit:
     """Return permissions that allow an API key every action on ``names``."""
     if "**" in names:
         return EVERYTHING
-    actions = ("publish", "push", "call", "broadcast", "subscribe", "presence", "manage")
+    actions = ("publish", "push", "enqueue", "call", "broadcast", "subscribe", "presence", "manage")
     return permit_from_lists(dict.fromkeys(actions, names))

@@ -20,7 +20,7 @@ from relay.config.auth import Permit
 from relay.core.auth.grant import permit_from_lists
 from relay.core.auth.sources import source_name
 from relay.core.identity import Identity
-from relay.core.permissions import Action
+from relay.core.permissions import Action, backend_permissions
 from relay.errors import Unauthenticated
 from relay.wire.handshake import Hello
 
@@ -28,7 +28,7 @@ SOURCE: Final = "api-session"
 """The prefix of ``Identity.source`` for sessions that were opened with an API key."""
 ACTIONS: Final[dict[Permission, tuple[Action, ...]]] = {
     "read": ("subscribe", "presence"),
-    "publish": ("publish", "push", "call", "broadcast"),
+    "publish": ("publish", "push", "enqueue", "call", "broadcast"),
     "operate": ("consume", "manage"),
     "admin": ("register",),
 }
@@ -65,13 +65,16 @@ class ApiKeySessions:
         """Apply a new configuration. Afterwards, call ``review`` for each open session."""
         self._identities: dict[tuple[str, str], Identity] = {}
         self._callers: dict[str, Caller] = {}
+        self._permits: dict[str, Permit] = {}
         for key in config.keys:
             caller = caller_for(f"key {key.name}", key, key.hash.encode())
+            permit = _session_permit(caller, key.names)
             for listener in key.session_listeners:
                 source = source_name(SOURCE, source_of(caller), key.names, listener)
-                identity = session_identity(caller, "", _session_permit(caller, key.names))
+                identity = session_identity(caller, "", permit)
                 self._identities[key.hash, listener] = attrs.evolve(identity, source=source)
                 self._callers[source] = caller
+                self._permits[source] = permit
 
     def identify(self, hello: Hello, listener: str) -> Identity | None:
         """Authenticate a client whose handshake request (``hello``) contains an API key as its token.
@@ -95,10 +98,18 @@ class ApiKeySessions:
         return attrs.evolve(identity, realm=hello.realm or identity.realm)
 
     def review(self, identity: Identity) -> Identity:
-        """Return ``identity``, or raise ``Unauthenticated`` if its API key has been changed or removed."""
-        if identity.source not in self._callers:
+        """Return ``identity`` with its API key's permissions, which a stored session may have only in part.
+
+        Raises:
+            Unauthenticated: If the key has been changed or removed.
+        """
+        permit = self._permits.get(identity.source)
+        if permit is None:
             raise Unauthenticated(KEY_REVOKED)
-        return identity
+        if permit == identity.permissions.permit:
+            return identity
+        permissions = backend_permissions(permit, identity.user).in_rooms(identity.permissions.rooms)
+        return attrs.evolve(identity, permissions=permissions)
 
     def check_listener(self, identity: Identity, listener: str) -> None:
         """Raise ``Unauthenticated`` if ``identity`` is that of an API key that ``listener`` does not accept."""

@@ -33,14 +33,6 @@ class EndpointSettings(Section, frozen=True, kw_only=True):
     format: Annotated[
         Literal["relay", "centrifugo", "centrifugo-base64"], Meta(description="format of requests and responses")
     ] = "relay"
-    all_proxy_fields: Annotated[
-        bool,
-        Meta(
-            description="in Centrifugo's formats, also apply `tags`, `idempotency_key` and the options of a connect "
-            "result's channels, show a subscribe result's `info` in publications, and send the session's ID in a "
-            "connect request"
-        ),
-    ] = True
 
 
 class HttpHook(EndpointSettings, frozen=True, kw_only=True):

@@ -2,4 +2,4 @@
 
 from typing import Literal
 
-LocalAccess = Literal["auto", "local", "permitted"]
+LocalAccess = Literal["auto", "permitted"]

@@ -9,13 +9,6 @@ from relay.config._markers import ADVANCED, NEEDS_RESTART
 from relay.config.types import Name, Positive, PositiveSeconds, Section, Text
 
 Role = Literal["read", "publish", "operate", "admin"]
-_Confined = Annotated[
-    bool,
-    Meta(
-        description="unless its `realm` is empty, keep even an `admin` from backups and from the key-value store, "
-        "which cover all realms"
-    ),
-]
 
 
 class ApiKey(Section, frozen=True, kw_only=True):
@@ -33,7 +26,8 @@ class ApiKey(Section, frozen=True, kw_only=True):
         Role,
         Meta(
             description="`read`: view everything except secrets; `publish`: only publish, push and call; `operate`: "
-            "both, and manage sessions, channels and queues; `admin`: everything"
+            "both, and manage sessions, channels and queues; `admin`: everything, but backups and the key-value store "
+            "only if `realm` is empty"
         ),
     ] = "publish"
     realm: Annotated[
@@ -57,7 +51,6 @@ class ApiKey(Section, frozen=True, kw_only=True):
         bool, Meta(description="whatever its role, the key may run `token.revoke` for the users in `names`")
     ] = False
     authrole: AuthRole = ""
-    confined: _Confined = True
 
 
 class ApiCertificate(Section, frozen=True, kw_only=True):
@@ -70,7 +63,6 @@ class ApiCertificate(Section, frozen=True, kw_only=True):
         tuple[Name, ...], Meta(description="names that the certificate may send messages to; see `api.keys`")
     ] = ("**",)
     authrole: AuthRole = ""
-    confined: _Confined = True
 
 
 class Api(Section, frozen=True, kw_only=True):

@@ -24,7 +24,8 @@ class Permit(Section, frozen=True, kw_only=True):
     publish: Annotated[tuple[Name, ...], Meta(description="channels to publish to")] = ()
     subscribe: Annotated[tuple[Name, ...], Meta(description="channels and patterns to subscribe to")] = ()
     push: Annotated[
-        tuple[Name, ...], Meta(description="users and procedures to push to; for queues, see `enqueue`")
+        tuple[Name, ...],
+        Meta(description="users and procedures to push to; a procedure needs `call` too. For queues, see `enqueue`"),
     ] = ()
     call: Annotated[tuple[Name, ...], Meta(description="procedures and users to call")] = ()
     register: Annotated[tuple[Name, ...], Meta(description="procedures to register")] = ()
@@ -42,10 +43,8 @@ class Permit(Section, frozen=True, kw_only=True):
         tuple[Name, ...], Meta(description="users to open direct paths to; each side learns the other's address")
     ] = ()
     expose: Annotated[tuple[Name, ...], Meta(description="names of tunnels to open, on a node that has `tunnels`")] = ()
-    # Unlike None, UNSET is not serialized, so nodes of version 0.3 can still read permissions that do not use this.
     enqueue: Annotated[
-        tuple[Name, ...] | UnsetType,
-        Meta(description="queues to add messages to; if it is not set, see `auth.push_implies_enqueue`"),
+        tuple[Name, ...] | UnsetType, Meta(description="queues to add messages to; if it is not set, none")
     ] = UNSET
     history: Annotated[
         tuple[Name, ...] | UnsetType,
@@ -88,6 +87,7 @@ EVERYTHING = Permit(
     manage=("**",),
     direct=("**",),
     expose=("**",),
+    enqueue=("**",),
 )
 NOTHING = Permit()
 
@@ -110,10 +110,6 @@ class Anonymous(Section, frozen=True, kw_only=True):
     ] = None
     permissions: Annotated[Permit, Meta(description="permissions of anonymous sessions")] = EVERYTHING
     authrole: AuthRole = ""
-    beside_plugins: Annotated[
-        bool,
-        Meta(description="keep anonymous access although a plugin authenticates; false: it ends, as with `auth.jwt`"),
-    ] = False
     any_realm: Annotated[
         bool,
         Meta(
@@ -254,9 +250,6 @@ class Jwt(Section, frozen=True, kw_only=True):
     jwks_url: Annotated[str | SecretRef, Meta(description="URL of the issuer's key set (RFC 7517)"), DIALED] = ""
     jwks_cache_s: Annotated[PositiveSeconds, Meta(description="how often the key set is fetched again")] = 300.0
     jwks_timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for fetching the key set"), ADVANCED] = 5.0
-    jwks_recheck_sessions: Annotated[
-        bool, Meta(description="require a new token from the sessions whose signing key has left the key set")
-    ] = True
     audience: Annotated[
         str | tuple[Text, ...],
         Meta(
@@ -366,7 +359,9 @@ class Role(Section, frozen=True, kw_only=True):
     """A role: its permissions if an authenticator procedure assigns it, and further checks for all its sessions."""
 
     name: Annotated[Name, Meta(description="role name (WAMP's authrole)")]
-    permissions: Annotated[Permit, Meta(description="permissions of sessions with this role")] = EVERYTHING
+    permissions: Annotated[
+        Permit, Meta(description="permissions of sessions with this role; required unless rules or an authorizer apply")
+    ] = EVERYTHING
     realm: Annotated[str, Meta(description="realm in which the role exists; empty: all")] = ""
     authorizer: Annotated[
         str, Meta(description="procedure in the session's realm that must approve each action of this role")
@@ -402,15 +397,8 @@ class Procedures(Section, frozen=True, kw_only=True):
     ] = ()
     realm: Annotated[Name, Meta(description="realm in which both procedures are registered")] = "default"
     roles: Annotated[
-        tuple[Role, ...], Meta(description="valid roles; empty: any role is accepted and has all permissions")
+        tuple[Role, ...], Meta(description="valid roles; empty: any role in `authorized_roles` is accepted")
     ] = ()
-    allow_unrestricted: Annotated[
-        bool,
-        Meta(
-            description="admit the authenticator's roles, and guests beside it, even if no permissions, rules or "
-            "authorizer restrict them"
-        ),
-    ] = False
     timeout_s: Annotated[PositiveSeconds, Meta(description="time limit for a reply")] = 5.0
     cached_max: Annotated[
         Positive, Meta(description="authorizer results with `cache` that are kept for each session"), ADVANCED
@@ -477,42 +465,6 @@ class Auth(Section, frozen=True, kw_only=True):
         Meta(
             description="accept anonymous sessions from other machines, too; if false, the node refuses to start with "
             "a listener that would do so"
-        ),
-    ] = False
-    local_sys_topics: Annotated[
-        bool, Meta(description="let clients on this machine subscribe to `$SYS` without a permission that names it")
-    ] = False
-    push_implies_enqueue: Annotated[
-        bool,
-        Meta(
-            description="let `push` decide about queues if a login's permissions have no `enqueue`; false: allow none"
-        ),
-    ] = False
-    full_permissions_imply_enqueue: Annotated[
-        bool,
-        Meta(
-            description="let a written copy of the default permissions allow every queue, as the default itself does; "
-            "false: `push_implies_enqueue` decides"
-        ),
-        ADVANCED,
-    ] = False
-    push_needs_call: Annotated[
-        bool,
-        Meta(description="let a push run a procedure only if the permission `call` allows that procedure too"),
-    ] = True
-    allow_empty_bind: Annotated[
-        bool,
-        Meta(
-            description="let every session drop its user with an empty `bind`; false: only if its permission `bind` "
-            "lists the user of its login"
-        ),
-    ] = False
-    allow_publisher_info: Annotated[
-        bool,
-        Meta(
-            description="let clients of other protocols set the metadata `centrifuge.info`, which Centrifuge clients "
-            "see as the publisher's `connInfo`; false: remove it from their publications, and hide their "
-            "member info from Centrifuge clients"
         ),
     ] = False
     duplicate_device: Annotated[

@@ -271,8 +271,8 @@ class Cluster(Section, frozen=True, kw_only=True):
         LocalAccess,
         Meta(
             description="who may call `$raft.…` besides sessions with a `call` permission that starts with `$raft`. "
-            "`local`: local sessions over plain TCP or a Unix socket that may call everything; "
-            "`permitted`: no one else; `auto`: like `local` for anonymous sessions, until the node has credentials"
+            "`permitted`: no one else; `auto`: until the node has credentials, also local anonymous sessions over "
+            "plain TCP or a Unix socket that may call everything"
         ),
     ] = "auto"
     members: ClusterMembers = ClusterMembers()

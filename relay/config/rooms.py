@@ -70,12 +70,6 @@ class Rooms(Section, frozen=True, kw_only=True):
             "secret, does not migrate; false: it migrates without them"
         ),
     ] = True
-    expand_as_subscriber: Annotated[
-        bool,
-        Meta(description="expand `{room}` in the permissions of `as_subscriber`; false: it is ordinary text there"),
-        NEEDS_RESTART,
-        ADVANCED,
-    ] = True
     warnings: Annotated[
         bool, Meta(description="warn about rooms that would lose data in a migration, or have invalid settings")
     ] = True

@@ -135,16 +135,8 @@ def authorize(session: Session, action: Action, kind: TargetKind, name: str) -> 
         raise _denial(rule, action, kind, name)
 
 
-def authorize_enqueue(session: Session, queue: str) -> None:
-    """Raise ``Denied``, naming the list of patterns that decided, unless ``session`` may add messages to ``queue``."""
-    has_own_list = session.identity.permissions.permit.enqueue is not UNSET
-    authorize(session, "enqueue" if has_own_list else "push", "queue", queue)
-
-
 def push_lacks_call(session: Session, name: str) -> bool:
-    """Return whether ``auth.push_needs_call`` forbids a push from ``session`` to run the procedure ``name``."""
-    if not session.hub.config.auth.push_needs_call:
-        return False
+    """Return whether a push from ``session`` must not run the procedure ``name``, because it may not call it."""
     return not is_allowed(session.identity.permissions, "call", "procedure", name)
 
 
@@ -156,7 +148,7 @@ def authorize_push_to_procedure(session: Session, name: str) -> None:
 
 
 def _call_is_needed(name: str) -> Denied:
-    return Denied(f"no permission `call` for procedure {name}, which a push to it needs too (auth.push_needs_call)")
+    return Denied(f"no permission `call` for procedure {name}, which a push to it needs too")
 
 
 async def authorize_async(session: Session, action: Action, kind: TargetKind, name: str) -> None:
@@ -230,9 +222,7 @@ def subscriber_may(session: Session, action: str, channel: str) -> bool:
     if action == "publish" and permissions.rules["publish"].overlaps_denied(channel):
         return False
 
-    listed: tuple[str, ...] = getattr(permissions.permit.as_subscriber, action, ())
-    if listed and session.hub.config.rooms.expand_as_subscriber:
-        listed = expand_rooms(listed, permissions.rooms)
+    listed = expand_rooms(getattr(permissions.permit.as_subscriber, action, ()), permissions.rooms)
     patterns = [pattern for pattern in listed if session.user or OWN_NAME not in pattern]
     return any(covers(own_pattern(pattern, session.user), channel) for pattern in patterns)
 

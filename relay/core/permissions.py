@@ -12,8 +12,8 @@ become ``%25``, ``%2E`` and ``%2A``, and a ``$`` at the start of the pattern bec
 ``**`` or ``$sys`` therefore gain no extra access. Patterns containing ``{user}`` allow nothing while the session has no
 user.
 
-``{room}`` expands to each room that the session is in (``relay.rooms``), for the actions in ``IN_ROOMS`` and in
-``deny``. With ``rooms.expand_as_subscriber``, it does in ``as_subscriber`` too.
+``{room}`` expands to each room that the session is in (``relay.rooms``), for the actions in ``IN_ROOMS``, in ``deny``
+and in ``as_subscriber``.
 
 Some actions, such as a push, can be addressed to a user. For these, :meth:`Permissions.allows_user` matches the
 patterns against the segments of the target's user name, without escaping it. The bare pattern ``{user}`` matches the
@@ -54,7 +54,7 @@ Action = Literal[
     "unmetered",
 ]
 _ALL_ACTIONS: Final[tuple[Action, ...]] = get_args(Action)
-_FALLBACKS: Final[dict[Action, Action]] = {"enqueue": "push", "history": "subscribe"}
+_FALLBACKS: Final[dict[Action, Action]] = {"history": "subscribe"}
 """The actions that follow another action's list if they have none of their own."""
 ACTIONS: Final[tuple[Action, ...]] = tuple(action for action in _ALL_ACTIONS if getattr(Permit(), action) is not UNSET)
 """The actions for which every ``Permit`` has a list."""

@@ -3,8 +3,7 @@
 A subscriber receives all values immediately and then every 10 seconds, as decimal text in events such as
 ``$SYS.broker.uptime``. Nothing is computed or sent while there are no subscribers.
 
-Local clients may subscribe, just as they may read /metrics, unless ``auth.local_sys_topics`` is off. Other clients need
-a subscribe permission whose pattern starts with ``$SYS``.
+A client needs a subscribe permission whose pattern starts with ``$SYS``.
 """
 
 from __future__ import annotations
@@ -167,8 +166,5 @@ class SystemTopics:
 
 def _check_access(session: Session) -> None:
     """Raise ``Denied`` unless the session may subscribe to the ``$SYS`` topics."""
-    open_locally = session.hub.config.auth.local_sys_topics
-    local = open_locally and session.peer is not None and session.peer.local
-    if not local and not explicit_patterns(session.identity.permissions, "subscribe", NAME):
-        alternative = ", or a client on this machine" if open_locally else ""
-        raise Denied(f"{NAME} needs a permission `subscribe` that begins with {NAME}{alternative}")
+    if not explicit_patterns(session.identity.permissions, "subscribe", NAME):
+        raise Denied(f"{NAME} needs a permission `subscribe` that begins with {NAME}")

@@ -57,11 +57,11 @@ def for_test(file: Settings, extra: Mapping[str, Any], data: Path, ports: tuple[
     settings["listeners"] = _listeners(file.get("listeners") or [], extra.get("listeners", []), ports)
 
     api = settings.get("api") or {}
-    key = {"name": "relay.testing", "role": "admin", "hash": _hash_of(api_key), "confined": False}
+    key = {"name": "relay.testing", "role": "admin", "hash": _hash_of(api_key), "realm": ""}
     settings["api"] = {"this_machine": "nobody", **api, "keys": [*api.get("keys", []), key]}
 
     auth = settings.get("auth") or {}
-    first, *others = auth.get("jwt") or [{"permissions": as_written(EVERYTHING) | {"enqueue": ["**"]}}]
+    first, *others = auth.get("jwt") or [{"permissions": as_written(EVERYTHING)}]
     settings["auth"] = {**auth, "jwt": [_with_known_secret(first), *others]}
     if not auth:
         settings["auth"]["order"] = ["jwt"]

@@ -103,8 +103,8 @@ class HookFormat:
         """Return the JSON to post."""
         return msgspec.json.encode(request)
 
-    def decode_response(self, event: str, status: int, body: bytes, unix_time: float, all_fields: bool) -> HookResponse:
-        """Return the approval in a response. ``all_fields`` is the setting ``all_proxy_fields``.
+    def decode_response(self, event: str, status: int, body: bytes, unix_time: float) -> HookResponse:
+        """Return the approval in a response.
 
         Raises:
             RelayError: If the application rejects the request.

@@ -100,7 +100,7 @@ class MemberShown(Reply, frozen=True, kw_only=True, omit_defaults=True):
     role: Annotated[str, field(4, "the role that the member chose")] = ""
     info: Annotated[Any, field(5, "`info` that the member chose, JSON")] = None
     since: Annotated[int, field(6, "when it joined, Unix time in ms")] = 0
-    unverified: Annotated[bool, field(7, "whether `auth.allow_publisher_info` hides `info` from Centrifuge")] = False
+    unverified: Annotated[bool, field(7, "whether the client chose `info`, which hides it from Centrifuge")] = False
 
 
 class MembersShown(Reply, frozen=True, kw_only=True):

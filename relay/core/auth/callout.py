@@ -172,13 +172,12 @@ class ForeignCallOutAuthenticator(CallOutAuthenticator):
         return self._realms.get(peer.listener, "default")
 
     def _encode_request(self, hello: Hello, peer: IPeer) -> bytes:
-        session_id = reserved_id_of(hello) if self._config.all_proxy_fields else ""
         request = HookRequest(
             event="login",
             name=hello.client,
             user="",
             realm=hello.realm,
-            session=session_id or str(uuid4()),  # The application may expect a unique ID.
+            session=reserved_id_of(hello) or str(uuid4()),  # The application may expect a unique ID.
             address=peer.address,
             transport=peer.transport,
             dialect=peer.dialect,
@@ -187,7 +186,7 @@ class ForeignCallOutAuthenticator(CallOutAuthenticator):
         return self._format.encode_request(request)
 
     def _decode_response(self, status: int, body: bytes) -> Identity:
-        response = self._format.decode_response("login", status, body, self._unix_time(), self._config.all_proxy_fields)
+        response = self._format.decode_response("login", status, body, self._unix_time())
         self._endpoint.warn_of_ignored_fields(response)
         if response.user is None:
             raise Declined("the application did not recognize the client")

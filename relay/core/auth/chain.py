@@ -40,7 +40,6 @@ from relay.core.auth.dynamic import (
     GuestAuthenticator,
     ProcedureAuthenticator,
     ProcedureCaller,
-    check_restricted,
     decides_about_guests,
     has_authenticator_for,
 )
@@ -54,7 +53,6 @@ from relay.core.auth.sources import ConfiguredAuthenticator, CredentialSources
 from relay.core.auth.static import StaticAuthenticator
 from relay.core.auth.wamp import TICKET, WampAuthenticator, wamp_hello_of
 from relay.core.identity import Identity
-from relay.core.permissions import permissions_for
 from relay.errors import AuthUnavailable, ConfigError, RelayError, Unauthenticated
 from relay.hosting.host import Host
 from relay.hosting.invocation import Invocation, discard_reported
@@ -89,9 +87,7 @@ def allows_anonymous(config: Auth, sole_source: bool = True, plugins: Iterable[A
     if IF_ALONE not in config.order:
         return False
 
-    has_credentials = not sole_source or bool(credential_settings(config))
-    if not config.anonymous.beside_plugins and authenticating_plugins(plugins):
-        has_credentials = True
+    has_credentials = not sole_source or bool(credential_settings(config) or authenticating_plugins(plugins))
     return config.allow_anonymous or not has_credentials
 
 
@@ -326,10 +322,7 @@ class AuthenticatorChain:
         """
         self._check_not_revoked(identity)
         identity = self._sources.revalidate(identity)
-        # A plugin's login has no source. Nor have the node's own identities, but those have never logged in.
-        if not identity.source and identity.authenticated_at is not None:
-            identity = self._restrict_enqueue(identity)
-        check_restricted(self._config, identity)
+        self._sources.check_restricted(identity)
         return identity
 
     def as_admitted_on(self, identity: Identity, peer: IPeer, realm: str) -> Identity:
@@ -341,7 +334,7 @@ class AuthenticatorChain:
         if identity.has_listener_realm and identity.realm != realm:
             raise Unauthenticated(f"its credential names no realm, and the listener's is {realm!r}")
         identity = self._sources.as_admitted_on(identity, peer)
-        check_restricted(self._config, identity)
+        self._sources.check_restricted(identity)
         return identity
 
     def inherit_keys(self, previous: AuthenticatorChain) -> None:
@@ -463,18 +456,9 @@ class AuthenticatorChain:
             has_listener_realm=not identity.realm and not lets_client_choose,
             is_helper=False,  # A plugin may have built the identity from what its client sent.
         )
-        completed = self._restrict_enqueue(completed)
         self._check_not_revoked(completed)
-        check_restricted(self._config, completed)
+        self._sources.check_restricted(completed)
         return completed
-
-    def _restrict_enqueue(self, identity: Identity) -> Identity:
-        """Apply ``auth.push_implies_enqueue``. If that changes nothing, return the same object."""
-        previous = identity.permissions
-        permit = self._sources.restrict_enqueue(identity, previous.permit)
-        if permit is previous.permit:
-            return identity
-        return attrs.evolve(identity, permissions=permissions_for(permit, previous.user).in_rooms(previous.rooms))
 
     def _record_failure(self, index: int) -> AuthUnavailable:
         """Count an authenticator's unexpected exception. Must be called while that exception is being handled."""

@@ -37,7 +37,7 @@ from relay.core.auth.password_pool import PasswordCheckPool
 from relay.core.auth.principal import Principal
 from relay.core.auth.uri_rules import find_rule
 from relay.core.auth.wamp import TICKET, WampAuthenticator, challenge_request, public_key_of, wamp_hello_of
-from relay.core.auth.wamp_logins import APPROVED_GUEST, wamp_listener_of
+from relay.core.auth.wamp_logins import wamp_listener_of
 from relay.core.authorization import USER_KINDS, AccessRequest, access_requests_of
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
@@ -405,31 +405,13 @@ def authorizer_for(auth: Auth, role: str, realm: str) -> Procedures | Role | Non
 
 
 def is_refused_as_unrestricted(auth: Auth, permit: Permit, role: str, realm: str) -> bool:
-    """Return whether ``allow_unrestricted`` keeps out a guest, or a client that got ``role`` from a procedure."""
-    settings = auth.procedures
-    if settings is None or settings.allow_unrestricted or not settings.has_authenticator:
+    """Return whether a guest, or a client that got ``role`` from a procedure, is refused because nothing restricts it.
+
+    ``permit`` must be the object in the configuration. Only the default counts, and not a written copy of it.
+    """
+    if auth.procedures is None or not auth.procedures.has_authenticator:
         return False
-    if not auth.full_permissions_imply_enqueue and permit.enqueue == ():
-        # A copy of the default must not count as restricted only because its login has taken its queues away.
-        permit = msgspec.structs.replace(permit, enqueue=msgspec.UNSET)
-    return permit == EVERYTHING and authorizer_for(auth, role, realm) is None
-
-
-def check_restricted(auth: Auth, identity: Identity) -> None:
-    """Raise ``Unauthenticated`` for a guest or a procedure's client that ``allow_unrestricted`` keeps out."""
-    if auth.procedures is None or identity.source_kind not in (NAME, APPROVED_GUEST, ANONYMOUS):
-        return
-    if not is_refused_as_unrestricted(auth, identity.permissions.permit, identity.known_as, identity.realm):
-        return
-    if identity.source_kind == ANONYMOUS:
-        raise errors.Unauthenticated(
-            "guests would bypass the authenticator with every permission; log in, or give them `permissions` in "
-            "auth.anonymous, or set auth.procedures.allow_unrestricted"
-        )
-    raise errors.Unauthenticated(
-        f"the role {identity.known_as!r} would have every permission; give it `permissions`, `rules` or an "
-        "`authorizer` in auth.procedures.roles, or set auth.procedures.allow_unrestricted"
-    )
+    return permit is EVERYTHING and authorizer_for(auth, role, realm) is None
 
 
 class AuthorizerQuery(NamedTuple):

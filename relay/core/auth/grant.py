@@ -165,17 +165,6 @@ def _shared_permit(permit: Permit) -> Permit:
     return permit
 
 
-@functools.lru_cache(maxsize=SHARED_MAX)
-def without_implied_enqueue(permit: Permit) -> Permit:
-    """Return ``permit`` with an empty ``enqueue`` list if it has none.
-
-    The list is written into the permit, so that plugins and other nodes reach the same decision without the setting.
-    """
-    if permit.enqueue is not msgspec.UNSET:
-        return permit
-    return msgspec.structs.replace(permit, enqueue=())
-
-
 def pattern_lists(section: msgspec.Struct, prefix: str = "") -> Iterator[tuple[str, tuple[str, ...]]]:
     """Yield the dotted name and the patterns of each list in a ``Permit`` and its subsections."""
     for name, value in msgspec.structs.asdict(section).items():

@@ -26,7 +26,7 @@ def with_reserved_id(hello: Hello, auth: Auth, new_session_id: Callable[[], str]
     if isinstance(hello, Login) and hello.wamp is not None and hello.wamp.is_crossbar_exact:
         return structs.replace(hello, wamp=structs.replace(hello.wamp, session_id=new_session_id()))
 
-    has_connect_proxy = any(webhook.all_proxy_fields and webhook.format != "relay" for webhook in auth.http)
+    has_connect_proxy = any(webhook.format != "relay" for webhook in auth.http)
     if not has_connect_proxy or hello.token or hello.password:
         return hello
     fields = structs.asdict(hello) | {"session_id": new_session_id()}

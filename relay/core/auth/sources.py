@@ -16,10 +16,6 @@ A session can be resumed only on a connection on which it could have logged in:
 - Its ``wamp.methods`` must allow the method, and for a guest its ``wamp.realms`` must allow the realm.
 - If the credential names no realm, the listener's ``realm`` must be the session's.
 - A user of ``auth.keys`` needs the secure channel with a client key. A TLS certificate does not count.
-
-If a reload turns ``auth.push_implies_enqueue`` off, open sessions lose the queues that only ``push`` allowed. If it
-turns it on, a session whose login brought its own permissions, or that a plugin or ``redis.users`` admitted, gains
-those queues only when it logs in again.
 """
 
 from __future__ import annotations
@@ -41,8 +37,9 @@ from relay.core.auth.dynamic import (
     default_role_on,
     has_authenticator_for,
     has_same_authenticator,
+    is_refused_as_unrestricted,
 )
-from relay.core.auth.grant import KeyReplaced, further_subscriptions, without_implied_enqueue
+from relay.core.auth.grant import KeyReplaced, further_subscriptions
 from relay.core.auth.jwt import JwtAuthenticator
 from relay.core.auth.public_key import KeyAuthenticator
 from relay.core.auth.static import StaticAuthenticator
@@ -119,9 +116,8 @@ class CredentialSources:
         self._listeners: dict[str, tuple[str, ...]] = {}  # for the sources that are valid only on some listeners
         self._anonymous: AnonymousAuthenticator | None = None
         self._guests: GuestAuthenticator | None = None
+        self._config = config
         self._procedures = config.procedures
-        self._push_implies_enqueue = config.push_implies_enqueue
-        self._full_permissions_imply_enqueue = config.full_permissions_imply_enqueue
         self._has_procedure = any(isinstance(authenticator, ProcedureAuthenticator) for authenticator in chain)
         self._issuers: dict[str, JwtAuthenticator] = {}
         for authenticator in chain:
@@ -167,7 +163,6 @@ class CredentialSources:
             permit = entry.guest_permit or permit
         if identity.own_permissions:
             permit = previous.permit
-        permit = self.restrict_enqueue(identity, permit)
         subscriptions, configured = _current_subscriptions(identity, entry)
         if (permit is previous.permit or permit == previous.permit) and subscriptions == identity.subscriptions:
             return identity
@@ -179,31 +174,26 @@ class CredentialSources:
             identity, permissions=permissions, subscriptions=subscriptions, configured_subscriptions=configured
         )
 
-    def restrict_enqueue(self, identity: Identity, permit: Permit) -> Permit:
-        """Apply ``auth.push_implies_enqueue`` to the ``permit`` of a login. The default keeps its queues."""
-        if self._push_implies_enqueue:
-            return permit
-        if permit == EVERYTHING and (self._full_permissions_imply_enqueue or self._has_default_permit(identity)):
-            return permit
-        return without_implied_enqueue(permit)
+    def check_restricted(self, identity: Identity) -> None:
+        """Raise ``Unauthenticated`` for a guest or a procedure's client whose permissions nobody has decided about.
 
-    def _has_default_permit(self, identity: Identity) -> bool:
-        """Return whether neither the credential nor its configuration entry has ``permissions``.
-
-        Only the entry can tell the default from a copy, because sessions share their equal permits.
+        Only the configuration can tell the default from a written copy, because sessions share their equal permits.
         """
-        if identity.own_permissions:
-            return False
         if identity.source_kind == ANONYMOUS and self._anonymous is not None:
             _, _, listener = identity.source.split(":", 2)
-            return self._anonymous.permit_on(listener) is EVERYTHING
-        if identity.source_kind in (ANY_ROLE, APPROVED_GUEST):
-            return self._entry_of_role(identity.authrole, identity.realm).permit is EVERYTHING
-
-        entry = self._entries.get(identity.source)
-        if entry is None or (not identity.owner and entry.guest_permit is not None):
-            return False
-        return entry.permit is EVERYTHING
+            permit = self._anonymous.permit_on(listener)
+            if is_refused_as_unrestricted(self._config, permit, identity.known_as, identity.realm):
+                raise Unauthenticated(
+                    "guests would bypass the authenticator with every permission; log in, or give them `permissions` "
+                    "in auth.anonymous"
+                )
+        elif identity.source_kind in (ANY_ROLE, APPROVED_GUEST):
+            permit = self._entry_of_role(identity.authrole, identity.realm).permit
+            if is_refused_as_unrestricted(self._config, permit, identity.known_as, identity.realm):
+                raise Unauthenticated(
+                    f"the role {identity.known_as!r} would have every permission; give it `permissions`, `rules` or an "
+                    "`authorizer` in auth.procedures.roles"
+                )
 
     def as_admitted_on(self, identity: Identity, peer: IPeer) -> Identity:
         """Return ``identity`` as if it had logged in on the connection ``peer``, or raise ``Unauthenticated``.

@@ -57,9 +57,7 @@ class HookClient:
         )
 
         def decode(status: int, response_body: bytes) -> HookResponse:
-            response = self.format.decode_response(
-                request.event, status, response_body, session.hub.token_time(), self.settings.all_proxy_fields
-            )
+            response = self.format.decode_response(request.event, status, response_body, session.hub.token_time())
             self.endpoint.warn_of_ignored_fields(response)
             return response
 

@@ -23,7 +23,7 @@ from twisted.internet.defer import Deferred
 from relay import errors
 from relay.config import Config
 from relay.core.auth.grant import check_user
-from relay.core.authorization import authorize, authorize_enqueue
+from relay.core.authorization import authorize
 from relay.core.frame_order import QUEUE, FrameSequencer
 from relay.core.hub import FORWARDED_FLAGS
 from relay.core.idempotency import KEY_BYTES_MAX, check_key, digest_of
@@ -102,7 +102,7 @@ class EnqueueHandler:
         if queue is not None:
             names.check_name(queue)
             names.refuse_own(queue)
-            authorize_enqueue(session, queue)
+            authorize(session, "enqueue", "queue", queue)
             if TRACKING_LABEL in fields.get(kinds.METADATA, ()):
                 require_shared_queues(self._hub.stores)
             return str(queue)

@@ -19,7 +19,7 @@ def create_guard(hub: Hub, segment: str, access: LocalAccess, closed: str = "") 
     """Return the access check for the procedures whose first segment is ``segment``."""
     if access == "auto":
         return _AutomaticGuard(hub, segment, closed)
-    return SystemProcedureGuard(segment, access == "local", closed)
+    return SystemProcedureGuard(segment, local=False, closed=closed)
 
 
 class AnonymousLocalGuard(SystemProcedureGuard):

@@ -618,13 +618,12 @@ class SessionManager:
         if not session.user:
             return
         identity = session.identity
-        if not self._hub.config.auth.allow_empty_bind:
-            user = identity.owner or session.user  # A guest has no owner, but a plugin may have logged it in.
-            if not is_allowed(identity.permissions.bound_to(user), "bind", "user", user):
-                raise errors.Denied(
-                    'the session cannot drop its user without the permission `bind: ["{user}"]` '
-                    "(auth.allow_empty_bind); to log out, close the session"
-                )
+        user = identity.owner or session.user  # A guest has no owner, but a plugin may have logged it in.
+        if not is_allowed(identity.permissions.bound_to(user), "bind", "user", user):
+            raise errors.Denied(
+                'the session cannot drop its user without the permission `bind: ["{user}"]`; to log out, close the '
+                "session"
+            )
 
         denied = identity.permissions.permit.deny
         if identity.owner and denied and any(OWN_NAME in pattern for pattern in (*denied.publish, *denied.subscribe)):

@@ -8,9 +8,8 @@ relay stores both in a single value:
     {"conn_info": {"n": 1}, "chan_info": 2}   {"n": 1}         2
 
 A publication carries the subscription's value, or else the connection's, in the metadata ``centrifuge.info``, if that
-fits in ``limits.metadata_bytes_max``. Without ``auth.allow_publisher_info``, that metadata is removed from the
-publications of other protocols' clients. The member info that they choose is marked as ``unverified``, and left out for
-Centrifuge clients and the server API.
+fits in ``limits.metadata_bytes_max``. That metadata is removed from the publications of other protocols' clients. The
+member info that they choose is marked as ``unverified``, and left out for Centrifuge clients and the server API.
 """
 
 from __future__ import annotations

@@ -1,14 +1,10 @@
 """The format of Centrifugo's HTTP proxies, for ``auth.http`` and ``http_hooks``.
 
-``all_proxy_fields`` decides about these parts:
+``client`` in a connect request is the new session's ID. The ``channels`` and ``subs`` of a connect result give a
+Centrifuge client recovery and join and leave events, if its permissions allow those, and their ``info`` and ``data``
+apply. ``info`` in a subscribe result also appears as ``chan_info`` in a Centrifuge client's publications.
 
-- ``client`` in a connect request is the new session's ID. Without the setting, it is a random UUID.
-- The ``channels`` and ``subs`` of a connect result give a Centrifuge client recovery and join and leave events, if
-  its permissions allow those, and their ``info`` and ``data`` apply. Without it, they deliver only new publications.
-- ``info`` in a subscribe result also appears as ``chan_info`` in a Centrifuge client's publications.
-- ``tags`` and ``idempotency_key`` in a publish result apply.
-
-A channel in ``subs`` always ends at its ``expire_at``. ``override``, ``cache_recover`` and ``delta`` are ignored,
+A channel in ``subs`` ends at its ``expire_at``. ``override``, ``cache_recover`` and ``delta`` are ignored,
 because the channel rules and the listener's ``centrifuge`` settings decide instead.
 """
 
@@ -41,10 +37,6 @@ TRANSPORT_NAMES: Final = {"ws": "websocket", "wss": "websocket", "http": "http_s
 UNSUPPORTED_FIELDS: Final = frozenset(
     ("allow", "caps", "delta", "labels", "override", "version", "subs.cache_recover", "subs.override")
 )
-OPTIONAL_FIELDS: Final = frozenset(
-    ("idempotency_key", "tags", "subs.b64data", "subs.b64info", "subs.data", "subs.info")
-)
-"""The fields that apply only with ``all_proxy_fields``."""
 
 _UnixTime = Annotated[int, Meta(le=10**14)]
 
@@ -75,7 +67,7 @@ class _Result(msgspec.Struct):
     subs: dict[str, Any] | None = None
     skip_history: bool | None = None
     server_tags_filter: Any = None
-    # A field that may be ignored must not make the response invalid, whatever its type.
+    # A field that is ignored, at least for some events, must not make the response invalid, whatever its type.
     tags: Any = None
     idempotency_key: Any = None
     allow: Any = None
@@ -123,7 +115,7 @@ class ProxyFormat(HookFormat):
             return {"b64data": request.body_base64} if request.body_base64 else {}
         return {"b64data": bytes(request.body)} if self.uses_base64 else {"data": request.body}
 
-    def decode_response(self, event: str, status: int, body: bytes, unix_time: float, all_fields: bool) -> HookResponse:
+    def decode_response(self, event: str, status: int, body: bytes, unix_time: float) -> HookResponse:
         if status != HTTPStatus.OK:
             raise ValueError(f"status {status}")
         response = _parse_response(body)
@@ -144,7 +136,6 @@ class ProxyFormat(HookFormat):
 
         channels = [*(result.channels or ()), *(result.subs or ())]
         subs = _read_subs(result)
-        ignored = UNSUPPORTED_FIELDS if all_fields else UNSUPPORTED_FIELDS | OPTIONAL_FIELDS
         info = msgspec.json.decode(result.b64info) if result.b64info else result.info
         return ForeignHookResponse(
             user=result.user or "",
@@ -156,10 +147,10 @@ class ProxyFormat(HookFormat):
             skip_history=bool(result.skip_history),
             subscriptions=tuple(map(name_of, channels)),
             subscription_expiries=_read_expiries(subs) or None,
-            subscription_details=_read_details(channels, subs) if all_fields else None,
-            publication_fields=_read_publication_fields(result) if all_fields and event == "publish" else {},
-            channel_info=info if all_fields and event == "subscribe" else None,
-            ignored_fields=ignored & _fields_in_use(result, subs),
+            subscription_details=_read_details(channels, subs),
+            publication_fields=_read_publication_fields(result) if event == "publish" else {},
+            channel_info=info if event == "subscribe" else None,
+            ignored_fields=UNSUPPORTED_FIELDS & _fields_in_use(result, subs),
         )
 
     def member_info(self, login_info: Any, hook_info: Any) -> Any:
