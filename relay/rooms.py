@@ -163,8 +163,8 @@ class Room:
     def asked(self, member: Member, name: str, value: Any) -> Any:
         """Handle a member's request and return the reply. Use requests for actions that must not be lost.
 
-        With ``rooms.validate_requests``, a request that does not fit the annotations of ``name`` and ``value`` fails
-        with ``bad_body``. A ``RelayError`` raised here is sent to the client.
+        A request that does not fit the annotations of ``name`` and ``value`` fails with ``bad_body``. A ``RelayError``
+        raised here is sent to the client.
         """
         raise NotImplementedError
 

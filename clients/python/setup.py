@@ -45,6 +45,7 @@ INCLUDED = (
     "relay/util/monotonic_clock.py",
     "relay/util/node_ids.py",
     "relay/util/platforms.py",
+    "relay/util/retired_arguments.py",
     "relay/util/socket_watcher.py",
     "relay/util/stdlib_tls.py",
     "relay/util/system_trust.py",

@@ -30,7 +30,6 @@ Modules:
     schemas      collects the JSON Schemas of the annotations, and names their types
     schema_writer, pydantic_schemas    write one such schema
     schema_graph                       compares schemas, and follows their references
-    legacy_schema_names                the names that version 0.7 gives to the types
     schema_examples, pattern_examples  make up a value that fits a schema
     replies      sends the result, as one reply or as a stream
     context      the ``Context`` argument, which gives access to the caller and to other clients

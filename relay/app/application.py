@@ -115,8 +115,7 @@ class Application:
                         self.plugin_by_handler[id(instance)] = _name_of(plugin)
                         if spec.pull and not spec.unknown:
                             self.plugin_by_procedure |= dict.fromkeys(spec.names, _name_of(plugin))
-        if self._config.strict_annotations:
-            refuse_gaps(sorted({gap for method in self._plugin_methods() for gap in method.annotation_gaps()}))
+        refuse_gaps(sorted({gap for method in self._plugin_methods() for gap in method.annotation_gaps()}))
 
     def add(self, instance: object, prefix: str = "", own: bool = False) -> None:
         """Register the public methods of ``instance`` as routes.
@@ -142,7 +141,7 @@ class Application:
         self._add_route(spec, built_in=True)
 
     def _add_route(self, spec: RouteSpec, built_in: bool = False, plugin: Any = None) -> None:
-        method = Method(spec, built_in, self._config)
+        method = Method(spec, built_in)
         if spec.reports_unknown_arguments:
             reporter = UnknownArguments(method.label, self._config.strict_key_arguments, self.clock)
             method.arguments.report_unknown_to(reporter)

@@ -10,7 +10,8 @@
     several               a JSON or MessagePack object with the parameters as keys; other keys are ignored
 
 An empty body usually means that there is no argument, and gives the default value or ``{}``. It is the empty text or
-the empty bytes if the parameter takes those and would otherwise refuse the call, or with ``handlers.keep_empty_text``.
+the empty bytes if the parameter takes those and would otherwise refuse the call. A plugin's handler that takes
+texts always gets an empty text as such.
 
 A WAMP call is first read by this table too, because callers rely on it: kwargs can fill one struct, and one dictionary
 can fill several parameters. If that fails, its args and kwargs are bound as in a Python call. In the first reading,

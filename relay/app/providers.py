@@ -10,10 +10,9 @@ from zope.interface import implementer
 
 from relay.app.arguments import ArgumentDecoder
 from relay.app.context import Context
-from relay.app.results import choose_policy, choose_sender
+from relay.app.results import choose_sender
 from relay.app.routing import RouteSpec
 from relay.app.type_checks import parameter_warnings, result_warnings
-from relay.config import Handlers
 from relay.errors import NoProvider
 from relay.interfaces import IDirectProvider, ILocalProvider, IResponder
 from relay.wire import kinds
@@ -40,11 +39,9 @@ class Method:
         "arguments",
         "entry",
         "function",
-        "has_stable_schema_names",
         "label",
         "limit",
         "plain_class",
-        "result_mode",
         "result_type",
         "send_reply",
         "start_gate",
@@ -56,35 +53,28 @@ class Method:
     entry: Entry
     limit: RunningLimit
 
-    def __init__(self, found: RouteSpec, built_in: bool = False, config: Handlers | None = None) -> None:
-        config = config or Handlers()
+    def __init__(self, found: RouteSpec, built_in: bool = False) -> None:
         self.start_gate: StartGate | None = None
         self.label = found.names[0] or "**"
         self.where = found.where
         self.function = found.function
         self.stream = found.stream
         is_own = built_in or self.label.startswith("$")
-        self.arguments = ArgumentDecoder(
-            found.function, Context, found.where, built_in, config.keep_empty_text and not is_own
-        )
+        self.arguments = ArgumentDecoder(found.function, Context, found.where, built_in, keeps_empty_text=not is_own)
         self.takes_context = bool(self.arguments.context)
         self.result_type = Any if is_own or not found.pull else result_type_of(found.function)
-        policy = choose_policy(self.result_type, config)
-        self.result_mode = policy.mode
-        self.send_reply = choose_sender(self.result_type, found.where, policy)
-        self.has_stable_schema_names = config.stable_schema_names
+        self.send_reply = choose_sender(self.result_type, found.where)
         self.plain_class = self.result_type if is_model_class(self.result_type) else None
         """The result's model. ``result_type`` is never awaitable, and asking an instance whether it is takes 2 us."""
 
     def type_warnings(self) -> Iterator[str]:
-        """Yield a warning for each annotation that relay cannot honour."""
+        """Yield a warning for each annotation that is probably a mistake."""
         for parameter in self.arguments.parameters:
             yield from (f"{self.where}: {warning}" for warning in parameter_warnings(parameter))
         yield from (f"{self.where}: {warning}" for warning in result_warnings(self.result_type))
-        yield from self.annotation_gaps()
 
     def annotation_gaps(self) -> list[str]:
-        """Return those of the warnings that concern a check or a filter which is silently skipped."""
+        """Describe each check or filter that the annotations declare, and that relay cannot apply."""
         gaps = [gap for parameter in self.arguments.parameters for gap in parameter_gaps(parameter)]
         # The decoder's parameters no longer have a ``Field()`` as their default.
         for declared in inspect.signature(self.function).parameters.values():

@@ -16,14 +16,11 @@ _YEARS: Final = {"past": 2000, "future": 2100, None: 2030}
 _STEPS_IN_DAYS: Final = {"ge": 0, "le": 0, "gt": 1, "lt": -1}
 
 
-class Quiet(GenerateJsonSchema):
-    """Does not warn about a default that it cannot encode, because the warning would write it to the log."""
-
-    ignored_warning_kinds = {"skipped-choice", "non-serializable-default"}
-
-
-class WithExamples(Quiet):
+class WithExamples(GenerateJsonSchema):
     """Adds an example where JSON Schema cannot express a constraint, and allows any value for an unknown part."""
+
+    # The warning about a default that cannot be encoded would write it to the log.
+    ignored_warning_kinds = {"skipped-choice", "non-serializable-default"}
 
     def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> Schema:
         return {}
@@ -53,17 +50,15 @@ class CompleteResults(WithExamples):
         return field["type"] != "typed-dict-field" or super().field_is_required(field, total)
 
 
-def generate(
-    validator: Validator, is_result: bool, by_alias: bool, generator: type[Quiet] = Quiet, suffix: str = ""
-) -> tuple[Schema, dict[str, Schema]]:
-    """Return the schema, and the definitions to which it refers. ``suffix`` is added to the references only."""
+def generate(validator: Validator, is_result: bool) -> tuple[Schema, dict[str, Schema]]:
+    """Return the schema, and the definitions to which it refers."""
     mode: JsonSchemaMode = "serialization" if is_result else "validation"
     try:
         schemas, document = TypeAdapter.json_schemas(
             [("", mode, validator.adapter)],
-            by_alias=by_alias,
-            ref_template=REFERENCE_PREFIX + "{model}" + suffix,
-            schema_generator=generator,
+            by_alias=True,
+            ref_template=REFERENCE_PREFIX + "{model}",
+            schema_generator=CompleteResults if is_result else WithExamples,
         )
     except PydanticUserError:
         return {}, {}

@@ -8,24 +8,16 @@ from twisted.logger import Logger
 
 from relay.app.arguments import encode
 from relay.app.replies import Reply, ReplySender, send_reply
-from relay.config import Handlers
 from relay.interfaces import IResponder
 from relay.wire import kinds
-from relay.wire.typed.results.converter import ResultConverter, ResultPolicy
-from relay.wire.typed.results.traversal import Mode
+from relay.wire.typed.results.converter import ResultConverter
 
 log = Logger(namespace="relay.app")
 
 
-def choose_policy(result_type: Any, config: Handlers) -> ResultPolicy:
-    """Return how the settings treat the results of a handler with this return annotation."""
-    mode = Mode.from_settings(config.validate_results, config.serialize_results)
-    return ResultPolicy(mode, lambda text: log.warn("{text}", text=text)).for_annotation(result_type)
-
-
-def choose_sender(result_type: Any, where: str, policy: ResultPolicy) -> ReplySender:
+def choose_sender(result_type: Any, where: str) -> ReplySender:
     """Return the function that sends the results of the handler that ``where`` names."""
-    converter = ResultConverter(result_type, where, policy, refuses_misfits=True)
+    converter = ResultConverter(result_type, where, lambda text: log.warn("{text}", text=text), refuses_misfits=True)
     if not converter.is_needed or result_type is Reply:
         return send_reply
     convert = converter.convert

@@ -42,21 +42,20 @@ from relay.wire.typed.results.shapes import (
     UnionShape,
     shape_of,
 )
-from relay.wire.typed.results.traversal import Mode
 from relay.wire.typed.type_hints import UNRESOLVED, is_custom_class, members_of
 
 _TIME_FORMATS: Final = {datetime.datetime: "date-time", datetime.time: "time"}
 
 
-def write_schema(annotation: Any, mode: Mode | None) -> Schema:
-    """Return the schema of a result that is sent in ``mode``, or of an argument if that is None.
+def write_schema(annotation: Any, is_result: bool) -> Schema:
+    """Return the schema of a result, or else of an argument.
 
     A part that cannot be described allows any value.
     """
-    schema = _SchemaWriter(mode).describe(shape_of(annotation), is_outermost=True)
+    schema = _SchemaWriter(is_result).describe(shape_of(annotation), is_outermost=True)
     for root in (schema, *(definition.schema for definition in definitions_in(schema))):
         for part in walk(root):
-            suit_generators(part)
+            _suit_generators(part)
     return schema
 
 
@@ -65,22 +64,14 @@ def name_of(annotation: Any) -> str:
     return re.sub(r"[^a-zA-Z0-9.\-_]", "_", _title_of(annotation))
 
 
-def describe_opaque_class(cls: type) -> Schema:
+def _describe_opaque_class(cls: type) -> Schema:
     """Return the schema of a class that neither msgspec nor pydantic knows."""
     if is_message_class(cls) and not cls.__module__.startswith("google.protobuf."):
         return {"type": "object", "description": f"The Protobuf message {cls.__name__}, in its JSON mapping."}
     return {"description": f"A value of the type {cls.__name__}."}
 
 
-def require_defaults(schema: Schema) -> None:
-    """Mark the fields that have a default as required, since a result always has them."""
-    if "properties" in schema:
-        required = schema.get("required", ())
-        fields = schema["properties"].items()
-        schema["required"] = [name for name, field in fields if name in required or "default" in field]
-
-
-def suit_generators(schema: Schema) -> None:
+def _suit_generators(schema: Schema) -> None:
     """Remove the default from one schema, and spell it so that the generators of clients understand it."""
     schema.pop("default", None)
     # openapi-typescript takes a bare object for one that must be empty.
@@ -99,14 +90,14 @@ def suit_generators(schema: Schema) -> None:
 
 
 class _SchemaWriter:
-    def __init__(self, mode: Mode | None) -> None:
-        self._mode = mode
+    def __init__(self, is_result: bool) -> None:
+        self._is_result = is_result
         self._records: dict[Shape, Definition] = {}
         self._open_aliases: dict[Shape, Definition | None] = {}
 
     def describe(self, shape: Shape, metadata: tuple[msgspec.Meta, ...] = (), is_outermost: bool = False) -> Schema:
         # Inside msgspec's types, pydantic gets only its own classes, unless the traversal hands it more.
-        if is_outermost or self._mode is Mode.SERIALIZE or is_custom_class(shape.annotation):
+        if is_outermost or self._is_result or is_custom_class(shape.annotation):
             validator = shape.validator if is_outermost else shape.nested_validator
             if validator is not None:
                 return self._describe_with_pydantic(validator) | _documentation_in(metadata)
@@ -143,19 +134,10 @@ class _SchemaWriter:
     def _describe_with_pydantic(self, validator: Validator) -> Schema:
         from relay.app import pydantic_schemas  # It imports pydantic, which is optional.
 
-        is_result = self._mode is not None
-        is_serialized = self._mode is Mode.SERIALIZE
-        schema, components = pydantic_schemas.generate(
-            validator,
-            is_result,
-            by_alias=validator.has_models or is_serialized or not is_result,
-            generator=pydantic_schemas.CompleteResults if is_serialized else pydantic_schemas.WithExamples,
-        )
-        reads_base64 = not is_result and validator.reads_base64
+        schema, components = pydantic_schemas.generate(validator, self._is_result)
+        reads_base64 = not self._is_result and validator.reads_base64
         for root in (schema, *components.values()):
             for part in walk(root):
-                if is_result and not is_serialized:
-                    require_defaults(part)
                 if reads_base64 and part.get("format") == "binary" and part.keys() & {"minLength", "maxLength"}:
                     part.setdefault("examples", [_base64_example(part.get("minLength", 0))])
         return link(schema, components)
@@ -198,9 +180,8 @@ class _SchemaWriter:
             return self._records[shape]
         definition = self._records[shape] = Definition(name_of(shape.annotation))
 
-        is_filtered = self._mode in (Mode.FILTER, Mode.SERIALIZE)
         fields = [
-            each for each in shape.fields.values() if not (each.is_computed or (each.is_excluded and is_filtered))
+            each for each in shape.fields.values() if not (each.is_computed or (each.is_excluded and self._is_result))
         ]
         properties = {key: {"enum": [tag]} for key, tag in shape.tag.items()}
         properties |= {field.key: self.describe(shape.field_shapes[field.name]) for field in fields}
@@ -222,21 +203,17 @@ class _SchemaWriter:
         return definition
 
     def _is_always_present(self, shape: RecordShape, field: Field) -> bool:
-        if self._mode is None or shape.omits_defaults or shape.is_array:
+        if not self._is_result or shape.omits_defaults or shape.is_array:
             return field.is_required
-        if self._mode is Mode.SERIALIZE:
-            may_be_unset = msgspec.UnsetType in members_of(field.annotation)
-            return (field.is_required or field.create_default is not None) and not may_be_unset
-        if field.has_factory:
-            return field.create_default in (list, dict, set, bytearray)
-        return field.is_required or field.create_default is not None
+        may_be_unset = msgspec.UnsetType in members_of(field.annotation)
+        return (field.is_required or field.create_default is not None) and not may_be_unset
 
 
 def _describe_with_msgspec(annotation: Any, metadata: tuple[msgspec.Meta, ...]) -> Schema:
     try:
         (schema,), components = msgspec.json.schema_components(
             [Annotated[annotation, *metadata] if metadata else annotation],
-            schema_hook=describe_opaque_class,
+            schema_hook=_describe_opaque_class,
             ref_template=REFERENCE_PREFIX + "{name}",
         )
     except UNRESOLVED:

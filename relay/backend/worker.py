@@ -29,6 +29,7 @@ from relay.backend.async_api import AsyncBackend
 from relay.errors import ConfigError, RelayError
 from relay.util.decimal_context import call_with_own_decimal_context
 from relay.util.error_text import format_message
+from relay.util.retired_arguments import check_retired_argument
 from relay.wire.bodies import body_of, decode_body
 from relay.wire.job_tracking import TRACKING_LABEL, FailJob, JobInterrupted, RetryJob
 from relay.wire.names import check_name
@@ -110,7 +111,6 @@ _Handler = TypeVar("_Handler", bound=Callable[[Job], object])
 class _Registration(NamedTuple):
     handler: Callable[[Job], object]
     policy: JobPolicy
-    validate_results: bool
 
 
 class _Runner(NamedTuple):
@@ -218,7 +218,7 @@ class Worker:
         time_limit_s: float | None = None,
         track: bool = False,
         cancellable: bool = False,
-        validate_results: bool = False,
+        validate_results: bool = True,
     ) -> Callable[[_Handler], _Handler]:
         """Return a decorator that registers the handler of ``queue``. Up to ``threads`` of its jobs run at once.
 
@@ -226,11 +226,12 @@ class Worker:
             time_limit_s: How long each attempt may take. ``Job.check`` then raises, and the attempt fails.
             track: Let the followers of a tracked job see the handler's progress and return value.
             cancellable: Have ``Job.check`` raise when the job is cancelled, or is no longer this worker's.
-            validate_results: Send a tracked job's result as the handler's return annotation describes it, without the
-                fields that it does not declare.
+            validate_results: Has no effect, because a result is always filtered by the handler's return annotation.
+                False is an error.
         """
         from relay.client.job_attempt import JobPolicy  # Imported lazily, like the rest of the client.
 
+        check_retired_argument("validate_results", validate_results)
         check_name(queue)
         if threads < 1:
             raise ConfigError(f"threads: expected at least 1, not {threads}")
@@ -239,7 +240,7 @@ class Worker:
         def register(handler: _Handler) -> _Handler:
             if queue in self._registrations:
                 raise ConfigError(f"the queue {queue} already has a handler")
-            self._registrations[queue] = _Registration(handler, policy, validate_results)
+            self._registrations[queue] = _Registration(handler, policy)
             return handler
 
         return register
@@ -319,8 +320,8 @@ class Worker:
         return None
 
     def _start_consumers(self, client: Client, shares_loop: bool, cleanup: ExitStack) -> None:
-        for queue, (handler, policy, validate_results) in self._registrations.items():
-            results = client._driver.callbacks.create_converter(handler, validate_results) if policy.track else None
+        for queue, (handler, policy) in self._registrations.items():
+            results = client._driver.callbacks.create_converter(handler) if policy.track else None
             threads = PooledThreads(queue, policy.threads) if shares_loop else FreshThreads(queue)
             cleanup.callback(threads.close)
             needs_thread = not (shares_loop and inspect.iscoroutinefunction(handler))

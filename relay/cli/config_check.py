@@ -167,16 +167,14 @@ def _annotation_warnings(config: Config, plugins: list[Any]) -> list[str]:
             except ConfigError as error:  # Its ``routes`` may need something that only the node has.
                 warnings.append(f"the models of the plugin {plugin.name} were not checked: {error}")
                 continue
-            for method in methods_of(instances, config):
+            for method in methods_of(instances):
                 types += ((method.where, each.annotation) for each in method.arguments.parameters)
                 gaps.update(method.annotation_gaps())
         for reference in config.rooms.classes:
-            with suppress(ConfigError):  # A missing module already has its note.
+            with suppress(ConfigError):  # A missing module or an invalid class has already been reported.
                 room_class = import_attribute(reference, "rooms.classes")
-                room_types = RoomTypes([room_class], validates_requests=True)
+                room_types = RoomTypes([room_class])
                 types += room_types.parameter_types()
-                gaps.update(room_types.annotation_gaps())
-                warnings += room_types.request_warnings()
                 warnings += misspelt_room_method_warnings(room_class)
                 warnings += inherited_channel_warnings(config, room_class.pattern)
     refuse_gaps(sorted(gaps))
@@ -235,7 +233,7 @@ def _import_rooms(config: Config) -> tuple[list[str], list[ConfigError]]:
 
         try:
             RoomTypes([*valid_classes, room_class])  # It may have the pattern of an earlier one.
-            check_checkpoints(config, RoomTypes([room_class], validates_requests=True))
+            check_checkpoints(config, RoomTypes([room_class]))
         except ConfigError as error:
             errors.append(str(error))
         else:

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 _PLAIN_RESULT_TYPES: Final = frozenset((bytes, str, dict, list, int, float, bool, type(None)))
 """The types that handlers usually return. Checking for them is much faster than calling ``inspect.isawaitable``."""
+_BYTES_TYPES: Final = (bytes, bytearray, memoryview)
+_MSGPACK: Final = (kinds.MSGPACK, kinds.CODECS[kinds.MSGPACK])
 
 
 class CallRunner:
@@ -92,14 +94,16 @@ class CallRunner:
     def _reply(self, call: effects.Call, result: Any, more: bool = False) -> None:
         fields: Fields | None = None
         codec: str | int | None = None
+        is_encoded = False
         try:
             if isinstance(result, Answer):
                 if result.metadata:
                     fields = {kinds.METADATA: result.metadata}
                 codec = result.codec
                 result = result.value
-            elif call.provider._results is not None:
-                result = call.provider._results.convert(result)
+                is_encoded = isinstance(result, _BYTES_TYPES)
+            if call.provider._results is not None and not is_encoded:
+                result = call.provider._results.convert(result, keeps_bytes=codec in _MSGPACK)
             body, codec_number = encode(result, codec)
             self._driver.run(
                 lambda now: self._core.calls.reply(call, body, codec_number, now, more=more, fields=fields)

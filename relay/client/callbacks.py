@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, Final, Protocol
 
-from relay.client.events import Event
+from relay.client.events import Answer, Event
 from relay.client.launcher import CallbackKind, DirectLauncher, Launcher
 from relay.client.log_throttle import ErrorLogThrottle
 from relay.client.mistakes import MistakeWarnings
@@ -18,8 +18,7 @@ from relay.client.runtime import Runtime, Task
 from relay.errors import InternalError, RelayError
 from relay.util.error_text import format_message
 from relay.wire._handler_errors import for_caller, has_invalid_data
-from relay.wire.typed.results.converter import ResultConverter, ResultPolicy
-from relay.wire.typed.results.traversal import Mode
+from relay.wire.typed.results.converter import ResultConverter
 from relay.wire.typed.unenforced import refuse_gaps
 
 RAISED: Final = (Exception, CancelledError)
@@ -95,17 +94,11 @@ class Callbacks:
         """Return the launcher for a callback that the application is registering."""
         return DirectLauncher(self._runtime) if self._host is None else self._host.launcher(kind, name)
 
-    def create_converter(self, handler: Callable[..., Any], validate_results: bool) -> ResultConverter:
-        """Return the converter for a handler's results. Inside a node, the node's settings apply without the option."""
-        node_mode: Mode | None = getattr(self._runtime, "result_mode", None)
-        if node_mode is not None and not validate_results:
-            policy = ResultPolicy(node_mode, self.warn)
-        else:
-            remedy = "register the handler with validate_results=True"
-            policy = ResultPolicy(Mode.SERIALIZE if validate_results else Mode.WARN, self.warn, remedy, remedy)
-        if getattr(self._runtime, "has_strict_annotations", False):
-            policy = policy._replace(on_gap=lambda gap: refuse_gaps([gap]))
-        return ResultConverter.for_handler(handler, policy)
+    def create_converter(self, handler: Callable[..., Any]) -> ResultConverter:
+        """Return the converter for a handler's results. Raises ``ConfigError`` if its annotation cannot be applied."""
+        converter = ResultConverter.for_handler(handler, self.warn, envelope=Answer)
+        refuse_gaps(converter.gaps)
+        return converter
 
     def call(self, callback: Callable[..., Any] | None, *args: object) -> None:
         """Call ``callback`` unless it is None.

@@ -69,7 +69,10 @@ Pull = Call  # The protocol's name for a call.
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """A handler's result with an explicit codec or metadata. If ``codec`` is None, the value's type determines it."""
+    """A handler's result with an explicit codec or metadata. If ``codec`` is None, the value's type determines it.
+
+    The value is filtered by the handler's return annotation, such as ``User`` or ``User | Answer``, unless it is bytes.
+    """
 
     value: Any
     codec: str | int | None = None

@@ -22,6 +22,7 @@ from relay.client.job_following import JobCalls
 from relay.client.queue_worker import Worker
 from relay.client.timestamps import set_due
 from relay.errors import BadBody, ConfigError, RelayError
+from relay.util.retired_arguments import check_retired_argument
 from relay.wire import handshake, kinds
 from relay.wire._masked_repr import masked_repr
 from relay.wire.job_tracking import JobHandle, create_key, with_tracking
@@ -143,7 +144,7 @@ class QueueCalls(JobCalls):
         time_limit_s: float | None = None,
         track: bool = False,
         cancellable: bool = False,
-        validate_results: bool = False,
+        validate_results: bool = True,
     ) -> Consumption:
         """Consume messages from a queue.
 
@@ -163,8 +164,8 @@ class QueueCalls(JobCalls):
             time_limit_s: How long each run of the handler may take. It is then cancelled, and the attempt fails.
             track: Let the followers of a tracked job see the handler's progress and return value.
             cancellable: Cancel the handler when its job is cancelled, or is no longer this consumer's.
-            validate_results: Send a tracked job's result as the handler's return annotation describes it, without the
-                fields that it does not declare. A plugin's client also follows ``handlers.validate_results``.
+            validate_results: Has no effect, because a result is always filtered by the handler's return annotation.
+                False is an error.
 
         Returns:
             The consumer. Await it to wait for the server's confirmation.
@@ -172,9 +173,10 @@ class QueueCalls(JobCalls):
         Raises:
             ConfigError: If this client is already consuming ``queue``.
         """
+        check_retired_argument("validate_results", validate_results)
         results = None
         if track and handler is not None:
-            results = self._driver.callbacks.create_converter(handler, validate_results)
+            results = self._driver.callbacks.create_converter(handler)
         policy = JobPolicy(time_limit_s=time_limit_s, track=track, cancellable=cancellable, results=results)
         if policy.needs_supervision and handler is None:
             raise ConfigError("time_limit_s, track and cancellable need a handler: consume(queue, handler, ...)")

@@ -146,36 +146,9 @@ class Handlers(Section, frozen=True, kw_only=True):
         bool,
         Meta(description="SIGTERM and `terminate()` end a process that a plugin has forked; false: it ignores them"),
     ] = True
-    validate_results: Annotated[
-        bool,
-        Meta(
-            description="a result whose return annotation names a pydantic model has only the declared fields; "
-            "as in FastAPI, a call's model also validates a returned dictionary or dataclass"
-        ),
-    ] = True
     export_metrics: Annotated[
         bool,
         Meta(description="`/metrics` includes the application's metrics in `prometheus_client`'s default registry"),
-    ] = True
-    serialize_results: Annotated[
-        bool,
-        Meta(
-            description="with `validate_results`, every result and room's state has only the declared fields, with "
-            "their serializers, aliases, computed fields and defaults, so that it fits its OpenAPI schema"
-        ),
-    ] = True
-    strict_annotations: Annotated[
-        bool,
-        Meta(
-            description="refuse to start, instead of warning, if a handler or room has an annotation that relay cannot "
-            "enforce. See docs/reference/typed-values.md"
-        ),
-    ] = True
-    stable_schema_names: Annotated[
-        bool, Meta(description="in OpenAPI, the name by which a procedure refers to a type does not depend on others")
-    ] = True
-    keep_empty_text: Annotated[
-        bool, Meta(description="an empty text reaches a handler's only parameter, instead of selecting its default")
     ] = True
     strict_key_arguments: Annotated[
         bool,

@@ -58,11 +58,6 @@ class Rooms(Section, frozen=True, kw_only=True):
     false_refuses: Annotated[
         bool, Meta(description="a room's `admit`, `created` or `joined` refuses the client if it returns False")
     ] = True
-    validate_requests: Annotated[
-        bool,
-        Meta(description="a player's request must fit the annotations of the room's `asked`, and is converted to them"),
-        NEEDS_RESTART,
-    ] = True
     require_hidden_fields: Annotated[
         bool,
         Meta(

@@ -34,13 +34,13 @@ def load_handlers(file: str, environ: Mapping[str, str]) -> dict[str, Method]:
         for plugin in load_plugins(config.handlers):
             for spec in _route_specs(handler_objects(plugin, config)):
                 if spec.pull and not spec.unknown:
-                    methods |= dict.fromkeys(spec.names, Method(spec, config=config.handlers))
+                    methods |= dict.fromkeys(spec.names, Method(spec))
     return methods
 
 
-def methods_of(instances: list[Any], config: Config) -> list[Method]:
+def methods_of(instances: list[Any]) -> list[Method]:
     """Return all the handlers of these objects. Raises ``ConfigError`` if a node would refuse one."""
-    return [Method(spec, config=config.handlers) for spec in _route_specs(instances)]
+    return [Method(spec) for spec in _route_specs(instances)]
 
 
 def _route_specs(instances: list[Any]) -> Iterator[RouteSpec]:

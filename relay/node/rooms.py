@@ -29,8 +29,6 @@ from relay.node.core import CoreService
 from relay.node.data_layout import has_other_nodes
 from relay.node.plugins import import_attribute
 from relay.node.service import POLL_S, NodeService, NodeServices
-from relay.wire.typed.results.traversal import Mode
-from relay.wire.typed.unenforced import refuse_gaps
 
 log = Logger(namespace="relay.rooms")
 
@@ -52,10 +50,7 @@ class RoomService(NodeService):
         gate = node[AdmissionService].admission
         handlers = node.config.handlers
         room_classes = (import_attribute(reference, "rooms.classes") for reference in node.config.rooms.classes)
-        result_mode = Mode.from_settings(handlers.validate_results, handlers.serialize_results)
-        classes = RoomTypes(room_classes, result_mode, node.config.rooms.validate_requests)
-        if handlers.strict_annotations:
-            refuse_gaps(classes.annotation_gaps())
+        classes = RoomTypes(room_classes)
         check_checkpoints(node.config, classes)
         checkpoint_store = None
         if any(room_type.checkpoint_s for room_type in classes.by_pattern.values()):
@@ -64,8 +59,7 @@ class RoomService(NodeService):
             checkpoint_store = connect_to_store(node)
 
         self._node = node
-        self._type_warnings = classes.annotation_gaps() + classes.request_warnings()
-        self._type_warnings += costly_model_warnings(handlers, classes.parameter_types())
+        self._type_warnings = costly_model_warnings(handlers, classes.parameter_types())
         for room_type in classes.by_pattern.values():
             self._type_warnings += misspelt_room_method_warnings(room_type.room_class)
         self.overdue: set[object] = set()

@@ -18,7 +18,6 @@ from relay.app.schema_examples import example_of
 from relay.app.schema_graph import Schema, resolve
 from relay.app.schemas import SchemaCollection
 from relay.util.version import installed_version
-from relay.wire.typed.results.traversal import Mode
 from relay.wire.typed.type_hints import members_of
 
 DESCRIPTION: Final = "The procedures of this application's plugins. A key needs the role `publish` to call them."
@@ -32,13 +31,14 @@ _NOT_TEXT: Final = ("object", "array", "integer", "number", "boolean", "null")
 
 def build_document(methods: Mapping[str, Method]) -> Schema:
     """Return the OpenAPI document for the handlers in ``methods``, whose keys are the names of the procedures."""
-    schemas = SchemaCollection(has_stable_names=any(method.has_stable_schema_names for method in methods.values()))
+    schemas = SchemaCollection()
     names = sorted(methods)
-    # The arguments come first, because the names that version 0.7 gives to the types depend on this order.
+    # The arguments come first, so that of two classes with one name, a result's gets the number.
     requests = {name: _describe_request(methods[name], schemas) for name in names}
     operations = {name: _describe_operation(name, methods[name], requests[name], schemas) for name in names}
 
-    problem = {"application/problem+json": {"schema": schemas.describe(Problem, Mode.WARN, is_never_argument=True)}}
+    problem_schema = schemas.describe(Problem, is_result=True, is_never_argument=True)
+    problem = {"application/problem+json": {"schema": problem_schema}}
     for operation in operations.values():
         operation["responses"]["default"] = {"description": "An error, as problem details.", "content": problem}
     paths, components = schemas.publish({_path_of(name): {"post": each} for name, each in operations.items()})
@@ -71,7 +71,7 @@ def _describe_operation(name: str, method: Method, request: Schema | None, schem
         operation["requestBody"] = request
 
     if method.stream:
-        operation[STREAM_KEYWORD] = schemas.describe(method.result_type, method.result_mode)
+        operation[STREAM_KEYWORD] = schemas.describe(method.result_type, is_result=True)
         description = "The stream has ended. Only clients with a session receive its values."
         response: Schema = {"type": "object", "properties": {}}
     else:
@@ -107,7 +107,7 @@ def _describe_response(method: Method, is_body_required: bool, schemas: SchemaCo
     if any(member in (Any, object, Reply, *_BYTES_TYPES) for member in members_of(result_type)):
         return {"type": "object", "properties": {"body": {}, "text": text, "data": data, "codec": text}}
 
-    body = schemas.describe(result_type, method.result_mode)
+    body = schemas.describe(result_type, is_result=True)
     if is_body_required or resolve(body).get("type") in _NOT_TEXT:
         return {"type": "object", "properties": {"body": body}, "required": ["body"]}
     # A call without a body has no codec for the reply to follow, so a string is returned as text.

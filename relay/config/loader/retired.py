@@ -61,16 +61,12 @@ RETIRED: Final = {
     "handlers.decompress_for_hooks": Retired(True, "hooks get the plain body; remove their own decompression"),
     "handlers.keep_empty_text": Retired(True, 'a handler receives an empty text as ""; let it expect that'),
     "handlers.serialize_results": _FILTERED,
-    "handlers.stable_schema_names": Retired(
-        True, "a type in OpenAPI may be renamed; generate your clients again"
-    ),
+    "handlers.stable_schema_names": Retired(True, "a type in OpenAPI may be renamed; generate your clients again"),
     "handlers.strict_annotations": Retired(True, "correct each annotation that the node then names at its start"),
     "handlers.strict_key_arguments": Retired(True, "remove unknown arguments from calls to keys and documents"),
     "handlers.terminate_forks": Retired(True, "SIGTERM ends forked children; let your supervisor signal only the node"),
     "handlers.validate_results": _FILTERED,
-    "handlers.wait_in_tests": Retired(
-        True, "to test a start, pass `wait_for_plugins=False` to the test's node"
-    ),
+    "handlers.wait_in_tests": Retired(True, "to test a start, pass `wait_for_plugins=False` to the test's node"),
     "log.journal_priorities": Retired(True, "the journal gets each line's priority, which needs no other change"),
     "rooms.await_closed": Retired(True, "relay waits for what a room's `closed` returns; return None if it must not"),
     "rooms.require_hidden_fields": Retired(

@@ -21,26 +21,18 @@ _UNCONSTRAINED: Final = ((*_ANYTHING, str, "str"), _ANYTHING)
 
 
 class RequestTypes:
-    """The annotations of one class's ``asked``. Raises ``ConfigError`` if they are to be checked, but cannot be.
+    """The annotations of one class's ``asked``. Raises ``ConfigError`` if they cannot be checked.
 
     Attributes:
         checked: The parameters that are checked, with their annotations resolved, by their position in the request.
-        warnings: Says which annotations have no effect, because ``is_enabled`` is false.
     """
 
-    def __init__(self, room_class: type[Room], is_enabled: bool) -> None:
+    def __init__(self, room_class: type[Room]) -> None:
         self.checked: dict[int, inspect.Parameter] = {}
-        self.warnings: list[str] = []
         for position, parameter in enumerate(_request_parameters(room_class)):
             if parameter.annotation in _UNCONSTRAINED[position] and not is_field_info(parameter.default):
                 continue
-            if is_enabled:
-                self.checked[position] = _resolve(room_class, parameter)
-            else:
-                self.warnings.append(
-                    f"{room_class.__qualname__}.asked: players can pass anything as {parameter.name}, whatever its "
-                    "annotation; to check it, set rooms.validate_requests or defaults_version: 2"
-                )
+            self.checked[position] = _resolve(room_class, parameter)
 
     def decode_arguments(self, name: str, encoded_value: bytes) -> list[Any]:
         """Return the name and the value of a request as their annotated types. Raises ``BadBody``."""

@@ -18,10 +18,9 @@ from relay.rooms import Room
 from relay.wire.bodies import convert_value
 from relay.wire.typed.costly_bodies import trusted_values
 from relay.wire.typed.pydantic_bodies import find_validator, is_model_class
-from relay.wire.typed.results.converter import ResultConverter, ResultPolicy
-from relay.wire.typed.results.traversal import Mode
+from relay.wire.typed.results.converter import ResultConverter
 from relay.wire.typed.type_hints import parts_of
-from relay.wire.typed.unenforced import parameter_gaps, result_gaps
+from relay.wire.typed.unenforced import parameter_gaps, refuse_gaps, result_gaps
 from relay.wire.typed.value_differences import is_secret_class
 
 log = Logger(namespace="relay.rooms")
@@ -64,10 +63,9 @@ class RoomType:
         replies: Applies the return annotation of ``asked``.
         views: Applies that of ``view``, or the annotation of the state if the members see all of it.
         parameters: The parameters that players or back ends fill and relay checks, each with its method's name.
-        annotation_gaps: Describes the parts of the annotations that relay cannot enforce.
     """
 
-    def __init__(self, room_class: Any, result_mode: Mode = Mode.WARN, validates_requests: bool = False) -> None:
+    def __init__(self, room_class: Any) -> None:
         if not (isinstance(room_class, type) and issubclass(room_class, Room)):
             raise errors.ConfigError(f"rooms.classes: {room_class!r} is not a subclass of relay.rooms.Room")
         self.room_class: type[Room] = room_class
@@ -106,20 +104,16 @@ class RoomType:
             part for part in parts_of(self.state) if is_model_class(part) or is_secret_class(part)
         )
 
-        self.annotation_gaps: list[str] = []
-        results = ResultPolicy(
-            result_mode, lambda text: log.warn("{text}", text=text), on_gap=self.annotation_gaps.append
-        )
-        self.requests = RequestTypes(room_class, validates_requests)
-        self.backend_methods = find_backend_methods(room_class, results)
-        self.replies = ResultConverter.for_handler(room_class.asked, results)
+        self.requests = RequestTypes(room_class)
+        self.backend_methods = find_backend_methods(room_class, _warn)
+        self.replies = ResultConverter.for_handler(room_class.asked, _warn)
         if self.has_views:
-            self.views = ResultConverter.for_handler(room_class.view, results)
+            self.views = ResultConverter.for_handler(room_class.view, _warn)
         else:
             shown_state = get_type_hints(holder, include_extras=True)["state"]
             where = f"{room_class.__qualname__}.state"
-            self.views = ResultConverter(shown_state, where, results.without_filter_mode())
-            self.annotation_gaps += (f"{where}: {gap}" for gap in result_gaps(shown_state))
+            self.views = ResultConverter(shown_state, where, _warn)
+            self.views.gaps += (f"{where}: {gap}" for gap in result_gaps(shown_state))
 
         by_method = [
             ("input", [parameter.replace(annotation=self.input)]),
@@ -127,7 +121,11 @@ class RoomType:
         ]
         by_method += ((name, [*method.parameters.values()]) for name, method in self.backend_methods.items())
         self.parameters = [(f"{room_class.__qualname__}.{name}", each) for name, listed in by_method for each in listed]
-        self.annotation_gaps += (f"{where}: {gap}" for where, each in self.parameters for gap in parameter_gaps(each))
+
+        converters = [self.replies, self.views, *(method.results for method in self.backend_methods.values())]
+        gaps = {gap for converter in converters for gap in converter.gaps}
+        gaps.update(f"{where}: {gap}" for where, each in self.parameters for gap in parameter_gaps(each))
+        refuse_gaps(sorted(gaps))
 
     def convert_state(self, json_state: Any) -> Any:
         """Convert a state from JSON values to its annotated type. Raises ``msgspec.ValidationError``."""
@@ -138,12 +136,10 @@ class RoomType:
 class RoomTypes:
     """A node's room classes by pattern. Raises ``ConfigError`` if one is invalid or two share a pattern."""
 
-    def __init__(
-        self, classes: Iterable[object], result_mode: Mode = Mode.WARN, validates_requests: bool = False
-    ) -> None:
+    def __init__(self, classes: Iterable[object]) -> None:
         self.by_pattern: dict[str, RoomType] = {}
         for room_class in classes:
-            room_type = RoomType(room_class, result_mode, validates_requests)
+            room_type = RoomType(room_class)
             if self.by_pattern.setdefault(room_type.pattern, room_type) is not room_type:
                 raise errors.ConfigError(f"rooms.classes: two classes have the pattern {room_type.pattern}")
 
@@ -152,14 +148,6 @@ class RoomTypes:
         for room_type in self.by_pattern.values():
             for where, parameter in room_type.parameters:
                 yield where, parameter.annotation
-
-    def annotation_gaps(self) -> list[str]:
-        """Describe the parts of the classes' annotations that relay cannot enforce."""
-        return sorted({gap for room_type in self.by_pattern.values() for gap in room_type.annotation_gaps})
-
-    def request_warnings(self) -> list[str]:
-        """Return a warning for each annotation of ``asked`` that the settings leave without effect."""
-        return [text for room_type in self.by_pattern.values() for text in room_type.requests.warnings]
 
     def is_checkpointed(self, room: str) -> bool:
         """Return whether a room's name belongs to a class that has checkpoints."""
@@ -175,6 +163,10 @@ class RoomTypes:
         if last != "*" and not _LAST_SEGMENT.fullmatch(last):
             raise errors.BadName("the last segment of a room's name must have 1 to 64 letters, digits, _ and -")
         return room_type
+
+
+def _warn(text: str) -> None:
+    log.warn("{text}", text=text)
 
 
 def _find_state_converter(room_class: type[Room]) -> str:

@@ -27,7 +27,6 @@ from relay.hosting.portable_deferred import wait_in_any_task
 from relay.node.in_process.callback_host import NodeCallbackHost, is_cancellation
 from relay.node.in_process.tracing import InvocationTracing
 from relay.protocols.in_process import connect_in_process
-from relay.wire.typed.results.traversal import Mode
 
 if TYPE_CHECKING:
     from relay.core.identity import Identity
@@ -55,8 +54,6 @@ class InProcessRuntime(TwistedRuntime):
 
     Attributes:
         callback_host: Runs the application's callbacks. It is None for the node's own clients.
-        result_mode: How the results of the client's handlers are treated.
-        has_strict_annotations: Whether a handler is refused if its results cannot be filtered as annotated.
     """
 
     def __init__(
@@ -75,9 +72,6 @@ class InProcessRuntime(TwistedRuntime):
         super().__init__(reactor, options, _keeps_clock=True)  # An embedded node must not change the reactor.
         self._admission = admission
         self._identity = identity
-        handlers = admission.hub.config.handlers
-        self.result_mode = Mode.from_settings(handlers.validate_results, handlers.serialize_results)
-        self.has_strict_annotations = handlers.strict_annotations
         self._tasks: set[Invocation] = set()
 
         host = self._host = admission.hub.hooks.host

@@ -1,8 +1,4 @@
-"""Observes what a node sends and describes for a generated type.
-
-The sources of version 0.7 run this file as a program, so it may use only what that version has too. It then reads the
-source of an example from each line of its input, and prints the observation.
-"""
+"""Observes what a node sends and describes for a generated type."""
 
 import json
 import sys
@@ -22,15 +18,12 @@ from relay.test.support.fixtures.in_process import InProcessCase
 from relay.wire import kinds
 from relay.wire.message import Message
 
-FILTERING = {"validate_results": True}
-VERSION_1 = {"validate_results": True, "serialize_results": True, "keep_empty_text": True, "stable_schema_names": True}
-
 
 class TypedApplication:
-    """Handlers for given types, with these settings of the section ``handlers``."""
+    """Handlers for given types."""
 
-    def __init__(self, **settings):
-        self.application = Application(FakeNode(), Handlers(**settings), Clock(), Metrics())
+    def __init__(self):
+        self.application = Application(FakeNode(), Handlers(), Clock(), Metrics())
 
     def add(self, name, function):
         self.application.add(route("")(type("Typed", (), {name: function}))())
@@ -83,9 +76,8 @@ def result_schema_of(document, name):
 
 
 class TypedNodeCase(InProcessCase):
-    def start_with(self, settings, **sections):
-        self.handler_settings = settings
-        self.start(handlers={"discover": False, **settings}, queues=[{"pattern": "**"}], **sections)
+    def start_with(self, **sections):
+        self.start(handlers={"discover": False}, queues=[{"pattern": "**"}], **sections)
         self.client = self.connect()
 
     def run_job(self, handler, worker=None, **options):
@@ -102,7 +94,7 @@ class TypedNodeCase(InProcessCase):
         """Return the replies for an example's value, by the way in which it is sent, and the description."""
         module = sys.modules["generated"] = ModuleType("generated")
         exec(source, vars(module))
-        self.typed = TypedApplication(**self.handler_settings)
+        self.typed = TypedApplication()
         self.typed.add_result("give", module.Annotation, module.value)
         self.typed.add_stream("stream", module.Annotation, module.value)
         self.typed.add_argument("take", module.Annotation)
@@ -118,11 +110,3 @@ class TypedNodeCase(InProcessCase):
             "job": [json.dumps(status.result), kinds.JSON] if status.state == "done" else None,
         }
         return replies, self.typed.describe()
-
-
-if __name__ == "__main__":
-    case = TypedNodeCase()
-    case.start_with(json.loads(sys.argv[1]))
-    for line in sys.stdin:
-        print(json.dumps(case.observe(json.loads(line))), flush=True)
-    case.stop()

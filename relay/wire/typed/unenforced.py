@@ -1,10 +1,6 @@
-"""Finds the parts of an annotation that relay would silently not apply, so that they can be reported at the start.
+"""Finds the parts of an annotation that relay cannot apply, so that the handler is refused at the start.
 
 Each such *gap* is described by a sentence that includes the remedy.
-
-A type that cannot be resolved always keeps the node from starting if it is in the signature of a plugin's handler or a
-``@backend_method``, or annotates a room's ``state``. ``relay config check`` sees a plugin's handlers only by calling
-its ``routes``, which it does if ``handlers.strict_annotations`` or ``handlers.costly_body_bytes_max`` is set.
 """
 
 from __future__ import annotations
@@ -23,7 +19,6 @@ from relay.wire.typed.results.fields import Field, declared_defaults, fields_of,
 from relay.wire.typed.results.shapes import UNRESOLVED_SHAPE, AliasShape, RecordShape, Shape, shape_of
 from relay.wire.typed.type_hints import is_custom_class, parts_of
 
-STRICT_SETTING: Final = "handlers.strict_annotations"
 VARIANTS_MAX: Final = 20
 """How many variants of one generic class are examined. One that contains itself can have infinitely many."""
 
@@ -33,7 +28,7 @@ _CONSTRAINTS: Final = ("gt", "ge", "lt", "le", "multiple_of", "pattern", "min_le
 def refuse_gaps(gaps: list[str]) -> None:
     """Raise ``ConfigError`` if there are any."""
     if gaps:
-        raise ConfigError("\n".join(f"{gap} ({STRICT_SETTING} refuses this)" for gap in gaps))
+        raise ConfigError("\n".join(gaps))
 
 
 def parameter_gaps(parameter: inspect.Parameter) -> list[str]:
@@ -85,8 +80,8 @@ def _find_result_gaps(annotation: Any) -> Iterator[str]:
         shapes = _parts_outside_records(shape_of(field.annotation))
         if not field.is_excluded and not field.has_serializer and UNRESOLVED_SHAPE in shapes:
             yield (
-                f"the field {record.record_class.__name__}.{field.name} is sent whole, because its type cannot be "
-                "resolved; import that at the top of the module, and not under TYPE_CHECKING"
+                f"the field {record.record_class.__name__}.{field.name} cannot be filtered, because its type cannot "
+                "be resolved; import that at the top of the module, and not under TYPE_CHECKING"
             )
     yield from _find_ignored_decorators(annotation)
 

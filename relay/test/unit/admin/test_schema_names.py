@@ -12,7 +12,7 @@ from pydantic import BaseModel, Field, create_model
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.samples.unusual_types import UNUSUAL_TYPES, Profile
-from relay.test.support.typed_replies import VERSION_1, TypedApplication, request_of, result_schema_of
+from relay.test.support.typed_replies import TypedApplication, request_of, result_schema_of
 
 
 class Status(enum.StrEnum):
@@ -43,8 +43,8 @@ class Money:
     amount: decimal.Decimal
 
 
-def describe(arguments=(), results=(), stable_schema_names=True, **settings):
-    application = TypedApplication(stable_schema_names=stable_schema_names, **settings)
+def describe(arguments=(), results=()):
+    application = TypedApplication()
     for index, annotation in enumerate(arguments):
         application.add_argument(f"take{index}", annotation)
     for index, annotation in enumerate(results):
@@ -52,8 +52,8 @@ def describe(arguments=(), results=(), stable_schema_names=True, **settings):
     return application.describe()
 
 
-def schemas_of(*arguments, **settings):
-    return describe(*arguments, **settings)["components"]["schemas"]
+def schemas_of(*arguments):
+    return describe(*arguments)["components"]["schemas"]
 
 
 class NameTests(SynchronousTestCase):
@@ -69,12 +69,8 @@ class NameTests(SynchronousTestCase):
             self.assertEqual(result_schema_of(after, "give1"), result_schema_of(before, "give0"))
             self.assertLessEqual(before["components"]["schemas"].keys(), after["components"]["schemas"].keys())
 
-    def test_name_from_0_7_stays_as_a_copy(self):
-        schemas = schemas_of([Status, Order])
-        self.assertEqual(schemas["Order-2"], schemas["Order"] | {"title": "Order-2"})
-
-    def test_plain_name_of_a_type_that_is_only_returned_means_the_result(self):
-        self.assertEqual(schemas_of([], [Order])["Order"]["required"], ["status", "delivery", "count"])
+    def test_each_type_is_described_once(self):
+        self.assertEqual(schemas_of([Status, Order]).keys(), {"Status", "Order", "Delivery", "Problem"})
 
     def test_dataclass_that_a_model_reads_differently_has_a_name_of_its_own(self):
         schemas = schemas_of([Money, create_model("Bill", total=Money)])
@@ -92,24 +88,9 @@ class NameTests(SynchronousTestCase):
         self.assertEqual(titles, ["Order", "OrderOutput", "Order-Output-2"])
 
 
-class DefaultNameTests(SynchronousTestCase):
-    def test_type_that_is_only_returned_has_no_suffix(self):
-        document = describe([], [Order], stable_schema_names=False)
-        self.assertEqual(result_schema_of(document, "give0"), {"$ref": "#/components/schemas/Order"})
-
-    def test_argument_keeps_the_number_that_0_7_gives_it(self):
-        document = describe([Status, Order], stable_schema_names=False)
-        self.assertEqual(request_of(document, "take1")["schema"], {"$ref": "#/components/schemas/Order-2"})
-
-    def test_struct_and_its_model_keep_their_own_names_for_a_shared_type(self):
-        schemas = schemas_of([Receipt], stable_schema_names=False)
-        self.assertEqual(schemas["Order"]["properties"]["status"], {"$ref": "#/components/schemas/Status"})
-        self.assertEqual(schemas["Receipt-2"]["properties"]["status"], {"$ref": "#/components/schemas/Status-2"})
-
-
 class ContentTests(SynchronousTestCase):
     def test_serialized_result_always_has_a_field_with_a_factory(self):
-        self.assertIn("tags", schemas_of([], [Order], **VERSION_1)["Order-Output"]["required"])
+        self.assertIn("tags", schemas_of([], [Order])["Order-Output"]["required"])
 
     def test_struct_whose_default_is_a_model_is_described(self):
         self.assertEqual(schemas_of([], [Profile])["Profile-Output"]["required"], ["theme"])

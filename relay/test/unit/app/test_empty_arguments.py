@@ -19,7 +19,7 @@ TEXTS = (
 )
 
 
-class EmptyBodyMixin:
+class EmptyBodyTests(SynchronousTestCase):
     def receive(self, annotation, *default, codec=kinds.TEXT):
         """Return the argument that a handler gets for an empty body, or raise the caller's error."""
         received = []
@@ -28,7 +28,7 @@ class EmptyBodyMixin:
             received.append(value)
 
         take.__defaults__ = default
-        application = TypedApplication(keep_empty_text=self.keep_empty_text)
+        application = TypedApplication()
         application.add("take", take)
         error = application.call("take", b"", codec).error
         if error is not None:
@@ -62,21 +62,6 @@ class EmptyBodyMixin:
     def test_parameter_that_takes_no_text_names_its_missing_field(self):
         error = self.assertRaises(BadBody, self.receive, msgspec.defstruct("Order", ["item"]))
         self.assertIn("missing required field `item`", str(error))
-
-
-class DefaultTests(EmptyBodyMixin, SynchronousTestCase):
-    keep_empty_text = False
-
-    def test_empty_text_gives_the_default(self):
-        for annotation in TEXTS:
-            self.assertEqual(self.receive(annotation, "away"), "away", annotation)
-
-    def test_untyped_parameter_gets_an_empty_object(self):
-        self.assertEqual(self.receive(Any), {})
-
-
-class KeptTextTests(EmptyBodyMixin, SynchronousTestCase):
-    keep_empty_text = True
 
     def test_empty_text_replaces_the_default(self):
         for annotation in TEXTS:

@@ -4,11 +4,12 @@ import msgspec
 from pydantic import BaseModel, field_validator
 from zope.interface import implementer
 
-from relay.errors import RelayError
+from relay.backend import Worker
+from relay.client import Answer
+from relay.errors import ConfigError, RelayError
 from relay.interfaces import IRelayPlugin
 from relay.rooms import Room
-from relay.test.support.fixtures.links import capture_log_lines
-from relay.test.support.typed_replies import FILTERING, VERSION_1, TypedApplication, TypedNodeCase
+from relay.test.support.typed_replies import TypedApplication, TypedNodeCase
 
 ANN = {"name": "ann"}
 ROW = {"name": "ann", "password": "secret"}
@@ -20,6 +21,10 @@ class User(BaseModel):
 
 class StoredUser(User):
     password: str
+
+
+class Picture(BaseModel):
+    data: bytes
 
 
 class Table(msgspec.Struct):
@@ -108,48 +113,85 @@ class CardRoom(Room):
 
 class ResultCase(TypedNodeCase):
     def setUp(self):
-        self.start_with(
-            self.handlers, rooms={"classes": [f"{__name__}:{name}" for name in ("Shared", "Private", "Slow")]}
-        )
-        self.lines = capture_log_lines(self)
+        self.start_with(rooms={"classes": [f"{__name__}:{name}" for name in ("Shared", "Private", "Slow")]})
 
     def join(self, pattern):
         room = self.wait(self.connect_outside(user="ann").rooms.join_or_create(pattern))
         self.wait_until(lambda: room.state)
         return room
 
-    def assert_warned_once(self, remedy):
-        [warning] = [line for line in self.lines if "has sent the key 'password'" in line]
-        self.assertIn(remedy, warning)
 
+class OutsideClientTests(ResultCase):
+    def setUp(self):
+        super().setUp()
+        self.outsider = self.connect_outside(user="bob")
 
-class DefaultTests(ResultCase):
-    handlers = {}
+    def call(self, handler, **options):
+        self.wait(self.outsider.register("show", handler, **options))
+        return self.wait(self.client.call("show"))
 
-    def test_plugins_job_is_sent_whole_with_a_warning(self):
-        self.assertEqual(self.run_job(show).result, ROW)
-        self.assert_warned_once("set handlers.validate_results")
+    def test_job(self):
+        self.assertEqual(self.run_job(show, self.outsider).result, ANN)
 
-    def test_rooms_state_is_sent_whole_with_one_warning(self):
-        self.assertEqual(self.join("shared.*").state, {"dealer": ROW})
-        self.pass_time(1)
-        self.assert_warned_once("Shared.state")
+    def test_procedure(self):
+        self.assertEqual(self.call(show).value, ANN)
 
-    def test_worker_can_ask_for_its_annotation(self):
-        self.assertEqual(self.run_job(show, self.connect_outside(), validate_results=True).result, ANN)
-
-    def test_provider_can_ask_for_its_annotation(self):
-        self.wait(self.connect_outside().register("show", show, validate_results=True))
-        self.assertEqual(self.wait(self.client.call("show")).value, ANN)
-
-    def test_called_user_can_ask_for_its_annotation(self):
-        self.connect_outside(user="bob").on_call("show", show, validate_results=True)
+    def test_call_to_a_user(self):
+        self.outsider.on_call("show", show)
         self.assertEqual(self.wait(self.client.call("show", user="bob")).value, ANN)
+
+    def test_value_in_an_answer(self):
+        def wrap(request) -> User:
+            return Answer(ROW, metadata={"cache": "no"})
+
+        reply = self.call(wrap)
+        self.assertEqual((reply.value, reply.metadata), (ANN, {"cache": "no"}))
+
+    def test_value_in_an_answer_follows_the_other_members_of_a_union(self):
+        def wrap(request) -> User | Answer:
+            return Answer(ROW)
+
+        self.assertEqual(self.call(wrap).value, ANN)
+
+    def test_answer_alone_allows_any_value(self):
+        def wrap(request) -> Answer | None:
+            return Answer(ROW)
+
+        self.assertEqual(self.call(wrap).value, ROW)
+
+    def test_answer_in_msgpack_keeps_its_bytes(self):
+        def wrap(request) -> Picture:
+            return Answer({"data": b"\xff"} | ROW, codec="msgpack")
+
+        self.assertEqual(self.call(wrap).value, {"data": b"\xff"})
+
+    def test_encoded_body_in_an_answer_is_unchanged(self):
+        def wrap(request) -> Card:
+            return Answer(b"body", codec=200)
+
+        self.assertEqual(self.call(wrap).body, b"body")
+
+    def test_annotation_that_cannot_be_resolved_is_refused(self):
+        def show_unknown(request) -> "Unknown": ...  # noqa: F821
+
+        with self.assertRaisesRegex(ConfigError, "cannot be filtered.*import its types"):
+            self.call(show_unknown)
+
+    def test_validate_results_may_be_true(self):
+        self.assertEqual(self.call(show, validate_results=True).value, ANN)
+
+    def test_validate_results_may_not_be_false(self):
+        attempts = (
+            lambda: self.call(show, validate_results=False),
+            lambda: self.outsider.on_call("show", show, validate_results=False),
+            lambda: self.outsider.consume("jobs", show, validate_results=False),
+            lambda: Worker("ws://127.0.0.1:1").job("jobs", validate_results=False),
+        )
+        for attempt in attempts:
+            self.assertRaisesRegex(ConfigError, "validate_results=False.*declare each field", attempt)
 
 
 class FilteringTests(ResultCase):
-    handlers = FILTERING
-
     def test_plugins_job(self):
         self.assertEqual(self.run_job(show).result, ANN)
 
@@ -171,22 +213,11 @@ class FilteringTests(ResultCase):
         self.wait(self.client.register("show", show))
         self.assertEqual(self.wait(self.client.call("show")).value, ANN)
 
-    def test_worker_outside_the_node_is_told_of_its_own_option(self):
-        self.assertEqual(self.run_job(show, self.connect_outside()).result, ROW)
-        self.assert_warned_once("validate_results=True")
-
-    def test_rooms_state_is_sent_whole_with_a_warning(self):
-        self.assertEqual(self.join("shared.*").state, {"dealer": ROW})
-        self.assert_warned_once("handlers.serialize_results")
-
-    def test_job_without_models_is_sent_whole(self):
-        self.assertEqual(self.run_job(show_pet).result, {"name": "rex", "breed": "pug"})
-
-    def test_reply_without_models_is_sent_whole(self):
-        application = TypedApplication(**self.handlers)
+    def test_reply_without_models(self):
+        application = TypedApplication()
         application.add_result("show", Animal, Dog("rex", "pug"))
         body, _ = application.reply("show")
-        self.assertEqual(body, '{"name":"rex","breed":"pug"}')
+        self.assertEqual(body, '{"name":"rex"}')
 
     def test_rooms_view(self):
         self.assertEqual(self.join("private.*").state, ANN)
@@ -196,10 +227,6 @@ class FilteringTests(ResultCase):
 
     def test_rooms_reply(self):
         self.assertEqual(self.wait(self.join("shared.*").ask("dealer")), ANN)
-
-
-class VersionOneTests(ResultCase):
-    handlers = VERSION_1
 
     def test_rooms_state(self):
         self.assertEqual(self.join("shared.*").state, {"dealer": ANN})
@@ -212,7 +239,7 @@ class MaskingValidatorTests(TypedNodeCase):
     """The row of a card without an owner does not fit its model, whose validator masks the number."""
 
     def setUp(self):
-        self.start(CardPlugin(), defaults_version=2, rooms={"classes": [f"{__name__}:CardRoom"]})
+        self.start(CardPlugin(), rooms={"classes": [f"{__name__}:CardRoom"]})
         self.client = self.wait(self.node.connect(user="eve"))
 
     def assert_number_is_hidden(self, show):

@@ -16,8 +16,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from typing_extensions import TypeAliasType, TypedDict
 
 from relay.wire.bodies import encode_json
-from relay.wire.typed.results.converter import SAMPLE_STEPS_MAX, SAMPLING_PERIOD, ResultConverter, ResultPolicy
-from relay.wire.typed.results.traversal import Mode
+from relay.wire.typed.results.converter import ResultConverter
 
 T = TypeVar("T")
 ANN = {"name": "ann"}
@@ -212,75 +211,15 @@ LEAKS = [
 class ConverterCase(SynchronousTestCase):
     def setUp(self):
         self.warnings = []
-        self.policy = ResultPolicy(self.mode, self.warnings.append)
 
     def send(self, annotation, value, **options):
         self.warnings.clear()
-        return json.loads(encode_json(ResultConverter(annotation, "show", self.policy, **options).convert(value)))
+        return json.loads(
+            encode_json(ResultConverter(annotation, "show", self.warnings.append, **options).convert(value))
+        )
 
 
-class WarningTests(ConverterCase):
-    mode = Mode.WARN
-
-    def test_undeclared_key_is_sent_with_a_warning(self):
-        for annotation, value, _ in LEAKS:
-            self.assertEqual(self.send(annotation, value), json.loads(encode_json(value)))
-            self.assertRegex("".join(self.warnings), "^show has sent the key 'password'.*validate_results$", annotation)
-
-    def test_dumped_model_gets_none(self):
-        self.send(Price, Price(amount=5).model_dump(by_alias=True))
-        self.assertEqual(self.warnings, [])
-
-    def test_subclass_that_pydantic_limits_gets_none(self):
-        self.send(Box[Team], Box(Team(lead=STORED)))
-        self.assertEqual(self.warnings, [])
-
-    def test_name_in_place_of_an_alias(self):
-        self.send(Price, Price(amount=5).model_dump())
-        [warning] = self.warnings
-        self.assertRegex(warning, "the key 'cents' is declared as 'amount'.*handlers.serialize_results")
-
-    def test_serializer_that_is_not_applied(self):
-        self.assertEqual(self.send(Id, 5), 5)
-        [warning] = self.warnings
-        self.assertIn("a serializer is not applied", warning)
-
-    def test_handler_that_begins_to_leak_later_gets_one_warning(self):
-        converter = ResultConverter(Named, "show", self.policy)
-        for value in [Named("ann")] * 2 * SAMPLING_PERIOD + [ROW] * 3 * SAMPLING_PERIOD:
-            converter.convert(value)
-        self.assertEqual(len(self.warnings), 1)
-
-    def test_only_the_beginning_of_a_large_result_is_compared(self):
-        rows = [ANN] * SAMPLE_STEPS_MAX + [ROW]
-        self.assertEqual(self.send(list[Named], rows), rows)
-        self.assertEqual(self.warnings, [])
-
-    def test_member_of_a_union_that_was_tried_in_part_gets_none(self):
-        self.send(list[Named] | list[Account], [ROW] * SAMPLE_STEPS_MAX)
-        self.assertEqual(self.warnings, [])
-
-    def test_all_dictionaries_of_a_call_for_models_are_compared(self):
-        self.send(list[User], [ANN] * SAMPLE_STEPS_MAX + [ROW], refuses_misfits=True)
-        self.assertEqual(len(self.warnings), 1)
-
-    def test_annotation_that_raises_is_ignored(self):
-        def show() -> "Annotated[int, msgspec.Meta(gt=0, ge=0)]":
-            return 1
-
-        self.assertEqual(ResultConverter.for_handler(show, self.policy).convert(show()), 1)
-
-    def test_failed_comparison_does_not_fail_the_result(self):
-        class Unreadable(dict):
-            def items(self):
-                raise NotImplementedError
-
-        value = Unreadable(ANN)
-        self.assertIs(ResultConverter(Named, "show", self.policy).convert(value), value)
-        self.assertIn("cannot be compared", self.warnings[0])
-
-
-class FilteringMixin:
+class FilterTests(ConverterCase):
     def test_undeclared_key_is_left_out(self):
         for annotation, value, expected in LEAKS:
             self.assertEqual(self.send(annotation, value), expected, annotation)
@@ -323,7 +262,9 @@ class FilteringMixin:
         value = ROW
         for _ in range(sys.getrecursionlimit() * 2 // 3):
             value = Link(value)
-        self.assertIn(b'{"name":"ann"}', encode_json(ResultConverter(Link, "show", self.policy).convert(value)))
+        self.assertIn(
+            b'{"name":"ann"}', encode_json(ResultConverter(Link, "show", self.warnings.append).convert(value))
+        )
 
     def test_result_that_contains_itself_fails(self):
         value = Link(None)
@@ -337,34 +278,24 @@ class FilteringMixin:
     def test_annotation_is_found_behind_a_partial_with_unknown_parameters(self):
         def show(database: "Unknown", job) -> "User": ...  # noqa: F821
 
-        self.assertEqual(ResultConverter.for_handler(functools.partial(show, None), self.policy).convert(ROW), ANN)
+        self.assertEqual(
+            ResultConverter.for_handler(functools.partial(show, None), self.warnings.append).convert(ROW), ANN
+        )
 
     def test_annotation_that_cannot_be_resolved_is_reported(self):
         def show(job) -> "Unknown": ...  # noqa: F821
 
-        self.assertEqual(ResultConverter.for_handler(show, self.policy).convert(ROW), ROW)
-        self.assertIn("are sent whole", self.warnings[0])
+        [gap] = ResultConverter.for_handler(show, self.warnings.append).gaps
+        self.assertIn("cannot be filtered", gap)
+
+    def test_annotation_that_raises_is_reported(self):
+        def show() -> "Annotated[int, msgspec.Meta(gt=0, ge=0)]": ...
+
+        [gap] = ResultConverter.for_handler(show, self.warnings.append).gaps
+        self.assertIn("cannot be filtered", gap)
 
 
-class FilterTests(FilteringMixin, ConverterCase):
-    mode = Mode.FILTER
-
-    def test_field_that_a_subclass_hides_stays_hidden(self):
-        class Careful(StoredUser):
-            password: str = Field(exclude=True)
-
-        self.assertEqual(self.send(StoredUser, Careful(**ROW)), ANN)
-
-    def test_dictionary_is_neither_validated_nor_renamed(self):
-        self.assertEqual(self.send(Price, {"cents": 5} | ROW), {"cents": 5})
-
-    def test_subclass_keeps_its_tag_and_omits_its_defaults(self):
-        self.assertEqual(self.send(Event, Sale(password="secret")), {"type": "Sale"})
-
-
-class SerializeTests(FilteringMixin, ConverterCase):
-    mode = Mode.SERIALIZE
-
+class SerializeTests(ConverterCase):
     def test_serializer_applies_outside_a_model(self):
         self.assertEqual(self.send(tuple[Id, Box[Id], Named | Id], (1, Box(2), 3)), ["1", {"item": "2"}, "3"])
 

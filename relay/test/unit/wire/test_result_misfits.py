@@ -10,8 +10,7 @@ from pydantic import BaseModel, Field, PlainSerializer, RootModel, Secret, Secre
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.wire.bodies import encode_json
-from relay.wire.typed.results.converter import ResultConverter, ResultPolicy
-from relay.wire.typed.results.traversal import Mode
+from relay.wire.typed.results.converter import ResultConverter
 
 NUMBER = "4000123412349876"
 MISFIT = {"number": NUMBER, "limit": None}
@@ -77,7 +76,7 @@ def card_with(number_type, default=...):
 class MisfitTests(SynchronousTestCase):
     def send(self, annotation, value, **options):
         warnings = []
-        converter = ResultConverter(annotation, "show", ResultPolicy(Mode.SERIALIZE, warnings.append), **options)
+        converter = ResultConverter(annotation, "show", warnings.append, **options)
         sent = json.loads(encode_json(converter.convert(value)))
         self.flushWarnings()
         self.assertNotIn(NUMBER, "".join(warnings))

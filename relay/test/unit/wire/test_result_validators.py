@@ -27,8 +27,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from typing_extensions import TypeAliasType, TypedDict
 
 from relay.wire.bodies import encode_json
-from relay.wire.typed.results.converter import ResultConverter, ResultPolicy
-from relay.wire.typed.results.traversal import Mode
+from relay.wire.typed.results.converter import ResultConverter
 
 NUMBER = "4000123412349876"
 FITTING = {"number": NUMBER, "bank": "north", "limit": 1}
@@ -90,7 +89,7 @@ def holder_of(annotation):
 
 class ValidatorCase(SynchronousTestCase):
     def send(self, annotation, value, **options):
-        converter = ResultConverter(annotation, "show", ResultPolicy(Mode.SERIALIZE, lambda _: None), **options)
+        converter = ResultConverter(annotation, "show", lambda _: None, **options)
         sent = json.loads(encode_json(converter.convert(value)))
         self.flushWarnings()
         return sent

@@ -2,7 +2,7 @@
 
 Filtering only removes. It starts from what the value would write by itself, so a subclass that hides or masks a field
 of its base still does so. A part that does not fit its shape is filtered as far as possible, and never refused.
-With ``Mode.SERIALIZE``, it still gets its serializers, because they may mask a secret. For the same reason, a row
+It still gets its serializers, because they may mask a secret. For the same reason, a row
 loses the values that its validators would have seen.
 
 msgspec can encode values that are too deep for recursive Python functions. So each step is a generator, which yields a
@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-import math
 from collections.abc import Generator, Iterable
 from typing import Any, Final, NamedTuple
 
@@ -45,24 +44,6 @@ STACK_MAX: Final = 20_000
 Step = Generator[tuple[Shape, Any], Any, Any]
 
 
-class Mode(enum.Enum):
-    """What happens to a result that differs from its annotation."""
-
-    WARN = enum.auto()
-    """It is sent as it is. None of the application's validators and serializers run for the comparison."""
-    FILTER = enum.auto()
-    """The fields that are not declared are left out."""
-    SERIALIZE = enum.auto()
-    """It also gets the annotation's aliases, serializers, computed fields and defaults."""
-
-    @classmethod
-    def from_settings(cls, validate_results: bool, serialize_results: bool) -> Mode:
-        """Return the mode for these two settings of the section ``handlers``."""
-        if not validate_results:
-            return cls.WARN
-        return cls.SERIALIZE if serialize_results else cls.FILTER
-
-
 @dataclasses.dataclass
 class Differences:
     """How a value differs from its shape.
@@ -72,7 +53,7 @@ class Differences:
         wrong_tags: The number of wrong tags and literals.
         misfits: The number of missing fields and of values of another type.
         undeclared: The keys that the shape does not declare.
-        form: Describes the first difference that ``Mode.SERIALIZE`` would repair, or has failed to repair.
+        form: Describes the first difference that could not be repaired.
     """
 
     misplaced: int = 0
@@ -107,33 +88,24 @@ class Traversal:
 
     Args:
         keeps_bytes: Whether the codec can represent bytes.
-        is_serialized: Whether the value is pydantic's output, to which the serializers have been applied.
-        steps_max: The number of steps after which the rest of the value is ignored. It is only for ``Mode.WARN``.
+        is_serialized: Whether the value is pydantic's output, to which the serializers have been applied. It then only
+            loses its undeclared fields. Any other value also gets the annotation's aliases, serializers, computed
+            fields and defaults.
     """
 
-    def __init__(
-        self, mode: Mode, keeps_bytes: bool = False, is_serialized: bool = False, steps_max: float = math.inf
-    ) -> None:
+    def __init__(self, keeps_bytes: bool = False, is_serialized: bool = False) -> None:
         self.differences = Differences()
-        self._mode = mode
-        self._serializes = mode is Mode.SERIALIZE
         self._keeps_bytes = keeps_bytes
         self._is_serialized = is_serialized
-        self._steps_left = steps_max
         self._open_trials = 0
         self._open_refusals = 0
         self._trials: dict[tuple[Shape, int], tuple[Any, Differences, Any]] = {}
 
     def run(self, shape: Shape, value: Any) -> Any:
-        """Return what is to be encoded for ``value``. With ``Mode.WARN``, only ``differences`` has a meaning."""
+        """Return what is to be encoded for ``value``."""
         stack = [self._visit(shape, value, is_outermost=True)]
         result = None
-        outermost_differences = self.differences
         while stack:
-            self._steps_left -= 1
-            if self._steps_left < 0:
-                self.differences = outermost_differences  # An unfinished trial of a union's member proves nothing.
-                break
             try:
                 shape, result = stack[-1].send(result)
             except StopIteration as finished:
@@ -150,13 +122,13 @@ class Traversal:
 
     def filter_serialized(self, shape: Shape, output: Any) -> Any:
         """Filter pydantic's output. Where a value does not have its field's type, pydantic writes all of it."""
-        traversal = Traversal(Mode.FILTER, is_serialized=True)
+        traversal = Traversal(is_serialized=True)
         traversal.differences = self.differences
         return traversal.run(shape, output)
 
     def _visit(self, shape: Shape, value: Any, is_outermost: bool = False) -> Step:
         validator = None
-        if self._serializes and not self._open_trials:
+        if not self._is_serialized and not self._open_trials:
             validator = shape.validator if is_outermost else shape.nested_validator
         return self._visit_parts(shape, value) if validator is None else self._visit_whole(shape, validator, value)
 
@@ -268,7 +240,7 @@ class Traversal:
             if not any(differences.distance()):
                 break
         member, result, differences = min(trials, key=lambda trial: trial[2].distance())
-        if self._serializes and not self._open_trials:
+        if not self._is_serialized and not self._open_trials:
             return (yield member, value)  # A trial does not run the application's validators.
         self.differences.add(differences)
         return result
@@ -324,7 +296,7 @@ class Traversal:
                 continue
             is_final = field is None or (field.has_serializer and self._is_serialized)
             written[key] = item if field is None or is_final else (yield shape.field_shapes[field.name], item)
-        if self._serializes and shape.nested_validator is None:
+        if not self._is_serialized and shape.nested_validator is None:
             return (yield from self._complete(shape, value, written))
         if self._must_mask(shape):
             values = _values_by_name(shape, entries)
@@ -356,12 +328,7 @@ class Traversal:
         if must_mask and is_unrelated and shape.has_serializer:
             return {} if misses_validators else misfits.serialize_record(shape, values)
 
-        if self._mode is Mode.WARN:
-            sent = [field for field in own_shape.fields.values() if not field.is_excluded]
-            output = {field.key: vars(model).get(field.name) for field in sent} | (model.model_extra or {})
-            has_declared_types = True
-        else:
-            output, has_declared_types = self._serialize_as_own_class(model)
+        output, has_declared_types = self._serialize_as_own_class(model)
         if not isinstance(output, dict):
             return output
         has_declared_types &= not own_shape.has_duck_typing
@@ -378,16 +345,14 @@ class Traversal:
             source = own_shape.fields.get(field.name)
             if has_declared_types and source is not None and source.annotation == field.annotation:
                 continue  # pydantic has limited it to that annotation.
-            if self._mode is Mode.WARN:
-                yield shape.field_shapes[field.name], item
-            elif self._lacks_masks(shape.field_shapes[field.name], source, values.get(field.name)):
+            if self._lacks_masks(shape.field_shapes[field.name], source, values.get(field.name)):
                 # Start from the attribute, so that no serializer runs twice, unless that would undo the model's mask.
                 has_own_mask = own_shape.has_serializer or source is None or source.has_serializer
                 original = item if has_own_mask else getattr(model, field.name)
                 written[key] = yield shape.field_shapes[field.name], original
             else:
                 written[key] = self.filter_serialized(shape.field_shapes[field.name], item)
-        if self._serializes and shape.nested_validator is None:
+        if not self._is_serialized and shape.nested_validator is None:
             return (yield from self._complete(shape, None, written))
         if must_mask and is_unrelated:
             _mask_fields(shape, values, written, misses_validators)
@@ -403,8 +368,6 @@ class Traversal:
 
     def _visit_foreign_model(self, shape: Shape, model: Any) -> Step:
         """Filter a root model, or a model in the place of a container."""
-        if self._mode is Mode.WARN:
-            return self.run(shape, vars(model).get("root", vars(model)))
         output, _ = self._serialize_as_own_class(model)
         if self._must_mask(shape):
             # Serializers get the original values, unless that would undo a mask of the model's own.
@@ -447,7 +410,7 @@ class Traversal:
                 matches.append((key, item, None))
             elif field is None or field.is_excluded:
                 self.differences.undeclared.append(key)
-            elif self._serializes:
+            elif not self._is_serialized:
                 matches.append((field.key, item, field))
             else:
                 if key not in (field.key, field.alias):

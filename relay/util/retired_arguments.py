@@ -1,0 +1,20 @@
+"""The arguments that programs may still pass as True, although what they asked for is always done."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from relay.errors import ConfigError
+
+_UPGRADE_STEPS: Final = {
+    "validate_results": (
+        "results are always filtered by the handler's return annotation. Remove the argument, and declare each field "
+        "that you want to send"
+    ),
+}
+
+
+def check_retired_argument(name: str, value: object) -> None:
+    """Raise ``ConfigError`` with the upgrade step unless ``value`` is true."""
+    if not value:
+        raise ConfigError(f"{name}={value!r} is not supported: {_UPGRADE_STEPS[name]}")
