@@ -9,19 +9,16 @@ listeners:                          # local only; for remote clients use tcp:800
   - name: web                       # the demo app, HTTP and WebSocket
     address: tcp:8082:interface=127.0.0.1
     protocols: [http, websocket, wamp, mqtt, centrifuge]    # wamp is for Autobahn
-    wamp: {uris: verbatim}          # WAMP's URIs are the names in permissions, such as user.ann@example%2Ecom.orders
     # Pages from other origins, such as your front end's development server, must be listed:
     # websocket: {origins: ["http://localhost:5173"]}
   - name: stream                    # TCP clients
     address: tcp:8002:interface=127.0.0.1
     protocols: [relay, wamp, mqtt]  # with logins, MQTT clients send a token as the password
-    wamp: {uris: verbatim}
 
 cluster:
   name: "relay"
   node: 2
   listen: "tcp:7402:interface=127.0.0.1"
-  api: auto                         # with credentials, "relay raft" needs an admin key as --token
   peers:                            # the same on all nodes
     - {node: 1, address: "tcp:127.0.0.1:7401"}
     - {node: 2, address: "tcp:127.0.0.1:7402"}

@@ -18,9 +18,7 @@ import attrs
 import yaml
 
 from relay.backend import to_segment
-from relay.client.coordination.config import ConfigStore
 from relay.client.coordination.elections import Election
-from relay.client.coordination.keys import Keys
 from relay.test.support.doc_samples import SECRET, Setup, with_ports
 from relay.test.support.doubts import DoubtCase, Program, definitions, node_down, sample_with
 from relay.test.support.paths import EXAMPLES
@@ -96,13 +94,11 @@ class CountedPushTests(DoubtCase):
 
 
 class KeyValueTests(DoubtCase):
-    """The samples run in the background, as in an application. Watches give up at once, instead of after 30 seconds."""
+    """The samples run in the background, as in an application."""
 
     def setUp(self):
         self.node = self.start_node(Setup(), NO_RESUMPTION)
         self.printed = []
-        for method in (Keys.watch, ConfigStore.watch, Election.observe):
-            self.patch(method, "__kwdefaults__", method.__kwdefaults__ | {"retry_for_s": 0})
 
     def start_sample(self, name, *arguments):
         sample = sample_with("guides/key-value.md", f"def {name}(")

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 import os
 import sys
 from typing import Any
 
+from msgspec.structs import replace
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.app import Application
 from relay.config import Config, Handlers
-from relay.config.auth import Auth
+from relay.config.auth import EVERYTHING, Anonymous, Auth
 from relay.core.auth.chain import AuthenticatorChain
 from relay.core.hub import Hub
 from relay.errors import Denied, NoProvider, Refused, Unauthenticated
@@ -43,7 +45,9 @@ class ExampleTestCase(SynchronousTestCase):
         hub.local_providers.update(self.application.providers())
         hub.fallback_provider = self.application.unknown()
         threads: Any = ThreadlessReactor()  # no thread is needed here
-        self.authentication = AuthenticatorChain(Auth(), threads, None, threads, self.loaded, hub.unix_time)
+        guests = Anonymous(permissions=replace(EVERYTHING, bind=("{user}",)), names=True)
+        auth = Auth(order=("anonymous",), anonymous=guests)
+        self.authentication = AuthenticatorChain(auth, threads, None, threads, self.loaded, hub.unix_time)
         self.core.identify = self.authentication.identify
 
     def guest(self, user: str, **more: Any) -> FakeClient:
@@ -81,9 +85,12 @@ class ChatModerationTests(ExampleTestCase):
         self.publish(self.ann, {"text": "well\ndarn"})
         self.assertEqual([json.loads(m.body) for m in self.eve.receive(kinds.EVENT)], [{"text": "well\n****"}])
 
+    def test_word_in_a_compressed_body_is_filtered(self):
+        self.publish(self.ann, gzip.compress(b"heck"), codec=kinds.TEXT, filters=(kinds.GZIP,))
+        self.assertEqual([m.body for m in self.eve.receive(kinds.EVENT)], [b"****"])
+
     def test_unreadable_body_is_refused_in_rooms(self):
-        for more in ({"codec": kinds.RAW}, {"codec": kinds.TEXT, "filters": (kinds.CRC32C,)}):
-            self.assertEqual(self.code(self.publish(self.ann, b"heck", **more)), Refused.code)
+        self.assertEqual(self.code(self.publish(self.ann, b"heck", codec=kinds.RAW)), Refused.code)
         self.assertEqual(self.eve.receive(kinds.EVENT), [])
         self.assertEqual(self.publish(self.ann, b"heck", "other", codec=kinds.RAW).kind, kinds.REPLY)
 

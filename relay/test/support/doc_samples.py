@@ -96,13 +96,13 @@ def node_for(setup: Setup) -> NodeProcess:
     """Prepare a node with this setup, without starting it.
 
     The node keeps its own data directory and addresses: a page can only add settings to the listeners ``web`` and
-    ``stream``. As in the quick start, it has version 2 of the defaults, and local programs may publish over HTTP.
+    ``stream``. As in the quick start, local programs may publish over HTTP.
     Each ``{env: NAME}`` is set to ``SECRET`` in ``node.environment``, and the file is called ``relay.yaml``.
     """
     config = yaml.safe_load(setup.config) or {}
     config.pop("data", None)
     listeners = {each["name"]: each for each in config.pop("listeners", [])}
-    node = NodeProcess(merged({"defaults_version": 2, "api": {"this_machine": "publish"}}, config))
+    node = NodeProcess(merged({"api": {"this_machine": "publish"}}, config))
     node.config["listeners"] = [
         merged(each, listeners.pop(each["name"], {})) | {"address": each["address"]}
         for each in node.config["listeners"]

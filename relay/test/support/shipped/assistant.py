@@ -77,6 +77,8 @@ class AssistantCase(SynchronousTestCase):
         kept = re.sub(r"^(channels|handlers):\n( .*\n)+", "", file.read_text(), flags=re.MULTILINE)
         [proxies] = re.findall(r"`(proxies: .*?)`", (DOCS / GUIDE).read_text("utf-8"))
         kept = kept.replace("    http:", f"    {proxies}\n    http:")
+        [procedures] = re.findall(r"the permission `call` to `(.*?)`", (DOCS / GUIDE).read_text("utf-8"))
+        kept = kept.replace('["chat.*"]', procedures)
         added = "".join(block.code for block in blocks if block.language == "yaml")
         [existing_rules] = re.findall(r"^channels:\n(?: .*\n)+", file.read_text(), flags=re.MULTILINE)
         added = added.replace("channels:\n", existing_rules)
