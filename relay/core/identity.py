@@ -63,6 +63,7 @@ class Identity:
         subscription_expiries: The Unix times at which some of ``subscriptions`` end, by channel.
         client_claim: The ``client`` claim of a subscription token, which can name the only session that may use it.
         subscription_details: Those of ``subscriptions`` whose options the client's protocol may choose, by channel.
+        extended_for_s: The lifetime that a refresh hook last gave the session, or None. relay sets it.
     """
 
     user: str
@@ -106,6 +107,7 @@ class Identity:
     subscription_expiries: dict[str, float] | None = None
     client_claim: str = ""
     subscription_details: dict[str, SubscriptionDetails] | None = None
+    extended_for_s: float | None = None
 
     @property
     def source_kind(self) -> str:

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Final
 
 import attrs
 from twisted.internet.defer import Deferred
-from twisted.logger import Logger
 
 from relay.core.http_hooks.hook import HookClient
 from relay.errors import RelayError
@@ -16,9 +15,9 @@ if TYPE_CHECKING:
     from relay.core.sessions.manager import SessionManager
     from relay.core.sessions.session import Session
 
-log = Logger(namespace="relay.core.auth.callout")
-
 RETRY_S: Final = 3.0
+RENEWAL_S_MIN: Final = 5.0
+"""Keeps a client that logs in just before its token expires from having the hook asked in a busy loop."""
 APPLICATION_SOURCES: Final = ("http:", "jwt:")
 """The credentials that the application has issued. It cannot extend others, such as API tickets."""
 
@@ -29,7 +28,6 @@ class SessionRefresher:
     def __init__(self, hook: HookClient, sessions: SessionManager) -> None:
         self._hook = hook
         self._sessions = sessions
-        self._has_warned_of_lifetime = False
 
     def refresh(self, session: Session) -> None:
         """Start asking the hook about ``session``."""
@@ -54,19 +52,21 @@ class SessionRefresher:
 
         if response.meta is not None:
             session.identity = attrs.evolve(session.identity, meta=response.meta)
-        if response.expires_in_s is None:
-            self._warn_of_missing_lifetime()
-        self._sessions.tokens.extend(session, response.expires_in_s)
+        lifetime_s = response.expires_in_s
+        # In Centrifugo's formats, an approval without a time is the documented way to end a session's expiry.
+        if lifetime_s is None and self._hook.settings.format == "relay":
+            lifetime_s = _previous_lifetime_s(session)
+        self._sessions.tokens.extend(session, lifetime_s)
 
-    def _warn_of_missing_lifetime(self) -> None:
-        # In Centrifugo's formats, this is the documented way to end a session's expiry.
-        if self._has_warned_of_lifetime or self._hook.settings.format != "relay":
-            return
-        self._has_warned_of_lifetime = True
-        log.warn(
-            "http_hooks: the refresh hook has approved a session without expires_in_s, so that session never expires, "
-            "and the hook is not asked about it again; return expires_in_s, or answer 403 to let a session expire"
-        )
+
+def _previous_lifetime_s(session: Session) -> float:
+    """Return the time for which the session was last extended, or else the lifetime of its credential."""
+    identity = session.identity
+    if identity.extended_for_s is not None:
+        return identity.extended_for_s
+    assert identity.expires_at is not None  # The hook is asked only about sessions that expire.
+    valid_since = identity.issued_at or identity.authenticated_at or session.started_at
+    return max(identity.expires_at - valid_since, RENEWAL_S_MIN)
 
 
 def _may_extend(session: Session, expires_at: float | None) -> bool:

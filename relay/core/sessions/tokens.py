@@ -93,7 +93,9 @@ class TokenIndex:
         """Let a session's credentials expire in ``lifetime_s`` seconds, or never if that is None."""
         self._cancel_timer(session)
         expires_at = None if lifetime_s is None else self._hub.clock_watch.now() + lifetime_s
-        session.identity = attrs.evolve(session.identity, expires_at=expires_at, expires_in=True)
+        session.identity = attrs.evolve(
+            session.identity, expires_at=expires_at, expires_in=True, extended_for_s=lifetime_s
+        )
         self._start_timer(session, paced=True)
         if session.persistent is not None:
             session.persistent.mark_core_changed()

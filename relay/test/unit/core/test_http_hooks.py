@@ -11,7 +11,7 @@ from relay.admin.monitoring.rejection_log import RejectionLog
 from relay.config import Config
 from relay.config.auth import Auth, Jwt
 from relay.core.auth.chain import AuthenticatorChain
-from relay.core.http_hooks.refresh import RETRY_S
+from relay.core.http_hooks.refresh import RENEWAL_S_MIN, RETRY_S
 from relay.node.checks.config import problems
 from relay.test.support.fixtures.configured_core import ConfiguredCore
 from relay.test.support.fixtures.core import FakeClient
@@ -257,27 +257,51 @@ class RefreshTests(HookCase):
 
 
 class EmptyRefreshApprovalTests(SynchronousTestCase):
-    def approve_two_sessions(self, hook_format, **response):
-        """Return the warnings about the approvals."""
-        lines = capture_log_lines(self)
-        node = ConfiguredCore(config_with_hook("refresh", format=hook_format))
-        for user in ("ann", "bob"):
-            client = node.core.connect(token=sign({"sub": user, "exp": node.core.hub.unix_time() + 12}))
-            node.core.pass_time(7)
-            node.respond(**response)
-            node.core.pass_time(7)
-            self.assertEqual(client.receive(kinds.GOODBYE), [])
-        return [line for line in lines if "never expires" in line]
+    def log_in(self, hook_format="relay", remaining_s=12, age_s=None):
+        """Log in, and wait until the hook has been asked."""
+        self.node = ConfiguredCore(config_with_hook("refresh", format=hook_format))
+        now = self.node.core.hub.unix_time()
+        claims = {} if age_s is None else {"iat": now - age_s}
+        self.client = self.node.core.connect(token=sign({"sub": "ann", "exp": now + remaining_s, **claims}))
+        self.node.core.pass_time(remaining_s / 2 + 0.2)
 
-    def test_one_warning_names_the_remedy(self):
-        [warning] = self.approve_two_sessions("relay")
-        self.assertIn("return expires_in_s, or answer 403", warning)
+    def remaining_s(self):
+        return self.client.connection.session.identity.expires_at - self.node.core.hub.unix_time()
 
-    def test_no_warning_with_a_lifetime(self):
-        self.assertEqual(self.approve_two_sessions("relay", expires_in_s=100), [])
+    def test_renews_the_lifetime_of_the_token(self):
+        self.log_in(age_s=588)
+        self.node.respond()
+        self.assertAlmostEqual(self.remaining_s(), 600, delta=0.5)
 
-    def test_no_warning_in_centrifugos_format(self):
-        self.assertEqual(self.approve_two_sessions("centrifugo", result={}), [])
+    def test_lifetime_of_a_token_without_iat_counts_from_the_login(self):
+        self.log_in()
+        self.node.respond()
+        self.assertAlmostEqual(self.remaining_s(), 12, delta=0.5)
+
+    def test_login_just_before_the_expiry_gets_the_shortest_renewal(self):
+        self.log_in(remaining_s=1)
+        self.node.respond()
+        self.assertAlmostEqual(self.remaining_s(), RENEWAL_S_MIN, delta=0.5)
+
+    def test_renews_the_lifetime_that_the_hook_gave_last(self):
+        self.log_in()
+        self.node.respond(expires_in_s=20)
+        self.node.core.pass_time(11)
+        self.node.respond()
+        self.assertAlmostEqual(self.remaining_s(), 20, delta=0.5)
+
+    def test_session_expires_once_the_hook_rejects_it(self):
+        self.log_in()
+        self.node.respond()
+        self.node.core.pass_time(7)
+        self.node.respond(403)
+        self.node.core.pass_time(7)
+        self.assertEqual(self.client.goodbye().reason, kinds.EXPIRED)
+
+    def test_ends_the_expiry_in_centrifugos_format(self):
+        self.log_in("centrifugo")
+        self.node.respond(result={})
+        self.assertIsNone(self.client.connection.session.identity.expires_at)
 
 
 class ForwardedHeaderTests(SynchronousTestCase):
