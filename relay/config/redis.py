@@ -110,9 +110,9 @@ class Redis(Section, frozen=True, kw_only=True):
             ge=0,
             le=900,
             description="while the node's clock is at most this far from Redis's, it accepts a token that is valid by "
-            "either; 0: only Redis's clock counts",
+            "either, which suits an unreliable clock in Redis; 0: only Redis's clock counts",
         ),
-    ] = 900.0
+    ] = 0.0
     wait_replicas: Annotated[
         int, Meta(ge=0, le=16, description="replicas that must have a write before relay acknowledges it")
     ] = 0

@@ -62,6 +62,8 @@ class RedisDeployment(NetworkedDeployment):
 
     def settings_for(self, node: FaultNode) -> dict[str, Any]:
         redis = {**self._address_for(node), "silent_s": self.options.silent, "wait_replicas": self.wait_replicas}
+        # Only a node that tolerates a slow clock could accept a revoked token after its expiry.
+        redis["clock_tolerance_s"] = 900
         return {"store": {"kind": "redis"}, "redis": redis, "workers": self.options.node_workers}
 
     def _address_for(self, node: FaultNode) -> dict[str, Any]:

@@ -27,7 +27,7 @@ class SkewCase(SynchronousTestCase):
     def setUp(self):
         self.skew_s = 0
         self.core = Core(CONFIG)
-        self.core.hub.clock_skew = ClockSkew(lambda: self.skew_s)
+        self.core.hub.clock_skew = ClockSkew(lambda: self.skew_s, TOLERATED_S)
         self.credentials = Credentials(Path(self.mktemp()), self.core)
         self.revocations = self.credentials.revocations
         self.redis_time = int(self.core.hub.unix_time())
@@ -77,20 +77,25 @@ class TokenTests(SkewCase):
 
 
 class ToleranceTests(SkewCase):
-    def configure(self, **redis):
+    def configure(self, skew_s=-600, **redis):
         deployment = RedisDeployment(msgspec.convert({"redis": redis}, Config), SingleProcess())
-        deployment.redis_clock = SimpleNamespace(follows_redis=True, skew_s=-600)
+        deployment.redis_clock = SimpleNamespace(follows_redis=True, skew_s=skew_s)
         self.core.hub.clock_skew = deployment.clock_skew
         self.credentials = Credentials(Path(self.mktemp()), self.core)
 
-    def test_by_default_the_system_clock_counts_too(self):
-        self.configure()
+    def test_within_the_tolerance_the_system_clock_counts_too(self):
+        self.configure(clock_tolerance_s=601)
         self.assertTrue(self.accepts(exp=self.redis_time - 300))
 
-    def test_without_tolerance_only_the_clock_of_redis_counts(self):
-        self.configure(clock_tolerance_s=0)
+    def test_by_default_only_the_clock_of_redis_counts(self):
+        self.configure()
         self.assertFalse(self.accepts(exp=self.redis_time - 300))
         self.assertTrue(self.accepts(exp=self.redis_time + 300))
+
+    def test_by_default_a_revocation_covers_tokens_that_are_new_by_the_system_clock(self):
+        self.configure(skew_s=600)
+        self.credentials.revoke(user="ann")
+        self.assertFalse(self.accepts(iat=self.redis_time + 599))
 
     def test_revocations_are_kept_for_nodes_that_tolerate_more(self):
         self.configure(clock_tolerance_s=0)
