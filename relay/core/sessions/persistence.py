@@ -894,7 +894,7 @@ class SessionPersistence:
             self._sessions.rights.close(session, "its stored state is damaged")
             raise
         self._sessions.tokens.watch(session)
-        return session if self._sessions.rights.review(session) else None
+        return session if self._sessions.rights.review(session, is_restored=True) else None
 
     def _restore_contents(self, session: Session, record: StoredSession, state: PersistedState, ends_ms: int) -> None:
         """Give a restored session its subscriptions, wills and positions. The caller must review its permissions."""

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Final
 import attrs
 
 from relay import errors
+from relay.config.auth import NOTHING
 from relay.core.auth.grant import KeyReplaced
 from relay.core.auth.wamp_logins import check_wamp_login
 from relay.core.authorization import allows_everything, session_may, subscription_request
@@ -110,14 +111,18 @@ class SessionRights:
                 f"the realm {identity.realm!r} has no role {identity.known_as!r} (auth.required_roles)"
             )
 
-    def review(self, session: Session) -> bool:
-        """Check the session's credentials and its role's rules again. Return False if the session was closed."""
-        is_open = self._review_credential(session)
+    def review(self, session: Session, is_restored: bool = False) -> bool:
+        """Check the session's credentials and its role's rules again. Return False if the session was closed.
+
+        Args:
+            is_restored: Whether the session has just been read from the store.
+        """
+        is_open = self._review_credential(session, is_restored)
         if is_open and session.migration is None:
             self._sessions.role_changes.apply_changed_rules(session)
         return is_open
 
-    def _review_credential(self, session: Session) -> bool:
+    def _review_credential(self, session: Session, is_restored: bool) -> bool:
         if session.is_in_process:  # It has no credential.
             self._recheck_subscriptions(session)
             return True
@@ -135,6 +140,9 @@ class SessionRights:
 
         if session.migration is not None:
             return True  # it is reviewed again when it arrives or is resumed
+        if (is_restored or identity is session.identity) and _awaits_permissions(session, identity):
+            session.identity = attrs.evolve(session.identity, permissions=identity.permissions)
+            return True
         if identity is session.identity:
             self._recheck_subscriptions(session)
             return True
@@ -364,6 +372,16 @@ def notify_revoked(session: Session, kind: int, name: str, reason: errors.RelayE
     if prefix:
         message.fields = {**(message.fields or {}), kinds.NAME_PREFIX: prefix}
     session.send(message)
+
+
+def _awaits_permissions(session: Session, identity: Identity) -> bool:
+    """Return whether a stored session keeps its subscriptions for now, although ``identity`` has no permission at all.
+
+    A node that starts with a file that lacks ``permissions`` must not end them, because the device would not learn of
+    that, and correcting the file would not bring them back. The device gets nothing until it logs in, which rechecks
+    the subscriptions and the buffered events.
+    """
+    return session.peer is None and session.persistent is not None and identity.permissions.permit == NOTHING
 
 
 def _matches_any(patterns: list[str], channel: str) -> bool:

@@ -424,13 +424,47 @@ class StoredSessionTests(SynchronousTestCase):
 
     def test_configuration_changed_while_the_node_was_down(self):
         self.store(token("dev"))
-        self.start(jwt=issuer(permissions={}))
+        self.start(jwt=issuer(permissions={"subscribe": ["news"]}))
         (session,) = self.node.core.hub.sessions.values()
         self.assertEqual(session.subscriptions, {})
 
         self.mqtt.turn()
         self.start(jwt=issuer(secret="n" * 32))
         self.assertEqual(self.node.core.hub.sessions, {})
+
+    def start_without_permissions(self):
+        """Store a session that has one message waiting, and start a node that gives its user no permissions."""
+        self.store(token("dev"))
+        self.publish()
+        self.start(jwt=issuer(permissions={}))
+        self.node.reload()
+        self.mqtt.turn()
+
+    def test_start_without_permissions_destroys_nothing(self):
+        self.start_without_permissions()
+        self.start()
+        client = self.device(token("dev"))
+        self.assertEqual(len(client.inbox), 1)
+        self.publish()
+        self.assertEqual(len(client.receive()), 1)
+
+    def test_device_that_returns_without_permissions_gets_nothing(self):
+        self.start_without_permissions()
+        self.publish()
+        client = self.device(token("dev"))
+        self.publish()
+        self.assertEqual(client.inbox + client.receive(), [])
+
+    def test_session_that_awaits_permissions_has_none(self):
+        self.start_without_permissions()
+        (session,) = self.node.core.hub.sessions.values()
+        self.assertFalse(session.identity.permissions.allows("publish", "secret.m"))
+
+    def test_reload_without_permissions_ends_the_subscriptions(self):
+        self.store(token("dev"))
+        self.node.reload(jwt=issuer(permissions={}))
+        (session,) = self.node.core.hub.sessions.values()
+        self.assertEqual(session.subscriptions, {})
 
     def test_collected_messages_go_only_to_a_token_that_may_read_them(self):
         for permissions, count in (({}, 0), (WIDE, 1)):
