@@ -42,14 +42,6 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
   {{- end -}}
 {{- end -}}
 {{- $_ := set $config "data" "/var/lib/relay/data" -}}
-{{- /* The operator makes the backups. This is not in values.yaml, because a pod of version 0.8 would reject it. */ -}}
-{{- if ge (int (get $config "defaults_version")) 2 -}}
-  {{- range get (get $config "api" | default dict) "keys" | default list -}}
-    {{- if and (eq (get . "name") "operator") (not (hasKey . "confined")) -}}
-      {{- $_ := set . "confined" false -}}
-    {{- end -}}
-  {{- end -}}
-{{- end -}}
 {{- $ports := dict "web" 8080 "stream" 8000 "admin" 9080 -}}
 {{- /* A tcp6 endpoint accepts IPv4 connections too. */ -}}
 {{- $endpointType := ternary "tcp" "tcp6" (empty .Values.ipv6) -}}
