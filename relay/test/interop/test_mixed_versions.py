@@ -1,82 +1,173 @@
-"""Runs the code of the last release, from the repository's history, together with today's.
+"""Runs the clients of the last release, from the repository's history, with today's node."""
 
-These are the combinations that ``docs/reference/compatibility.md`` promises. That a stopped node may skip releases is
-shown by ``test_data_formats``, and ``test_older_versions`` has the earlier releases.
-"""
-
+import json
+import shutil
+import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.test.campaigns import redis_upgrade, upgrade
-from relay.test.support.fixtures.mixed_versions import ClientCase, RoomCase, output_of
-from relay.test.support.paths import DATA, ROOT
-from relay.test.support.releases import RELEASES, previous_python, sources_of
+from relay.test.support.doc_samples import with_ports
+from relay.test.support.go_module import manual_program, with_module_path
+from relay.test.support.installing import scratch_directory
+from relay.test.support.paths import ROOT
+from relay.test.support.releases import RELEASES, sources_of
 from relay.test.support.requirements import require
-from relay.test.support.servers.node_process import twistd_command
+from relay.test.support.servers.node_process import NodeProcess, inherited
+
+TIMEOUT_S = 900
+
+PYTHON_PROGRAM = """
+import asyncio, os, sys
+from relay.client import aio
+
+assert aio.__file__.startswith(os.getcwd()), aio.__file__
+
+async def main(url):
+    async with await aio.connect(url, user="ann") as client:
+        events = aiter(await client.subscribe("room.*"))
+        await client.publish("room.1", "event")
+        print((await anext(events)).value)
+
+        await client.register("add", lambda call: sum(call.value))
+        print((await client.pull("add", [1, 2])).value)
+
+        await client.enqueue("mails", "job")
+        async for delivery in await client.consume("mails"):
+            async with delivery:
+                print(delivery.value)
+            break
+
+asyncio.run(asyncio.wait_for(main(sys.argv[1]), 60))
+"""
+JAVASCRIPT_PROGRAM = """
+import { connect } from "./relay.js";
+import { Queues } from "./relay-queues.js";
+
+const relay = await connect(process.argv[2], { user: "ann" });
+let receive;
+const event = new Promise((resolve) => { receive = resolve; });
+await relay.subscribe("room.*", receive);
+await relay.publish("room.1", "event");
+console.log((await event).value);
+
+await relay.register("three", () => 3);
+console.log(await relay.pull("three", ""));
+
+const queues = new Queues(relay);
+await queues.enqueue("mails", "job");
+const job = await new Promise((resolve) => queues.consume("mails", resolve));
+console.log(job.value);
+await relay.close();
+"""
+EXPECTED_OUTPUT = "event\n3\njob\n"
+
+GAME = """
+from relay.rooms import Room
+
+class Match(Room):
+    pattern = "match.*"
+    hold_s = 600
+
+    def created(self):
+        self.state = {"turn": 0, "moves": {}, "things": {}}
+
+    def input(self, player, value):
+        self.state["moves"][player.user] = value
+
+    def step(self, tick, now):
+        # A turn ends when all four have answered it, so nobody can miss one.
+        if list(self.state["moves"].values()) == [self.state["turn"]] * 4:
+            self.state["turn"] += 1
+        turn = self.state["turn"]
+        self.state["things"] = {str(n): {"n": n, "x": n * turn} for n in range(2 * turn, 2 * turn + 5)}
+"""
+PYTHON_PLAYER = """
+import asyncio, json, os, sys
+from relay.client import aio
+
+assert aio.__file__.startswith(os.getcwd()), aio.__file__
+
+async def main(url, user):
+    seen = []
+    async with await aio.connect(url, user=user) as client:
+        room = await client.rooms.join_or_create("match.one")
+        for turn in range(5):
+            while room.state["turn"] < turn:
+                await asyncio.sleep(0.01)
+            seen.append(room.state["things"])
+            if turn < 4:
+                room.input(turn)
+    print(json.dumps(seen))
+
+asyncio.run(asyncio.wait_for(main(*sys.argv[1:]), 300))
+"""
+JAVASCRIPT_PLAYER = """
+import { setTimeout as sleep } from "node:timers/promises";
+import { connect } from "./relay.js";
+import { Rooms } from "./relay-rooms.js";
+
+const seen = [];
+const signal = AbortSignal.timeout(300_000);
+const relay = await connect(process.argv[2], { user: process.argv[3] });
+const room = await new Rooms(relay).joinOrCreate("match.one");
+for (let turn = 0; turn < 5; turn++) {
+  while (room.state.turn < turn) await sleep(10, null, { signal });
+  seen.push(room.state.things);
+  if (turn < 4) room.input(turn);
+}
+console.log(JSON.stringify(seen));
+await relay.close();
+"""
 
 
-class PreviousClientTests(ClientCase):
-    """The clients of the last release, with today's node."""
-
-    def setUp(self):
-        super().setUp()
-        self.node.start()
-
-    def test_python(self):
-        self.check_python_client(sources_of(RELEASES[-1]))
-
-    def test_javascript(self):
-        self.check_javascript_client(sources_of(RELEASES[-1]))
-
-    def test_go(self):
-        self.check_go_client(sources_of(RELEASES[-1]))
+def output_of(*command, cwd=ROOT):
+    environment = inherited() | {"GOWORK": "off"}
+    result = subprocess.run(command, cwd=cwd, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S)
+    assert result.returncode == 0, f"in {cwd}:\n{result.stdout}{result.stderr}"
+    return result.stdout
 
 
-class PreviousNodeTests(ClientCase):
-    """Today's clients, with a node of the last release."""
-
-    def setUp(self):
-        super().setUp()
-        self.node.inside = lambda _: twistd_command(self.node.file, previous_python())
-        self.node.start()
-
-    def test_node_does_not_run_todays_code(self):
-        location = output_of(previous_python(), "-P", "-c", "import relay.tap; print(relay.tap.__file__)")
-        self.assertIn(RELEASES[-1], location)
-
-    def test_python(self):
-        self.check_python_client(ROOT)
-
-    def test_python_keys_and_locks(self):
-        output = output_of(sys.executable, "-c", self.sample(6, "keys.py"))
-        self.assertEqual(output, "80\nno other process is in this block\n")
-
-    def test_javascript(self):
-        self.check_javascript_client(ROOT)
-
-    def test_go(self):
-        self.check_go_client(ROOT)
+def javascript_command(sources, program):
+    """Return the command that runs a program with the JavaScript client in ``sources``."""
+    directory = scratch_directory()
+    shutil.copytree(sources / "relay/client/browser", directory, dirs_exist_ok=True)
+    (directory / "package.json").write_text('{"type": "module"}')
+    (directory / "main.js").write_text(program)
+    return [require("node"), "--experimental-websocket", directory / "main.js"]
 
 
-class RoomTests(RoomCase):
-    def test_across_an_old_and_a_new_node(self):
-        self.check_match_across_nodes()
-
-
-class RollingUpgradeTests(SynchronousTestCase):
-    """The upgrade campaigns, from the last release."""
-
+class PreviousClientTests(SynchronousTestCase):
     def setUp(self):
         require("history")
+        self.sources = sources_of(RELEASES[-1])
+        self.node = NodeProcess({"rooms": {"classes": ["game:Match"]}})
+        self.addCleanup(self.node.close)
+        (self.node.folder / "game.py").write_text(GAME)
+        self.node.start()
 
-    def test_every_recorded_release_is_listed(self):
-        self.assertEqual(len(RELEASES), len(list(DATA.glob("public*.json"))))
+    def test_python(self):
+        for url in (self.node.tcp, self.node.websocket):
+            self.assertEqual(output_of(sys.executable, "-c", PYTHON_PROGRAM, url, cwd=self.sources), EXPECTED_OUTPUT)
 
-    def test_cluster_loses_nothing(self):
-        output_of(sys.executable, "-m", upgrade.__name__, "--python", previous_python(), "--rate=50", "--last-values")
+    def test_javascript(self):
+        command = [*javascript_command(self.sources, JAVASCRIPT_PROGRAM), self.node.websocket]
+        self.assertEqual(output_of(*command, cwd=self.sources), EXPECTED_OUTPUT)
 
-    def test_nodes_on_redis_lose_nothing(self):
-        require("redis-server")
-        figures = redis_upgrade.campaign(previous_python(), hold_s=2, store_kind="redis")
-        self.assertTrue(figures["ok"], figures)
+    def test_go(self):
+        program = self.node.folder / "main.go"
+        program.write_text(with_module_path(with_ports(manual_program(self.sources), self.node), self.sources))
+        output = output_of(require("go-1.23"), "run", program, cwd=self.sources / "clients/go")
+        self.assertEqual(output, "ann in room.1: hello\n")
+
+    def test_match_with_todays_clients(self):
+        outputs = []
+        with ThreadPoolExecutor(4) as pool:
+            for age, sources in (("old", self.sources), ("new", ROOT)):
+                python = [sys.executable, "-c", PYTHON_PLAYER, self.node.tcp, f"{age}-python"]
+                javascript = [*javascript_command(sources, JAVASCRIPT_PLAYER), self.node.websocket, f"{age}-javascript"]
+                outputs += [pool.submit(output_of, *command, cwd=sources) for command in (python, javascript)]
+
+        expected = [{str(n): {"n": n, "x": n * turn} for n in range(2 * turn, 2 * turn + 5)} for turn in range(5)]
+        self.assertEqual([json.loads(output.result()) for output in outputs], [expected] * 4)

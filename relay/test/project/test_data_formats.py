@@ -37,6 +37,7 @@ from relay.test.support.polling import wait_until
 from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.redis_process import RedisProcess
+from relay.test.support.settings import ALL_PERMISSIONS
 from relay.test.tools.make_format import (
     BEGINNING,
     CANCEL_KEY,
@@ -125,6 +126,9 @@ class FixtureCase(SynchronousTestCase):
         Thread(target=self.receiver.serve_forever, daemon=True).start()
         self.addCleanup(self.receiver.shutdown)
         config = self.written["config"]
+        # These logins relied on the permissions that a credential had by default.
+        for credential in (*config["auth"]["static"], *config["auth"].get("jwt", ())):
+            credential.setdefault("permissions", ALL_PERMISSIONS)
         config["webhooks"][0]["url"] = f"http://127.0.0.1:{self.receiver.server_port}/"
         return config
 

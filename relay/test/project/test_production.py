@@ -25,6 +25,7 @@ import yaml
 from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.cli._config_generator import BUDGET_SECTIONS
 from relay.cli.main import cli
 from relay.client import aio
 from relay.client.options import ClientOptions, TlsFiles
@@ -61,7 +62,7 @@ class ProductionTests(SynchronousTestCase):
         self.folder = Path(tempfile.mkdtemp(prefix="relay-production-"))
         self.addCleanup(shutil.rmtree, self.folder)
         file = self.folder / "relay.yaml"
-        file.write_text(PROJECT + (DEPLOY / "defaults-2.yaml").read_text())
+        file.write_text(PROJECT + BUDGET_SECTIONS)
         command = ["production", str(file), "--name=relay.example.org", "--origin=https://app.example.org"]
         CliRunner().invoke(cli, command, catch_exceptions=False)
 

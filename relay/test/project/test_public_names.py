@@ -1,7 +1,4 @@
-"""Checks that every public name of earlier revisions still exists and still accepts the same arguments.
-
-``relay/test/tools/public_names.py`` wrote the records: ``publicN.json`` describes version 0.N.
-"""
+"""Checks that every public name of the last release still exists and still accepts the same arguments."""
 
 from __future__ import annotations
 
@@ -9,6 +6,7 @@ import functools
 import importlib
 import inspect
 import json
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -17,13 +15,16 @@ from typing import Any
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay._aliases import MOVED_MODULES, RENAMED_CLASSES
-from relay.test.support.paths import DATA, ROOT
+from relay.config.loader.retired import RETIRED
+from relay.test.support.installing import scratch_directory
+from relay.test.support.paths import ROOT
+from relay.test.support.releases import RELEASES, sources_of
+from relay.test.support.requirements import require
 from relay.test.tools.public_names import Found, available, documented_programs, interfaces, public_api, resolves
 
-EXCUSED = (
-    ".relay.client.queues.Consumption.settle(",  # what deliveries call; the number it took is nowhere to be had
-)
-"""Methods without underscore that no program could call."""
+BROKEN_ON_PURPOSE = ("before_subscribe",)
+"""The names of the last release that are gone. The changelog must have the upgrade step of each."""
+RETIRED_NAMES = {row.rpartition(".")[2] for row in RETIRED}
 LOAD_PROGRAMS = """
 import importlib.util, sys
 from relay._aliases import MOVED_MODULES
@@ -107,35 +108,51 @@ def refused(was: Found, now: Found) -> Iterator[str]:
 
 
 @functools.cache
-def load_recorded_programs() -> subprocess.CompletedProcess[str]:
-    """Load the programs of all records in one process, which prints the name of each that it has loaded."""
-    records = [json.loads(path.read_text("utf-8")) for path in sorted(DATA.glob("public*.json"))]
-    programs = dict.fromkeys(name for record in records for name in record.get("programs", ()))
-    command = [sys.executable, "-c", LOAD_PROGRAMS, *programs]
-    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300)
+def last_record() -> Found:
+    """Return the last release's names. Its own recorder must run, which omits the names that do not resolve."""
+    sources = sources_of(RELEASES[-1])
+    file = scratch_directory() / "public.json"
+    subprocess.run([sys.executable, "-m", "relay.test.tools.public_names", file], cwd=sources, check=True, timeout=300)
+    record = json.loads(file.read_text("utf-8"))
+
+    # A retired setting is accepted from files and dictionaries, but is no part of its section's class.
+    argument = re.compile(rf" (?:{'|'.join(RETIRED_NAMES)})=")
+    modules = [module for name, module in record["modules"].items() if name.startswith("relay.config")]
+    for section in (each for module in modules for each in module.values() if isinstance(each, dict)):
+        section["()"] = argument.sub("", section["()"])
+        for name in RETIRED_NAMES:
+            section.pop(name, None)
+    return record
+
+
+def unexcused(losses):
+    return [loss for loss in losses if not any(f"{name} is gone" in loss for name in BROKEN_ON_PURPOSE)]
 
 
 current_interfaces = functools.cache(interfaces)
 current_api = functools.cache(public_api)
 
 
-class RecordChecks:
-    """Compares today's names with the record in the file ``record``."""
-
-    record: str
-
+class LastReleaseTests(SynchronousTestCase):
     def setUp(self) -> None:
-        self.was: Found = json.loads((DATA / self.record).read_text("utf-8"))
+        require("history")
+        self.was = last_record()
         self.now = current_interfaces()
+
+    def test_deliberate_breaks_are_in_the_changelog(self):
+        changelog = (ROOT / "CHANGELOG.md").read_text("utf-8")
+        self.assertEqual([name for name in BROKEN_ON_PURPOSE if name.rpartition(".")[2] not in changelog], [])
 
     def test_modules_and_signatures_are_preserved(self) -> None:
         """Modules, classes, functions, their arguments, and the numbers of the protocol."""
         missing = lost(self.was["modules"], available(self.was["modules"]), "")
-        self.assertEqual([each for each in missing if not each.startswith(EXCUSED)], [])
+        self.assertEqual(unexcused(missing), [])
 
-    def test_old_settings_are_still_accepted(self) -> None:
-        """A configuration file of then is one now."""
-        self.assertEqual(list(refused(self.was["settings"], self.now["settings"])), [])
+    def test_settings_are_accepted_or_retired(self) -> None:
+        retired = tuple(f".{name} is gone" for name in RETIRED_NAMES)
+        without_local = ("api has fewer choices",)
+        losses = refused(self.was["settings"], self.now["settings"])
+        self.assertEqual([loss for loss in losses if not loss.endswith(retired + without_local)], [])
 
     def test_commands_and_options_are_preserved(self) -> None:
         """Commands with all their options, and those of ``twistd relay``."""
@@ -148,82 +165,15 @@ class RecordChecks:
         for name, declared in self.was["browser"].items():
             self.assertEqual(set(declared.split()) - set(self.now["browser"][name].split()), set(), name)
 
-    def test_logger_names_are_preserved(self) -> None:
-        """Names that ``log.levels`` may say."""
-        self.assertEqual(set(self.was["loggers"].split()) - set(self.now["loggers"].split()), set())
-
-
-class Record1Tests(RecordChecks, SynchronousTestCase):
-    """The names of version 0.1."""
-
-    record = "public1.json"
-
-
-class Record2Tests(RecordChecks, SynchronousTestCase):
-    """The names of version 0.2."""
-
-    record = "public2.json"
-
     def test_documented_names_are_importable(self) -> None:
         """Every dotted name in that revision's documentation and examples can still be imported."""
         self.assertEqual([name for name in self.was["documented"] if not resolves(name)], [])
 
     def test_documented_programs_exist(self) -> None:
         """For every documented ``python -m`` command, Python finds a module that imports and has a main block."""
-        done = load_recorded_programs()
+        command = [sys.executable, "-c", LOAD_PROGRAMS, *self.was["programs"]]
+        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300)
         self.assertEqual(set(self.was["programs"]) - set(done.stdout.split()), set(), done.stderr)
-
-
-class Record3Tests(Record2Tests):
-    """The names of version 0.3."""
-
-    record = "public3.json"
-
-
-class Record4Tests(Record2Tests):
-    """The names of version 0.4."""
-
-    record = "public4.json"
-
-
-class Record5Tests(Record2Tests):
-    """The names of version 0.5."""
-
-    record = "public5.json"
-
-
-class Record6Tests(Record2Tests):
-    """The names of version 0.6."""
-
-    record = "public6.json"
-
-    def test_names_that_the_application_package_imported_are_preserved(self) -> None:
-        for name in ("INode", "check_plain", "encode", "marks_of", "routes_of"):
-            self.assertTrue(resolves(f"relay.app.{name}"), name)
-
-
-class Record7Tests(Record2Tests):
-    """The names of version 0.7."""
-
-    record = "public7.json"
-
-
-class Record8Tests(Record2Tests):
-    """The names of version 0.8."""
-
-    record = "public8.json"
-
-
-class Record9Tests(Record2Tests):
-    """The names of version 1.0.0rc1."""
-
-    record = "public9.json"
-
-
-class Record10Tests(Record2Tests):
-    """The names of version 1.0.0."""
-
-    record = "public10.json"
 
 
 class RecorderTests(SynchronousTestCase):

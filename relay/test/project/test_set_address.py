@@ -12,9 +12,9 @@ from pathlib import Path
 import yaml
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.test.support.go_module import FIRST_PATH, module_path
+from relay.test.support.go_module import FIRST_PATH, manual_program, module_path
 from relay.test.support.installing import project
-from relay.test.support.paths import DATA, ROOT
+from relay.test.support.paths import ROOT
 from relay.test.support.requirements import require
 
 ADDRESS = "https://git.example/Shop/relay"
@@ -81,7 +81,7 @@ class SetAddressTests(SynchronousTestCase):
 
         program = self.copy / "hello"
         program.mkdir()
-        shutil.copy(DATA / "manual9/main.go.txt", program / "main.go")
+        (program / "main.go").write_text(manual_program(ROOT).replace(module_path(ROOT), FIRST_PATH))
         self.go(program, "mod", "init", "hello")
         self.go(program, "mod", "edit", f"-require={FIRST_PATH}@v0.0.0", f"-replace={FIRST_PATH}={module}")
         self.go(program, "build", "-mod=mod", ".")

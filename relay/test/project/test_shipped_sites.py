@@ -21,8 +21,6 @@ from relay.cli.main import cli
 from relay.cli.new import TEMPLATES
 from relay.client import connect
 from relay.client.protocol.connection import CannotConnect
-from relay.config.loader.load import load
-from relay.config.loader.versioned_defaults import NEWEST_VERSION
 from relay.errors import Unauthenticated
 from relay.test.support.paths import DEPLOY, EXAMPLES, PACKAGE, ROOT
 from relay.test.support.requirements import require
@@ -48,14 +46,14 @@ def covers(*names):
     return lambda test: test
 
 
-def example(*names, recipe=recipes.files, version=0, **options):
-    """Return the test of an example, with one node for each file. ``version`` is that of its defaults."""
+def example(*names, recipe=recipes.files, **options):
+    """Return the test of an example, with one node for each file."""
     paths = [f"docs/examples/{name}" for name in names]
 
     @covers(*paths)
     def test(self):
         recipe(self.site, *paths, **options)
-        self.live(version=version)
+        self.live()
 
     return test
 
@@ -66,15 +64,10 @@ class SiteCase(SynchronousTestCase):
         self.site = Site()
         self.addCleanup(self.site.close)
 
-    def assert_defaults(self, is_new, version=0):
+    def live(self, is_new=False):
+        """Run the site. One that relay has set up for logins ``is_new``, and must have a budget and no warnings."""
         for node in self.site.nodes:
-            config = node.read_config()
-            self.assertEqual(config.defaults_version, NEWEST_VERSION if is_new else version)
-            self.assertEqual(config.user_budget is not None, is_new)
-
-    def live(self, is_new=False, version=0):
-        """Run the site. A new one must have the newest defaults and a budget; any other, ``version`` and no budget."""
-        self.assert_defaults(is_new, version)
+            self.assertEqual(node.read_config().user_budget is not None, is_new)
         first = self.site.nodes[0]
         report = json.loads(first.relay("config", "check", "--json", first.file.name))
         if is_new:
@@ -191,7 +184,7 @@ class GeneratedSiteTests(SiteCase):
     @covers("relay/cli/init.py", "relay/cli/_config_generator.py")
     def test_init(self):
         recipes.init(self.site)
-        self.live()
+        self.live(is_new=True)
 
     def test_init_on_redis(self):
         recipes.init_on_redis(self.site)
@@ -200,10 +193,10 @@ class GeneratedSiteTests(SiteCase):
     @covers("relay/cli/_demo/cluster.py")  # The demo's temporary file has the same sections.
     def test_init_of_local_nodes(self):
         recipes.init(self.site, "--nodes 3")
-        self.live()
+        self.live(is_new=True)
 
     def test_init_of_hosts(self):
-        recipes.init(self.site, "--defaults 2 --host relay1 --host relay2 --host relay3")
+        recipes.init(self.site, "--host relay1 --host relay2 --host relay3")
         self.live(is_new=True)
 
     @covers("relay/cli/raft_init.py")
@@ -234,11 +227,11 @@ class DeploymentTests(SiteCase):
         self.live(is_new=True)
 
     @covers("deploy/docker/relay.yaml")
-    def test_upgraded_image(self):
-        recipes.image(self.site, is_new=False)
-        self.live()
+    def test_image(self):
+        recipes.image(self.site)
+        self.live(is_new=True)
 
-    @covers("deploy/docker/compose.yaml", "deploy/defaults-2.yaml")
+    @covers("deploy/docker/compose.yaml")
     def test_compose(self):
         recipes.compose(self.site, "deploy/docker/compose.yaml")
         self.live(is_new=True)
@@ -262,44 +255,30 @@ class DeploymentTests(SiteCase):
         recipes.chart(self.site, replicas=2, on_redis=True)
         self.live(is_new=True)
 
-    def test_upgraded_chart(self):
-        recipes.chart(self.site, replicas=1, is_new=False)
-        self.live()
-
-    def test_upgraded_unit_chooses_no_defaults(self):
-        recipes.upgraded_unit(self.site)
-        self.assert_defaults(is_new=False)
-
-    @covers("deploy/defaults-1.yaml")
-    def test_earlier_appendix_keeps_its_version(self):
-        self.assertEqual(load(str(DEPLOY / "defaults-1.yaml"), {}).defaults_version, 1)
-
-    def test_upgraded_compose_files_choose_no_defaults(self):
-        for file in DEPLOY.glob("docker/compose*.yaml"):
-            with Site() as self.site:
-                recipes.compose(self.site, file.relative_to(ROOT), is_new=False)
-                self.assert_defaults(is_new=False)
+    def test_chart_with_one_pod(self):
+        recipes.chart(self.site, replicas=1)
+        self.live(is_new=True)
 
 
 class ExampleTests(SiteCase):
-    test_arena = example("arena/relay.yaml", version=2)
-    test_call_log = example("call-log/relay.yaml", version=2)
-    test_chat = example("chat/relay.yaml", version=2)
-    test_cloud_logs = example("cloud-logs/relay.yaml", version=2)
-    test_cluster = example("cluster/n1.yaml", "cluster/n2.yaml", "cluster/n3.yaml", version=2)
-    test_django = example("django/relay.yaml", version=2)
-    test_export = example("export/relay.yaml", version=2)
-    test_fleet = example("fleet/relay.yaml", version=2, password="fleet-demo")
-    test_greenhouse = example("greenhouse/relay.yaml", version=2)
-    test_nat = example("nat.yaml", version=2)
-    test_public_node = example("relay.yaml", version=2, password="correct horse")
-    test_redis = example("redis/n1.yaml", "redis/n2.yaml", recipe=recipes.redis_example, version=2)
-    test_wamp = example("wamp/relay.yaml", version=2)
+    test_arena = example("arena/relay.yaml")
+    test_call_log = example("call-log/relay.yaml")
+    test_chat = example("chat/relay.yaml")
+    test_cloud_logs = example("cloud-logs/relay.yaml")
+    test_cluster = example("cluster/n1.yaml", "cluster/n2.yaml", "cluster/n3.yaml")
+    test_django = example("django/relay.yaml")
+    test_export = example("export/relay.yaml")
+    test_fleet = example("fleet/relay.yaml", password="fleet-demo")
+    test_greenhouse = example("greenhouse/relay.yaml")
+    test_nat = example("nat.yaml")
+    test_public_node = example("relay.yaml", password="correct horse")
+    test_redis = example("redis/n1.yaml", "redis/n2.yaml", recipe=recipes.redis_example)
+    test_wamp = example("wamp/relay.yaml")
 
     @covers("relay.yaml")
     def test_file_of_the_clone(self):
         recipes.files(self.site, "relay.yaml")
-        self.live(version=2)
+        self.live()
 
 
 class CoverageTests(SynchronousTestCase):

@@ -15,3 +15,9 @@ def module_path(sources):
 def with_module_path(program, sources):
     """Return the text of a program that imports ``FIRST_PATH``, for building it inside the module of ``sources``."""
     return program.replace(FIRST_PATH, module_path(sources))
+
+
+def manual_program(sources):
+    """Return the whole program with which the manual in ``sources`` introduces the Go client."""
+    page = (sources / "docs/reference/go-client.md").read_text("utf-8")
+    return page.partition("```go\n")[2].partition("```")[0]

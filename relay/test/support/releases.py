@@ -23,6 +23,7 @@ RELEASES = (
     "ad32bd94e",
     "31ce14d84",
     "43d07bcbd",
+    "b4b15d04a",
 )
 """The commit of each release, oldest first. The Go client came with the third."""
 
@@ -36,8 +37,8 @@ def sources_of(commit):
 
 
 @functools.cache
-def previous_python(commit=RELEASES[-1]):
-    """Return the interpreter of an installation of a release, by default the last one. Safe across processes.
+def previous_python(commit):
+    """Return the interpreter of an installation of a release. Safe across processes.
 
     The installation borrows the dependencies of this environment, and is kept for later runs.
     """

@@ -48,6 +48,7 @@ from relay.test.support.fixtures.wamp_socket import WampSocket
 from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.redis_process import RedisProcess
+from relay.test.support.settings import ALL_PERMISSIONS
 from relay.util.ports import free_port
 
 BEGINNING = 1_735_689_600
@@ -99,13 +100,13 @@ def configuration(webhook: int, password: str) -> Written:
     return {
         "auth": {
             "static": [
-                {"name": "ann", "password_scrypt": password},
-                {"name": "bob", "password_scrypt": password},
-                {"name": "dan", "password_scrypt": password},
-                {"name": "eve", "password_scrypt": password, "realm": "tenant"},
+                {"name": "ann", "password_scrypt": password, "permissions": ALL_PERMISSIONS},
+                {"name": "bob", "password_scrypt": password, "permissions": ALL_PERMISSIONS},
+                {"name": "dan", "password_scrypt": password, "permissions": ALL_PERMISSIONS},
+                {"name": "eve", "password_scrypt": password, "realm": "tenant", "permissions": ALL_PERMISSIONS},
                 {"name": "ops", "password_scrypt": password, "permissions": operator},
             ],
-            "jwt": [{"algorithms": ["HS256"], "secret": JWT_SECRET, "leeway_s": 60}],
+            "jwt": [{"algorithms": ["HS256"], "secret": JWT_SECRET, "leeway_s": 60, "permissions": ALL_PERMISSIONS}],
         },
         "files": {"free_bytes_min": 0},
         "key_groups": [{"name": "orders"}],

@@ -2,13 +2,11 @@
 logger names, and the programs that the manual runs.
 
 As ``docs/reference/compatibility.md`` says, a new Python name is public only if a reference page documents it or a
-sample imports it. The records up to version 0.5 have every name without an underscore, and remain binding.
+sample imports it.
 
-To record a release, run this file against a checkout of it::
+``test_public_names`` runs the last release's copy of this program, and checks today's code against its record::
 
-    PYTHONPATH=CHECKOUT python -P relay/test/tools/public_names.py relay/test/data/publicN.json
-
-``test_public_names`` then checks every later version against the record.
+    python -m relay.test.tools.public_names FILE
 """
 
 from __future__ import annotations

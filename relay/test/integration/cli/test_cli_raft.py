@@ -44,7 +44,7 @@ class InitTests(SynchronousTestCase):
     def test_generated_files_are_valid_and_match_examples(self) -> None:
         require("checkout")
         folder = Path(self.mktemp())
-        result = run("init", str(folder), "--defaults", "2")
+        result = run("init", str(folder))
         self.assertEqual((result.exit_code, result.stdout.count("relay run --config=")), (0, 3))
         for node in (1, 2, 3):
             config = config_load.load(str(folder / f"n{node}.yaml"), {})

@@ -88,7 +88,7 @@ class NginxSite:
 
     def _generate(self):
         file = self.host.folder / "relay.yaml"
-        _run_relay("init", "--defaults=2", str(file))
+        _run_relay("init", str(file))
         project = yaml.safe_load(file.read_text())
         project["auth"]["static"] = guide_config()["auth"]["static"]
         project["timing"] = {"heartbeat_s": 300}  # The clients of count_websockets answer no heartbeats.

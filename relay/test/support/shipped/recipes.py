@@ -48,7 +48,7 @@ def init(site, options=""):
 
 def init_on_redis(site):
     redis = site.start_redis("--requirepass", "swordfish")
-    init(site, f"--defaults 2 --redis redis://:swordfish@127.0.0.1:{redis.port}")
+    init(site, f"--redis redis://:swordfish@127.0.0.1:{redis.port}")
 
 
 def cluster_init(site):
@@ -68,23 +68,18 @@ def production(site):
     _add_unit(site)
 
 
-def upgraded_unit(site):
-    site.shell("mkdir etc && relay init etc/relay.yaml")
-    _add_unit(site)
-
-
 def _add_unit(site):
     unit = (site.directory / "deploy/systemd/relay.service").read_text()
     site.add_node("etc/relay.yaml", dict(re.findall(r"^Environment=(\w+)=(.*)", unit, re.MULTILINE)))
 
 
-def image(site, is_new=True):
-    _prepare_docker(site, is_new)
+def image(site):
+    _prepare_docker(site)
     site.add_node("deploy/docker/relay.yaml", _read_variables(site.directory / "deploy/docker/secrets.env"))
 
 
-def compose(site, file, is_new=True):
-    _prepare_docker(site, is_new)
+def compose(site, file):
+    _prepare_docker(site)
     program = conda_prefix(COMPOSE) / "bin/docker-compose"
     services = json.loads(site.shell(f"{program} -f {file} config --format=json"))["services"]
     if redis := services.pop("redis", None):
@@ -96,19 +91,15 @@ def compose(site, file, is_new=True):
         site.add_node(service["volumes"][0]["source"], variables, host=number)
 
 
-def _prepare_docker(site, is_new):
+def _prepare_docker(site):
     site.shell(command_in("deployment/docker.md", "python3"), "deploy/docker")
-    if is_new:
-        site.shell(command_in("deployment/docker.md", "cat"), "deploy/docker")
 
 
-def chart(site, replicas, on_redis=False, is_new=True):
+def chart(site, replicas, on_redis=False):
     page = "deployment/kubernetes.md"
     site.shell(command_in(page, "python3"))
     secrets = _read_variables(site.directory / "secrets.env")
     command = command_in(page, "helm install").replace("helm install", f"{conda_prefix(HELM)}/bin/helm template")
-    if not is_new:
-        command = command.partition("--set config.")[0]
     if on_redis:
         redis = site.start_redis("--requirepass", secrets["REDIS_PASSWORD"])
         command += f" --set redis.address={redis.address},redis.password.env=REDIS_PASSWORD"

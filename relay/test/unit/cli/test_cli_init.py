@@ -14,10 +14,9 @@ from relay.cli import init
 from relay.cli.config_check import examine
 from relay.cli.main import cli
 from relay.config import Config
+from relay.config.auth import Permit
 from relay.config.loader.load import load
-from relay.config.loader.versioned_defaults import NEWEST_VERSION
 from relay.core.auth.chain import allows_anonymous
-from relay.test.support.paths import DATA
 from relay.test.support.requirements import require
 
 HOSTS = ("--host", "10.0.0.1", "--host", "relay2.internal", "--host", "fd00::3")
@@ -43,33 +42,28 @@ class InitCase(SynchronousTestCase):
         self.assertEqual(accepted, [set(listener.protocols) - {"grpc"} for listener in Config().listeners])
 
 
-class DefaultsTests(InitCase):
-    def test_operator_covers_all_realms_with_version_2(self):
-        self.init("--defaults", "2")
+class StarterTests(InitCase):
+    def test_operator_covers_all_realms(self):
+        self.init()
         self.assertEqual([key.realm for key in load(str(self.file), {}).api.keys], ["default", ""])
 
-    def test_keys_keep_to_one_realm_with_version_1(self):
-        self.init("--defaults", "1")
-        self.assertEqual([key.realm for key in load(str(self.file), {}).api.keys], ["default", "default"])
-
-    def test_file_without_the_option_is_that_of_the_last_release(self):
-        def without_secrets(path):
-            return re.sub(r"(secret|hash): .*", "", path.read_text("utf-8"))
-
+    def test_each_user_has_a_budget(self):
         result = self.init()
-        self.assertEqual(without_secrets(self.file), without_secrets(DATA / "manual7" / "relay.yaml"))
-        self.assertIn("--defaults 2", result.stderr)
-
-    def test_pushes_keep_their_meaning(self):
-        self.init("--defaults", "2")
-        self.assertFalse(load(str(self.file), {}).auth.push_needs_call)
-
-    def test_option_adds_the_version_and_a_budget(self):
-        result = self.init("--defaults", "1")
-        config = load(str(self.file), {})
-        self.assertEqual(config.defaults_version, 1)
-        self.assertIsNotNone(config.user_budget)
+        self.assertIsNotNone(load(str(self.file), {}).user_budget)
         self.assertEqual(result.stderr, "")
+
+    def test_users_may_do_only_what_the_demo_needs(self):
+        self.init()
+        channels = ("lobby", "user.{user}.**")
+        expected = Permit(
+            publish=channels,
+            subscribe=channels,
+            presence=("lobby",),
+            call=("hello.*",),
+            register=("hello.{user}",),
+            enqueue=(),
+        )
+        self.assertEqual(load(str(self.file), {}).auth.jwt[0].permissions, expected)
 
 
 class NewProjectTests(InitCase):
@@ -79,27 +73,21 @@ class NewProjectTests(InitCase):
     def files(self):
         return {path: path.read_text("utf-8") for path in self.directory.rglob("*") if path.is_file()}
 
-    def test_project_has_the_newest_defaults(self):
-        self.new()
-        self.assertEqual(load(str(self.file), {}).defaults_version, NEWEST_VERSION)
-
     def test_operator_covers_all_realms(self):
         self.new()
         realms = {key.name: key.realm for key in load(str(self.file), {}).api.keys}
         self.assertEqual(realms, {"backend": "default", "operator": ""})
 
-    def test_call_is_the_only_way_to_a_procedure(self):
+    def test_users_may_do_only_what_the_chat_needs(self):
         self.new()
-        self.assertTrue(load(str(self.file), {}).auth.push_needs_call)
-
-    def test_chosen_defaults_leave_pushes_and_the_demo_as_in_1_0_0(self):
-        self.new("--defaults", "2")
-        self.assertFalse(load(str(self.file), {}).auth.push_needs_call)
-        self.assertIn("    http: {files: ./public}\n", self.file.read_text("utf-8"))
-
-    def test_older_defaults_can_be_chosen(self):
-        self.new("--defaults", "0")
-        self.assertEqual(load(str(self.file), {}).defaults_version, 0)
+        expected = Permit(
+            publish=("lobby", "user.{user}.**"),
+            subscribe=("chat", "lobby", "user.{user}.**"),
+            presence=("chat", "lobby"),
+            call=("chat.*",),
+            enqueue=(),
+        )
+        self.assertEqual(load(str(self.file), {}).auth.jwt[0].permissions, expected)
 
     def test_each_file_fits_on_a_screen(self):
         self.new()
@@ -167,17 +155,13 @@ class DataDirectoryTests(InitCase):
         subprocess.run([require("git"), "init", "--quiet"], cwd=self.directory, check=True)
         self.gitignore = self.directory / ".gitignore"
 
-    def test_only_a_note_without_a_version(self):
-        self.assertIn("add relay-data/", self.init().stderr)
-        self.assertFalse(self.gitignore.exists())
-
     def test_data_is_ignored(self):
-        self.init("--defaults=1")
+        self.init()
         self.assertEqual(self.gitignore.read_text(), "relay-data/\n")
 
     def test_own_gitignore_is_kept_with_a_note(self):
         self.gitignore.write_text("mine")
-        self.assertIn("add relay-data/", self.init("--defaults=1").stderr)
+        self.assertIn("add relay-data/", self.init().stderr)
         self.assertEqual(self.gitignore.read_text(), "mine")
 
     def test_no_note_if_data_is_ignored_already(self):

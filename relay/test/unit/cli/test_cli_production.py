@@ -42,7 +42,7 @@ class ProductionCase(SynchronousTestCase):
         self.write_project()
 
     def write_project(self, auth=(), **settings):
-        project = {"defaults_version": 2, "listeners": [WEB], "auth": {"jwt": [ISSUER], **dict(auth)}, **settings}
+        project = {"listeners": [WEB], "auth": {"jwt": [ISSUER], **dict(auth)}, **settings}
         Path("relay.yaml").write_text(yaml.safe_dump(project))
 
     def override(self, text):
@@ -70,7 +70,7 @@ class LayoutTests(ProductionCase):
         self.generate(NAME, *hosts(1, 2, 3))
         project = read("relay.yaml", {})
         node = self.node(3)
-        for name in ("channels", "handlers", "limits", "user_budget", "history", "defaults_version"):
+        for name in ("channels", "handlers", "limits", "user_budget", "history"):
             self.assertEqual(getattr(node, name), getattr(project, name), name)
         self.assertEqual(node.auth.jwt[0].permissions, project.auth.jwt[0].permissions)
 
