@@ -6,7 +6,7 @@ from msgspec import inspect
 from relay.config.auth import EVERYTHING
 from relay.config.loader import schema
 
-ALL_PERMISSIONS = schema.as_written(EVERYTHING) | {"enqueue": ["**"]}
+ALL_PERMISSIONS = schema.as_written(EVERYTHING)
 """The `permissions` of a login that may do everything except `bind`, for tests whose subject is not access."""
 TEXTS = (
     "other",
