@@ -192,9 +192,12 @@ def pages_of(listener: Listener) -> frozenset[str]:
     """Return the groups of static files that a listener serves."""
     http = listener.http
     is_public = ADMIN not in listener.protocols
+    has_demo = http.demo
+    if has_demo is None:
+        has_demo = http.page and not http.files  # The demo's files would hide those of the same names.
     enabled = {
         BROWSER_CLIENT: is_public and http.page,
-        DEMO: is_public and (http.page if http.demo is None else http.demo),
+        DEMO: is_public and has_demo,
         CONSOLE_PAGES: http.page if http.console is None else http.console,
     }
     return frozenset(group for group, served in enabled.items() if served)

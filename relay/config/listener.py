@@ -105,17 +105,20 @@ class Directory(Section, frozen=True, kw_only=True):
 class Http(Section, frozen=True, kw_only=True):
     """HTTP on a listener."""
 
-    page: Annotated[
-        bool, Meta(description="serve the browser client at /relay.js; also the default of `demo` and `console`")
-    ] = True
-    demo: Annotated[bool | None, Meta(description="serve the demo app at /, which needs `page`")] = None
+    page: Annotated[bool, Meta(description="serve the browser client at /relay.js; also the default of `console`")] = (
+        True
+    )
+    demo: Annotated[
+        bool | None,
+        Meta(description="serve the demo app at /, which needs `page`; by default, it is served unless `files` is set"),
+    ] = None
     console: Annotated[bool | None, Meta(description="serve the admin console at /console")] = None
     openapi: Annotated[
         bool, Meta(description="serve the OpenAPI document at /api/v1/openapi.json; the console's API page reads it")
     ] = True
     files: Annotated[
         str,
-        Meta(description="directory whose files are served at /; its index.html replaces relay's page; empty: none"),
+        Meta(description="directory whose files are served at /, in place of the demo app; empty: none"),
         INPUT_PATH,
         PUBLISHED,
     ] = ""

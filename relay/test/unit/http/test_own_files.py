@@ -276,7 +276,7 @@ class HiddenFileTests(ProjectCase):
         return [text for text, is_warning in notes(self.config) if is_warning and "is not served" in text]
 
     def test_file_of_the_demo_can_be_turned_off(self):
-        (warning,) = self.warnings("page.js")
+        (warning,) = self.warnings("page.js", demo=True)
         self.assertIn(f"listeners[0].http.files: {self.root / 'public/page.js'} is not served", warning)
         self.assertIn("at /page.js; set listeners[0].http.demo to false", warning)
 
@@ -288,7 +288,7 @@ class HiddenFileTests(ProjectCase):
         )
 
     def test_files_that_are_served_get_none(self):
-        self.assertEqual(self.warnings("index.html", "game.js", "relay-jobs.js"), [])
+        self.assertEqual(self.warnings("index.html", "page.js", "game.js", "relay-jobs.js"), [])
 
     def test_files_of_pages_that_are_turned_off_get_none(self):
         self.assertEqual(self.warnings("page.js", "relay.js", "icon.svg", page=False), [])
