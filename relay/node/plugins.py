@@ -157,6 +157,13 @@ def _check_plugin(plugin: Any) -> None:
             f"the plugin {name}: tick_s must be the seconds between ticks, {TICK_S_MIN} to {TICK_S_MAX}, not {tick_s!r}"
         )
 
+    if hasattr(plugin, "before_subscribe"):
+        raise ConfigError(
+            f"the plugin {name}: relay has no hook 'before_subscribe', because a refused client could still read the "
+            "channel through a pattern or its history. To guard channels, use before_read with read_names; to count "
+            "or limit subscriptions, use before_message"
+        )
+
     declaration_of(plugin)
     _check_patterns(plugin, "message_names")
     if has_read_hook(plugin):

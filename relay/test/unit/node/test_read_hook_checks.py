@@ -25,6 +25,12 @@ class Doorman:
     read_names = ("staff.*",)
 
 
+class Counter:
+    name = "counter"
+    read_names = ()
+    before_subscribe = hook
+
+
 def load(**attributes):
     plugin = type("Plugin", (), {"name": "shop", **attributes})()
     return load_plugins(Handlers(discover=False), [plugin])
@@ -73,6 +79,13 @@ class ReadNamesTests(SynchronousTestCase):
         self.assertEqual(warnings_about(read_names=hook), [])
 
 
+class BeforeSubscribeTests(SynchronousTestCase):
+    def test_it_is_refused_with_its_replacements(self):
+        for others in ({}, {"read_names": []}, {"before_read": hook, "read_names": ["staff.*"]}):
+            with self.assertRaisesRegex(ConfigError, "'before_subscribe'.*before_read.*before_message"):
+                load(before_subscribe=hook, **others)
+
+
 class StartTests(InProcessCase):
     def test_warning_is_logged_once(self):
         with capturedLogs() as events:
@@ -84,3 +97,9 @@ class CheckTests(CommandCase):
     def test_warning_is_reported_once(self):
         report = json.loads(self.run_command("check", "--json", self.file(json.dumps(SITE))).stdout)
         self.assertEqual(sum(WARNING in note for note in report["notes"]), 1)
+
+    def test_before_subscribe_is_an_error(self):
+        site = {"handlers": {"discover": False, "plugins": [f"{__name__}:Counter"]}}
+        report = json.loads(self.run_command("check", "--json", self.file(json.dumps(site))).stdout)
+        (error,) = report["problems"]
+        self.assertRegex(error, "before_read.*before_message")
