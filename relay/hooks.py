@@ -8,7 +8,6 @@ connection or message.
     accept             a new connection
     before_message     every message from a session; returns a replacement message, or None to leave it unchanged
     before_publish     every publication; returns a replacement message, or None
-    before_subscribe   a subscription; receives the session, the name and the subscribe message
     before_read        a way to the contents of a channel in the plugin's ``read_names``; see ``core.read_approvals``
 
 The other hooks are notifications, whose errors are only logged: ``after_message``, ``session_started``,
@@ -63,7 +62,6 @@ HOOKS: Final = (
     "accept",
     "before_message",
     "after_message",
-    "before_subscribe",
     "before_read",
     "before_publish",
     "session_started",
@@ -72,7 +70,7 @@ HOOKS: Final = (
     "session_ended",
     "tick",
 )
-AWAITED: Final = ("accept", "before_message", "before_subscribe", "before_read", "before_publish")
+AWAITED: Final = ("accept", "before_message", "before_read", "before_publish")
 """The hooks whose result the node waits for. The others run in the background for as long as they need."""
 MESSAGE_HOOKS: Final = ("before_message", "before_publish", "after_message")
 FAREWELL_SUFFIXES: Final = (".session_lost", ".session_ended")
@@ -91,7 +89,7 @@ class Hooks:
     Each hook is an attribute, which is None if no plugin defines it.
 
     Args:
-        decompress: Undoes a message's transfer filters for the hooks that inspect it. With None, they get it as sent.
+        decompress: Undoes a message's transfer filters for the hooks that inspect it. A node always passes it.
 
     Attributes:
         seconds: Time spent in each hook, by ``PLUGIN.HOOK`` label, for the metrics.
@@ -138,9 +136,6 @@ class Hooks:
         self.accept: Callable[[IPeer], Awaitable[None] | None] | None = self._combine_checks(steps["accept"])
         self.before_message: Rewrite | None = self._combine_rewrites(steps["before_message"])
         self.before_publish: Rewrite | None = self._combine_rewrites(steps["before_publish"])
-        self.before_subscribe: Callable[[Session, str, Any], Awaitable[None] | None] | None = self._combine_checks(
-            steps["before_subscribe"]
-        )
         self.before_read: Callable[[Session, str], Awaitable[None] | None] | None = self._combine_checks(
             steps["before_read"]
         )
@@ -163,7 +158,7 @@ class Hooks:
         )
 
         own = {hook for hook in HOOKS if any(not step.sees_in_process for step in steps[hook])}
-        has_pair = "after_message" in own and not own.isdisjoint(("before_publish", "before_subscribe", "before_read"))
+        has_pair = "after_message" in own and not own.isdisjoint(("before_publish", "before_read"))
         self.shares_contexts = has_pair or "before_message" in own
         self._steps_by_hook = {getattr(self, hook): steps[hook] for hook in MESSAGE_HOOKS}
 
@@ -274,12 +269,8 @@ class Hooks:
         for stopping in self.stop_plugins():
             await stopping
 
-    async def cancel_running(self, cancel_start: bool = False) -> None:
-        """Cancel the hooks, and give all cancelled asyncio tasks a while to end.
-
-        Args:
-            cancel_start: Whether to cancel a running ``start`` too. It may be waiting for ``stop`` to end it.
-        """
+    async def cancel_running(self) -> None:
+        """Cancel the hooks and a running ``start``, and give all cancelled asyncio tasks a while to end."""
         self._is_stopping = True
         self._timer.stop()
         for gate in self.host.start_gates.values():
@@ -293,7 +284,7 @@ class Hooks:
             is_guard = invocation.entry.kind in (ErrorKind.HOOK, ErrorKind.ROOM)  # ``closed`` has had its time too.
             if is_guard and invocation.is_waiting and not invocation.was_cancelled:
                 invocation.cancel()  # A request is waiting for it, but its connection has had its time.
-        if cancel_start and self._starting is not None:
+        if self._starting is not None:
             self._starting.cancel()
         # Cancelled handlers may still need what ``stop`` closes, such as a connection pool.
         await self.host.wait_for_cancelled(self.host.running)

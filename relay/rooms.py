@@ -130,7 +130,7 @@ class Room:
     def admit(self, member: Member) -> Awaitable[bool | None] | bool | None:
         """Check a player or spectator that wants to join. Raise ``RelayError`` to reject it.
 
-        With ``rooms.false_refuses``, returning False rejects it too. None always admits.
+        Returning False rejects it too. None always admits.
 
         It may be ``async def``. While it waits, the seat is reserved and the room runs on.
         """

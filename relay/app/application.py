@@ -21,7 +21,6 @@ from relay.app.context import Context, check_plain
 from relay.app.providers import Method, Route, UnknownRoutes
 from relay.app.replies import FORWARDED_CALLER_ID, stream_replies
 from relay.app.routing import RouteSpec, routes_of
-from relay.app.unknown_arguments import UnknownArguments
 from relay.config import Handlers
 from relay.errors import Cancelled, ConfigError, InternalError, RelayError, Unavailable
 from relay.hosting.call_timing import CallTimer
@@ -143,8 +142,7 @@ class Application:
     def _add_route(self, spec: RouteSpec, built_in: bool = False, plugin: Any = None) -> None:
         method = Method(spec, built_in)
         if spec.reports_unknown_arguments:
-            reporter = UnknownArguments(method.label, self._config.strict_key_arguments, self.clock)
-            method.arguments.report_unknown_to(reporter)
+            method.arguments.refuse_unknown_keys(method.label)
         method.limit = self._create_limit(method) if method.label.startswith("$") else self._handlers
         method.start_gate = self.host.start_gate_of(plugin)
         method.entry = Entry(

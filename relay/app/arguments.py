@@ -34,7 +34,7 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from relay.app.type_checks import decode_argument_part, require_supported
-from relay.app.unknown_arguments import UnknownArguments
+from relay.app.unknown_arguments import create_strict_decoder
 from relay.dialects.wamp import payload
 from relay.errors import BadBody, ConfigError, RelayError
 from relay.wire import kinds
@@ -169,11 +169,11 @@ class ArgumentDecoder:
             self._decode_json = partial(_validate_fields, self._decode_json, Validator.decode_json, validators)
             self._decode_msgpack = partial(_validate_fields, self._decode_msgpack, Validator.decode_msgpack, validators)
 
-    def report_unknown_to(self, reporter: UnknownArguments) -> None:
-        """Stop ignoring the keys that name no parameter. This is only for handlers without pydantic types."""
+    def refuse_unknown_keys(self, procedure: str) -> None:
+        """Refuse the keys that name no parameter. This is only for handlers without pydantic types."""
         if self._has_several_parameters:
-            self._decode_json = reporter.watch(msgspec.json.decode, self._type)
-            self._decode_msgpack = reporter.watch(msgspec.msgpack.decode, self._type)
+            self._decode_json = create_strict_decoder(procedure, msgspec.json.decode, self._type)
+            self._decode_msgpack = create_strict_decoder(procedure, msgspec.msgpack.decode, self._type)
 
     def call(
         self, function: Callable[..., Any], body: bytes, codec: int, context: object, from_wamp: bool = False

@@ -133,29 +133,9 @@ class Handlers(Section, frozen=True, kw_only=True):
             "this long; give all nodes the same value",
         ),
     ] = 1.5
-    wait_in_tests: Annotated[
-        bool, Meta(description="`relay.testing` waits for plugins to start and components to join before a test runs")
-    ] = True
-    cancel_start: Annotated[
-        bool, Meta(description="a stopping node cancels a plugin's unfinished `start` before it calls `stop`")
-    ] = True
-    cancel_jobs: Annotated[
-        bool, Meta(description="a stopping node interrupts the plugins' unfinished jobs before it calls `stop`")
-    ] = True
-    terminate_forks: Annotated[
-        bool,
-        Meta(description="SIGTERM and `terminate()` end a process that a plugin has forked; false: it ignores them"),
-    ] = True
     export_metrics: Annotated[
         bool,
         Meta(description="`/metrics` includes the application's metrics in `prometheus_client`'s default registry"),
-    ] = True
-    strict_key_arguments: Annotated[
-        bool,
-        Meta(description="`$raft`, the key groups and `$config.put` refuse an unknown argument, instead of warning"),
-    ] = True
-    decompress_for_hooks: Annotated[
-        bool, Meta(description="`before_message` and `before_publish` get a compressed body decompressed")
     ] = True
     costly_body_bytes_max: Annotated[
         Positive | None,
@@ -211,9 +191,6 @@ class Log(Section, frozen=True, kw_only=True):
     ] = msgspec.field(default_factory=_TWISTED_LEVELS.copy)
     extra_fields: Annotated[
         bool, Meta(description="JSON entries and their exports include the `extra` fields of Python's `logging`")
-    ] = True
-    journal_priorities: Annotated[
-        bool, Meta(description="if standard output is systemd's journal, give each line its priority"), NEEDS_RESTART
     ] = True
     syslog: Annotated[Syslog | None, Meta(description="also send the log to a syslog server"), NEEDS_RESTART] = None
     otlp: Annotated[

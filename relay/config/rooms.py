@@ -31,7 +31,7 @@ class Rooms(Section, frozen=True, kw_only=True):
     )
     move_bytes_max: Annotated[
         Positive,
-        Meta(description="largest serialized room, including its members, that can migrate to another node"),
+        Meta(description="largest serialized room, with its members and hidden fields, that can migrate"),
         ADVANCED,
     ] = 524_288
     nodes_timeout_s: Annotated[
@@ -52,19 +52,6 @@ class Rooms(Section, frozen=True, kw_only=True):
         Meta(description="the key group that holds the rooms' checkpoints; the same on all nodes"),
         NEEDS_RESTART,
     ] = "default"
-    await_closed: Annotated[
-        bool, Meta(description="wait for an awaitable that a room's plain `def closed` returns, as for `async def`")
-    ] = True
-    false_refuses: Annotated[
-        bool, Meta(description="a room's `admit`, `created` or `joined` refuses the client if it returns False")
-    ] = True
-    require_hidden_fields: Annotated[
-        bool,
-        Meta(
-            description="a room that fits `move_bytes_max` only without its hidden fields, or that would lose a "
-            "secret, does not migrate; false: it migrates without them"
-        ),
-    ] = True
     warnings: Annotated[
         bool, Meta(description="warn about rooms that would lose data in a migration, or have invalid settings")
     ] = True

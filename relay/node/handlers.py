@@ -140,11 +140,9 @@ class HandlerService(NodeService):
 
     async def _cancel_and_clean_up(self) -> None:
         deadline = self._node.stop_deadline
-        interrupting = succeed(True)
-        if self._node.config.handlers.cancel_jobs:
-            interrupting = Deferred.fromCoroutine(self._node[InProcessService].interrupt_jobs())
+        interrupting = Deferred.fromCoroutine(self._node[InProcessService].interrupt_jobs())
         # asyncio tasks have a time of their own. Twisted coroutines and threads must also keep within the stop's.
-        cancelling = Deferred.fromCoroutine(self._core.hooks.cancel_running(self._node.config.handlers.cancel_start))
+        cancelling = Deferred.fromCoroutine(self._core.hooks.cancel_running())
         await deadline.wait_for("cancelled tasks to end", cancelling, math.inf)
         await interrupting
         for invocation in list(self._core.host.running):

@@ -17,7 +17,7 @@ from typing import Any, Final, Self
 from relay.backend import AsyncBackend, Backend
 from relay.config.loader.parsers import read_file
 from relay.testing import _process, watchdog
-from relay.testing.settings import environment, for_test, stop_deadline_s, waits_for_plugins, with_known_key
+from relay.testing.settings import environment, for_test, stop_deadline_s, with_known_key
 from relay.util import platforms
 from relay.util.ports import free_port
 
@@ -48,7 +48,7 @@ class RelayServer:
         env: Extra environment variables for the node, such as secrets that the file refers to.
         start_timeout_s: How long to wait until the node is ready.
         wait_for_plugins: Whether ``start`` also waits until the plugins have started and the components have joined.
-            By default, the setting ``handlers.wait_in_tests`` decides, which ``defaults_version: 1`` turns on.
+            Pass False to test what happens during their start.
 
     Attributes:
         url: The WebSocket URL, for clients.
@@ -69,7 +69,7 @@ class RelayServer:
         key_name: str = "",
         env: Mapping[str, str] | None = None,
         start_timeout_s: float = 60.0,
-        wait_for_plugins: bool | None = None,
+        wait_for_plugins: bool = True,
     ) -> None:
         self._config = os.path.abspath(config) if config else ""
         file = read_file(self._config)[0] if config else {}
@@ -104,8 +104,6 @@ class RelayServer:
         self._environment = {**environment(file, tree), "PYTHONPATH": os.pathsep.join(sys.path), **(env or {})}
         self._start_timeout_s = start_timeout_s
         self._stop_timeout_s = STOP_TIMEOUT_S + stop_deadline_s(tree, self._environment)
-        if wait_for_plugins is None:
-            wait_for_plugins = waits_for_plugins(tree, self._environment)
         self._ready_path = "/readyz" if wait_for_plugins else "/readyz?exclude=application"
         self._owner_pid = os.getpid()
         self._watchdog: subprocess.Popen[bytes] | None = None

@@ -141,11 +141,6 @@ def stop_deadline_s(settings: Settings, variables: Mapping[str, str]) -> float:
     return value if isinstance(value, int | float) else 0.0
 
 
-def waits_for_plugins(settings: Settings, variables: Mapping[str, str]) -> bool:
-    """Return ``handlers.wait_in_tests``."""
-    return effective_value(settings, variables, ("handlers", "wait_in_tests")) is True
-
-
 def _overrides_setting(variable: str) -> bool:
     name = variable.removeprefix(PREFIX)
     return variable.startswith(PREFIX) and (LEVEL in name or name.lower() in SECTIONS)

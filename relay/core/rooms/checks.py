@@ -37,10 +37,6 @@ WARNINGS_MAX: Final = 20
 """The number of warnings for one room class."""
 INVALID_STATE: Final = "self.state cannot migrate; it must be JSON-compatible and fit its annotation"
 SECRET_REMEDY: Final = "declare the exact type of every secret in the annotation of `state`, and give it a JSON value"
-LARGE_SUPPLEMENT: Final = (
-    "large supplement",
-    "self.state is too large to migrate with its hidden fields; raise rooms.move_bytes_max",
-)
 
 
 class RoomChecker:
@@ -71,15 +67,6 @@ class RoomChecker:
         """Log what a state with models is about to lose. The periodic check may never have sampled this room."""
         if self._hub.config.rooms.warnings:
             self._warn(room_type, _check_round_trip(room_type, state, shown, supplement))
-
-    def report_large_supplement(self, room_type: RoomType) -> None:
-        """Warn that a room migrates without its hidden fields, because they would exceed the size limit."""
-        self._warn(room_type, [LARGE_SUPPLEMENT])
-
-    def report_ignored_refusal(self, room_type: RoomType, method: str, verdict: object) -> None:
-        """Warn that a callback has returned a false value, which has not kept the client out."""
-        text = f"{method}() returned {verdict!r}, which lets the client in; raise Denied, or set rooms.false_refuses"
-        self._warn(room_type, [(f"false {method}", text)])
 
     def check_seats(self, room_type: RoomType, seats_before: object, seats_after: object) -> None:
         """Warn if ``joined`` appears to count seats in the attribute that limits them.
@@ -150,7 +137,10 @@ def _check_state(room_type: RoomType, room: Room, bytes_max: int) -> Iterator[tu
         return
 
     if len(encoded) + len(supplement.data) > bytes_max:
-        yield LARGE_SUPPLEMENT
+        yield (
+            "large supplement",
+            "self.state is too large to migrate with its hidden fields; raise rooms.move_bytes_max",
+        )
     yield from _check_round_trip(room_type, room.state, shown, supplement)
 
 

@@ -4,9 +4,9 @@ A state migrates in its *shown* form, which players get too, and which nodes of 
 is the input from which the models recreate it: with the excluded fields, without the computed ones, and with each field
 under a key that validation reads. The delta between the two travels as a *supplement*, which earlier versions ignore.
 
-A supplement also has the values behind secrets and serializers. It never makes a migration fail. Nor may a hidden
-value end up in a dictionary or a plain text, where players would see it. The sender therefore restores its own
-supplement before it sends it.
+A supplement also has the values behind secrets and serializers. The receiver must be able to restore it, and no
+hidden value may end up in a dictionary or a plain text, where players would see it. The sender therefore restores its
+own supplement before it sends it.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from functools import lru_cache, partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
-from twisted.logger import Logger
 
 from relay.core.rooms.mentions import may_restore_attribute, names_used_by
 from relay.core.rooms.room_types import RoomType
@@ -35,8 +34,6 @@ from relay.wire.typed.value_differences import (
     pydantic_config,
     pydantic_fields,
 )
-
-log = Logger(namespace="relay.rooms")
 
 SAVE_REMEDY: Final = "return it from save() and set it in restore()"
 
@@ -128,7 +125,7 @@ def _find_losses(room_type: RoomType, state: Any, shown: Any, supplement: Supple
     """Return how the fields that can migrate would change, or None if the state cannot be restored at all."""
     try:
         # A validator may modify its input, so it gets a deep copy.
-        restored = restore_state(room_type, msgspec.to_builtins(shown), supplement.data, requires_supplement=True)
+        restored = restore_state(room_type, msgspec.to_builtins(shown), supplement.data)
         return [
             difference
             for difference in compare_values("", state, restored)
@@ -166,7 +163,7 @@ def find_fields_losing_secrets(room_type: RoomType, state: Any, supplement: byte
         return []
     shown = msgspec.json.decode(encode_json(state))
     try:
-        kept = _locate_secrets(restore_state(room_type, shown, supplement, requires_supplement=True))
+        kept = _locate_secrets(restore_state(room_type, shown, supplement))
     except Exception:  # noqa: BLE001 - from the application's validators, which may refuse a secret's asterisks
         kept = set()
 
@@ -207,26 +204,15 @@ def restore_state(
     shown: Any,
     supplement: bytes,
     adapt: Callable[[Any], Any] = _unchanged,
-    requires_supplement: bool = False,
 ) -> Any:
     """Recreate a state. Raises ``msgspec.ValidationError`` if it does not fit its annotation.
 
     Args:
         adapt: Converts the state's JSON values, including the hidden ones, before they are validated.
-        requires_supplement: Whether to fail, instead of dropping the hidden fields, if the models refuse them.
     """
     # This node may run a later version of the game, with other models or none.
     if supplement and room_type.state_models:
-        try:
-            return _convert_complete(room_type, shown, supplement, adapt)
-        except Exception as error:
-            if requires_supplement:
-                raise
-            log.warn(
-                "the room {room_class} arrives without its excluded fields, which its models here refuse: {reason}",
-                room_class=room_type.room_class.__name__,
-                reason=_describe_failure(error),
-            )
+        return _convert_complete(room_type, shown, supplement, adapt)
     return room_type.convert_state(adapt(shown))
 
 

@@ -22,7 +22,7 @@ def serialize_room(runner: RoomRunner, is_checkpoint: bool = False) -> PrepareMi
     A checkpoint is not checked for losses, because it is too frequent, and a refusal would end the match.
 
     Raises:
-        RelayError: If the room is too large, it would lose a required secret, or the application's code fails.
+        RelayError: If the room is too large, it would lose a secret, or the application's code fails.
     """
     room = runner.room
     checker = runner.environment.checker
@@ -71,25 +71,22 @@ def serialize_room(runner: RoomRunner, is_checkpoint: bool = False) -> PrepareMi
         creating_join_id=runner.creating_join_id,
     )
 
-    config = runner.environment.hub.config.rooms
-    bytes_max = config.move_bytes_max
+    bytes_max = runner.environment.hub.config.rooms.move_bytes_max
     if len(runner.call("save", function=lambda: msgspec.msgpack.encode(transfer))) > bytes_max:
         raise errors.LimitExceeded(f"its state exceeds {bytes_max} bytes (rooms.move_bytes_max)")
 
-    if config.require_hidden_fields and not is_checkpoint:
+    if not is_checkpoint:
         _require_secrets(runner, supplement)
 
-    if supplement:
-        complete_transfer = msgspec.structs.replace(transfer, supplement=supplement)
-        # The store has its own limit for a checkpoint.
-        if is_checkpoint or len(msgspec.msgpack.encode(complete_transfer)) <= bytes_max:
-            return complete_transfer
-        if config.require_hidden_fields:
-            raise errors.LimitExceeded(
-                f"with its hidden fields, its state exceeds {bytes_max} bytes (rooms.move_bytes_max)"
-            )
-        checker.report_large_supplement(runner.room_type)
-    return transfer
+    if not supplement:
+        return transfer
+    complete_transfer = msgspec.structs.replace(transfer, supplement=supplement)
+    # The store has its own limit for a checkpoint.
+    if not is_checkpoint and len(msgspec.msgpack.encode(complete_transfer)) > bytes_max:
+        raise errors.LimitExceeded(
+            f"with its hidden fields, its state exceeds {bytes_max} bytes (rooms.move_bytes_max)"
+        )
+    return complete_transfer
 
 
 def _require_secrets(runner: RoomRunner, supplement: bytes) -> None:
@@ -99,16 +96,13 @@ def _require_secrets(runner: RoomRunner, supplement: bytes) -> None:
     )
     if fields:
         raise errors.Unsupported(
-            f"it would lose a secret in `{fields[0]}` (rooms.require_hidden_fields); "
+            f"it would lose a secret in `{fields[0]}`; "
             f"give the secret an exact type and a valid JSON value, or {SAVE_REMEDY}"
         )
 
 
-def restore_room(runner: RoomRunner, transfer: PrepareMigration, is_checkpoint: bool = False) -> None:
-    """Restore a serialized room into a new runner. Raises ``RelayError`` if the application's code fails.
-
-    A checkpoint can wait for a release that accepts its hidden fields, so it is not restored without them.
-    """
+def restore_room(runner: RoomRunner, transfer: PrepareMigration) -> None:
+    """Restore a serialized room into a new runner. Raises ``RelayError`` if the application's code fails."""
     now = runner.environment.hub.clock.seconds()
     runner.code = transfer.code
     runner.tick = transfer.tick
@@ -141,9 +135,8 @@ def restore_room(runner: RoomRunner, transfer: PrepareMigration, is_checkpoint: 
     def restore() -> None:
         state, saved = msgspec.json.decode(transfer.saved)
         supplement = transfer.supplement or b""
-        is_required = is_checkpoint or runner.environment.hub.config.rooms.require_hidden_fields
         try:
-            room.state = restore_state(runner.room_type, state, supplement, adapt, requires_supplement=is_required)
+            room.state = restore_state(runner.room_type, state, supplement, adapt)
             room.restore(saved)
         except Exception as error:
             summary = f"a room of the class {type(room).__name__} cannot be restored"

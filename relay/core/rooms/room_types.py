@@ -54,7 +54,6 @@ class RoomType:
 
     Attributes:
         checkpoint_s: The interval between checkpoints, or 0 if the class has none.
-        awaits_closed: Whether ``closed`` is waited for even without ``rooms.await_closed``.
         state_converter: The name of the method with ``@state_converter``, or "".
         input: The annotated type of player input.
         state: The annotated type of the state.
@@ -74,8 +73,6 @@ class RoomType:
         self.has_views = room_class.view is not Room.view
         self.handles_requests = room_class.asked is not Room.asked
         self.has_async_admit = inspect.iscoroutinefunction(room_class.admit)
-        closed = inspect.unwrap(room_class.closed, stop=inspect.iscoroutinefunction)
-        self.awaits_closed = inspect.iscoroutinefunction(closed) or bool(self.checkpoint_s)
         problem = _find_problem(room_class)
         if problem:
             raise errors.ConfigError(f"the room {room_class.__name__}: {problem}")

@@ -2,7 +2,7 @@
 
 the node begins to drain     they take no more jobs from queues
 its other clients have left  their procedures are left to other nodes; running jobs and calls may finish
-the plugins are to stop      with ``handlers.cancel_jobs``, their jobs are interrupted
+the plugins are to stop      their jobs are interrupted
 the plugins have stopped     they are closed
 
 Without a ``close_timeout_s`` of the application's, jobs get its default or the time of any client's jobs, whichever

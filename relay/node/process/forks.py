@@ -6,7 +6,6 @@ left alone. These changes of the node stay too:
 
 - SIGINT, SIGHUP, SIGUSR1 and SIGUSR2 have no effect. They are commands for the node, which a terminal or ``killall``
   also sends to its children, and these must be able to finish their work during a graceful stop.
-- Without ``handlers.terminate_forks``, the same holds for SIGTERM, which many supervisors send to the whole group.
 - Output and log records go to the node's log, whose writer needs no reactor. Its other observers are bounded queues.
 - Frozen objects stay frozen. Scanning them would copy the node's memory, and finalize objects that belong to the node.
 - glibc's allocator keeps its settings, which cannot be reset, and which do not depend on the node's periodic trimming.
@@ -17,7 +16,7 @@ from __future__ import annotations
 import os
 import signal
 import threading
-from functools import cache, partial
+from functools import cache
 from typing import Final
 
 from relay.node.process.garbage_collection import restore_automatic_collections
@@ -28,7 +27,7 @@ from relay.util import platforms
 from relay.util.fork_descriptors import release_marked_descriptors
 from relay.util.gil import restore_switch_interval
 
-_RESTORED_SIGNALS: Final = (*platforms.available_signals("SIGCHLD"), *INTERRUPT)
+_RESTORED_SIGNALS: Final = (*platforms.available_signals("SIGCHLD"), signal.SIGTERM, *INTERRUPT)
 _NODE_PACKAGES: Final = ("relay", "twisted", "__main__")
 """Where the node's signal handlers are defined. Those of a secondary worker are in its main module."""
 
@@ -36,12 +35,10 @@ _forking_thread = threading.local()
 
 
 @cache
-def prepare_for_forks(restores_sigterm: bool) -> None:
+def prepare_for_forks() -> None:
     """Register the hooks, once. Call this after twistd has forked its daemon, and before any plugin is imported."""
     if platforms.IS_POSIX:
-        restored = (*_RESTORED_SIGNALS, signal.SIGTERM) if restores_sigterm else _RESTORED_SIGNALS
-        reset_child = partial(_reset_child, restored)
-        os.register_at_fork(before=_block_signals, after_in_parent=_unblock_signals, after_in_child=reset_child)
+        os.register_at_fork(before=_block_signals, after_in_parent=_unblock_signals, after_in_child=_reset_child)
 
 
 def _block_signals() -> None:
@@ -54,9 +51,9 @@ def _unblock_signals() -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, _forking_thread.mask)
 
 
-def _reset_child(restored_signals: tuple[int, ...]) -> None:
+def _reset_child() -> None:
     signal.set_wakeup_fd(-1)
-    for number in restored_signals:
+    for number in _RESTORED_SIGNALS:
         if _is_handled_by_node(number):
             signal.signal(number, signal.SIG_DFL)
     _unblock_signals()

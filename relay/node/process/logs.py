@@ -373,7 +373,7 @@ def create_log_observer(log: Log, levels: LogLevelFilter, default_file: str = ""
     path = log.file or default_file
     out: LogFile | _Stream = LogFile(path) if path else _Stream(sys.stdout)
     format_event = FORMATS[log.format]
-    if log.journal_priorities and not path and _is_journal(sys.stdout):
+    if not path and _is_journal(sys.stdout):
         format_event = partial(_with_priority, format_event)
     return LogWriter(format_event, levels, out, sys.stderr)
 

@@ -150,7 +150,7 @@ class Node(RelayService):
         make_steady(self.reactor)
         tune_malloc()
         shorten_switch_interval()
-        prepare_for_forks(self.config.handlers.terminate_forks)
+        prepare_for_forks()
         raise_fd_limit(self.config.limits.connections_max if self.path is not None else 0)
         add_config_directory_to_path(self.path)
 

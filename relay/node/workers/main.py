@@ -230,7 +230,7 @@ def main() -> None:
     raise_fd_limit(0)
     tune_malloc()
     shorten_switch_interval()
-    prepare_for_forks(config.handlers.terminate_forks)
+    prepare_for_forks()
     add_config_directory_to_path(message.path)
 
     worker = WorkerIdentity(

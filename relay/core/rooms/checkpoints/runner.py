@@ -137,7 +137,7 @@ class CheckpointedRunner(RoomRunner):
             transfer = msgspec.msgpack.decode(checkpoint.room, type=PrepareMigration)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:  # It is damaged, or has an invalid property.
             raise errors.BadBody(str(error)) from None
-        migration.restore_room(self, transfer, is_checkpoint=True)
+        migration.restore_room(self, transfer)
         self.creator = checkpoint.creator
         age_s = max(0.0, self.environment.hub.unix_time() - checkpoint.saved_at)
         self.started_at -= age_s  # The clients' estimates of the room's clock have run on.
