@@ -11,7 +11,14 @@ from typing import Final
 
 from relay.config.imports.defaults import NO_CONNECTION_LIMITS, UNLIMITED, differing_defaults
 from relay.config.imports.go_syntax import parse_integer
-from relay.config.imports.source_file import WEBSOCKET_ONLY, AccessNote, ForeignConfig, Json, hmac_issuer
+from relay.config.imports.source_file import (
+    ENDLESS_TOKENS_NOTE,
+    WEBSOCKET_ONLY,
+    AccessNote,
+    ForeignConfig,
+    Json,
+    hmac_issuer,
+)
 from relay.errors import ConfigError
 
 PORTS: Final = {"tcp": 1883, "tls": 1884, "udp": 1885, "ws": 1881, "wss": 1882, "quic": 1886}
@@ -208,7 +215,9 @@ def _listener_access(method: str, secret: str, permit: Json) -> tuple[Json, Json
 def _convert_auth(old: ForeignConfig, method: str, secret: str, permit: Json) -> Json:
     old.drop("auth")
     if method == "jwt" and secret:
-        issuer = hmac_issuer(secret, old.notes) | {"permissions": permit, "allow_any_audience": True}
+        issuer = hmac_issuer(secret, old.notes)
+        issuer |= {"permissions": permit, "allow_any_audience": True, "require_expiry": False}
+        old.notes.append(ENDLESS_TOKENS_NOTE)
         return {"jwt": [issuer]} | NO_ANONYMOUS_ACCESS
     if method == "pass" or (method == "static" and secret):
         clients = "any client" if method == "pass" else "any client that knows the password"

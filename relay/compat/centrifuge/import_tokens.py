@@ -6,12 +6,13 @@ import os
 from typing import Final
 
 from relay.compat.centrifuge.import_source import CentrifugoFile
-from relay.config.imports.source_file import Json, hmac_issuer
+from relay.config.imports.source_file import ENDLESS_TOKENS_NOTE, Json, hmac_issuer
 from relay.core.auth.jwt_keys import HMAC_ALGORITHMS
 
 RSA_ALGORITHMS: Final = ("RS256", "RS384", "RS512")
 ECDSA_ALGORITHMS: Final = ("ES256", "ES384", "ES512")
 EXPIRY_NOTE: Final = "tokens: sessions end when the token expires, not 25 seconds later; keep the clocks in sync"
+KEY_SET_NOTE: Final = "a session needs a new token once its key leaves the set; publish a key until its tokens expire"
 
 
 def convert_issuers(file: CentrifugoFile, access: Json, needs_tokens: bool) -> list[Json]:
@@ -37,7 +38,7 @@ def convert_issuers(file: CentrifugoFile, access: Json, needs_tokens: bool) -> l
         file.settings.drop(section)
 
     if issuers:
-        file.settings.notes.append(EXPIRY_NOTE)
+        file.settings.notes += [EXPIRY_NOTE, ENDLESS_TOKENS_NOTE]
     return issuers
 
 
@@ -69,6 +70,7 @@ def _convert_keys(file: CentrifugoFile, section: str) -> list[Json]:
 
     url = file.take(f"{section}.jwks_public_endpoint", "")
     if url:  # Centrifugo then ignores the other keys.
+        file.note(f"{section}.jwks_public_endpoint", KEY_SET_NOTE)
         return [{"algorithms": [*RSA_ALGORITHMS, *ECDSA_ALGORITHMS, "EdDSA"], "jwks_url": url}]
     return keys
 
@@ -85,7 +87,12 @@ def _key_from_environment(file: CentrifugoFile, section: str, needs_tokens: bool
 
 
 def _convert_claim_options(file: CentrifugoFile, section: str) -> Json:
-    options: Json = {"leeway_s": 0, "granted_channels_claims": ["channels", "subs"], "meta_claim": "meta"}
+    options: Json = {
+        "leeway_s": 0,
+        "require_expiry": False,
+        "granted_channels_claims": ["channels", "subs"],
+        "meta_claim": "meta",
+    }
     for old_name, new_name in (("audience", "audience"), ("issuer", "issuer"), ("user_id_claim", "user_claim")):
         value = file.take(f"{section}.{old_name}", "")
         if value:

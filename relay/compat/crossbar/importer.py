@@ -82,6 +82,10 @@ def _convert_node(node: Section, directory: Path, run_components: bool) -> Json:
     settings: Json = {"listeners": [*listeners, *components.listeners()], "auth": logins.setting()}
     if not settings["listeners"]:
         raise ConfigError(f"{router.key}.transports: none can be converted")
+    # Crossbar gives no meaning to %, * or $ in a URI. Even a listener without WAMP has a say in how the node's rules,
+    # authorizers and components spell those.
+    for listener in settings["listeners"]:
+        listener.setdefault("wamp", {})["uris"] = "escaped"
     if message_bytes_max > Limits().frame_bytes_max:
         settings["limits"] = {"frame_bytes_max": message_bytes_max}
     if components.entries:

@@ -4,6 +4,5 @@ The importers for other servers are in ``relay.compat``. See docs/integrations/m
 
     source_file, go_syntax    read the original file, if necessary as Go programs do
     defaults                  lists the limits that the result gets from relay's defaults
-    versions                  gives the result a version of the defaults, and keeps its access
     mosquitto, mosquitto_acl  convert Mosquitto's configuration and its ACL file
 """

@@ -137,7 +137,8 @@ class _Importer:
         listeners: list[Json] = []
         for section in sections:
             listener = self._convert_listener(shared | section)
-            listener.setdefault("mqtt", {})["payload_bytes_max"] = payload_bytes_max
+            if payload_bytes_max is not None:
+                listener.setdefault("mqtt", {})["payload_bytes_max"] = payload_bytes_max
             if listener["address"].startswith("unix:") and "deny" in listener:
                 continue  # a list of networks cannot close a Unix socket
             if any(other["name"] == listener["name"] for other in listeners):
@@ -150,7 +151,7 @@ class _Importer:
             self.notes.append("listener: without an address, relay listens only on IPv4; add a listener for IPv6")
         self.notes.append("persistence: relay always stores sessions and retained messages; see `stored_sessions`")
 
-        auth = {"anonymous": {"enabled": False}, "local_sys_topics": False, "static": list(self._users())}
+        auth = {"anonymous": {"enabled": False}, "static": list(self._users())}
         return {"listeners": listeners, "channels": [], "limits": self._limits, "auth": auth}
 
     def _convert_limit(self, pending: _Directives, name: str, setting: str, lowest: int = 1) -> None:
@@ -162,10 +163,13 @@ class _Importer:
             value = pending.pop(name).number()
             self._limits[setting] = min(value, self._limits.get(setting, value))
 
-    def _convert_payload_limit(self, pending: _Directives) -> int | str:
-        """Return ``mqtt.payload_bytes_max``, and make room for such a payload unless ``max_packet_size`` is set."""
+    def _convert_payload_limit(self, pending: _Directives) -> int | None:
+        """Return ``mqtt.payload_bytes_max``, and make room for such a payload unless ``max_packet_size`` is set.
+
+        Return None without ``message_size_limit``. Only that makes Mosquitto acknowledge a message and drop it.
+        """
         if "message_size_limit" not in pending or pending["message_size_limit"].number() <= 0:
-            return "auto"
+            return None
         bytes_max = pending.pop("message_size_limit").number()
         if bytes_max + HEADER_BYTES > Limits().frame_bytes_max:
             self._limits.setdefault("frame_bytes_max", bytes_max + HEADER_BYTES)

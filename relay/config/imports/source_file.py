@@ -21,6 +21,7 @@ Json = dict[str, Any]
 """A parsed configuration, whose values may have any type."""
 CLOSED: Final[Json] = {"deny": ["0.0.0.0/0", "::/0"]}
 """Listener settings that deny all clients. They are used if a listener's access rules cannot be converted."""
+ENDLESS_TOKENS_NOTE: Final = "auth.jwt: as before, tokens need no `exp`; if yours have one, remove `require_expiry`"
 WEBSOCKET_ONLY: Final[Json] = {"origins": ["*"], "native": False, "required": True}
 """The ``websocket`` section for a port on which the original accepts only its own protocol, from any origin."""
 UNITS_S: Final = {"ns": 1e-9, "us": 1e-6, "\u00b5s": 1e-6, "\u03bcs": 1e-6, "ms": 0.001, "s": 1, "m": 60, "h": 3600}

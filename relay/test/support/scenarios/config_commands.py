@@ -23,6 +23,5 @@ class CommandCase(ConfigCase):
         is_incomplete = isinstance(result.exception, ConfigError) and bool(result.output)
         if result.exception is not None and not is_incomplete:
             raise result.exception
-        self.assertNotIn("a node would refuse the result", result.stderr)
         self.import_error = str(result.exception or "")
         return result

@@ -192,9 +192,9 @@ class MosquittoTests(ImportCase):
             self.assertEqual((config.listeners[0].mqtt.payload_bytes_max, config.listeners[0].deny), (size, ()))
             self.assertGreater(config.limits.frame_bytes_max, size + config.limits.metadata_bytes_max)
 
-    def test_oversized_messages_are_dropped_without_a_size_limit_too(self):
+    def test_no_message_is_acknowledged_and_dropped_without_a_size_limit(self):
         config, _ = self.mosquitto(f"{SECURED}message_size_limit 0")
-        self.assertEqual(config.listeners[0].mqtt.payload_bytes_max, "auto")
+        self.assertIsNone(config.listeners[0].mqtt.payload_bytes_max)
 
     def test_small_packet_limit_is_kept(self):
         config, _ = self.mosquitto(f"{SECURED}max_packet_size 4096\nmessage_size_limit 2000000")
@@ -211,12 +211,12 @@ class MosquittoTests(ImportCase):
 
     def test_local_clients_need_a_rule_for_statistics(self):
         def subscribe(config):
-            core = Core(config)
+            core = Core(config, config.auth.static[0].permissions)
             session = core.connect().connection.session
             session.peer.local = True
             SystemTopics(core.hub, lambda: "1", {}).subscribe(session, True)
 
-        subscribe(Config())
+        subscribe(self.mosquitto(SECURED, "pattern $SYS/#")[0])
         self.assertRaises(Denied, subscribe, self.mosquitto(SECURED, "pattern #")[0])
 
     def test_websocket_listener_accepts_only_mqtt(self):

@@ -5,16 +5,15 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-import msgspec
-
 from relay.bridges.brokers.to_broker import RecordExporter
 from relay.cli import config_check
 from relay.config import Config
-from relay.config.auth import EVERYTHING, Permit
-from relay.config.imports.versions import with_defaults_version
+from relay.config.auth import Permit
 from relay.config.loader import load as config_load
-from relay.config.loader.versioned_defaults import NEWEST_VERSION
+from relay.config.loader.parsers import parse_yaml
+from relay.config.loader.retired import retired_notes
 from relay.core.auth.passwords import generate_password
+from relay.dialects.wamp.uris import uris_of_node
 from relay.errors import ConfigError
 from relay.node.checks.config import problems
 from relay.test.support.fixtures.crossbar import endpoint, role, rule
@@ -356,72 +355,18 @@ class ImportTests(CommandCase):
                 self.imported(server, name, text)
 
 
-def changed_settings(old, new, name=""):
-    """Yield the names of the settings that differ, without the positions in lists."""
-    if isinstance(old, msgspec.Struct):
-        for field in old.__struct_fields__:
-            yield from changed_settings(getattr(old, field), getattr(new, field), f"{name}.{field}".lstrip("."))
-    elif isinstance(old, tuple) and len(old) == len(new):
-        for entries in zip(old, new, strict=True):
-            yield from changed_settings(*entries, name)
-    elif old != new:
-        yield name
+class OriginalAccessTests(CommandCase):
+    """An import writes each setting whose default would give the original's clients other access than they had."""
 
+    def imported(self, server, name, text):
+        self.output = self.run_import(server, self.file(text, name)).output
+        self.assertEqual(self.import_error, "")
+        return config_load.read(self.file(self.output), {})
 
-class NewestDefaultsTests(CommandCase):
-    """The other tests show that version 0 has the original's access. These show that the newest version agrees."""
+    def centrifugo(self, **client):
+        return self.imported("centrifugo", "a.json", json.dumps({"client": client}))
 
-    UNRELATED_TO_ACCESS = (
-        "defaults_version",
-        "listeners.mqtt.packet_items_max",
-        "listeners.mqtt.payload_bytes_max",
-        "listeners.wamp.strict_map_keys",
-        "listeners.wamp.testament",
-        "log.",
-        "majula.use_base_overtime",
-        "stored_sessions.",
-    )
-    ONLY_IN_RELAY = (
-        "api.keys.confined",
-        "auth.allow_empty_bind",
-        "auth.allow_publisher_info",
-        "auth.anonymous.any_realm",  # Crossbar's guests follow their listener's wamp.realms instead.
-        "auth.anonymous.beside_plugins",
-        "auth.full_permissions_imply_enqueue",
-        "auth.push_implies_enqueue",
-        "handlers.",
-        "limits.realm_documents_percent",
-        "queue_limits.",
-        "redis.api",
-        "rooms.",
-        "store.keep_memberships",
-        "yaml_1_2_documents",
-    )
-    MQTT = "auth.local_sys_topics"
-    WAMP = "listeners.wamp.uris"
-    KEY_SETS = "auth.jwt.jwks_recheck_sessions"
-
-    def assert_same_access(self, server, name, text, unused=(MQTT, WAMP)):
-        original = self.file(text, name)
-        old = config_load.read(self.file(self.run_import(server, original).output), {})
-        new = config_load.read(self.file(self.run_import(server, original, f"--defaults={NEWEST_VERSION}").output), {})
-        self.assertEqual((old.defaults_version, new.defaults_version), (0, NEWEST_VERSION))
-        harmless = (*self.UNRELATED_TO_ACCESS, *self.ONLY_IN_RELAY, *unused)
-        self.assertEqual([name for name in changed_settings(old, new) if not name.startswith(harmless)], [])
-
-    def test_cable(self):
-        for method in ("jwt", "redis", "pass"):
-            original = CABLE.replace("METHOD", method)
-            self.assert_same_access("cable", "a.yaml", original, unused=(self.MQTT, self.WAMP, self.KEY_SETS))
-
-    def test_centrifugo(self):
-        client = {
-            "token": {"jwks_public_endpoint": "https://id.example.org/keys"},
-            "allow_anonymous_connect_without_token": True,
-        }
-        self.assert_same_access("centrifugo", "a.json", json.dumps({"client": client}))
-
-    def test_crossbar(self):
+    def crossbar(self):
         auth = {
             "anonymous": {"type": "static", "role": "staff"},
             "ticket": {"type": "dynamic", "authenticator": "app.check"},
@@ -430,33 +375,61 @@ class NewestDefaultsTests(CommandCase):
         router = {
             "type": "router",
             "realms": [{"name": "shop", "roles": [role("staff", rule("sale.100%", "exact", "call"))]}],
-            "transports": [{"type": "websocket", "endpoint": endpoint(8080), "auth": auth}],
+            "transports": [
+                {"type": "websocket", "endpoint": endpoint(8080), "auth": auth},
+                {"type": "web", "endpoint": endpoint(8081), "paths": {}},
+            ],
+            "components": [{"type": "class", "classname": "shop.Backend", "realm": "shop", "role": "staff"}],
         }
-        self.assert_same_access(
-            "crossbar", "a.json", json.dumps({"version": 2, "workers": [router]}), unused=[self.MQTT]
-        )
+        return self.imported("crossbar", "a.json", json.dumps({"version": 2, "workers": [router]}))
 
-    def test_due(self):
-        self.assert_same_access("due", "a.toml", DUE)
-
-    def test_majula(self):
-        for original in (MAJULA, SIGNALING):
-            self.assert_same_access("majula", "a.yaml", original)
-
-    def test_mosquitto(self):
+    def mosquitto(self):
         passwords = self.file(f"ann:{generate_password()[1].line()}", "passwords")
-        original = f"listener 1883\nallow_anonymous true\npassword_file {passwords}"
-        self.assert_same_access("mosquitto", "a.conf", original, unused=[self.WAMP])
-        self.assertEqual(self.import_error, "")
+        return self.imported("mosquitto", "a.conf", f"listener 1883\nallow_anonymous true\npassword_file {passwords}")
 
-    def test_teleport(self):
-        self.assert_same_access("teleport", "a.yaml", TELEPORT)
+    def test_cable_tokens_need_no_expiry(self):
+        (issuer,) = self.imported("cable", "a.yaml", CABLE.replace("METHOD", "jwt")).auth.jwt
+        self.assertFalse(issuer.require_expiry)
 
-    def test_plugins_importer_may_rely_on_default_permissions(self):
-        converted = {"auth": {"jwt": [{"algorithms": ["HS256"], "secret": "s" * 32}]}}
-        settings, _ = with_defaults_version(converted, NEWEST_VERSION)
-        config = config_load.read(self.file(json.dumps(settings)), {})
-        self.assertEqual(config.auth.jwt[0].permissions, EVERYTHING)
+    def test_centrifugo_tokens_need_no_expiry_and_may_have_any_audience(self):
+        key = {"hmac_secret_key": "s" * 32}
+        config = self.centrifugo(token=key, subscription_token={"enabled": True, **key})
+        options = [(issuer.require_expiry, issuer.allow_any_audience) for issuer in config.auth.jwt]
+        self.assertEqual(options, [(False, True)] * 2)
+
+    def test_centrifugo_key_set_gets_a_note_about_withdrawn_keys(self):
+        self.centrifugo(token={"jwks_public_endpoint": "https://id.example.org/keys"})
+        self.assertIn("# client.token.jwks_public_endpoint: a session needs a new token", self.output)
+
+    def test_crossbar_uris_are_escaped_also_in_rules(self):
+        config = self.crossbar()
+        self.assertEqual([listener.wamp.uris for listener in config.listeners], ["escaped"] * 3)
+        self.assertEqual(uris_of_node(config), "escaped")
+
+    def test_crossbar_guests_and_roles_have_the_permissions_of_their_rules(self):
+        config = self.crossbar()
+        expected = Permit(call=("sale.100%25",), history=())
+        self.assertEqual(config.listeners[0].anonymous.permissions, expected)
+        self.assertEqual(config.auth.procedures.find_role("staff", "shop").permissions, expected)
+
+    def test_mosquitto_clients_without_an_acl_may_use_all_topics_and_nothing_else(self):
+        config = self.mosquitto()
+        expected = Permit(publish=("**",), subscribe=("**", "$SYS", "$SYS.**"))
+        self.assertEqual(config.listeners[0].anonymous.permissions, expected)
+        self.assertEqual(config.auth.static[0].permissions, expected)
+
+    def test_no_retired_setting_is_written(self):
+        for run_import in (
+            self.crossbar,
+            self.mosquitto,
+            lambda: self.centrifugo(token={"jwks_public_endpoint": "https://id.example.org/keys"}),
+            lambda: self.imported("cable", "a.yaml", CABLE.replace("METHOD", "jwt")),
+            lambda: self.imported("due", "a.toml", DUE),
+            lambda: self.imported("majula", "a.yaml", MAJULA),
+            lambda: self.imported("teleport", "a.yaml", TELEPORT),
+        ):
+            run_import()
+            self.assertEqual(list(retired_notes(parse_yaml(self.output))), [])
 
 
 class RefusedResultTests(CommandCase):
@@ -466,23 +439,16 @@ class RefusedResultTests(CommandCase):
             ("majula", MAJULA.replace("ws://localhost:8080/ws", "localhost")),
             ("teleport", "server: {listen_port: 90000}"),
         ):
-            result = self.run_command("import", "--defaults", "2", server, self.file(original))
+            result = self.run_command("import", server, self.file(original))
             self.assertIn("a node would refuse the result", str(result.exception))
             self.assertEqual(result.output, "")
 
-    def test_result_without_a_version_is_printed_with_a_warning(self):
-        original = "listener 1883\nlistener 1883\nallow_anonymous true"
-        result = self.run_command("import", "mosquitto", self.file(original))
-        self.assertIsNone(result.exception)
-        self.assertIn("listeners:", result.stdout)
-        self.assertIn("a node would refuse the result", result.stderr)
-
     def test_certificate_may_be_on_another_machine(self):
         original = "listener 8883\nallow_anonymous true\ncertfile /missing/cert.pem\nkeyfile /missing/key.pem"
-        result = self.run_command("import", "--defaults", "2", "mosquitto", self.file(original))
+        result = self.run_command("import", "mosquitto", self.file(original))
         self.assertIsNone(result.exception)
 
     def test_result_that_is_too_large_to_read_is_not_printed(self):
         self.patch(config_check, "FILE_BYTES_MAX", 100)
-        result = self.run_command("import", "--defaults", "2", "mosquitto", self.file(""))
+        result = self.run_command("import", "mosquitto", self.file(""))
         self.assertIn("a node reads at most 100", str(result.exception))
