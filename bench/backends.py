@@ -91,7 +91,7 @@ def main():
     if parser.parse_args().libraries:
         cases += [bare_aiohttp, bare_httpx2]
 
-    with RelayServer({"defaults_version": 2, "log": {"level": "warn"}}) as server:
+    with RelayServer({"log": {"level": "warn"}}) as server:
         rounds = [{case: measure(case, server) for case in cases} for _ in range(ROUNDS)]
 
     print(f"{'':26} per CPU second  ratio (median of {ROUNDS} rounds, and range)")

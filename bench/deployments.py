@@ -521,11 +521,9 @@ def mosquitto() -> Iterator[Deployment]:
 
 
 @contextlib.contextmanager
-def shop_on_relay(
-    plugin: str, dialect: str = "relay-json", source: Path = ROOT, **settings: bool
-) -> Iterator[Deployment]:
-    """Run the plain case with a plugin from ``peers``, and further ``settings`` in the section ``handlers``."""
-    with relay(production=False, source=source, handlers={"plugins": [plugin], **settings}) as deployment:
+def shop_on_relay(plugin: str, dialect: str = "relay-json", source: Path = ROOT) -> Iterator[Deployment]:
+    """Run the plain case with a plugin from ``peers``."""
+    with relay(production=False, source=source, handlers={"plugins": [plugin]}) as deployment:
         yield attrs.evolve(deployment, dialects={"ws": dialect}, options=SHOP_OPTIONS)
 
 
@@ -739,7 +737,7 @@ STARTERS: dict[str, Starter] = {
     "relay-shop": functools.partial(shop_on_relay, "shop_relay:OnTwisted"),
     "relay-shop-sdk": functools.partial(shop_on_relay, "shop_relay:OnTwisted", "relay-json-sdk"),
     "relay-shop-asyncio": functools.partial(shop_on_relay, "shop_relay:OnAsyncio"),
-    "relay-shop-pydantic": functools.partial(shop_on_relay, "shop_relay_pydantic:OnAsyncio", validate_results=True),
+    "relay-shop-pydantic": functools.partial(shop_on_relay, "shop_relay_pydantic:OnAsyncio"),
     "relay-worker": jobs_on_relay,
     "fastapi": lambda: on_uvicorn("FastAPI", "shop_fastapi", "relay-json", "/ws"),
     "python-socketio": lambda: on_uvicorn(

@@ -522,7 +522,7 @@ GROUPS: dict[str, Sequence[Row]] = {
         ),
         _handler(
             "call-pydantic-fastapi",
-            "Call to a handler with pydantic, `@use_asyncio` and `validate_results`",
+            "Call to a handler with pydantic and `@use_asyncio`",
             HANDLER_CALLS,
             "fastapi",
             Target(0.75, 1.1),

@@ -18,10 +18,11 @@ from relay.test.support.fixtures import mqtt
 from relay.test.support.fixtures.mqtt_socket import MqttSocket
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.redis_process import sharing
+from relay.test.support.settings import ALL_PERMISSIONS
 
 SETTINGS = {
     "store": {"kind": "redis"},
-    "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}]},
+    "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": ALL_PERMISSIONS}]},
     "channels": [{"pattern": "kept.*", "history": {"kind": "durable"}}],
 }
 IN_FLIGHT = 50

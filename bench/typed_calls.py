@@ -6,7 +6,6 @@ Each interpreter runs in a process of its own, and they take turns. A figure is 
 """
 
 import argparse
-import json
 import subprocess
 import sys
 import time
@@ -26,7 +25,6 @@ from relay.wire.message import Message
 
 ROUNDS = 300
 CALLS = 200
-SETTINGS = {"version 0": [], "version 1": ["validate_results", "serialize_results"]}
 BODY = b'{"name": "ann", "age": 30}'
 
 
@@ -88,18 +86,15 @@ class Discarder:
 
 
 def measure_on_request() -> None:
-    """Print the time of one call for each line of the input, which names the settings and the case."""
-    providers = {}
-    for label, names in SETTINGS.items():
-        config = Handlers(**{name: True for name in names if name in Handlers.__struct_fields__})
-        application = Application(FakeNode(), config, Clock(), Metrics())
-        application.add(Cases())
-        providers[label] = application.providers()
+    """Print the time of one call for each line of the input, which names the case."""
+    application = Application(FakeNode(), Handlers(), Clock(), Metrics())
+    application.add(Cases())
+    providers = application.providers()
 
     for line in sys.stdin:
-        label, case = json.loads(line)
+        case = line.strip()
         arguments = (FakeSession(), Message(kinds.PULL, case, BODY, kinds.JSON), Discarder())
-        names = {"pull": providers[label][case].pull, "arguments": arguments}
+        names = {"pull": providers[case].pull, "arguments": arguments}
         seconds = timeit.timeit("pull(*arguments)", timer=time.process_time, number=CALLS, globals=names)
         print(seconds / CALLS * 1e6, flush=True)
 
@@ -110,14 +105,13 @@ def compare(interpreters: list[str]) -> None:
         children = [
             stack.enter_context(subprocess.Popen([each, __file__, "--child"], **pipes)) for each in interpreters
         ]
-        for label in SETTINGS:
-            for case in (name for name in vars(Cases) if not name.startswith("_")):
-                rounds = [[ask(child, label, case) for child in children] for _ in range(ROUNDS)]
-                print(f"{label}  {case:22}", *(f"{min(times):7.2f}" for times in zip(*rounds, strict=True)))
+        for case in (name for name in vars(Cases) if not name.startswith("_")):
+            rounds = [[ask(child, case) for child in children] for _ in range(ROUNDS)]
+            print(f"{case:22}", *(f"{min(times):7.2f}" for times in zip(*rounds, strict=True)))
 
 
-def ask(child: subprocess.Popen, label: str, case: str) -> float:
-    print(json.dumps([label, case]), file=child.stdin, flush=True)
+def ask(child: subprocess.Popen, case: str) -> float:
+    print(case, file=child.stdin, flush=True)
     return float(child.stdout.readline())
 
 

@@ -18,6 +18,8 @@ from typing import Any, Final
 
 import psutil
 
+from relay.config.auth import EVERYTHING
+from relay.config.loader.schema import as_written
 from relay.errors import ConfigError
 from relay.util import platforms
 from relay.util.ports import free_port
@@ -189,7 +191,8 @@ def node_config(at: Path, reactor: str, jwt: bool = False) -> tuple[dict[str, An
         "log": {"level": "warn"},
     }
     if jwt:
-        config["auth"] = {"order": ["jwt"], "jwt": [{"algorithms": ["HS256"], "secret": JWT_SECRET}]}
+        issuer = {"algorithms": ["HS256"], "secret": JWT_SECRET, "permissions": as_written(EVERYTHING)}
+        config["auth"] = {"order": ["jwt"], "jwt": [issuer]}
     urls = {
         "tcp": f"tcp://127.0.0.1:{stream}",
         "unix": f"unix://{at}/socket",

@@ -38,6 +38,7 @@ from relay.test.support.fixtures.mqtt_socket import PUBACK, SUBACK, MqttSocket
 from relay.test.support.polling import until, wait_until
 from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess, inherited, report
+from relay.test.support.settings import ALL_PERMISSIONS
 
 CHANNELS: Final = [f"kept.{number}" for number in range(8)]
 QUEUES: Final = ["jobs.a", "jobs.b"]
@@ -45,14 +46,14 @@ WINDOW: Final = 20
 """The requests in flight for each channel and queue."""
 WAIT_S: Final = 600.0
 SECRET: Final = "the secret of the backup campaign's tokens"
-ACTIONS: Final = ("publish", "subscribe", "push", "consume", "manage")
+ACTIONS: Final = ("publish", "subscribe", "push", "enqueue", "consume", "manage")
 SETTINGS: Final[dict[str, Any]] = {
     "channels": [{"pattern": "kept.*", "history": {"kind": "durable", "messages_max": 0, "bytes_max": 0}}],
     "auth": {
         "order": ["jwt", "anonymous"],
         "allow_anonymous": True,
         "anonymous": {"permissions": {**{action: ["**"] for action in ACTIONS}, "call": ["**", "$admin.**"]}},
-        "jwt": [{"algorithms": ["HS256"], "secret": SECRET}],
+        "jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": ALL_PERMISSIONS}],
     },
 }
 

@@ -31,10 +31,10 @@ COLD_S_PER_DEVICE_MAX: Final = 2.0
 OUTDATED_CLIENTS: Final = 10
 
 
-def user(number: int) -> dict[str, str]:
+def user(number: int) -> dict[str, object]:
     """Return a device's entry in ``auth.static``."""
     stored = hash_password(f"password{number}", os.urandom(SALT_BYTES))
-    return {"name": f"device{number}", "password_scrypt": stored.line()}
+    return {"name": f"device{number}", "password_scrypt": stored.line(), "permissions": {}}
 
 
 async def log_in(port: int, number: int, password: str, counts: Counter[str]) -> asyncio.StreamWriter:

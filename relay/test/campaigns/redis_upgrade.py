@@ -41,6 +41,7 @@ from relay.test.support.fixtures.mqtt_socket import MqttSocket
 from relay.test.support.polling import TIMEOUT_S, holds_within, until
 from relay.test.support.servers.node_process import NodeProcess, report, twistd_command
 from relay.test.support.servers.redis_process import RedisProcess, linked
+from relay.test.support.settings import ALL_PERMISSIONS
 from relay.testing._process import responds_ok
 
 SECRET = secrets.token_hex(32)
@@ -223,7 +224,7 @@ def campaign(old_python, hold_s, store_kind):
         config = {
             "redis": {"address": redis.address},
             "store": {"kind": store_kind},
-            "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}]},
+            "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": ALL_PERMISSIONS}]},
             "api": {"this_machine": "admin"},
             "channels": rules,
         }

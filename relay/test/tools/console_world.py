@@ -25,6 +25,7 @@ from typing import Any, Final
 from relay.admin.auth import hash_of
 from relay.test.support.servers.browsers import WAIT_S, Tab
 from relay.test.support.servers.node_process import NodeProcess
+from relay.test.support.settings import ALL_PERMISSIONS
 
 BOSS: Final = "relay_of-somebody-who-may-everything"
 VIEWER: Final = "relay_of-somebody-who-may-look-only"
@@ -37,9 +38,16 @@ CONFIG: Final = {
     },
     "channels": [{"pattern": "orders.*", "history": {"kind": "memory"}, "timestamp": True}],
     "auth": {
-        "jwt": [{"name": "shop", "algorithms": ["HS256"], "secret": "a secret of 32 bytes or somewhat more"}],
+        "jwt": [
+            {
+                "name": "shop",
+                "algorithms": ["HS256"],
+                "secret": "a secret of 32 bytes or somewhat more",
+                "permissions": ALL_PERMISSIONS,
+            }
+        ],
         "allow_anonymous": True,
-        "anonymous": {"names": True},
+        "anonymous": {"names": True, "permissions": ALL_PERMISSIONS},
     },
 }
 PAGES: Final = (

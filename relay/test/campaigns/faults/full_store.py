@@ -35,8 +35,9 @@ async def fill_store(scene: Scene) -> None:
         node.change = change | SETTINGS
     await _crash_and_start(scene)
 
-    permissions = {"push": ["**"], "consume": ["**"], "manage": ["**"], "call": ["$admin.**"]}
-    token = jwt.encode({"sub": "filler", "realm": secrets.token_hex(4), "permissions": permissions}, JWT_SECRET)
+    permissions = {"enqueue": ["**"], "push": ["**"], "consume": ["**"], "manage": ["**"], "call": ["$admin.**"]}
+    claims = {"sub": "filler", "realm": secrets.token_hex(4), "permissions": permissions, "exp": 10**10}
+    token = jwt.encode(claims, JWT_SECRET)
     urls = scene.deployment.urls.values()
     dial = partial(connect, *urls, token=token, options=PATIENT, on_notice=lambda name, error: None)
     async with await patiently(dial) as client:

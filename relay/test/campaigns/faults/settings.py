@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from relay.test.support.settings import ALL_PERMISSIONS
+
 CHANNELS: Final = ("kept.0", "kept.1", "kept.2")
 QUEUES: Final = ("jobs.1", "jobs.2", "jobs.3")
 """The names hash to slots in different Raft groups, so that each group has one channel and one queue."""
@@ -21,7 +23,7 @@ JWT_SECRET: Final = "the secret that signs the fault campaign's tokens"
 UNLIMITED: Final = {"messages_max": 0, "bytes_max": 0}
 _KEPT: Final = {"messages_max": KEPT_MAX, "bytes_max": 0, "age_s_max": DAY_S}
 QUEUE_RULE: Final = {"lease_s": 5, "absence_s": 1, "backoff_s_min": 0, "deliveries_max": 1000, "ttl_s": DAY_S}
-_ALLOWED: Final = {name: ["**"] for name in ("publish", "subscribe", "push", "consume", "manage")}
+_ALLOWED: Final = {name: ["**"] for name in ("publish", "subscribe", "push", "enqueue", "consume", "manage")}
 RULES: Final = {
     "channels": [
         *(
@@ -42,7 +44,7 @@ RULES: Final = {
     ],
     "auth": {
         "order": ["jwt", "anonymous"],
-        "jwt": [{"algorithms": ["HS256"], "secret": JWT_SECRET}],
+        "jwt": [{"algorithms": ["HS256"], "secret": JWT_SECRET, "permissions": ALL_PERMISSIONS}],
         "anonymous": {
             "permissions": {**_ALLOWED, "call": ["$admin.**", "$raft.**", "$keys.**", "$config.**", "match.*"]}
         },

@@ -23,6 +23,7 @@ from relay.errors import Denied, RelayError
 from relay.rooms import Room
 from relay.test.support.fixtures.in_process import LISTENER
 from relay.test.support.fixtures.token import SECRET, sign
+from relay.test.support.settings import ALL_PERMISSIONS
 from relay.util.coroutines import CANCELLATIONS
 from relay.wire import kinds, rooms
 
@@ -41,7 +42,7 @@ OPTIONS = ClientOptions(
 )
 SETTINGS = {
     "listeners": [{**LISTENER, "protocols": ["relay", "wamp", "mqtt"]}],
-    "auth": {"jwt": [{"secret": SECRET, "algorithms": ["HS256"]}]},
+    "auth": {"jwt": [{"secret": SECRET, "algorithms": ["HS256"], "permissions": ALL_PERMISSIONS}]},
     "channels": [
         {
             "pattern": "kept.*",

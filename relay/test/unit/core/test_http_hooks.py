@@ -15,7 +15,6 @@ from relay.core.http_hooks.refresh import RENEWAL_S_MIN, RETRY_S
 from relay.node.checks.config import problems
 from relay.test.support.fixtures.configured_core import ConfiguredCore
 from relay.test.support.fixtures.core import FakeClient
-from relay.test.support.fixtures.links import capture_log_lines
 from relay.test.support.fixtures.token import SECRET, sign
 from relay.wire import kinds
 from relay.wire.handshake import Resume
