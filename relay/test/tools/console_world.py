@@ -28,6 +28,7 @@ from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.settings import ALL_PERMISSIONS
 
 BOSS: Final = "relay_of-somebody-who-may-everything"
+TOKEN_SECRET: Final = "a secret of 32 bytes or somewhat more"
 VIEWER: Final = "relay_of-somebody-who-may-look-only"
 CONFIG: Final = {
     "api": {
@@ -42,7 +43,7 @@ CONFIG: Final = {
             {
                 "name": "shop",
                 "algorithms": ["HS256"],
-                "secret": "a secret of 32 bytes or somewhat more",
+                "secret": TOKEN_SECRET,
                 "permissions": ALL_PERMISSIONS,
             }
         ],

@@ -17,13 +17,13 @@ from relay.client.launcher import FINISHED
 from relay.client.options import ClientOptions, DirectSettings
 from relay.client.runtime import sleep
 from relay.client.tx import _StreamProtocol
-from relay.config.auth import Permit
+from relay.config.auth import EVERYTHING, Permit
+from relay.config.loader.schema import as_written
 from relay.core.sessions.in_process import ALL_PERMISSIONS, in_process_identity
 from relay.errors import Denied, RelayError
 from relay.rooms import Room
 from relay.test.support.fixtures.in_process import LISTENER
 from relay.test.support.fixtures.token import SECRET, sign
-from relay.test.support.settings import ALL_PERMISSIONS
 from relay.util.coroutines import CANCELLATIONS
 from relay.wire import kinds, rooms
 
@@ -42,7 +42,7 @@ OPTIONS = ClientOptions(
 )
 SETTINGS = {
     "listeners": [{**LISTENER, "protocols": ["relay", "wamp", "mqtt"]}],
-    "auth": {"jwt": [{"secret": SECRET, "algorithms": ["HS256"], "permissions": ALL_PERMISSIONS}]},
+    "auth": {"jwt": [{"secret": SECRET, "algorithms": ["HS256"], "permissions": as_written(EVERYTHING)}]},
     "channels": [
         {
             "pattern": "kept.*",
