@@ -143,9 +143,6 @@ class Majula(Section, frozen=True, kw_only=True):
     call_timeout_s: Annotated[
         PositiveSeconds, Meta(description="deadline of a call across a link; a call within relay has at least 10 s")
     ] = 6.0
-    use_base_overtime: Annotated[
-        bool, Meta(description="`base_overtime_t` of `/elect/join` sets that candidacy's lease; false: it is ignored")
-    ] = True
     nodes_max: Annotated[Positive, Meta(description="nodes that relay tracks")] = 256
     links_max: Annotated[Positive, Meta(description="links that relay tracks; also limits its own links"), ADVANCED] = (
         2048

@@ -142,27 +142,6 @@ class QueueLimits(Section, frozen=True, kw_only=True):
             description="bytes of all queues' messages in memory; beyond it, each consumer gets one message at a time"
         ),
     ] = 268_435_456
-    pause_for_results: Annotated[
-        bool,
-        Meta(
-            description="if a tracked job's result has no room in the store, pause its queue until it has; "
-            "false: the job becomes a dead letter"
-        ),
-    ] = True
-    require_node_to_cancel: Annotated[
-        bool,
-        Meta(
-            description="if each node has its own queues, a cancellation in the API must name the job's node; "
-            "false: it acts on the node that receives it"
-        ),
-    ] = True
-    deliveries_include_restarts: Annotated[
-        bool,
-        Meta(
-            description="a job's `deliveries` includes one to an outside consumer that the stop of a single node cut "
-            "short; false: the next delivery repeats its number"
-        ),
-    ] = True
     early_max: Annotated[
         Count,
         Meta(

@@ -85,10 +85,3 @@ class Store(Section, frozen=True, kw_only=True):
         LocalAccess,
         Meta(description="on a single node, who may use the key-value store and `$config`; see `cluster.api`"),
     ] = "auto"
-    keep_memberships: Annotated[
-        bool,
-        Meta(
-            description="on a single node, the subscriptions that plugins or operators make for users survive a "
-            "restart, as they always do in a cluster or with the Redis store"
-        ),
-    ] = True

@@ -169,7 +169,7 @@ class INode(TypedInterface, metaclass=ZopeInterface):
     def subscribe_user(self, realm: str, user: str, channel: str, role: str = "") -> None:
         """Subscribe all current and future sessions of a user to a channel or pattern.
 
-        A cluster or the Redis store keeps the subscription, as does a single node with ``store.keep_memberships``.
+        A cluster or the Redis store keeps the subscription, as does a single node with the SQLite store.
         Otherwise it lasts until this node stops.
 
         Raises ``BadName`` or ``LimitExceeded``.

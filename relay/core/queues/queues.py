@@ -126,11 +126,10 @@ class Queues:
 
     def check_cancellation_target(self, node: str) -> None:
         """Raise ``BadBody`` if a cancellation has to name the job's ``node``, and does not."""
-        hub = self._hub
-        if not node and hub.stores.has_separate_queues and hub.config.queue_limits.require_node_to_cancel:
+        if not node and self._hub.stores.has_separate_queues:
             raise errors.BadBody(
                 "each node has its own queues, so this offset could be another job's; set `node` to the node on which "
-                "the job was enqueued (queue_limits.require_node_to_cancel)"
+                "the job was enqueued"
             )
 
     def handle(self, session: Session, message: Message) -> None:

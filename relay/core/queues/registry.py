@@ -137,11 +137,6 @@ class QueueRegistry:
         """Whether a store is attached."""
         return self._store is not None
 
-    @property
-    def pauses_for_results(self) -> bool:
-        """Whether a result that has no room pauses its queue, instead of making its job a dead letter."""
-        return self._hub.config.queue_limits.pause_for_results
-
     def open(self, store: IQueueStore, states: Sequence[QueueState]) -> None:
         """Attach the store, and register the queues that it contains."""
         self._store = store

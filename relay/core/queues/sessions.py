@@ -120,11 +120,8 @@ class QueueSessions:
         Their sessions await a resumption, so they do not end before the process does. ``are_all_stopping`` says that
         the same is true of the sessions in other processes.
         """
-        repeats_numbers = are_all_stopping and not self._hub.config.queue_limits.deliveries_include_restarts
         for session, consumers in list(self.sessions.items()):
             for name, consumer in list(consumers.items()):
-                if repeats_numbers and not consumer.queue.rule.count_stops:
-                    continue
                 is_cut_off = consumer.is_dismissed and session.peer is None and not consumer.is_in_process
                 if is_cut_off and name != INBOX and (are_all_stopping or not consumer.is_remote):
                     self.remove_consumer(session, name, "its consumer's node has stopped")

@@ -1,4 +1,4 @@
-"""Keeps a single node's memberships in its key-value store, for ``store.keep_memberships``.
+"""Keeps a single node's memberships in its key-value store.
 
 The rows are those of a cluster's shared table, so backups and moves carry them along with the keys. They are read only
 when the node starts. A change is applied in memory first, so that the disk gets the changes in the same order.

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.logger import Logger
 
-from relay.core.channels.memberships import encode_row
 from relay.core.rpc.key_group_access import KeyGroupGuard
 from relay.core.rpc.local_access import create_guard
 from relay.errors import ConfigError, RelayError, Unavailable, Unsupported
@@ -75,12 +74,7 @@ class LocalKeyValueService(NodeService):
         stored = [] if keys is None else read_memberships(keys)
         if stored:
             self._open_for_memberships()
-        if self._node.config.store.keep_memberships:
-            self._keep_memberships(stored)
-            return
-        # Removals are no longer stored, so these rows must not come back with the setting, or in a move.
-        for realm, user, channel, _ in stored:
-            self._memberships.write_soon(*encode_row(realm, user, channel, None))
+        self._keep_memberships(stored)
 
     def _keep_memberships(self, stored: list[Membership]) -> None:
         """Apply the stored memberships, and store all changes from now on."""

@@ -34,7 +34,6 @@ if TYPE_CHECKING:
 KEY_VALUE_PERMISSIONS: Final = Permissions(Permit(call=("$raft.put", "$raft.get", "$raft.delete")))
 STATES: Final = {"standby": 1, "on-duty": 2}
 """Maps the states of an election candidate to Majula's numbers. Any other state is reported as 0 ("busy")."""
-OVERTIME_MS: Final = 3000
 NO_GROUP: Final = "选举组不存在"
 """Majula's own error message for "the election group does not exist"."""
 
@@ -111,9 +110,7 @@ class RaftGroupApi:
             raise errors.Conflict(f"candidate for group {group} already exists")
 
         own_ttl_ms = None
-        if not self._config().use_base_overtime:
-            reported_ms = requested_ms if isinstance(requested_ms, int) else OVERTIME_MS
-        elif isinstance(requested_ms, int) and requested_ms > 0:
+        if isinstance(requested_ms, int) and requested_ms > 0:
             reported_ms = own_ttl_ms = requested_ms
         else:
             reported_ms = round(elections.ttl_s * 1000)

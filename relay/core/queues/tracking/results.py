@@ -1,7 +1,7 @@
 """Stores a job's result and then deletes the job, or handles a result for which the store has no room.
 
     store_result ─┬─ stored ───────────────────────────────────────────────────▶ the job is deleted
-                  ├─ no room ─┬─ pause_for_results ─▶ ``HeldResults`` ─ stored ─▶ the job is deleted
+                  ├─ no room ─┬─ it could ever fit ─▶ ``HeldResults`` ─ stored ─▶ the job is deleted
                   │           └─ otherwise ────────────────────────────────────▶ a dead letter
                   └─ another error ────────────────────────────────────────────▶ the job runs again
 
@@ -73,7 +73,7 @@ def _result_written(entry: WindowEntry, end: JobEnd, done: Done | None, error: e
 def _should_wait_for_room(entry: WindowEntry, end: JobEnd) -> bool:
     queue = entry.queue
     could_ever_fit = len(end.encode()) + OVERHEAD_BYTES <= queue.rule.bytes_max
-    return queue.registry.pauses_for_results and could_ever_fit and _is_current(entry)
+    return could_ever_fit and _is_current(entry)
 
 
 def _is_current(entry: WindowEntry) -> bool:

@@ -18,7 +18,7 @@ from relay.test.campaigns.faults.scene import Scene
 from relay.test.campaigns.faults.settings import JWT_SECRET, SMALL_QUEUE, SMALL_QUEUE_BYTES
 from relay.test.campaigns.faults.workload import POLL_S
 
-SETTINGS: Final = {"store": {"realm_bytes_max": 500_000}, "queue_limits": {"pause_for_results": True}}
+SETTINGS: Final = {"store": {"realm_bytes_max": 500_000}}
 BACKLOG_QUEUE: Final = "tasks.backlog"
 JOB_SIZES: Final = (20_000, 2000, 200)
 """The smaller jobs fill the gaps, until not even a small result fits beside them."""

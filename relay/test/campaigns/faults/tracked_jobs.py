@@ -6,7 +6,6 @@ Some jobs wait in a backlog, so that their followers' requests are parked when t
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Iterator
 from functools import partial
 from typing import Final
@@ -20,13 +19,10 @@ from relay.test.campaigns.faults.clients import WAIT_S, patiently
 from relay.test.campaigns.faults.settings import DAY_S, JWT_SECRET
 from relay.test.campaigns.faults.workload import POLL_S, SHOWN_MAX, SITES, Workload
 from relay.test.support.polling import until
-from relay.wire.job_tracking import JobHandle
 
 STOPPED_FATES: Final = ("is stopped", "is stopped after a retry")
 """Each site has one queue for each of these. After a retry, the store has counted a delivery."""
 BACKLOG_FATES: Final = ("is withdrawn", "is purged")
-NO_ROOM_REASON: Final = re.compile("its result cannot be stored .*(the disk of .* is full|Redis is out of memory)")
-"""Without ``queue_limits.pause_for_results``, a job whose result has no room becomes a dead letter."""
 
 
 @attrs.define
@@ -37,7 +33,6 @@ class TrackedJob:
         attempts: How often a handler has started.
         results: The values that its handlers have returned, which are all different.
         has_failed: Whether a handler has asked for a dead letter.
-        lacked_room: Whether its dead letter says that a full disk or Redis has refused its result.
         answers: The outcomes of its cancellations, including ``unknown``.
         may_be_purged: Whether a purge of its queue has been requested.
         statuses: What its follower has seen.
@@ -49,7 +44,6 @@ class TrackedJob:
     attempts: int = 0
     results: list[str] = attrs.Factory(list)
     has_failed: bool = False
-    lacked_room: bool = False
     answers: list[str] = attrs.Factory(list)
     may_be_purged: bool = False
     statuses: list[JobStatus] = attrs.Factory(list)
@@ -72,7 +66,7 @@ def find_problems(job: TrackedJob, status: JobStatus) -> Iterator[str]:
     may_be_cancelled = any(answer in ("cancelled", "stopping", "unknown") for answer in job.answers)
     is_true = {
         "done": status.result in job.results,
-        "dead": job.has_failed or job.lacked_room,
+        "dead": job.has_failed,
         "cancelled": may_be_cancelled,
         # A fault can come between the deletion of a cancelled job and the record of that.
         "gone": may_be_cancelled or job.may_be_purged,
@@ -115,9 +109,6 @@ class TrackedJobs(Workload):
             return problems
         for job in self._jobs:
             self.counts[job.statuses[-1].state] += 1
-            if job.statuses[-1].state == "dead" and job.results:
-                job.lacked_room = await self._has_lacked_room(job)
-                self.counts["results_without_room"] += job.lacked_room
             problems += find_problems(job, job.statuses[-1])
 
         # The ends of the previous round must have survived this round's fault.
@@ -125,12 +116,6 @@ class TrackedJobs(Workload):
             problems += find_problems(job, await patiently(partial(self._clients[0].job_status, job.handle)))
         self._earlier_jobs = self._jobs
         return problems[:SHOWN_MAX]
-
-    async def _has_lacked_room(self, job: TrackedJob) -> bool:
-        handle = JobHandle.parse(job.handle)
-        page = await patiently(partial(self._clients[0].queue, handle.queue, "dead"))
-        reasons = {letter["offset"]: letter.get("reason", "") for letter in page["messages"]}
-        return bool(NO_ROOM_REASON.match(reasons.get(handle.offset, "")))
 
     async def _find_waiting_followers(self) -> list[str]:
         ending = [job for job in self._jobs if job.fate != "is purged" or job.may_be_purged]

@@ -21,8 +21,7 @@ class Club:
 
 class RestartTests(SynchronousTestCase):
     def start(self, **settings):
-        store = {"kind": "sqlite", "keep_memberships": True}
-        self.node = NodeProcess({"store": store, "api": {"this_machine": "admin"}, **settings})
+        self.node = NodeProcess({"store": {"kind": "sqlite"}, "api": {"this_machine": "admin"}, **settings})
         self.addCleanup(self.node.close)
         (self.node.folder / "club.py").write_text(PLUGIN)
         self.node.start()
@@ -54,16 +53,7 @@ class RestartTests(SynchronousTestCase):
         self.restart()
         self.assertEqual(self.channels(), {"kept"})
 
-    def restart(self, keep_memberships=True):
+    def restart(self):
         self.node.stop()
         self.assertNotIn("Traceback", self.node.log)
-        self.node.config["store"]["keep_memberships"] = keep_memberships
         self.node.start()
-
-    def test_forgotten_memberships_do_not_return_with_the_setting(self):
-        self.start()
-        self.request("channel.subscribe", channel="club")
-        self.restart(keep_memberships=False)
-        self.assertEqual(self.channels(), set())
-        self.restart()
-        self.assertEqual(self.channels(), set())

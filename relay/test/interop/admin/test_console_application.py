@@ -93,7 +93,7 @@ class QueuePageTests(ConsoleCase):
 
     def test_purging_full_results_lets_the_queue_go_on(self):
         rules = [{"pattern": "mail", "bytes_max": 3000, "held_bytes_max": 1500}]
-        self.start("queues/mail", queues=rules, queue_limits={"pause_for_results": True})
+        self.start("queues/mail", queues=rules)
         worker = Talker(self.node.stream, "worker")
         self.addCleanup(worker.close)
         worker.ask(kind="consume", name="mail", lease_ms=600_000)

@@ -69,7 +69,6 @@ SETTINGS = {
     "handlers": {"plugins": [f"{CONSUMERS}:TwistedPlugin", f"{CONSUMERS}:AsyncioPlugin"]},
     # No lease expires, so nothing but the ending itself can move a job on.
     "queues": [{"pattern": "**", "deliveries_max": 2, "lease_s": 600, "backoff_s_min": 0.01}],
-    "queue_limits": {"deliveries_include_restarts": True},
     "timing": {"handover_max_s": 0.5},
 }
 

@@ -65,7 +65,6 @@ def settings_of(topology):
             {"pattern": "strict.*", "deliveries_max": 1, "count_stops": True},
             {"pattern": "brief.*", "lease_s": 5},
         ],
-        "queue_limits": {"deliveries_include_restarts": True},
         "schedules": [{"name": "due", "cron": this_minute, "queue": "jobs.due", "value": "due", "missed_s": 1800}],
         "rooms": {
             "classes": [f"{APPLICATION}:{name}" for name in ("Table", "Tournament", "Ticker", "Poker")],

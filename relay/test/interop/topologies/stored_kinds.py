@@ -50,7 +50,7 @@ def site_settings(webhook_port):
     """Return the settings that the kinds need. Nobody may accept connections on ``webhook_port``."""
     webhook = {"name": "audit", "url": f"http://127.0.0.1:{webhook_port}/", "secret": SECRET}
     return {
-        "store": {"kind": "sqlite", "keep_memberships": True},
+        "store": {"kind": "sqlite"},
         "auth": {
             "order": ["jwt", "anonymous"],
             "allow_anonymous": True,

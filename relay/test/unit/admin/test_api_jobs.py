@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 
-from msgspec import structs
 from twisted.logger import capturedLogs, formatEvent
 
 from relay import errors
@@ -629,26 +628,15 @@ class SeparateQueueTests(JobCase):
         self.core.hub.stores.has_separate_queues = True
         self.offset = self.enqueue(cancel_key="secret")
 
-    def require_node(self):
-        hub = self.core.hub
-        hub.reconfigure(structs.replace(hub.config, queue_limits=QueueLimits(require_node_to_cancel=True)))
-
     def test_cancellation_without_a_node_is_refused(self):
-        self.require_node()
         self.assertIn("`node`", str(self.failure_of(errors.BadBody, "queue.cancel", offset=self.offset)))
 
     def test_withdrawal_without_a_node_is_refused(self):
-        self.require_node()
         self.failure_of(errors.BadBody, "queue.withdraw", offset=self.offset, cancel_key="secret")
 
     def test_cancellation_with_a_node_works(self):
-        self.require_node()
         self.assertEqual(self.cancel(self.offset, node="1"), "cancelled")
 
     def test_shared_queues_need_no_node(self):
-        self.require_node()
         self.core.hub.stores.has_separate_queues = False
-        self.assertEqual(self.cancel(self.offset), "cancelled")
-
-    def test_earlier_defaults_need_no_node(self):
         self.assertEqual(self.cancel(self.offset), "cancelled")

@@ -15,7 +15,7 @@ FIRST, SECOND = 3, 2
 class BaseOvertimeTests(SynchronousTestCase):
     def setUp(self):
         self.cluster = FakeCluster(Clock(), write_timeout_s=1.0)
-        self.config = Majula(use_base_overtime=True)
+        self.config = Majula()
         self.elections = {}
         self.apis = {}
         self.add_node(FIRST)
@@ -47,12 +47,6 @@ class BaseOvertimeTests(SynchronousTestCase):
         self.assertEqual((self.is_on_duty(FIRST), self.is_on_duty(SECOND)), (True, False))
         self.cluster.run(2)
         self.assertEqual((self.is_on_duty(FIRST), self.is_on_duty(SECOND)), (False, True))
-
-    def test_time_is_only_echoed_by_default(self):
-        self.config = Majula()
-        response = self.ask(FIRST, "join", base_overtime_t=6000)
-        self.assertEqual(response["config"]["BaseOvertimeT"], 6000)
-        self.assertEqual(self.lease_ttls_ms(), [2000])
 
     def test_response_reports_the_time_of_each_group(self):
         responses = [self.ask(FIRST, "join"), self.ask(FIRST, "join", group="h", base_overtime_t=6000)]

@@ -647,7 +647,6 @@ class TrackedJobTests(FaultCase):
         worker = self.start_worker(3)
         handle = self.enqueue_tracked()
         registry = self.cluster.cores[1].queues.registry
-        self.patch(type(registry), "pauses_for_results", True)
         self.patch(registry.job_ends, "record", lambda queue, end, size, done: done(errors.Full("no room")))
         worker.send(kinds.ACK, "jobs", {"result": 7}, offset=handle.offset)
         self.cluster.settle()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from msgspec import structs
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
@@ -176,10 +175,8 @@ class SharedSessions(SessionTests):
 
 
 class RestartTests(SynchronousTestCase):
-    def count_stored_deliveries(self, *, include_restarts=False, **rule_options):
-        core = jobs_core(**rule_options)
-        limits = structs.replace(core.hub.config.queue_limits, deliveries_include_restarts=include_restarts)
-        core.hub.config = structs.replace(core.hub.config, queue_limits=limits)
+    def test_single_node_stores_an_interrupted_delivery(self):
+        core = jobs_core()
         worker = FakeClient(core)
         worker.hello(user="w", features=["resume"])
         worker.send(kinds.CONSUME, "jobs", credits=1)
@@ -190,11 +187,4 @@ class RestartTests(SynchronousTestCase):
         worker.time_out()
         core.queues.hosted.take_back_unfinished(are_all_stopping=True)
         core.turn()
-        return core.hub.metrics.queue_returned
-
-    def test_single_node_stores_no_interrupted_delivery_by_default(self):
-        self.assertEqual(self.count_stored_deliveries(), 0)
-
-    def test_either_setting_stores_it(self):
-        self.assertEqual(self.count_stored_deliveries(include_restarts=True), 1)
-        self.assertEqual(self.count_stored_deliveries(count_stops=True), 1)
+        self.assertEqual(core.hub.metrics.queue_returned, 1)

@@ -506,12 +506,12 @@ class FullStoreTests(TrackedCase):
 
     def test_result_that_is_larger_than_its_job_needs_room(self):
         self.report(kinds.ACK, self.job, result="x" * 1000)
-        self.assertEqual(self.state(self.job), "dead")
+        self.assertEqual(self.state(self.job), "running")
+        self.assertEqual(len(self.queue.held_results), 1)
 
 
 class PauseForResultsTests(TrackedCase):
     rule = replace(RULE, bytes_max=3000, held_bytes_max=1500, result_ttl_s=20, deliveries_max=1, backoff_s_min=0)
-    config = Config(queue_limits=QueueLimits(pause_for_results=True))
     later = True
 
     def setUp(self):
