@@ -398,16 +398,16 @@ class KeyValueClient:
 
         return unregister
 
-    def watch(self, prefix: str, revision: int, *, require_leader: bool = False) -> Watch:
+    def watch(self, prefix: str, revision: int) -> Watch:
         """Watch the keys under ``prefix``, starting at ``revision`` (0 means now). Raises ``LimitExceeded``.
 
-        With ``require_leader``, the watch ends once this node has lost its majority or its Redis.
+        The watch ends once this node has lost its majority or its Redis.
         """
         if self.watch_count >= self.watches_max:
             raise errors.LimitExceeded(
                 f"at most {self.watches_max} watches per node (cluster.keys.watches_max)", temporary=True
             )
-        return Watch(self, prefix, revision or self.state.keys.revision + 1, require_leader=require_leader)
+        return Watch(self, prefix, revision or self.state.keys.revision + 1)
 
     def _notify_listeners(self, events: list[Event] | None) -> None:
         for listener, prefix in list(self._listeners.items()):
@@ -459,7 +459,7 @@ class Watch:
     that its next events have been discarded, ``read`` raises ``Gone``.
     """
 
-    def __init__(self, keys: KeyValueClient, prefix: str, revision: int, *, require_leader: bool = False) -> None:
+    def __init__(self, keys: KeyValueClient, prefix: str, revision: int) -> None:
         self.revision = revision
         """The revision to resume from: the first one that has not been read completely."""
         self._events_read = 0  # the number of events of that revision already read
@@ -470,8 +470,7 @@ class Watch:
         self._stop_listening = keys.listen(prefix, self._wake)
         self._is_open = True
         keys.watch_count += 1
-        if require_leader:
-            keys.majority_check.add(self._majority_lost)
+        keys.majority_check.add(self._majority_lost)
         self._skip_other_keys()
 
     def _skip_other_keys(self) -> None:
@@ -488,7 +487,7 @@ class Watch:
 
         Raises:
             Gone: The next events were compacted.
-            Unavailable: The watch requires a leader, the node has lost it, and all known events have been read.
+            Unavailable: The node has lost its majority or its Redis, and all known events have been read.
         """
         while True:
             history = self._keys.state.keys.history

@@ -8,7 +8,7 @@ object, followed by the fields of the response:
     range                prefix, start, end, limit, stale ─▶ revision, pairs, next
     delete               key or prefix, revision ─▶ revision, deleted
     txn                  compare, then, otherwise ─▶ revision, succeeded, outputs
-    watch                prefix, revision, require_leader ─▶ a stream of (revision, events), until the call's deadline
+    watch                prefix, revision ─▶ a stream of (revision, events), until the call's deadline
     lease_grant          ttl_s ─▶ lease
     lease_keep           leases ─▶ lost
     lease_revoke         lease ─▶ deleted
@@ -332,28 +332,24 @@ class KeyValueProcedures:
 
     @app.pull
     async def watch(
-        self, prefix: Text = "", revision: Number = 0, require_leader: bool = False
+        self, prefix: Text = "", revision: Number = 0, require_leader: bool = True
     ) -> AsyncGenerator[dict[str, object], None]:
         """Stream every change, starting at ``revision`` (0 means now).
 
-        The first response has no events and confirms that the watch has started. Raises ``Gone`` if the revision has
-        been compacted. With ``require_leader``, that response also has the store's ``epoch``, if it is known.
+        The first response has no events, and confirms that the watch has started. It has the store's ``epoch``, if that
+        is known. Raises ``Gone`` if the revision has been compacted, and ``Unavailable`` when this node has no
+        majority, or has lost Redis.
 
         Args:
-            require_leader: Raise ``Unavailable`` when this node has no majority, or has lost Redis. By default, the
-                watch stays open and silent until the node is back.
+            require_leader: Has no effect. Released clients send it.
         """
         await self._keys.wait_for_import()
-        epoch = ""
-        if require_leader:
-            try:
-                await self._keys.read_barrier()
-                epoch = await self._keys.read_epoch()
-            except errors.RelayError as error:
-                raise as_unavailable(error) from None
-        elif not revision:
+        try:
             await self._keys.read_barrier()
-        with closing(self._keys.watch(prefix, revision, require_leader=require_leader)) as watch:
+            epoch = await self._keys.read_epoch()
+        except errors.RelayError as error:
+            raise as_unavailable(error) from None
+        with closing(self._keys.watch(prefix, revision)) as watch:
             yield {"revision": watch.revision, "events": [], **({"epoch": epoch} if epoch else {})}
             while True:
                 events = await watch.read(EVENTS_MAX, ANSWER_BYTES_MAX)

@@ -4,8 +4,8 @@ wamp.session.add_testament(topic, args, kwargs, publish_options=, scope=)
 wamp.session.flush_testaments(scope=)
 wamp.subscription.get_events(subscription, limit=, reverse=, after_publication=, before_publication=, …)
 
-Without ``same_epoch``, ``get_events`` uses only the offset in a publication ID, which avoids repeats after a restart of
-Redis that lost nothing. The epoch of an upper bound is always ignored.
+``get_events`` refuses a lower bound from another epoch, because its offset could skip events. The epoch of an upper
+bound is ignored.
 """
 
 from __future__ import annotations
@@ -68,8 +68,6 @@ class GetEvents(msgspec.Struct):
     """The parameters of GET_EVENTS. Times are strings such as ``2026-05-01T12:00:00Z``.
 
     Attributes:
-        same_epoch: Whether to refuse a lower bound from another epoch, instead of using its offset. This is optional
-            because the offset is still right after a restart of Redis that lost nothing.
         paged: Whether to return ``{events, next}`` instead of a list, which shows whether it is only a part.
     """
 
@@ -85,7 +83,6 @@ class GetEvents(msgspec.Struct):
     from_publication: int = 0
     before_publication: int = 0
     until_publication: int = 0
-    same_epoch: bool = False
     paged: bool = False
 
 
@@ -230,7 +227,7 @@ class SessionProcedures:
             fresh=True,  # WAMP has no way to mark a page as stale.
         )
 
-        start_ids = (arguments.after_publication, arguments.from_publication) if arguments.same_epoch else ()
+        start_ids = (arguments.after_publication, arguments.from_publication)
         topic = self.wamp.spelling.uri_of(name)
         events = EventHistoryResult(
             message.request, entry, topic, limit, until, start_ids, arguments.paged, is_newest_first, name, options

@@ -177,7 +177,7 @@ class CommandLogTests(StateTestCase):
     async def test_watch_that_requires_a_leader_ends_when_redis_is_lost(self):
         self.patch(majority_check, "INTERVAL_S", 0.05)
         keys = await self.replica(1)
-        watch = keys.watch("", 0, require_leader=True)
+        watch = keys.watch("", 0)
         self.addCleanup(watch.close)
         self.redis.kill()
         with self.assertRaises(Unavailable):

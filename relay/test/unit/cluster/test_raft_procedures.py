@@ -567,27 +567,27 @@ class ProcedureTests(SynchronousTestCase):
         failures = [message for message in self.guest.inbox if message.seq == seq and message.kind == kinds.ERROR]
         return [errors.BY_CODE[failure.get(kinds.ERROR_CODE)].label for failure in failures]
 
-    def test_watch_that_requires_a_leader_ends_without_a_majority(self) -> None:
-        seq = self.guest.send(kinds.PULL, "$raft.watch", {"require_leader": True})
+    def test_watch_ends_without_a_majority(self) -> None:
+        seq = self.guest.send(kinds.PULL, "$raft.watch", {})
         self.cluster.run(3)
         self.assertEqual(self.errors_of(seq), [])
         self.cluster.cut.add(2)
         self.cluster.run(3)
         self.assertEqual(self.errors_of(seq), ["unavailable"])
 
-    def test_watch_that_requires_a_leader_does_not_start_without_a_majority(self) -> None:
+    def test_watch_does_not_start_without_a_majority(self) -> None:
         self.cluster.cut.add(2)
-        self.assertEqual(self.call("watch", revision=1, require_leader=True), "unavailable")
+        self.assertEqual(self.call("watch", revision=1), "unavailable")
 
-    def test_watch_stays_open_without_a_majority_by_default(self) -> None:
-        seq = self.guest.send(kinds.PULL, "$raft.watch", {})
-        self.guest.send(kinds.PULL, "$raft.watch", {"require_leader": True})
+    def test_require_leader_is_accepted_and_has_no_effect(self) -> None:
+        seqs = [self.guest.send(kinds.PULL, "$raft.watch", {"require_leader": value}) for value in (True, False)]
+        self.cluster.run(0.1)
         self.cluster.cut.add(2)
         self.cluster.run(3)
-        self.assertEqual((self.errors_of(seq), self.application.running), ([], 1))
+        self.assertEqual([self.errors_of(seq) for seq in seqs], [["unavailable"]] * 2)
 
     def test_watches_share_one_check_that_ends_with_them(self) -> None:
-        seqs = [self.guest.send(kinds.PULL, "$raft.watch", {"require_leader": True}) for _ in range(3)]
+        seqs = [self.guest.send(kinds.PULL, "$raft.watch", {}) for _ in range(3)]
         barriers = []
         self.cluster.members[2].read_index = lambda done: (barriers.append(done), done(None, None))
         self.cluster.run(3)

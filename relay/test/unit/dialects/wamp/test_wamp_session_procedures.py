@@ -91,28 +91,28 @@ class RetainedEventTests(SynchronousTestCase):
 
         return old_id, get_events
 
-    def test_id_of_another_epoch_counts_by_its_offset(self) -> None:
-        old_id, get_events = self.start_history_again()
-
-        answer = get_events(after_publication=old_id)
-        self.assertEqual([event["args"] for event in answer[3][0]], [[1], [2]])
-
-    def test_same_epoch_refuses_an_id_of_another_epoch(self) -> None:
+    def test_id_of_another_epoch_is_refused(self) -> None:
         """The old ID's offset would skip the first events of the history that started again."""
         old_id, get_events = self.start_history_again()
 
         for bound in ("after_publication", "from_publication"):
-            answer = get_events(same_epoch=True, **{bound: old_id})
+            answer = get_events(**{bound: old_id})
             self.assertEqual((answer[0], answer[4]), (ERROR, "wamp.error.history_unavailable"))
             self.assertIn("repeat the call without that ID", answer[5][0])
 
-    def test_same_epoch_accepts_a_current_id_and_a_bare_offset(self) -> None:
+    def test_current_id_and_bare_offset_are_accepted(self) -> None:
         _, get_events = self.start_history_again()
         current_id = get_events()[3][0][0]["publication"]
 
         for bound in (current_id, 1):
-            answer = get_events(same_epoch=True, after_publication=bound)
+            answer = get_events(after_publication=bound)
             self.assertEqual([event["args"] for event in answer[3][0]], [[1], [2]])
+
+    def test_same_epoch_is_accepted(self) -> None:
+        _, get_events = self.start_history_again()
+
+        answer = get_events(same_epoch=True, after_publication=1)
+        self.assertEqual([event["args"] for event in answer[3][0]], [[1], [2]])
 
     def test_history_is_selected_by_time(self) -> None:
         subscription_id = self.one.subscribe("kept.", match="prefix")
@@ -228,7 +228,7 @@ class PagedHistoryTests(SynchronousTestCase):
         if page["next"] is None:
             return [numbers]
         cursor = "before_publication" if options.get("reverse") else "after_publication"
-        return [numbers, *self.pages(**options | {cursor: page["next"], "same_epoch": True})]
+        return [numbers, *self.pages(**options | {cursor: page["next"]})]
 
     def test_plain_result_is_a_list(self):
         self.assertEqual([event["args"] for event in self.get_events(limit=100)], [[0], [1], [2]])
