@@ -14,7 +14,7 @@ class StoredSessions(Section, frozen=True, kw_only=True):
         Seconds, Meta(description="sessions that can stay disconnected for at least this long are stored")
     ] = 60.0
     sessions_max: Annotated[
-        Positive, Meta(description="stored sessions; further ones are kept in memory and end with the node")
+        Positive, Meta(description="stored sessions in each process; a login that needs a further one is refused")
     ] = 100_000
     session_bytes_max: Annotated[
         Positive,
@@ -42,6 +42,6 @@ class StoredSessions(Section, frozen=True, kw_only=True):
         bool,
         Meta(
             description="in a cluster or with the Redis store, disconnect a client whose will or new session cannot be "
-            "replicated; false: these can be confirmed while only in memory, as sessions beyond `sessions_max` are"
+            "replicated; false: these can be confirmed while only in memory, which admits devices during an outage"
         ),
     ] = True

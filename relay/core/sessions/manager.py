@@ -114,6 +114,7 @@ class SessionManager:
         if existing is not None:
             if pending_approvals(existing, identity):  # The session arrived on this node during the login.
                 raise errors.Unavailable("the session's subscriptions need the application's approval; reconnect")
+            self.persistence.check_room(connection.peer, existing)
             self.replace_identity(existing, identity)
             self.rights.end_removed_memberships(existing)
             self.rights.discard_undelivered(existing)
@@ -123,6 +124,7 @@ class SessionManager:
         try:
             if not connection.is_in_process:
                 replaced = realm.devices.get((identity.user, device))
+                self.persistence.check_room(connection.peer, replaced)
                 if replaced is None:
                     check_session_count(hub, realm)
                 else:

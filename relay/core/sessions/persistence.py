@@ -54,7 +54,7 @@ from relay.core.sessions.spill import SpillFile
 from relay.core.sessions.undelivered import FILLER
 from relay.dialects.base import DialectProtocol, PersistentSessionState
 from relay.dialects.registry import SPECS_BY_NAME
-from relay.errors import RelayError
+from relay.errors import LimitExceeded, RelayError
 from relay.interfaces.records import SessionChange, StoredSession
 from relay.util.log_throttle import LogThrottle, suppressed_suffix
 from relay.wire import kinds
@@ -71,7 +71,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.replication import ReplicatedSessions
     from relay.core.sessions.session import Session
     from relay.core.sessions.wills import Wills
-    from relay.interfaces import ISessionStore
+    from relay.interfaces import IPeer, ISessionStore
 
 log = Logger(namespace="relay.core.stored_sessions")
 
@@ -553,6 +553,33 @@ class SessionPersistence:
 
     # --- sessions -------------------------------------------------------------------------------------------------
 
+    def check_room(self, peer: IPeer, earlier: Session | None) -> None:
+        """Raise ``LimitExceeded`` if the session of ``peer`` has to be stored, and no further one may be.
+
+        Args:
+            earlier: The session that the login continues or replaces.
+        """
+        has_place = earlier is not None and earlier.persistent is not None
+        is_full = self._count >= self._hub.config.stored_sessions.sessions_max
+        if has_place or not is_full or not self._should_store(peer):
+            return
+        text = f"{self._count} sessions are stored, the limit (stored_sessions.sessions_max)"
+        if self._log_throttle.check("full") is not None:
+            log.warn("{text}: further ones are refused", text=text)
+        raise LimitExceeded(text)
+
+    def _away_s(self, machine: DialectProtocol) -> float:
+        """Return how long a session waits for a client of this protocol."""
+        return self._hub.config.timing.resume_window_s if machine.window_s is None else machine.window_s
+
+    def _should_store(self, peer: IPeer) -> bool:
+        """Return whether the client asks for a session that outlasts a restart, and the node can provide one."""
+        dialect = SPECS_BY_NAME.get(peer.dialect)
+        if self._store is None or peer.machine is None or dialect is None or dialect.restored is None:
+            return False
+        away_s = self._away_s(peer.machine)
+        return away_s > 0 and away_s >= self._hub.config.stored_sessions.away_s_min
+
     def attached(self, session: Session) -> None:
         """Start, update or stop persisting a session that has just been attached to a connection."""
         peer = session.peer
@@ -561,37 +588,19 @@ class SessionPersistence:
         if self._store is None or machine is None:
             return
 
-        options = self._hub.config.stored_sessions
-        away_s = self._hub.config.timing.resume_window_s if machine.window_s is None else machine.window_s
-        dialect = SPECS_BY_NAME.get(peer.dialect)
-        can_restore = (
-            dialect is not None
-            and dialect.restored is not None
-            and isinstance(session.protocol_state, PersistentSessionState)
-        )
-        should_persist = can_restore and away_s >= options.away_s_min
-
         stored = session.persistent
         if stored is not None and session.protocol_state is None:
             self.ended(session)  # the session now ends with its connection
             session.persistent = None
             return
         if stored is None:
-            if not should_persist:
-                return
-            if self._count >= options.sessions_max:
-                if self._log_throttle.check("full") is not None:
-                    log.warn(
-                        "{count} sessions are stored, the limit (stored_sessions.sessions_max): further ones will"
-                        " not survive a restart",
-                        count=self._count,
-                    )
+            if not self._should_store(peer) or not isinstance(session.protocol_state, PersistentSessionState):
                 return
             self._count += 1
             stored = session.persistent = self._backend.create_persistent(session, peer.dialect, self.allocate_number())
 
         machine.line.session = session
-        stored.away_s = min(away_s, FOREVER_S)
+        stored.away_s = min(self._away_s(machine), FOREVER_S)
         stored.ends_ms = 0
         stored.mark_core_changed()
 

@@ -346,12 +346,7 @@ class LimitTests(SynchronousTestCase):
         (session,) = self.disk.sessions.values()
         self.assertLess(len(session.messages), 20)
 
-    def test_sessions_over_limit_are_not_stored(self) -> None:
-        node = Node(self.disk, sessions_max=1)
-        for name in ("one", "two"):
-            self.assertEqual(node.receive_lines(node.client(name)), ["hello new"])
-        self.assertEqual([session.device for session in self.disk.sessions.values()], ["one"])
-
+    def test_short_sessions_are_not_stored(self) -> None:
         disk = FakeSessionStore()
         node = Node(disk, away_s_min=AWAY_S + 1)
         self.assertEqual((node.receive_lines(node.client()), disk.sessions), (["hello new"], {}))
