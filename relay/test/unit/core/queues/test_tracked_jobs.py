@@ -411,9 +411,9 @@ class FullLogTests(TrackedCase):
         super().setUp()
         self.report(kinds.ACK, self.start_job(), result="x" * 1700)
 
-    def test_result_that_does_not_fit_makes_a_dead_letter(self):
+    def test_result_that_can_never_fit_is_the_reason_of_its_dead_letter(self):
         job = self.track()
-        self.report(kinds.ACK, job, result=1)
+        self.report(kinds.ACK, job, result="x" * 2000)
         self.assertIn("its result cannot be stored", self.execute("queue.job", offset=job.offset).job.reason)
 
     def test_handler_without_results_is_not_affected(self):
@@ -430,7 +430,7 @@ class FullLogTests(TrackedCase):
         self.assertNotIn("'jobs'", problem.describe_publicly()["message"])
 
     def test_problem_ends_by_itself(self):
-        self.report(kinds.ACK, self.track(), result=1)
+        self.report(kinds.ACK, self.track(), result="x" * 2000)
         self.core.clock.advance(refusals.PROBLEM_S)
         self.assertEqual(self.problems(), [])
 
