@@ -52,8 +52,9 @@ class Mqtt(Section, frozen=True, kw_only=True):
     payload_bytes_max: Annotated[
         Positive | Literal["auto"] | None,
         Meta(
-            description="largest payload from a client; a larger message is acknowledged and dropped. `auto`: whatever "
-            "fits in `limits.frame_bytes_max`. Not set: a message that does not fit closes the connection"
+            description="set this to drop larger payloads on purpose: the connection stays open, and MQTT 3 "
+            "acknowledges the message although it is lost. `auto`: drop what does not fit in `limits.frame_bytes_max`. "
+            "Not set: such a message closes the connection"
         ),
     ] = None
     topic_aliases_max: Annotated[

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from relay.dialects.mqtt.codes import BAD_ALIAS, MALFORMED, PROTOCOL, TOO_LARGE, MqttProtocolError
+from relay.dialects.mqtt.codes import BAD_ALIAS, MALFORMED, PROTOCOL, TOO_LARGE, MqttLimitError, MqttProtocolError
 
 LENGTH_MAX: Final = 268_435_455
 TEXT_BYTES_MAX: Final = 65_535
@@ -71,7 +71,7 @@ class Reader:
         self._item_count += 1
         if 0 < self._items_max < self._item_count:
             text = f"a packet may have {self._items_max} filters and user properties (mqtt.packet_items_max)"
-            raise MqttProtocolError(TOO_LARGE, text)
+            raise MqttLimitError(TOO_LARGE, text)
 
     def read_bytes(self, size: int) -> bytes:
         """Read ``size`` bytes."""

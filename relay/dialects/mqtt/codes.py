@@ -55,6 +55,9 @@ OF_ERRORS: Final[dict[int, int]] = {
 }
 """The reason code for each error from the core. The default is ``UNSPECIFIED``."""
 
+DENIALS: Final = frozenset((errors.Unauthenticated.code, errors.Denied.code, errors.Refused.code, errors.BadBody.code))
+"""The errors with which permissions or hooks decline a message. So do an application's own error codes."""
+
 OF_CLOSES: Final[dict[int, int]] = {
     kinds.NORMAL: SUCCESS,
     kinds.DRAIN: STOPPING,
@@ -94,6 +97,10 @@ class MqttProtocolError(errors.RemoteProtocolError):
     def __init__(self, reason: int | None, text: str) -> None:
         super().__init__(text)
         self.reason = reason
+
+
+class MqttLimitError(MqttProtocolError):
+    """A packet exceeds one of relay's limits. The connection closes, but a persistent session remains."""
 
 
 def connack_reason(reason: int) -> int:

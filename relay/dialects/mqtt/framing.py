@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from relay.dialects.mqtt import codec
-from relay.dialects.mqtt.codes import MALFORMED, TOO_LARGE, MqttProtocolError
+from relay.dialects.mqtt.codes import MALFORMED, TOO_LARGE, MqttLimitError, MqttProtocolError
 from relay.dialects.mqtt.packets import PUBLISH, QOS_BITS
 from relay.errors import LimitExceeded
 from relay.wire.size_limits import NODE_LIMIT, describe_excess
@@ -89,8 +89,8 @@ class PacketFramer:
             The packet's first byte, and the start and end offsets of its body in ``data``.
 
         Raises:
-            MqttProtocolError: If the length is malformed, or exceeds ``bytes_max`` without a payload to skip. This is
-                raised as soon as the length has been read.
+            MqttProtocolError: If the length is malformed.
+            MqttLimitError: As soon as a length has been read that exceeds ``bytes_max``, without a payload to skip.
         """
         data = self.data
         offset = self._offset
@@ -139,7 +139,7 @@ class PacketFramer:
         header_end = min(self._find_payload(first_byte, start), end) if can_skip else end
         if header_end - offset > bytes_max:
             text = f"a packet has {end - offset} bytes; at most {bytes_max} are allowed ({limit_name})"
-            raise MqttProtocolError(TOO_LARGE, text)
+            raise MqttLimitError(TOO_LARGE, text)
         if header_end > len(data):
             self._buffer_partial_packet(header_end - len(data))
             return None

@@ -12,9 +12,12 @@ MQTT 5 reports a failure in the acknowledgement. MQTT 3 has no way to report one
 of failure:
 
     temporary, or the outcome is unknown    the connection closes without an acknowledgement, and the client resends
-    permanent                               the packet is acknowledged and dropped, so that the client stops resending
+    a limit, or any other permanent error   the same, but only after the earlier packets have been acknowledged
+    denied by permissions or by a hook      the packet is acknowledged and dropped, as in Mosquitto
+    over ``mqtt.payload_bytes_max``         the same, because the operator has asked for it
 
-Only the operator can learn of the second kind, so it is logged as a warning.
+Only the operator can learn the cause of a permanent failure, so it is logged as a warning. A packet with QoS 0 has no
+acknowledgement in either version, so an invalid topic closes its connection.
 
 "The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 
@@ -41,12 +44,13 @@ from relay.dialects.mqtt.codes import (
     NO_SUCH_ID,
     PROTOCOL,
     SUCCESS,
+    MqttLimitError,
     MqttProtocolError,
 )
 from relay.dialects.mqtt.packets import PUBACK, PUBCOMP, PUBLISH, PUBREC, V5, Publish
 from relay.dialects.mqtt.payload import codec_of, fields_of
 from relay.dialects.mqtt.topics import TOPICS_KNOWN_MAX, name_of
-from relay.errors import BadName, Denied, RateExceeded, RelayError
+from relay.errors import APPLICATION_CODE_MIN, BadName, Denied, RateExceeded, RelayError
 from relay.wire import kinds
 from relay.wire.message import Message
 from relay.wire.names import NAME_BYTES_MAX
@@ -136,6 +140,7 @@ class InboundPublishes:
         "calls",
         "level",
         "output",
+        "refused",
         "session_state",
     )
 
@@ -157,6 +162,8 @@ class InboundPublishes:
         self._can_use_topic_cache = options.guess_payload and options.levels_max >= QUICK_LEVELS
         self.calls = RequestResponse(options.procedures)
         self.birth: BirthWatch | None = None
+        self.refused: tuple[int, str] | None = None
+        """The sequence number of the first packet for which the connection has to close, and the cause."""
         self._aliases: dict[int, str] = {}
         self._unacknowledged: dict[int, tuple[int, int, bytes | None]] = {}
         """The publications that have not been acknowledged yet, in order, keyed by sequence number.
@@ -216,6 +223,7 @@ class InboundPublishes:
 
         Raises:
             MqttProtocolError: If the topic alias is invalid.
+            MqttLimitError: If the topic is invalid, and no acknowledgement can report that.
         """
         properties = packet.properties
         topic = self._resolve_alias(packet) if wire.ALIAS in properties else packet.topic
@@ -237,8 +245,14 @@ class InboundPublishes:
                 self.birth.observe(topic.encode())
             if topic.count("/") < QUICK_LEVELS:
                 _cache_topic(topic.encode(), name)
+        except Denied as error:
+            self._reject(packet, topic, error, codes.DENIED)
+            return None
         except RelayError as error:
-            self._reject(packet, topic, error, codes.DENIED if isinstance(error, Denied) else BAD_TOPIC)
+            if self.level != V5 or not qos:
+                self.output.rejected(error, kinds.PUBLISH, topic)
+                raise MqttLimitError(BAD_TOPIC, str(error)) from None
+            self._reject(packet, topic, error, BAD_TOPIC)
             return None
 
         payload = packet.payload
@@ -292,6 +306,9 @@ class InboundPublishes:
             if self.level != V5 and (reply.get(kinds.TEMPORARY) or reply.get(kinds.OUTCOME) == "unknown"):
                 self._force_resend(seq, reply)
                 return True
+            if self.level != V5 and not _is_denial(reply):
+                self._refuse(seq, error_text(reply))
+                return True
             code = codes.OF_ERRORS.get(reply.get(kinds.ERROR_CODE), codes.UNSPECIFIED)
             self._acknowledge_in_order(
                 seq, code, reply.body.decode(errors="replace") if reply.codec == kinds.TEXT else ""
@@ -299,6 +316,10 @@ class InboundPublishes:
         else:
             self._acknowledge_in_order(seq, codes.NO_SUBSCRIBERS if reply.get(kinds.REACHED, 1) == 0 else SUCCESS)
         return True
+
+    def close_at_limit(self, error: MqttLimitError) -> None:
+        """Close the connection because of the packet that has just been read."""
+        self._refuse(self._add_pending(0, 0), str(error))
 
     def release(self, packet_id: int) -> None:
         """Handle PUBREL, after which the client will not resend the message."""
@@ -353,6 +374,31 @@ class InboundPublishes:
         reason = kinds.RATE if error.get(kinds.ERROR_CODE) == RateExceeded.code else kinds.UNAVAILABLE
         self.output.disconnect(reason, f"the client must resend a publication: {error_text(error)}")
 
+    def _refuse(self, seq: int, cause: str) -> None:
+        """Close the connection instead of acknowledging request ``seq``.
+
+        The earlier requests are acknowledged first. The client would otherwise resend them along with the refused one,
+        and they would be stored again at each attempt.
+        """
+        qos, packet_id, _ = self._unacknowledged[seq]
+        if qos == 2:
+            self._record_qos2_result(packet_id, False)
+        if self.refused is None or seq < self.refused[0]:
+            self.refused = (seq, cause)
+        self._close_if_refused(next(iter(self._unacknowledged)))
+
+    def _close_if_refused(self, oldest_seq: int) -> None:
+        """Close the connection if its oldest unacknowledged request is the refused one."""
+        if self.refused is None or self.refused[0] != oldest_seq:
+            return
+        _, cause = self.refused
+        sentence = (
+            f"a connection was closed, because a packet cannot be accepted: {cause!r}; its client may resend that "
+            'packet for ever, and "relay node rejections" shows the client'
+        )
+        self._setting.warn("mqtt refused", sentence, is_recorded=True)
+        self.output.disconnect(kinds.LIMIT, cause)
+
     def _record_qos2_result(self, packet_id: int, accepted: bool) -> None:
         self.output.changed()
         if accepted:
@@ -372,7 +418,7 @@ class InboundPublishes:
         if self.level != V5:
             if code >= FAILURES_FROM:
                 self._warn_of_drop(code, text)
-            code = SUCCESS  # MQTT 3.1.1 has no rejections, and the client would resend forever.
+            code = SUCCESS  # MQTT 3.1.1 has no rejections.
         ack = _encode_ack(PUBACK if qos == 1 else PUBREC, packet_id, code, text if self._sends_reasons else "")
         if next(iter(self._unacknowledged)) != seq:
             self._unacknowledged[seq] = (qos, packet_id, ack)
@@ -384,6 +430,7 @@ class InboundPublishes:
         while self._unacknowledged:
             seq, (_, _, next_ack) = next(iter(self._unacknowledged.items()))
             if next_ack is None:
+                self._close_if_refused(seq)
                 return
             del self._unacknowledged[seq]
             self.output.write(next_ack)
@@ -394,6 +441,11 @@ class InboundPublishes:
             '"relay node rejections" shows the client, the topic and the remedy'
         )
         self._setting.warn(f"mqtt dropped {code}", sentence, is_recorded=True)
+
+
+def _is_denial(error: Message) -> bool:
+    code: int = error.get(kinds.ERROR_CODE, 0)
+    return code in codes.DENIALS or code >= APPLICATION_CODE_MIN
 
 
 def _encode_ack(kind: int, packet_id: int, code: int, text: str = "") -> bytes:

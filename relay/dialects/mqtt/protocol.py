@@ -1,9 +1,11 @@
 """The state machine of an MQTT client connection.
 
     waiting ──CONNECT──▶ checking ──welcome──▶ open ──DISCONNECT──▶ closed
+                                                 └──a limit──▶ closing ──▶ closed
 
 An invalid packet closes the connection in any state. Packets that the client sends before it receives CONNACK stay in
-order, because the core buffers them.
+order, because the core buffers them. While the connection is closing, input is ignored, and earlier publications are
+still acknowledged.
 
 "The core" is ``relay.core``, the protocol-independent part of the server, which manages sessions and routes messages.
 """
@@ -17,7 +19,7 @@ from relay.dialects.base import BirthReporter, DialectProtocol, ListenerSettings
 from relay.dialects.challenge_auth import AuthChallenge
 from relay.dialects.mqtt import codec, codes
 from relay.dialects.mqtt.codec import Properties, Reader
-from relay.dialects.mqtt.codes import PROTOCOL, WITH_WILL, MqttProtocolError
+from relay.dialects.mqtt.codes import PROTOCOL, WITH_WILL, MqttLimitError, MqttProtocolError
 from relay.dialects.mqtt.connect import (
     BRIDGE_STATE,
     ID_BYTES,
@@ -66,7 +68,8 @@ from relay.wire.size_limits import describe_excess
 WAITING: Final = 0
 CHECKING: Final = 1
 OPEN: Final = 2
-CLOSED: Final = 3
+CLOSING: Final = 3
+CLOSED: Final = 4
 
 PING_RESPONSE: Final = bytes((PINGRESP, 0))
 FAST_PATH_PACKETS: Final = (PUBLISH, PUBLISH | 0x02, PUBACK)
@@ -96,6 +99,8 @@ class MqttProtocol(DialectProtocol, BirthReporter):
         self._session_state = MqttSessionState()
         self.ready = self._session_state.subscriptions.ready
         self._will: tuple[float, Message] | None = None
+        self._limit_reason: int | None = None
+        """The reason code of the limit for which the connection is closing."""
         self._has_credentials = False
         self._sends_reasons = False
         """Whether rejections include a reason string."""
@@ -130,7 +135,7 @@ class MqttProtocol(DialectProtocol, BirthReporter):
         framer.feed(data)
         packet_count = 0
         try:
-            while self.state != CLOSED:
+            while self.state < CLOSING:
                 packet_count += 1
                 if packet_count > PACKETS_PER_PONG and self.state != WAITING:
                     packet_count = 0
@@ -173,6 +178,11 @@ class MqttProtocol(DialectProtocol, BirthReporter):
                 else:
                     yield from _HANDLERS[type(packet)](self, packet)
         except RemoteProtocolError as error:
+            if isinstance(error, MqttLimitError) and self.state == OPEN:
+                self.state = CLOSING
+                self._limit_reason = error.reason
+                self._inbound.close_at_limit(error)
+                return
             self.failed = error
             if isinstance(error, UnsupportedVersion):
                 self.level = error.level
@@ -315,6 +325,8 @@ class MqttProtocol(DialectProtocol, BirthReporter):
                     self._outbound.deliver_result(EncodedPublish(result))
                 elif not self._inbound.handle_reply(message):
                     self._requests.handle_reply(message)
+                elif self._inbound.refused is not None and self.state == OPEN:
+                    self.state = CLOSING
         elif kind == kinds.WELCOME:
             self._send_connack(read_body(message, Welcome))
         elif kind == kinds.GOODBYE:
@@ -346,13 +358,13 @@ class MqttProtocol(DialectProtocol, BirthReporter):
         """Report the close reason in CONNACK or, for an open MQTT 5 connection, in DISCONNECT."""
         previous_state = self.state
         self.state = CLOSED
-        reason = codes.OF_CLOSES.get(goodbye.reason, codes.UNSPECIFIED)
+        reason = self._limit_reason or codes.OF_CLOSES.get(goodbye.reason, codes.UNSPECIFIED)
         if isinstance(self.failed, MqttProtocolError):
             if self.failed.reason is None:
                 return
             reason = self.failed.reason
 
-        if previous_state == OPEN:
+        if previous_state in (OPEN, CLOSING):
             if self._requests.refusal:
                 reason = codes.DENIED
                 goodbye = Goodbye(kinds.UNAUTHORIZED, text=self._requests.refusal)

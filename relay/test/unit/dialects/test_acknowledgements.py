@@ -1,7 +1,7 @@
 """Tests that no protocol acknowledges a publication that was not stored.
 
 Each row of ``PROTOCOLS`` sends one publication to a durable channel and returns a function that reports what the
-client has been told. Each row runs against a store that works, and against every temporary error and unknown outcome.
+client has been told. Each row runs against a store that works, and against every error that is not a denial.
 """
 
 from __future__ import annotations
@@ -46,12 +46,9 @@ CLOSED = "closed"
 SILENT = "silent"
 PUBLISH_TO_A = b"\xa2\x01\x01a"
 """The protobuf message ``Publish``, with only its field 20, ``channel``."""
+DENIALS = (errors.Unauthenticated, errors.Denied, errors.Refused, errors.BadBody)
 FAILURES = [
-    *(
-        error_class()
-        for error_class in errors.BY_CODE.values()
-        if error_class.temporary or error_class.outcome == "unknown"
-    ),
+    *(error_class() for error_class in errors.BY_CODE.values() if error_class not in DENIALS),
     errors.Unavailable(outcome="unknown"),
     errors.LimitExceeded(outcome="unknown"),
     errors.Refused(temporary=True),
@@ -320,9 +317,9 @@ class AcknowledgementTests(SynchronousTestCase):
     def test_client_that_waived_the_count_is_told_that_a_node_is_missed(self):
         self.assertEqual(self.outcome_if_not_handed_on(lambda case: native(case, kinds.NO_COUNT)), FAILED)
 
-    def test_mqtt_3_drops_what_can_never_be_stored(self):
-        """Without an acknowledgement, the client would reconnect and resend forever."""
-        self.assertEqual(self.outcome(mqtt(V3, 1, True), errors.LimitExceeded()), ACKNOWLEDGED)
+    def test_mqtt_3_acknowledges_a_denied_publication(self):
+        for error in (*(denial() for denial in DENIALS), errors.ApplicationError("too warm", outcome="not_done")):
+            self.assertEqual(self.outcome(mqtt(V3, 1, True), error), ACKNOWLEDGED, error)
 
     def test_mqtt_3_acknowledges_nothing_after_a_message_that_must_be_resent(self):
         node = MqttNode(core=Core(CONFIG))

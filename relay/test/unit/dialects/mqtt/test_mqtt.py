@@ -125,12 +125,9 @@ class PublishingTests(SynchronousTestCase):
         """MQTT 3.1.1 has no reason codes, so it gets a plain acknowledgement."""
         permit = Permit(publish=("mine.**",), subscribe=("mine.**",))
         self.node.core.identify = lambda hello, peer: Identity("", "default", permissions_for(permit, ""), "test")
-        for level, codes in (
-            (V5, (NOT_AUTHORIZED, NOT_AUTHORIZED, TOPIC_NAME_INVALID, TOPIC_NAME_INVALID)),
-            (V3, (0, 0, 0, 0)),
-        ):
+        for level, code in ((V5, NOT_AUTHORIZED), (V3, 0)):
             client = self.node.connected("a", level)
-            for topic, code in zip(("theirs", "$SYS/x", "n" * 300, "/" * 64), codes, strict=True):
+            for topic in ("theirs", "$SYS/x"):
                 self.assertEqual(client.publish(topic, b"x", 1), [(PUBACK, client.id, code)])
                 self.assertEqual(client.publish(topic, b"x"), [])
             denied = NOT_AUTHORIZED if level == V5 else UNSPECIFIED_ERROR

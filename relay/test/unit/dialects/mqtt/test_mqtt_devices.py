@@ -188,6 +188,7 @@ class TraceTests(SynchronousTestCase):
     def test_publications_that_mqtt_3_cannot_reject(self):
         client = self.node.connected(user="ann")
         self.assert_traced(lambda: client.publish("я" * 148, b"x", 1), "bad_name", "255")
+        client = self.node.connected(user="ann")
         self.assert_traced(lambda: client.publish("$things/a", b"x", 0), "denied", "reserved")
         row = next(iter(self.rejections))
         self.assertEqual((row.name, row.user, row.address, row.kind), ("$things/a", "ann", "192.0.2.7", "publish"))
