@@ -28,8 +28,6 @@ class TlsParameters(Struct, frozen=True, kw_only=True):
         key: The PEM file with the key of ``certificate``. Empty: the key is in that file.
         names: The server's certificate must be for one of these names. Empty: the host of the address.
         protocols: The application protocols to offer (ALPN).
-        verifies_name: False only for an ``ssl:`` endpoint string without ``hostname``. Unless ``ca`` is set, such a
-            connection accepts any certificate.
     """
 
     ca: str = ""
@@ -37,7 +35,6 @@ class TlsParameters(Struct, frozen=True, kw_only=True):
     key: str = ""
     names: tuple[str, ...] = ()
     protocols: tuple[bytes, ...] = ()
-    verifies_name: bool = True
 
 
 class ServerAddress(Struct, frozen=True):
@@ -145,10 +142,4 @@ def _tls_parameters(kind: str, values: dict[str, str]) -> TlsParameters | None:
         return TlsParameters(ca=values.get("trustRoots", ""), certificate=values.get("certificate", ""), key=key)
 
     names = (values["hostname"],) if "hostname" in values else ()
-    return TlsParameters(
-        ca=values.get("caCertsDir", ""),
-        certificate=values.get("certKey", ""),
-        key=key,
-        names=names,
-        verifies_name=bool(names),
-    )
+    return TlsParameters(ca=values.get("caCertsDir", ""), certificate=values.get("certKey", ""), key=key, names=names)

@@ -48,10 +48,9 @@ class TlsContext:
     def __init__(self, parameters: TlsParameters) -> None:
         self._parameters = parameters
         options_class = ssl.CertificateOptions
-        trust_root = None
         if parameters.ca:
             trust_root = ssl.trustRootFromCertificates(_load_authorities(Path(parameters.ca)))
-        elif parameters.verifies_name:
+        else:
             options_class = _SystemTrustOptions
             trust_root = ssl.platformTrust()
 
@@ -70,8 +69,6 @@ class TlsContext:
 
     def creator_for(self, host: str) -> IOpenSSLClientConnectionCreator:
         """Return the argument for ``startTLS`` on a connection to ``host``. Raises ``ValueError`` if it is no name."""
-        if not self._parameters.verifies_name:
-            return self._options
         return _VerifyingCreator(self._options, self._parameters.names or (host,))
 
 
@@ -174,7 +171,10 @@ def _describe_distrust(code: int) -> str:
     codes = SSL.X509VerificationCodes
     if code in (codes.ERR_CERT_HAS_EXPIRED, codes.ERR_CERT_NOT_YET_VALID):
         return "has expired or is not valid yet; renew it, or check the clock"
-    return f"cannot be verified (OpenSSL's error {code}); add its authority to the trusted CA certificates"
+    return (
+        f"cannot be verified (OpenSSL's error {code}); add its authority to the trusted CA certificates, with the "
+        "connection's setting `ca`, or in its address with `trustRoots=` after tls: or `caCertsDir=` after ssl:"
+    )
 
 
 def _load_authorities(path: Path) -> list[ssl.Certificate]:

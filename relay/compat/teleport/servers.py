@@ -38,10 +38,7 @@ NAME: Final = "teleport_servers"
 """The listener name that logs and metrics show for these connections, which belong to no real listener."""
 REDIAL_S_MIN: Final = 0.1
 ENDPOINT_TYPES: Final = ("tcp", "tls", "unix")
-"""The supported endpoint types, which also serve as transport labels in logs and metrics.
-
-Twisted's ``ssl:`` is not supported, because it accepts any certificate.
-"""
+"""The supported endpoint types, which also serve as transport labels in logs and metrics."""
 
 
 class TeleportServersService(NodeService):

@@ -4,7 +4,6 @@ import gc
 import os
 import shutil
 import signal
-import socket
 import sys
 import tempfile
 from pathlib import Path
@@ -16,7 +15,7 @@ from twisted.internet.endpoints import TCP4ServerEndpoint, serverFromString
 from twisted.internet.ssl import CertificateOptions
 from twisted.internet.task import deferLater
 from twisted.internet.testing import StringTransport
-from twisted.logger import capturedLogs, formatEvent, globalLogPublisher
+from twisted.logger import globalLogPublisher
 from twisted.protocols.tls import TLSMemoryBIOFactory
 from twisted.trial.unittest import TestCase
 
@@ -27,7 +26,6 @@ from relay.config import Config, Http, Listener, Timing
 from relay.config.auth import Auth, Jwt
 from relay.config.cluster import Cluster
 from relay.config.kcp import Kcp
-from relay.config.redis import Redis
 from relay.config.tls import Tls
 from relay.config.types import SecretRef
 from relay.errors import ConfigError
@@ -88,14 +86,6 @@ class EmbeddedTests(TestCase):
         self.assertEqual(process_state(), before)
         await services[0].stopService()
         await self.assert_serves(f"tcp://127.0.0.1:{services[1].listener('clients').port()}")
-
-    def test_redis_address_that_accepts_any_certificate_gets_one_warning(self):
-        closed_port = self.enterContext(socket.socket())
-        closed_port.bind(("127.0.0.1", 0))
-        with capturedLogs() as events:
-            self.service(redis=Redis(address=f"ssl:127.0.0.1:{closed_port.getsockname()[1]}"))
-        warnings = [event for event in events if "`ssl:` does not verify" in formatEvent(event)]
-        self.assertEqual(len(warnings), 1)
 
     def test_two_services_can_have_one_parent(self):
         parent = MultiService()

@@ -37,8 +37,8 @@ class EndpointStringTests(SynchronousTestCase):
         tls = parse_endpoint("ssl:10.0.0.5:1:hostname=db:caCertsDir=/ca").tls
         self.assertEqual(tls, TlsParameters(ca="/ca", names=("db",)))
 
-    def test_ssl_without_a_name_verifies_none(self):
-        self.assertEqual(parse_endpoint("ssl:db:1").tls, TlsParameters(verifies_name=False))
+    def test_ssl_without_a_name_verifies_the_host(self):
+        self.assertEqual(parse_endpoint("ssl:db:1").tls, TlsParameters())
 
     def test_url(self):
         self.assertEqual(parse_endpoint("tls://[::1]:1"), ServerAddress("::1", 1, TlsParameters()))

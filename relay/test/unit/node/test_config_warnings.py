@@ -26,18 +26,6 @@ class AdviceTests(SynchronousTestCase):
     def test_defaults_give_no_warnings(self):
         self.assertEqual(self.warnings_for(), [])
 
-    def warnings_for_redis(self, address):
-        return self.warnings_for(redis=Redis(address=address), store=Store(kind="redis"))
-
-    def test_redis_address_that_accepts_any_certificate(self):
-        (line,) = self.warnings_for_redis("ssl:db:6379")
-        self.assertIn("`ssl:` does not verify whose certificate the server presents; use `tls:HOST:PORT`", line)
-        self.assertEqual(self.levels, [LogLevel.warn])
-
-    def test_other_redis_addresses_give_no_warning(self):
-        for address in ("ssl:db:6379:hostname=db", "tls:db:6379", "tcp:db:6379"):
-            self.assertEqual(self.warnings_for_redis(address), [])
-
     def test_budget_too_small_for_an_mqtt_backlog(self):
         listeners = (Listener(name="devices", address="tcp:1883:interface=127.0.0.1", protocols=("mqtt",)),)
         limits = Limits(buffer_bytes_max=40 << 20)

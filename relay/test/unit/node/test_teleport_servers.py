@@ -18,8 +18,7 @@ class AddressTests(SynchronousTestCase):
             self.assertEqual(problems(address), [])
         self.assertEqual(self.flushWarnings(), [])
 
-    def test_tls_without_verification_is_rejected(self):
-        """With ``ssl:``, Twisted would send the token to any server."""
+    def test_other_type_of_endpoint_is_rejected(self):
         (problem,) = problems("ssl:math.example:9090")
         self.assertIn("tls:HOST:PORT", problem)
 

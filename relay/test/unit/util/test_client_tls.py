@@ -16,7 +16,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.bridges.brokers.postgres_trust import trust_parameters
 from relay.client.options import TlsFiles
 from relay.client.tx import tls_options
-from relay.config._server_address import TlsParameters
+from relay.config._server_address import TlsParameters, parse_endpoint, quote_argument
 from relay.test.support.fixtures.tls import Authority
 from relay.util import system_trust
 from relay.util.client_tls import TlsContext
@@ -125,8 +125,13 @@ class CertificateTests(HandshakeCase):
         creator = self.creator(ca=str(self.directory))
         self.assert_refused(creator, self.authority.issue("db", address="db"), "add its authority")
 
-    def test_authority_is_verified_even_if_the_name_is_not(self):
-        self.assert_refused(self.creator(verifies_name=False), Authority("stranger").issue("db"), "verify failed")
+    def test_ssl_address_refuses_an_unknown_authority_and_names_the_setting(self):
+        creator = TlsContext(parse_endpoint("ssl:db:1").tls).creator_for("db")
+        self.assert_refused(creator, self.authority.issue("db", address="db"), "caCertsDir=")
+
+    def test_ssl_address_refuses_another_name(self):
+        tls = parse_endpoint(f"ssl:db:1:caCertsDir={quote_argument(str(self.directory))}").tls
+        self.assert_refused(TlsContext(tls).creator_for("db"), self.authority.issue("other"), "another name")
 
     def test_client_library_refuses_another_common_name(self):
         creator = tls_options(TlsFiles(ca=str(self.ca)), "db")
