@@ -25,7 +25,7 @@ from relay.core.rooms.room_types import RoomTypes
 from relay.errors import ConfigError
 from relay.node.checks.common import MissingResource
 from relay.node.checks.components import is_classname
-from relay.node.checks.config import problems
+from relay.node.checks.config import problems, problems_with_plugins
 from relay.node.checks.config_sources import code_overlaps
 from relay.node.checks.costly_models import costly_model_warnings
 from relay.node.checks.declarations import declaration_warnings
@@ -38,7 +38,7 @@ from relay.node.checks.rooms import check_checkpoints
 from relay.node.checks.singletons import singleton_problems
 from relay.node.checks.warnings import notes
 from relay.node.offline_handlers import handler_objects, methods_of
-from relay.node.plugins import add_config_directory_to_path, find_discovery_failures, import_attribute, load_plugins
+from relay.node.plugins import add_config_directory_to_path, import_attribute, load_plugins
 from relay.node.process.directories import visit_working_directory
 from relay.node.reloading import reject_file_without_settings
 from relay.wire.typed.unenforced import refuse_gaps
@@ -76,6 +76,8 @@ def examine(
         class_errors += [str(error) for error in missing_rooms if not _may_be_in_use(error)]
     check_errors = [*check_errors, *plugin_errors, *singleton_problems(config, plugins), *class_errors]
     check_errors += code_overlaps(config)
+    if not plugin_errors and not embedded_plugins:  # Otherwise some of the node's plugins are unknown.
+        check_errors += problems_with_plugins(config, plugins)
     check_errors = _without_side_effects(check_errors, bad_paths)
     if not plugin_errors and not any(path[:1] == ("handlers",) for path in bad_paths):
         embedded_paths = [("plugin_settings", name) for name in embedded_plugins]
@@ -96,8 +98,6 @@ def examine(
     warnings += declaration_warnings(plugins, sys.modules.keys() - earlier_modules)
     warnings += [text for plugin in plugins for text in misspelt_hook_warnings(plugin)]
     warnings += read_hook_warnings(config, plugins)
-    with visit_working_directory(config), redirect_stdout(sys.stderr):
-        warnings += find_discovery_failures(config.handlers)
     if checks_models:
         try:
             warnings += _annotation_warnings(config, plugins)

@@ -20,7 +20,6 @@ from relay.config.auth import ListenerAnonymous
 from relay.core.auth.chain import (
     AuthenticatorChain,
     authenticating_plugins,
-    credential_settings,
     external_credential_setting,
 )
 from relay.core.auth.cookies import CookieLogins
@@ -29,9 +28,11 @@ from relay.core.auth.password_pool import PasswordCheckPool
 from relay.core.auth.revocation_sync import RevocationSync
 from relay.core.auth.revocations import Revocations, may_be_revoked
 from relay.core.identity import Identity
-from relay.errors import Unauthenticated
+from relay.errors import ConfigError, Unauthenticated
 from relay.interfaces import IPeer
 from relay.interfaces.problems import Problem
+from relay.node.checks.auth import login_settings
+from relay.node.checks.guests import check_guests_beside_plugins
 from relay.node.checks.warnings import anonymous_name_warnings
 from relay.node.core import CoreService
 from relay.node.hook_formats import hook_format
@@ -189,8 +190,8 @@ class AuthService(NodeService):
 
     def reconfigure(self, config: Config) -> None:
         """Switch to the new authenticators and default realms, and recheck the permissions of all open sessions."""
-        self._install_authorizer(config)
         chain = self._build_chain(config)
+        self._install_authorizer(config)
         chain.inherit_keys(self._chain)
         self._chain.stop()
         self._chain = chain
@@ -207,7 +208,7 @@ class AuthService(NodeService):
         configuration check does not load plugins.
         """
         plugins = authenticating_plugins(self._node[CoreService].plugins)
-        if not plugins or credential_settings(config.auth) or external_credential_setting(config):
+        if not plugins or login_settings(config):
             return
         for text in anonymous_name_warnings(config, f"the plugin {plugins[0].name}", plugins):
             log.warn("{sentence}", sentence=text)
@@ -232,6 +233,9 @@ class AuthService(NodeService):
 
     def _build_chain(self, config: Config) -> AuthenticatorChain:
         core = self._node[CoreService]
+        for problem in check_guests_beside_plugins(config, core.plugins):
+            raise ConfigError(problem)
+
         plugins = list(core.plugins)
         if self._redis_users is not None and external_credential_setting(config):
             plugins.append(self._redis_users)

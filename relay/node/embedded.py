@@ -36,11 +36,10 @@ from relay.interfaces.problems import Problem
 from relay.node.admin import AdminService
 from relay.node.admission import AdmissionService
 from relay.node.assembly import service_classes
-from relay.node.checks.config import check, problems
+from relay.node.checks.config import check, problems, problems_with_plugins
 from relay.node.checks.costly_models import costly_model_warnings
 from relay.node.checks.declarations import declaration_warnings
 from relay.node.checks.plugin_settings import located_settings_problems
-from relay.node.checks.redis import redis_warnings
 from relay.node.checks.warnings import log_guard_warnings, log_yaml_warnings
 from relay.node.command_line import CommandLineOverrides
 from relay.node.core import CoreService
@@ -284,8 +283,6 @@ class RelayService(MultiService):
     def _log_startup_warnings(self) -> None:
         log_guard_warnings(self.config)
         log_yaml_warnings(self.config, self.path)
-        for text in redis_warnings(self.config):
-            log.warn("{text}", text=text)
         if self.config.handlers.working_directory:
             log.warn("handlers.working_directory has no effect in an embedded node; change the directory yourself")
 
@@ -341,6 +338,8 @@ class RelayService(MultiService):
                 restart=self._restart,
                 process_problems=self._process_problems,
             )
+            for problem in problems_with_plugins(self.config, parts[CoreService].plugins):
+                raise ConfigError(problem)
             parts.setServiceParent(self)  # type: ignore[no-untyped-call]  # twisted's is untyped
             self.parts = parts
             loaded_modules = sys.modules.keys() - earlier_modules
@@ -417,10 +416,11 @@ class RelayService(MultiService):
         """
         parts = self._build()
         file_config, messages, bad_paths, source = review(self.path, os.environ, sent)
-        config = parts[ListenersService].control.overrides.apply_to(self._command_line.apply_to(file_config))
+        full_config = self._command_line.apply_to(file_config)
+        config = parts[ListenersService].control.overrides.apply_to(full_config)
         messages += [
             prefix_with_source(problem, source)
-            for problem in problems(config)
+            for problem in (*problems(config), *problems_with_plugins(full_config, parts[CoreService].plugins))
             if not any(is_caused_by_placeholder(problem, bad_path) for bad_path in bad_paths)
         ]
         messages += located_settings_problems(config, parts[CoreService].plugins, bad_paths, source)
@@ -466,5 +466,7 @@ class RelayService(MultiService):
         full_config = self._command_line.apply_to(load(self.path, os.environ))
         config = parts[ListenersService].control.overrides.apply_to(full_config)
         check(config)
+        for problem in problems_with_plugins(full_config, parts[CoreService].plugins):
+            raise ConfigError(problem)
         parts[CoreService].plugin_settings.check(config)
         return full_config, config

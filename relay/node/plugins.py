@@ -5,9 +5,9 @@
    module may be in the configuration file's directory.
 3. The objects that an embedding application has passed to ``RelayService.add_plugin``.
 
-If a discovered module cannot be imported, it is skipped and the node reports a problem. If a module listed in the
-configuration cannot be imported, the node does not start. A misspelled hook would never be called, so it prevents
-start-up if its name has one of ``HOOK_PREFIXES``, and otherwise gets a warning.
+If a module cannot be imported, the node does not start, because its plugin may be the one that checks access. A
+misspelled hook would never be called, so it prevents start-up if its name has one of ``HOOK_PREFIXES``, and otherwise
+gets a warning.
 """
 
 from __future__ import annotations
@@ -48,6 +48,7 @@ def load_plugins(handlers: Handlers, host_plugins: Iterable[object] = ()) -> lis
     plugins: list[Any] = []
     if handlers.discover:
         drop_ins.__path__ += [path for path in pluginPackagePaths(drop_ins.__name__) if path not in drop_ins.__path__]
+        _import_drop_ins()
         plugins += sorted(getPlugins(IRelayPlugin, drop_ins), key=lambda plugin: str(plugin.name))
     plugins += [_load_plugin(reference) for reference in handlers.plugins]
     plugins += host_plugins
@@ -63,26 +64,17 @@ def load_plugins(handlers: Handlers, host_plugins: Iterable[object] = ()) -> lis
     return plugins
 
 
-def find_discovery_failures(handlers: Handlers) -> list[str]:
-    """Describe each discovered module that cannot be imported. Call this after ``load_plugins``.
-
-    Twisted only logs these failures, and its cache can hide them, so the import is tried again.
-    """
-    if not handlers.discover:
-        return []
-    failures = []
+def _import_drop_ins() -> None:
+    """Import each module in ``relay.plugins``, or raise ``ConfigError``. Twisted's discovery only logs a failure."""
     for module in getModule(drop_ins.__name__).iterModules():
         try:
             importlib.import_module(module.name)
         except APPLICATION_EXCEPTIONS as error:
             log.failure("importing {module} failed", module=module.name)
-            # Anybody can read a node's problems, and the error's text may contain a secret.
-            failures.append(
-                f"importing {module.name} failed with {type(error).__name__}, so the node serves clients without "
-                "that module's plugins and their checks; correct or remove it, and restart the node. To have the "
-                "node refuse to start instead, list those plugins in handlers.plugins"
-            )
-    return failures
+            raise ConfigError(
+                f"handlers.discover: importing {module.name} failed: {type(error).__name__}: {error}; correct or "
+                "remove that module, or set `discover: false` and list your plugins in handlers.plugins"
+            ) from error
 
 
 def add_config_directory_to_path(path: str | None) -> None:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from relay.config import Config
+from relay.config._credentials import CREDENTIAL_KINDS
 from relay.config.auth import EVERYTHING
 from relay.config.loader.env import LEVEL, PREFIX
 from relay.config.loader.load import effective_value
@@ -63,6 +64,9 @@ def for_test(file: Settings, extra: Mapping[str, Any], data: Path, ports: tuple[
     auth = settings.get("auth") or {}
     first, *others = auth.get("jwt") or [{"permissions": as_written(EVERYTHING)}]
     settings["auth"] = {**auth, "jwt": [_with_known_secret(first), *others]}
+    if not any(auth.get(kind) for kind in CREDENTIAL_KINDS if kind != "procedures"):
+        # Beside the issuer that tests add, guests would lose the default that they have in a project without logins.
+        settings["auth"]["anonymous"] = {"permissions": as_written(EVERYTHING), **(auth.get("anonymous") or {})}
     if not auth:
         settings["auth"]["order"] = ["jwt"]
     return settings

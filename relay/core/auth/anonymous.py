@@ -55,7 +55,7 @@ class AnonymousAuthenticator:
             if listener.anonymous is not None
         }
         self._reserved = reserved
-        self._has_credentials = has_credentials
+        self.has_credentials = has_credentials
 
         check_permit(config.permissions, "auth.anonymous.permissions")
         for label, (settings, _) in self._by_listener.items():
@@ -73,7 +73,7 @@ class AnonymousAuthenticator:
             return None
 
         if hello.password:
-            if self._has_credentials:
+            if self.has_credentials:
                 return None
             if peer.machine is None or not peer.machine.password_optional:
                 raise Declined("a password was sent, but this node has no passwords configured; connect without one")
@@ -86,7 +86,7 @@ class AnonymousAuthenticator:
         if hello.user:
             if hello.user in self._reserved and settings.names is not False:
                 raise Declined(f"user {hello.user} needs a password")
-            may_choose_name = not self._has_credentials if settings.names is None else settings.names
+            may_choose_name = not self.has_credentials if settings.names is None else settings.names
             if not may_choose_name:
                 raise Declined("logging in as a user needs a token or password; omit the user to connect anonymously")
 

@@ -404,13 +404,11 @@ def authorizer_for(auth: Auth, role: str, realm: str) -> Procedures | Role | Non
     return settings if settings.authorizer and role in settings.authorized_roles else None
 
 
-def is_refused_as_unrestricted(auth: Auth, permit: Permit, role: str, realm: str) -> bool:
-    """Return whether a guest, or a client that got ``role`` from a procedure, is refused because nothing restricts it.
+def is_unrestricted(auth: Auth, permit: Permit, role: str, realm: str) -> bool:
+    """Return whether neither written permissions, nor rules, nor an authorizer restrict ``role`` in ``realm``.
 
     ``permit`` must be the object in the configuration. Only the default counts, and not a written copy of it.
     """
-    if auth.procedures is None or not auth.procedures.has_authenticator:
-        return False
     return permit is EVERYTHING and authorizer_for(auth, role, realm) is None
 
 

@@ -37,7 +37,7 @@ from relay.core.auth.dynamic import (
     default_role_on,
     has_authenticator_for,
     has_same_authenticator,
-    is_refused_as_unrestricted,
+    is_unrestricted,
 )
 from relay.core.auth.grant import KeyReplaced, further_subscriptions
 from relay.core.auth.jwt import JwtAuthenticator
@@ -182,14 +182,15 @@ class CredentialSources:
         if identity.source_kind == ANONYMOUS and self._anonymous is not None:
             _, _, listener = identity.source.split(":", 2)
             permit = self._anonymous.permit_on(listener)
-            if is_refused_as_unrestricted(self._config, permit, identity.known_as, identity.realm):
+            has_logins = self._anonymous.has_credentials
+            if has_logins and is_unrestricted(self._config, permit, identity.known_as, identity.realm):
                 raise Unauthenticated(
-                    "guests would bypass the authenticator with every permission; log in, or give them `permissions` "
-                    "in auth.anonymous"
+                    "guests would bypass the login with every permission; log in, or give them `permissions` in "
+                    "auth.anonymous"
                 )
         elif identity.source_kind in (ANY_ROLE, APPROVED_GUEST):
             permit = self._entry_of_role(identity.authrole, identity.realm).permit
-            if is_refused_as_unrestricted(self._config, permit, identity.known_as, identity.realm):
+            if is_unrestricted(self._config, permit, identity.known_as, identity.realm):
                 raise Unauthenticated(
                     f"the role {identity.known_as!r} would have every permission; give it `permissions`, `rules` or an "
                     "`authorizer` in auth.procedures.roles"

@@ -6,7 +6,7 @@ Entry points:
     connections, findings            try outside systems, for ``relay config check --connect``
 
 The sections of the configuration:
-    listeners, auth, limits          admitting clients
+    listeners, auth, guests, limits  admitting clients
     channels, queues                 messages and jobs
     rooms                            the store for checkpoints
     key_groups, config_sources       keys and documents
@@ -21,7 +21,7 @@ The application:
     declarations, hook_names         declarations and misspelt hooks that relay will not use
     read_hooks                       the channels that plugins guard, or only appear to
 
-Valid settings with surprising effects:
+Settings with surprising effects, which are errors if they leave the node open:
     mqtt_histories                   memory histories that weaken MQTT's QoS in a cluster
     warnings, per_node               general warnings, and features that nodes do not share
     guards                           access rules that have no effect

@@ -39,7 +39,7 @@ def check_anonymous(config: Config) -> Iterator[str]:
             continue  # check_listeners reports it
         if listener.anonymous is not None:
             continue  # its own section says who may connect
-        if not parsed_address.is_local and _may_admit_anonymous(listener):
+        if not parsed_address.is_local and may_admit_anonymous(listener):
             yield (
                 f"listeners[{index}].address: other machines can reach {listener.address}, and anonymous sessions are "
                 "allowed. Listen on 127.0.0.1, set auth.anonymous.enabled: false, or confirm it with "
@@ -49,7 +49,17 @@ def check_anonymous(config: Config) -> Iterator[str]:
             )
 
 
-def _may_admit_anonymous(listener: Listener) -> bool:
+def login_settings(config: Config) -> list[str]:
+    """Return the names of the configured settings that authenticate users."""
+    settings = [f"auth.{name}" for name in credential_settings(config.auth)]
+    external = external_credential_setting(config)
+    if external:
+        settings.append(external)
+    return settings
+
+
+def may_admit_anonymous(listener: Listener) -> bool:
+    """Return whether the settings for anonymous access apply to any of the listener's protocols."""
     if listener.transport == "stun":
         return False
     exempt_protocols = [PROXY]
@@ -154,7 +164,7 @@ def _denies_every_address(listener: Listener) -> bool:
 
 
 def _has_no_login(config: Config, listener: Listener) -> bool:
-    if set(listener.protocols) <= {"http", "grpc", ADMIN} or not _may_admit_anonymous(listener):
+    if set(listener.protocols) <= {"http", "grpc", ADMIN} or not may_admit_anonymous(listener):
         return False
-    has_credentials = credential_settings(config.auth) or external_credential_setting(config) or config.handlers.plugins
+    has_credentials = login_settings(config) or config.handlers.plugins
     return not has_credentials and not anonymous_settings_for(config, listener).enabled

@@ -22,6 +22,12 @@ class MissingResource(str):
     __slots__ = ()
 
 
+class FailsOpen(str):
+    """A finding about a guard that certainly admits what it is meant to refuse. It is an error, not a warning."""
+
+    __slots__ = ()
+
+
 def check_http_url(path: str, url: object) -> Iterator[str]:
     """Yield a message if the setting at ``path`` is not an HTTP URL. It never quotes what may be a password."""
     text = str(url)

@@ -8,8 +8,8 @@ anything.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from typing import Final
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
 
 from twisted.application.reactors import getReactorTypes
 
@@ -25,11 +25,16 @@ from relay.node.checks.cluster import check_cluster, check_mesh, check_registry
 from relay.node.checks.components import check_components
 from relay.node.checks.config_sources import check_config_sources
 from relay.node.checks.egress_proxy import check_egress_proxy
+from relay.node.checks.guards.report import guard_problems
+from relay.node.checks.guards.roles import unasked_authorizer_problems
+from relay.node.checks.guests import check_guests, check_guests_beside_plugins
 from relay.node.checks.key_groups import check_key_groups
 from relay.node.checks.limits import check_limits
 from relay.node.checks.listeners import check_certificates, check_listeners, check_turn
 from relay.node.checks.log_export import check_log_export
+from relay.node.checks.published_directories import check_published_directories
 from relay.node.checks.queues import check_queues, check_schedules
+from relay.node.checks.read_hooks import read_hook_problems
 from relay.node.checks.redis import check_redis
 from relay.node.checks.tracing import check_tracing
 from relay.node.checks.webhooks import check_webhooks
@@ -53,6 +58,9 @@ def problems(config: Config) -> list[str]:
         check_windows,
         check_listeners,
         check_anonymous,
+        check_guests,
+        guard_problems,
+        check_published_directories,
         check_certificates,
         check_authentication,
         check_channels,
@@ -82,6 +90,15 @@ def problems(config: Config) -> list[str]:
     for run_check in checks:
         messages += run_check(config)
     return messages
+
+
+def problems_with_plugins(config: Config, plugins: Sequence[Any]) -> list[str]:
+    """Return a message for each problem of access control that can be judged only once the plugins are loaded."""
+    return [
+        *check_guests_beside_plugins(config, plugins),
+        *unasked_authorizer_problems(config, plugins),
+        *read_hook_problems(config, plugins),
+    ]
 
 
 def _check_brokers(config: Config) -> Iterator[str]:

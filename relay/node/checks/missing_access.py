@@ -10,17 +10,9 @@ from relay.config import Config
 from relay.config.auth import NOTHING, Jwt
 from relay.config.loader.schema import dotted
 from relay.config.redis import RedisUsers
-from relay.core.auth.anonymous import NAME as ANONYMOUS
-from relay.core.auth.chain import anonymous_settings_for
-from relay.core.auth.dynamic import has_authenticator_for, is_refused_as_unrestricted
+from relay.core.auth.dynamic import is_unrestricted
 from relay.node.checks.common import name_settings
 from relay.node.checks.guards.sections import walk_sections
-
-
-def refused_login_warnings(config: Config) -> Iterator[str]:
-    """Yield a warning for the roles and guests that are refused because nothing restricts them."""
-    yield from _refused_role_warnings(config)
-    yield from _refused_guest_warnings(config)
 
 
 def omitted_permission_warnings(config: Config) -> Iterator[str]:
@@ -46,7 +38,8 @@ def _admits_users(credential: Struct) -> bool:
     return not isinstance(credential, Jwt) or credential.token_kind != "subscription"
 
 
-def _refused_role_warnings(config: Config) -> Iterator[str]:
+def refused_login_warnings(config: Config) -> Iterator[str]:
+    """Yield a warning for each role that the authenticator cannot assign, because nothing restricts it."""
     procedures = config.auth.procedures
     if procedures is None or not procedures.has_authenticator:
         return
@@ -54,17 +47,5 @@ def _refused_role_warnings(config: Config) -> Iterator[str]:
     if not procedures.roles and not procedures.authorizer:
         yield f"auth.procedures.roles: is empty, so the authenticator's logins are refused; list roles with {remedy}"
     for role in procedures.roles:
-        if is_refused_as_unrestricted(config.auth, role.permissions, role.name, role.realm):
+        if is_unrestricted(config.auth, role.permissions, role.name, role.realm):
             yield f"auth.procedures.roles: the authenticator cannot assign {role.name!r}; give that role {remedy}"
-
-
-def _refused_guest_warnings(config: Config) -> Iterator[str]:
-    for listener in config.listeners:
-        guests = anonymous_settings_for(config, listener)
-        if not guests.enabled or has_authenticator_for(config.auth.procedures, ANONYMOUS, listener.label):
-            continue
-        if is_refused_as_unrestricted(config.auth, guests.permissions, guests.authrole or ANONYMOUS, listener.realm):
-            yield (
-                f"guests are refused on listener {listener.label}, because they would bypass the authenticator with "
-                "every permission; give them `permissions` in auth.anonymous"
-            )

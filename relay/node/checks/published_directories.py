@@ -1,4 +1,4 @@
-"""Warns about published directories that contain the node's own files, and about published files that relay's hide."""
+"""Rejects published directories that contain the node's own files, and warns about files that relay's own hide."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from relay.config.loader.own_paths import contains, private_paths, published_dir
 from relay.util.own_files import OwnFiles
 
 
-def published_directory_warnings(config: Config) -> Iterator[str]:
-    """Yield a message for each such directory. A copy of a private file cannot be recognized."""
+def check_published_directories(config: Config) -> Iterator[str]:
+    """Reject each such directory. relay never serves its private files, but it cannot recognize a copy of one."""
     directories = published_directories(config)
     if not directories:
         return
@@ -23,8 +23,8 @@ def published_directory_warnings(config: Config) -> Iterator[str]:
         if inside:
             yield (
                 f"{directory.name}: {directory.path} contains relay's own files ({', '.join(dict.fromkeys(inside))}). "
-                "relay does not serve those, but it serves their copies, your code and everything else there; give the "
-                "public files a directory of their own"
+                "Anybody could download their copies, your code and everything else there; give the public files a "
+                "directory of their own"
             )
 
 

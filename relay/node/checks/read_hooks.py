@@ -9,6 +9,7 @@ from typing import Any
 from relay.config import Config
 from relay.core.permissions import OWN_NAME, OWN_ROOM
 from relay.errors import ConfigError
+from relay.node.checks.common import FailsOpen
 from relay.node.checks.guards.patterns import channel_pattern_mistake
 
 
@@ -38,15 +39,25 @@ def check_read_hook(plugin: Any) -> None:
             raise ConfigError(f"{label}: such names belong to the server; restrict them with permissions")
 
 
-def read_hook_warnings(config: Config, plugins: Iterable[Any]) -> Iterator[str]:
-    """Yield a warning for each plugin that appears to keep a channel private, but does not."""
+def read_hook_problems(config: Config, plugins: Iterable[Any]) -> list[str]:
+    """Return an error message for each plugin that is meant to keep a channel private, but certainly does not."""
+    return [finding for finding in _findings(config, plugins) if isinstance(finding, FailsOpen)]
+
+
+def read_hook_warnings(config: Config, plugins: Iterable[Any]) -> list[str]:
+    """Return a warning for each pattern of a plugin that may not match the channels that it is meant to guard."""
+    return [finding for finding in _findings(config, plugins) if not isinstance(finding, FailsOpen)]
+
+
+def _findings(config: Config, plugins: Iterable[Any]) -> Iterator[str]:
     for plugin in plugins:
+        label = f"the plugin {plugin.name}: read_names"
         patterns = getattr(plugin, "read_names", None)
-        is_list = isinstance(patterns, list | tuple | set | frozenset)
         if has_read_hook(plugin):
             for pattern in plugin.read_names:
                 mistake = channel_pattern_mistake(config, pattern)
                 if mistake:
-                    yield f"the plugin {plugin.name}: read_names: `{pattern}` {mistake}"
-        elif is_list and patterns:
-            yield f"the plugin {plugin.name}: read_names guards nothing without the hook before_read; define that"
+                    text = f"{label}: `{pattern}` {mistake}"
+                    yield FailsOpen(text) if isinstance(mistake, FailsOpen) else text
+        elif isinstance(patterns, list | tuple | set | frozenset) and patterns:
+            yield FailsOpen(f"{label} guards nothing without the hook before_read; define that, or remove read_names")

@@ -56,18 +56,6 @@ def check_redis(config: Config) -> Iterator[str]:
                 yield f"redis.{setting}[{index}]: {error}"
 
 
-def redis_warnings(config: Config) -> Iterator[str]:
-    """Warn if the connection to Redis has TLS, but another server could pose as Redis."""
-    if config.redis is None:
-        return
-    tls = parse_endpoint(str(config.redis.address)).tls
-    if tls is not None and not tls.verifies_name:
-        yield (
-            "redis.address: `ssl:` does not verify whose certificate the server presents; use `tls:HOST:PORT` or "
-            "`rediss://` instead, with redis.ca for a private CA"
-        )
-
-
 def _check_ca(redis: Redis) -> Iterator[str]:
     tls = parse_endpoint(str(redis.address)).tls
     if tls is None and not redis.sentinel_tls:

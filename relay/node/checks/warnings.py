@@ -17,11 +17,9 @@ from relay.config.loader.load import central_copy
 from relay.config.loader.schema import Path
 from relay.core.auth.chain import (
     anonymous_settings_for,
-    credential_settings,
-    external_credential_setting,
 )
 from relay.errors import ConfigError
-from relay.node.checks.auth import access_warnings
+from relay.node.checks.auth import access_warnings, login_settings
 from relay.node.checks.components import component_warnings
 from relay.node.checks.guards.report import guard_warnings
 from relay.node.checks.limits import memory_budget_warnings, message_size_notes
@@ -29,8 +27,7 @@ from relay.node.checks.logouts import logout_warnings
 from relay.node.checks.missing_access import omitted_permission_warnings, refused_login_warnings
 from relay.node.checks.mqtt_histories import memory_history_warnings
 from relay.node.checks.per_node import per_node_warnings
-from relay.node.checks.published_directories import hidden_file_warnings, published_directory_warnings
-from relay.node.checks.redis import redis_warnings
+from relay.node.checks.published_directories import hidden_file_warnings
 from relay.node.checks.secrets import secret_warnings
 from relay.node.checks.user_budget import budget_warnings
 from relay.node.endpoints import parse_endpoint
@@ -82,8 +79,8 @@ def log_guard_warnings(config: Config) -> None:
 
 def notes(config: Config) -> Iterator[tuple[str, bool]]:
     """Yield ``(text, is_warning)`` for each remark about ``config``. A remark that is not a warning is only a hint."""
-    if _auth_settings(config):
-        for text in anonymous_name_warnings(config, _auth_settings(config)[0]):
+    if login_settings(config):
+        for text in anonymous_name_warnings(config, login_settings(config)[0]):
             yield text, True
     for integration in BUILTIN_INTEGRATIONS:
         for text in integration.warnings(config):
@@ -100,8 +97,6 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
         yield text, True
     for text in budget_warnings(config):
         yield text, True
-    for text in published_directory_warnings(config):
-        yield text, True
     for text in hidden_file_warnings(config):
         yield text, True
     for text in component_warnings(config):
@@ -114,8 +109,6 @@ def notes(config: Config) -> Iterator[tuple[str, bool]]:
         yield text, True
     yield from message_size_notes(config)
     for text in secret_warnings(config):
-        yield text, True
-    for text in redis_warnings(config):
         yield text, True
     for url in config.direct.ice_servers:
         if url.startswith(("turn:", "turns:")):
@@ -143,15 +136,6 @@ def anonymous_name_warnings(config: Config, authenticator: str, plugins: Sequenc
         )
 
 
-def _auth_settings(config: Config) -> list[str]:
-    """Return the names of the configured settings that authenticate users."""
-    settings = [f"auth.{name}" for name in credential_settings(config.auth)]
-    external = external_credential_setting(config)
-    if external:
-        settings.append(external)
-    return settings
-
-
 def _local_proxy_warnings(config: Config) -> Iterator[str]:
     """Warn that a proxy on the same host can make remote clients appear to be local.
 
@@ -162,7 +146,7 @@ def _local_proxy_warnings(config: Config) -> Iterator[str]:
         for listener in config.listeners
         if _may_be_proxied(listener, anonymous_settings_for(config, listener).enabled)
     ]
-    if _auth_settings(config) and exposed:
+    if login_settings(config) and exposed:
         yield (
             f"listener {', '.join(exposed)} is reachable from this machine only. If a proxy forwards to it, all "
             "clients count as local, unless the proxy sends Host and X-Forwarded-For, or the PROXY header: "

@@ -1,7 +1,7 @@
 """Finds the settings that are meant to control access, but cannot take effect.
 
-Each finding is a warning that names the setting, the consequence and the remedy. None is an error, because earlier
-versions start with such configurations.
+Each finding names the setting, the consequence and the remedy. It is an error if the guard certainly cannot work, and
+so leaves open what it should protect (``FailsOpen``). It is a warning if it is a guess, or if clients are only refused.
 
     report          runs the checks below
     sections        walks the sections of a configuration

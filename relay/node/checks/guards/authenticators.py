@@ -120,7 +120,7 @@ def _redis_user_warnings(config: Config) -> Iterator[str]:
             "auth.static is not reached, because redis.users.auth_prefix decides about every password; move these "
             "users to Redis"
         )
-    if not users.auth_prefix and users.permissions != NOTHING:
+    if not users.auth_prefix and users.permissions is not NOTHING:
         yield (
             "redis.users.permissions: applies only to users whose passwords are in Redis; set redis.users.auth_prefix, "
             "or move the permissions to the auth section"

@@ -1,48 +1,51 @@
-"""Warns about restrictions on connections and API callers that cannot take effect."""
+"""Finds restrictions on connections and API callers that cannot take effect."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from ipaddress import IPv6Network, ip_network
+from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import Final
 
 from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config import Config, Listener
 from relay.http.origin import DEFAULT_PORTS
+from relay.node.checks.common import FailsOpen
 
 _ORIGIN: Final = re.compile(r"null|\*[^/]*|[^/]+://[^/]*")
 
 
-def listener_warnings(config: Config) -> Iterator[str]:
-    """Yield a warning for each network, origin, certificate or API key setting that has no effect."""
+def listener_findings(config: Config) -> Iterator[str]:
+    """Yield a message for each network, origin, certificate or API key setting that has no effect."""
     for name, listeners in (("listeners", config.listeners), ("standby_listeners", config.standby_listeners)):
         for index, listener in enumerate(listeners):
             setting = f"{name}[{index}]"
-            yield from _bypass_warnings(listener, setting)
-            yield from _network_warnings(listener.allow, listener.deny, setting)
+            yield from _bypass_findings(listener, setting)
+            yield from _network_findings(listener.allow, listener.deny, setting)
             yield from _origin_warnings(listener.websocket.origins, f"{setting}.websocket.origins")
             for integration in BUILTIN_INTEGRATIONS:
                 yield from integration.guard_warnings(listener, setting)
 
     for index, route in enumerate(config.proxy.routes):
-        yield from _network_warnings(route.allow, route.deny, f"proxy.routes[{index}]")
+        yield from _network_findings(route.allow, route.deny, f"proxy.routes[{index}]")
     if config.direct.turn is not None:
-        yield from _network_warnings(config.direct.turn.allow, config.direct.turn.deny, "direct.turn")
+        yield from _network_findings(config.direct.turn.allow, config.direct.turn.deny, "direct.turn")
     yield from _api_warnings(config)
 
 
-def _bypass_warnings(listener: Listener, setting: str) -> Iterator[str]:
-    """Warn about restrictions that another of the listener's settings lets clients avoid."""
+def _bypass_findings(listener: Listener, setting: str) -> Iterator[str]:
+    """Find restrictions that another of the listener's settings lets clients avoid."""
     if listener.tls is not None and listener.tls.client_required and listener.tls.plain:
-        yield f"{setting}.tls.client_required: clients can avoid it by connecting without TLS; remove tls.plain"
+        yield FailsOpen(
+            f"{setting}.tls.client_required: clients can avoid it by connecting without TLS; remove tls.plain"
+        )
     if listener.wamp.realms and "wamp" not in listener.protocols:
         yield f"{setting}.wamp.realms: restricts only WAMP clients; add wamp to the protocols, or remove it"
     if not (listener.allow or listener.deny):
         return
 
     if listener.address.startswith("unix:") and not (listener.proxy_protocol or listener.proxies.trusted):
-        yield (
+        yield FailsOpen(
             f"{setting}: `allow` and `deny` have no effect, because clients of a Unix socket have no address; "
             "restrict the socket's mode, or behind a proxy set proxies.trusted or proxy_protocol"
         )
@@ -53,7 +56,7 @@ def _bypass_warnings(listener: Listener, setting: str) -> Iterator[str]:
         )
 
 
-def _network_warnings(allow: Sequence[str], deny: Sequence[str], setting: str) -> Iterator[str]:
+def _network_findings(allow: Sequence[str], deny: Sequence[str], setting: str) -> Iterator[str]:
     try:
         allowed = [ip_network(network, strict=False) for network in allow]
         denied = [ip_network(network, strict=False) for network in deny]
@@ -63,11 +66,18 @@ def _network_warnings(allow: Sequence[str], deny: Sequence[str], setting: str) -
 
     for network in (*allowed, *denied):
         if isinstance(network, IPv6Network) and network.network_address.ipv4_mapped is not None:
-            ipv4 = f"{network.network_address.ipv4_mapped}/{network.prefixlen - 96}"
-            yield f"{setting}: {network} matches nobody, because such addresses are compared as IPv4; write {ipv4}"
+            ipv4 = ip_network(f"{network.network_address.ipv4_mapped}/{network.prefixlen - 96}")
+            text = f"{setting}: {network} matches nobody, because such addresses are compared as IPv4; write {ipv4}"
+            # Denying the whole mapped range is a usual way to prevent disguised addresses, which relay does anyway.
+            is_left_open = network in denied and ipv4.prefixlen > 0 and not _is_within(ipv4, denied)
+            yield FailsOpen(text) if is_left_open else text
     for network in allowed:
-        if any(network.network_address in other and network.broadcast_address in other for other in denied):
+        if _is_within(network, denied):
             yield f"{setting}.allow: {network} has no effect, because `deny` includes it and wins; narrow `deny`"
+
+
+def _is_within(network: IPv4Network | IPv6Network, others: Sequence[IPv4Network | IPv6Network]) -> bool:
+    return any(network.network_address in other and network.broadcast_address in other for other in others)
 
 
 def is_possible_origin(pattern: str) -> bool:

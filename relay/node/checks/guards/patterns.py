@@ -1,4 +1,4 @@
-"""Warns about patterns in another system's syntax, which relay reads as ordinary text."""
+"""Finds patterns in another system's syntax, which relay reads as ordinary text."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from relay.config.auth import CallOut, Jwt, Permit
 from relay.config.loader.schema import Path, dotted
 from relay.core.permissions import IN_ROOMS, OWN_NAME, OWN_ROOM
 from relay.dialects.registry import MQTT
+from relay.node.checks.common import FailsOpen
 from relay.node.checks.guards.sections import walk_sections
 
 PATTERN_SETTINGS: Final = ("pattern", "names", "delta", "procedures", "provides", "channels", "subscriptions", "users")
@@ -26,18 +27,21 @@ CHANNEL_LISTS: Final = ("publish", "subscribe", "history", "user_channels", "sub
 _WILDCARDS: Final = {">": "**", "#": "**", "+": "*"}
 _FOREIGN_WILDCARD: Final = re.compile(r"(^|[:/])[>#+]($|[:/])|[^*]\*|\*[^*]|\*{3}")
 _TRAILING_GLOB: Final = re.compile(r"[^.*/]\*+$")
-_EXPRESSION: Final = re.compile(r"^[!^]|.\$$|\?|\[.+\]|\(.+\|.+\)|\\[.dw]|\{[^{}]+,[^{}]+\}|, |^\s|\s$")
+_EXPRESSION: Final = re.compile(r"^[!^]|.\$$|\[\^?(\w-\w)+\]|\(.+\|.+\)|\\[.dw]|\{[^{}]+,[^{}]+\}|, |^\s|\s$")
 """Matches the marks of regular expressions, shell patterns, negations, and lists that were written as one string."""
+_POSSIBLE_EXPRESSION: Final = re.compile(r"\?|\[.+\]")
+"""Matches the marks that real names have too, such as ``sensor[0]``."""
 _PLACEHOLDER: Final = re.compile(r"\$?\{+[^{}]*\}+|%[uc](?![0-9A-Za-z])|<\w+>|(?<=\.)[$:]user\w*")
 _ONLY_OWN_CHANNELS: Final = "grants nothing, and protects no channels of other users or rooms; use a wildcard"
 
 
-def pattern_warnings(config: Config) -> Iterator[str]:
-    """Yield a warning for each pattern that does not match what it appears to."""
+def pattern_findings(config: Config) -> Iterator[str]:
+    """Yield a message for each pattern that does not match what it appears to."""
     separators = _channel_separators(config)
     has_wamp = _has_wamp(config)
     for path, section in walk_sections(config):
         is_permit = isinstance(section, Permit | SubscriberPermit | DeniedChannels)
+        is_guard = isinstance(section, DeniedChannels) or (isinstance(section, HttpHook) and section.event != "refresh")
         for name in section.__struct_fields__:
             value = getattr(section, name)
             if not value or not (is_permit or name in PATTERN_SETTINGS):
@@ -48,11 +52,12 @@ def pattern_warnings(config: Config) -> Iterator[str]:
                 if name == "user_channels" and (OWN_NAME in pattern or OWN_ROOM in pattern):
                     mistake = mistake or _ONLY_OWN_CHANNELS
                 if mistake:
-                    yield f"{dotted(setting)}: `{pattern}` {mistake}"
+                    text = f"{dotted(setting)}: `{pattern}` {mistake}"
+                    yield FailsOpen(text) if is_guard and isinstance(mistake, FailsOpen) else text
 
 
 def channel_pattern_mistake(config: Config, pattern: str) -> str:
-    """Return what is wrong with a pattern of channels that has no placeholders, or "" if it appears to be right."""
+    """Return what is wrong with a pattern of channels that has no placeholders. See ``_describe_mistake``."""
     return _describe_mistake(pattern, (), _channel_separators(config), _has_wamp(config))
 
 
@@ -97,19 +102,26 @@ def _placeholders_for(section: Struct, name: str) -> tuple[str, ...]:
 
 @functools.lru_cache(maxsize=1024)  # Many users have the same permissions.
 def _describe_mistake(pattern: str, placeholders: tuple[str, ...], separators: str, has_wamp: bool) -> str:
-    """Return what is wrong with ``pattern`` and the remedy, or "" if it appears to be right."""
+    """Return what is wrong with ``pattern`` and the remedy, or "" if it appears to be right.
+
+    The result is a ``FailsOpen`` if the mistake is certain, and a plain string if clients may really use such a name.
+    """
     literal = "is taken literally, because the only wildcards are `*` and `**` as whole segments between dots"
+    expression = f"{literal}; use those, or list each name as an item of its own"
     if _EXPRESSION.search(pattern):
-        return f"{literal}; use those, or list each name as an item of its own"
+        return FailsOpen(expression)
 
     for placeholder in _PLACEHOLDER.findall(pattern):
         if placeholder not in placeholders:
             alternatives = " or ".join(f"`{text}`" for text in (*placeholders, "*"))
-            return f"has `{placeholder}`, which is not a placeholder in this setting; use {alternatives}"
+            return FailsOpen(f"has `{placeholder}`, which is not a placeholder in this setting; use {alternatives}")
 
     suggestion = _translate_pattern(pattern)
     if suggestion:
-        return f"{literal}; did you mean `{suggestion}`?"
+        return FailsOpen(f"{literal}; did you mean `{suggestion}`?")
+
+    if _POSSIBLE_EXPRESSION.search(pattern):
+        return expression
 
     for separator in separators:
         if separator in pattern:
@@ -119,14 +131,16 @@ def _describe_mistake(pattern: str, placeholders: tuple[str, ...], separators: s
             )
 
     # An empty segment is a wildcard in WAMP, but an ordinary part of an MQTT topic.
-    if pattern.endswith("."):
-        return f"is not a prefix, and matches only a name that ends with a dot; did you mean `{pattern}**`?"
-    may_be_mqtt_topic = "/" in separators and not (has_wamp and ".." in pattern)
+    has_mqtt = "/" in separators
     segments = pattern.split(".")
-    if len(segments) > 1 and "" in segments and not may_be_mqtt_topic:
+    if pattern.endswith("."):
+        text = f"is not a prefix, and matches only a name that ends with a dot; did you mean `{pattern}**`?"
+    elif len(segments) > 1 and "" in segments and (not has_mqtt or (has_wamp and ".." in pattern)):
         wildcard = ".".join(segment or "*" for segment in segments)
-        return f"{literal}; did you mean `{wildcard}`?"
-    return ""
+        text = f"{literal}; did you mean `{wildcard}`?"
+    else:
+        return ""
+    return text if has_mqtt else FailsOpen(text)
 
 
 def _translate_pattern(pattern: str) -> str:

@@ -1,28 +1,48 @@
-"""Warns about roles that nobody has, and role permissions that do not apply."""
+"""Finds roles that nobody has, and role permissions that do not apply."""
 
 from __future__ import annotations
 
 import difflib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from relay.config import Config
-from relay.config.auth import EVERYTHING, Anonymous, CallOut, Jwt, ListenerAnonymous, Procedures
+from relay.config.auth import EVERYTHING, NOTHING, Anonymous, CallOut, Jwt, ListenerAnonymous, Procedures
 from relay.config.loader.schema import dotted
 from relay.config.loader.suggestions import TYPO_SIMILARITY_MIN
 from relay.core.auth.chain import anonymous_settings_for, credential_settings, external_credential_setting
 from relay.core.auth.dynamic import authorizer_for
+from relay.node.checks.common import FailsOpen
 from relay.node.checks.guards.sections import walk_sections
 
 
-def role_warnings(config: Config) -> Iterator[str]:
-    """Yield a warning for each role in ``auth.procedures`` that has no effect."""
+def role_findings(config: Config) -> Iterator[str]:
+    """Yield a message for each role in ``auth.procedures`` that has no effect."""
     yield from _required_role_warnings(config)
     procedures = config.auth.procedures
     if procedures is not None:
         yield from _unchecked_realm_warnings(config, procedures)
-        yield from _authorizer_warnings(config, procedures)
+        yield from _authorizer_findings(config, procedures)
         yield from _permission_warnings(config, procedures)
         yield from _own_check_warnings(config, procedures)
+
+
+def unasked_authorizer_problems(config: Config, plugins: Sequence[object]) -> Iterator[str]:
+    """Reject authorizers and rules if it is certain that they check no client, so that every client goes unchecked.
+
+    While they check somebody, a role that nobody has only gets a warning, since its last user may have been removed.
+    """
+    procedures = config.auth.procedures
+    if procedures is None or plugins or _application_assigns_roles(config, procedures):
+        return
+    checked_roles = {role.name for role in procedures.roles if role.authorizer or role.rules}
+    checked_roles.update(procedures.authorized_roles)
+    known_roles = _configured_roles(config, procedures)
+    if checked_roles and known_roles and checked_roles.isdisjoint(known_roles):
+        yield (
+            f"auth.procedures: no authorizer or rule is ever asked, because nobody has a role that they check "
+            f"({', '.join(sorted(checked_roles))}). Set `authrole` on the credentials that they must check, or name "
+            f"the roles that those have ({', '.join(sorted(known_roles))})"
+        )
 
 
 def _required_role_warnings(config: Config) -> Iterator[str]:
@@ -76,11 +96,11 @@ def _own_check_warnings(config: Config, procedures: Procedures) -> Iterator[str]
             )
 
 
-def _authorizer_warnings(config: Config, procedures: Procedures) -> Iterator[str]:
+def _authorizer_findings(config: Config, procedures: Procedures) -> Iterator[str]:
     setting = "auth.procedures.authorized_roles"
     if not procedures.authorizer:
         if procedures.authorized_roles:
-            yield f"{setting}: has no effect without an authorizer; set auth.procedures.authorizer"
+            yield FailsOpen(f"{setting}: has no effect without an authorizer; set auth.procedures.authorizer")
         return
 
     known_roles = _configured_roles(config, procedures)
@@ -150,7 +170,7 @@ def _configured_roles(config: Config, procedures: Procedures) -> set[str]:
 
 def _permission_warnings(config: Config, procedures: Procedures) -> Iterator[str]:
     """Warn about the permissions of roles, which apply only to logins by the authenticator procedure."""
-    restricted = [role.name for role in procedures.roles if role.permissions != EVERYTHING]
+    restricted = [role.name for role in procedures.roles if role.permissions is not EVERYTHING]
     if not procedures.has_authenticator:
         component_roles = {component.role for component in config.components}
         for name in (name for name in restricted if name not in component_roles):
@@ -162,8 +182,8 @@ def _permission_warnings(config: Config, procedures: Procedures) -> Iterator[str
 
     for path, section in walk_sections(config):
         role = getattr(section, "authrole", "")
-        if role in restricted and getattr(section, "permissions", None) == EVERYTHING:
+        if role in restricted and getattr(section, "permissions", None) is NOTHING:
             yield (
-                f"{dotted(path)}: may do everything, because the permissions of the role {role!r} apply only to logins "
-                "by the authenticator procedure; set its own `permissions`"
+                f"{dotted(path)}: the permissions of the role {role!r} apply only to logins by the authenticator "
+                "procedure; set its own `permissions`"
             )

@@ -1,4 +1,4 @@
-"""Warns about hooks, rules, quotas and exceptions that never apply."""
+"""Finds hooks, rules, quotas and exceptions that never apply."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from relay.config.loader.suggestions import TYPO_SIMILARITY_MIN
 from relay.core.auth.grant import pattern_lists
 from relay.core.hub import PRIVATE
 from relay.core.permissions import OWN_NAME, OWN_ROOM, intersect
+from relay.node.checks.common import FailsOpen
 from relay.node.checks.guards.sections import walk_sections
 from relay.wire.names import is_pattern
 
@@ -30,15 +31,15 @@ class _Entry(NamedTuple):
     scope: object = None
 
 
-def rule_warnings(config: Config) -> Iterator[str]:
-    """Yield a warning for each hook, rule, quota or exception that never applies."""
-    yield from _hook_warnings(config)
+def rule_findings(config: Config) -> Iterator[str]:
+    """Yield a message for each hook, rule, quota or exception that never applies."""
+    yield from _hook_findings(config)
     yield from _channel_rule_warnings(config)
     rule_lists: dict[str, tuple[QueueRule | PushRule, ...]] = {"queues": config.queues, "pushes": config.pushes}
     for name, rules in rule_lists.items():
-        yield from _shadowing_warnings(_Entry(f"{name}[{index}]", (rule.pattern,)) for index, rule in enumerate(rules))
+        yield from _describe_shadowed(_Entry(f"{name}[{index}]", (rule.pattern,)) for index, rule in enumerate(rules))
     if config.tunnels is not None:
-        yield from _shadowing_warnings(
+        yield from _describe_shadowed(
             _Entry(f"tunnels.quotas[{index}]", quota.users, quota.realm)
             for index, quota in enumerate(config.tunnels.quotas)
         )
@@ -47,7 +48,7 @@ def rule_warnings(config: Config) -> Iterator[str]:
             yield from _deny_warnings(section, dotted(path))
 
 
-def _hook_warnings(config: Config) -> Iterator[str]:
+def _hook_findings(config: Config) -> Iterator[str]:
     entries = []
     for index, hook in enumerate(config.http_hooks):
         setting = f"http_hooks[{index}]"
@@ -56,11 +57,11 @@ def _hook_warnings(config: Config) -> Iterator[str]:
             yield f"{setting}.names: has no effect, because a refresh hook applies to whole sessions; remove it"
         for pattern in hook.names:
             if pattern.startswith("$"):
-                yield (
+                yield FailsOpen(
                     f"{setting}.names: the hook is never asked about `{pattern}`, because such names belong to the "
                     f"server. Restrict them with permissions, or write `{PRIVATE}{pattern[1:]}` for a private channel"
                 )
-    yield from _shadowing_warnings(entries)
+    yield from map(FailsOpen, _describe_shadowed(entries))
 
 
 def _channel_rule_warnings(config: Config) -> Iterator[str]:
@@ -77,11 +78,11 @@ def _channel_rule_warnings(config: Config) -> Iterator[str]:
                 f"{setting}.subscribe_for: `{user}` is taken as one user's name; list each user, or set "
                 "`subscriptions` in the auth section"
             )
-    yield from _shadowing_warnings(entries, exempt=subscribing_only)
+    yield from _describe_shadowed(entries, exempt=subscribing_only)
 
 
-def _shadowing_warnings(entries: Iterable[_Entry], exempt: Container[str] = ()) -> Iterator[str]:
-    """Warn about each pattern that an earlier entry covers completely, except in the settings in ``exempt``."""
+def _describe_shadowed(entries: Iterable[_Entry], exempt: Container[str] = ()) -> Iterator[str]:
+    """Describe each pattern that an earlier entry covers completely, except in the settings in ``exempt``."""
     # Indexed by the segments before the first wildcard, to avoid comparing all pairs of many rules.
     earlier: defaultdict[tuple[object, tuple[str, ...]], list[tuple[str, str]]] = defaultdict(list)
     for entry in entries:

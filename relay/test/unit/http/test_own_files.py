@@ -243,28 +243,28 @@ class LinkTests(ProjectCase):
         self.assert_private("site.pem", "previous.pem")
 
 
-class WarningTests(ProjectCase):
-    def warnings(self, **http):
-        self.configure(listeners=[{"address": "unix:" + self.mktemp(), "protocols": ["http"], "http": http}])
+class RefusalTests(ProjectCase):
+    def errors(self, **http):
+        address = "unix:" + self.mktemp()
+        self.configure(listeners=[{"address": address, "protocols": ["http"], "http": http}])
         self.patch(config_check, "check_ports", lambda config: [])
         self.patch(sys, "path", list(sys.path))
-        errors, warnings = config_check.examine(self.file, {})
-        self.assertEqual(errors, [])
-        return [warning for warning in warnings if "relay's own files" in warning]
+        errors, _ = config_check.examine(self.file, {})
+        return errors
 
     def test_project_directory(self):
-        (warning,) = self.warnings(files=str(self.root))
-        self.assertIn(f"listeners[0].http.files: {self.root} contains", warning)
-        self.assertIn("(the configuration file, data, store.file)", warning)
+        (error,) = self.errors(files=str(self.root))
+        self.assertIn(f"listeners[0].http.files: {self.root} contains", error)
+        self.assertIn("(the configuration file, data, store.file)", error)
 
     def test_mounted_data_directory(self):
         self.write("data/node.id")
-        (warning,) = self.warnings(directories=[{"path": "/a", "directory": str(self.root / "data")}])
-        self.assertIn("listeners[0].http.directories[0].directory", warning)
+        (error,) = self.errors(directories=[{"path": "/a", "directory": str(self.root / "data")}])
+        self.assertIn("listeners[0].http.directories[0].directory", error)
 
-    def test_site_below_the_data_directory_gets_none(self):
+    def test_site_below_the_data_directory_is_accepted(self):
         self.write("data/www/index.html")
-        self.assertEqual(self.warnings(files=str(self.root / "data/www")), [])
+        self.assertEqual(self.errors(files=str(self.root / "data/www")), [])
 
 
 class HiddenFileTests(ProjectCase):

@@ -1,10 +1,13 @@
-"""Tests for the warnings about access settings that cannot take effect."""
+"""Tests for the errors and warnings about access settings that cannot take effect."""
+
+from types import SimpleNamespace
 
 import msgspec
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config
-from relay.node.checks.guards.report import guard_warnings
+from relay.node.checks.config import problems, problems_with_plugins
+from relay.node.checks.guards.report import guard_problems, guard_warnings
 from relay.node.checks.warnings import notes
 
 ANN = {"name": "ann", "password_scrypt": "hash"}
@@ -36,9 +39,18 @@ class GuardCase(SynchronousTestCase):
         (warning,) = guard_warnings(config)
         self.assertIn(text, warning)
         self.assertIn((warning, True), list(notes(config)))
+        self.assertEqual(guard_problems(config), [])
+
+    def assert_refused(self, text, **settings):
+        config = msgspec.convert(settings, Config)
+        (problem,) = guard_problems(config)
+        self.assertIn(text, problem)
+        self.assertIn(problem, problems(config))
+        self.assertNotIn(problem, guard_warnings(config))
 
     def assert_silent(self, **settings):
-        self.assertEqual(guard_warnings(msgspec.convert(settings, Config)), [])
+        config = msgspec.convert(settings, Config)
+        self.assertEqual(guard_warnings(config) + guard_problems(config), [])
 
 
 class AuthenticatorTests(GuardCase):
@@ -103,11 +115,6 @@ class AuthenticatorTests(GuardCase):
     def test_issuers_that_share_a_key(self):
         self.assert_silent(auth={"jwt": [{**ISSUER, "issuer": "a"}, {**ISSUER, "name": "b"}]})
 
-    def test_guests_that_bypass_the_procedure(self):
-        self.assert_warns(
-            "not asked about guests", auth={"allow_anonymous": True, "procedures": {"authenticator": "a"}}
-        )
-
     def test_procedure_for_guests_without_anonymous_access(self):
         self.assert_warns("no listener admits", auth={"procedures": {"authenticator": "a", "methods": ["anonymous"]}})
 
@@ -140,16 +147,17 @@ class RoleTests(GuardCase):
             auth={"procedures": authorizing("gust", authenticator="a", roles=[{"name": "guest"}])},
         )
 
-    def test_default_roles_without_anonymous_access(self):
+    def test_role_of_guests_without_anonymous_access(self):
         self.assert_warns(
-            "nobody has the role 'anonymous'", auth={"procedures": {"authenticator": "a", "authorizer": "b"}}
+            "nobody has the role 'anonymous'", auth={"procedures": authorizing("anonymous", authenticator="a")}
         )
 
-    def test_default_roles_with_anonymous_access(self):
-        self.assert_silent(auth={"procedures": {"authorizer": "b"}})
+    def test_role_of_guests_with_anonymous_access(self):
+        self.assert_silent(auth={"procedures": authorizing("anonymous")})
 
-    def test_authorizer_without_roles(self):
-        self.assert_warns("is empty", auth={"procedures": authorizing()})
+    def test_authorizer_needs_roles(self):
+        (problem,) = problems(msgspec.convert({"auth": {"procedures": {"authorizer": "app.may"}}}, Config))
+        self.assertIn("auth.procedures.authorized_roles: is required", problem)
 
     def test_misspelled_role_beside_a_webhook(self):
         procedures = authorizing("frnot", authenticator="app.login", roles=[{"name": "front"}])
@@ -161,14 +169,14 @@ class RoleTests(GuardCase):
         self.assert_silent(auth={"http": [WEBHOOK], "procedures": procedures})
 
     def test_roles_without_an_authorizer(self):
-        self.assert_warns("without an authorizer", auth={"procedures": {"authorized_roles": ["user"]}})
+        self.assert_refused("without an authorizer", auth={"procedures": {"authorized_roles": ["user"]}})
 
     def test_permissions_without_an_authenticator(self):
         self.assert_warns("apply to nobody", auth={"procedures": {"roles": [{"name": "guest", "permissions": {}}]}})
 
     def test_user_does_not_get_the_permissions_of_its_role(self):
         self.assert_warns(
-            "auth.static[0]: may do everything",
+            "auth.static[0]: the permissions of the role 'a' apply only",
             auth={
                 "static": [{**ANN, "authrole": "a"}],
                 "procedures": {"authenticator": "p", "roles": [{"name": "a", "permissions": {}}]},
@@ -178,25 +186,40 @@ class RoleTests(GuardCase):
 
 class PatternTests(GuardCase):
     def test_mqtt_wildcard_in_a_hook(self):
-        self.assert_warns("did you mean `private.**`", http_hooks=[hook("subscribe", "private/#")])
+        self.assert_refused("did you mean `private.**`", http_hooks=[hook("subscribe", "private/#")])
 
     def test_glob_in_a_quota(self):
         self.assert_warns("tunnels.quotas[0].users[0]", tunnels={"quotas": [{"users": ["guest*"]}]})
 
     def test_regular_expression(self):
-        self.assert_warns("taken literally", http_hooks=[hook("publish", "room.[0-9]")])
+        self.assert_refused("taken literally", http_hooks=[hook("publish", "room.[0-9]")])
 
     def test_negation(self):
         self.assert_warns("taken literally", auth=permitting(publish=["**", "!staff"]))
 
     def test_list_in_one_string(self):
-        self.assert_warns("an item of its own", http_hooks=[hook("publish", "a, b")])
+        self.assert_refused("an item of its own", http_hooks=[hook("publish", "a, b")])
 
     def test_wamp_prefix(self):
-        self.assert_warns("did you mean `com.shop.**`", http_hooks=[hook("call", "com.shop.")])
+        self.assert_refused("did you mean `com.shop.**`", http_hooks=[hook("call", "com.shop.")])
+
+    def test_nats_wildcard_in_an_exception(self):
+        self.assert_refused(
+            "deny.publish[0]: `staff.>`", auth=permitting(publish=["**"], deny={"publish": ["staff.>"]})
+        )
+
+    def test_unknown_placeholder_in_an_exception(self):
+        self.assert_refused("`{name}`, which is not", auth=permitting(publish=["**"], deny={"publish": ["a.{name}"]}))
+
+    def test_exception_that_may_be_a_real_name(self):
+        self.assert_warns("taken literally", auth=permitting(publish=["**"], deny={"publish": ["sensor[0]"]}))
+
+    def test_exception_that_may_be_an_mqtt_topic_with_a_final_slash(self):
+        auth = permitting(publish=["**"], deny={"publish": ["door."]})
+        self.assert_warns("is not a prefix", listeners=listener(protocols=["mqtt"]), auth=auth)
 
     def test_wamp_wildcard(self):
-        self.assert_warns("did you mean `com.*.buy`", http_hooks=[hook("call", "com..buy")])
+        self.assert_refused("did you mean `com.*.buy`", http_hooks=[hook("call", "com..buy")])
 
     def test_wamp_wildcard_beside_mqtt(self):
         self.assert_warns(
@@ -238,7 +261,7 @@ class PatternTests(GuardCase):
         self.assert_silent(auth=permitting(publish=["**"], deny={"publish": ["{room}.staff"]}))
 
     def test_room_for_subscribers(self):
-        self.assert_warns("`{room}`, which is not", auth=permitting(as_subscriber={"publish": ["{room}.staff"]}))
+        self.assert_silent(auth=permitting(as_subscriber={"publish": ["{room}.staff"]}))
 
     def test_user_in_an_api_key(self):
         self.assert_warns("`{user}`, which is not", api={"keys": [{**API_KEY, "names": ["users.{user}"]}]})
@@ -249,7 +272,7 @@ class PatternTests(GuardCase):
 
 class RuleTests(GuardCase):
     def test_hook_behind_a_wider_one(self):
-        self.assert_warns(
+        self.assert_refused(
             "http_hooks[1] never applies to `a.b`", http_hooks=[hook("publish", "**"), hook("publish", "a.b")]
         )
 
@@ -260,7 +283,7 @@ class RuleTests(GuardCase):
         self.assert_silent(http_hooks=[hook("publish", "**"), hook("subscribe", "a.b")])
 
     def test_hook_for_a_reserved_name(self):
-        self.assert_warns("`%24chat.*`", http_hooks=[hook("subscribe", "$chat.*")])
+        self.assert_refused("`%24chat.*`", http_hooks=[hook("subscribe", "$chat.*")])
 
     def test_names_of_a_refresh_hook(self):
         self.assert_warns("whole sessions", http_hooks=[hook("refresh", "a")])
@@ -307,13 +330,13 @@ class RuleTests(GuardCase):
 
 class ListenerTests(GuardCase):
     def test_client_certificates_beside_plain_connections(self):
-        self.assert_warns(
+        self.assert_refused(
             "remove tls.plain",
             listeners=listener(tls={"certificate": "c", "key": "k", "client_required": True, "plain": True}),
         )
 
     def test_networks_on_a_unix_socket(self):
-        self.assert_warns("have no address", listeners=listener(address="unix:relay.sock", allow=["10.0.0.0/8"]))
+        self.assert_refused("have no address", listeners=listener(address="unix:relay.sock", allow=["10.0.0.0/8"]))
 
     def test_networks_behind_a_proxy_on_a_unix_socket(self):
         self.assert_silent(listeners=listener(address="unix:relay.sock", allow=["10.0.0.0/8"], proxy_protocol=True))
@@ -328,7 +351,16 @@ class ListenerTests(GuardCase):
         self.assert_silent(listeners=listener(allow=["10.0.0.0/8"], deny=["10.0.0.0/16", "::/0"]))
 
     def test_mapped_network(self):
-        self.assert_warns("write 10.0.0.1/32", listeners=listener(deny=["::ffff:10.0.0.1"]))
+        self.assert_refused("write 10.0.0.1/32", listeners=listener(deny=["::ffff:10.0.0.1"]))
+
+    def test_mapped_network_that_is_also_denied_as_ipv4(self):
+        self.assert_warns("matches nobody", listeners=listener(deny=["::ffff:10.0.0.1", "10.0.0.0/8"]))
+
+    def test_whole_mapped_range(self):
+        self.assert_warns("matches nobody", listeners=listener(deny=["::ffff:0:0/96"]))
+
+    def test_allowed_mapped_network(self):
+        self.assert_warns("matches nobody", listeners=listener(allow=["::ffff:10.0.0.1"]))
 
     def test_origin_with_a_path(self):
         self.assert_warns("no browser sends", listeners=listener(websocket={"origins": ["https://example.org/"]}))
@@ -372,18 +404,27 @@ class ListenerTests(GuardCase):
         self.assert_warns("tls.client_ca", api={"certificates": [{"name": "ops", "role": "read"}]})
 
 
-class LocalAccessTests(GuardCase):
-    def test_cluster_with_credentials(self):
-        self.assert_warns("cluster.api is `local`", auth={"jwt": [ISSUER]}, cluster={})
+class UnaskedAuthorizerTests(SynchronousTestCase):
+    def problems(self, plugins=(), **auth):
+        return problems_with_plugins(msgspec.convert({"auth": auth}, Config), plugins)
 
-    def test_closed_cluster(self):
-        self.assert_silent(auth={"jwt": [ISSUER]}, cluster={"api": "auto"})
+    def test_authorizer_for_a_role_that_nobody_has(self):
+        (problem,) = self.problems(static=[ANN], procedures=authorizing("guest"))
+        self.assertIn("no authorizer or rule is ever asked", problem)
 
-    def test_cluster_without_credentials(self):
-        self.assert_silent(cluster={})
+    def test_rules_for_a_role_that_nobody_has(self):
+        (problem,) = self.problems(static=[ANN], procedures={"roles": [{"name": "staff", "rules": [{"uri": "a"}]}]})
+        self.assertIn("they check (staff)", problem)
 
-    def test_redis_store_with_credentials(self):
-        self.assert_warns("redis.api is `local`", auth={"jwt": [ISSUER]}, store={"kind": "redis"}, redis={})
+    def test_unused_role_beside_a_used_one(self):
+        self.assertEqual(self.problems(static=[ANN], procedures=authorizing("guest", "user")), [])
+
+    def test_plugin_may_assign_the_role(self):
+        self.assertEqual(self.problems([SimpleNamespace(name="shop")], procedures=authorizing("guest")), [])
+
+    def test_token_may_bring_the_role(self):
+        issuer = {**ISSUER, "authrole_claim": "group"}
+        self.assertEqual(self.problems(jwt=[issuer], procedures=authorizing("guest")), [])
 
 
 class MissingRoleTests(GuardCase):

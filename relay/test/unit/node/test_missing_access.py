@@ -53,11 +53,3 @@ class RefusedLoginTests(SynchronousTestCase):
     def test_only_the_unrestricted_role_is_named(self):
         (note,) = notes_on_permissions(procedures=STRICT | {"roles": [STAFF, {"name": "boss"}]})
         self.assertIn("cannot assign 'boss'", note)
-
-    def test_unrestricted_guests(self):
-        web, _ = notes_on_permissions(procedures=STRICT | {"roles": [STAFF]}, allow_anonymous=True)
-        self.assertIn("guests are refused on listener web", web)
-
-    def test_guests_that_get_their_role_from_the_authenticator(self):
-        procedures = STRICT | {"roles": [STAFF], "methods": ["anonymous"]}
-        self.assertEqual(notes_on_permissions(procedures=procedures, allow_anonymous=True), [])

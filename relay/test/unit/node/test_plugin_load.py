@@ -111,16 +111,13 @@ class PluginLoadTests(SynchronousTestCase):
         folder = self.directory / "relay" / "plugins"
         folder.mkdir(parents=True)
         (folder / "dropped_sample.py").write_text(DROP_IN)
-        (folder / "dropped_broken.py").write_text("1 / 0")
         self.patch(drop_ins, "__path__", list(drop_ins.__path__))
-        for name in ("dropped_sample", "dropped_broken"):
-            self.addCleanup(sys.modules.pop, f"relay.plugins.{name}", None)
+        self.addCleanup(sys.modules.pop, "relay.plugins.dropped_sample", None)
 
         loaded = self.load("plugin_load_sample:Plugin", discover=True)
         self.assertEqual(loaded, ["a-dropped", "b-dropped", "made"])
         self.assertEqual(self.load(discover=True), ["a-dropped", "b-dropped"])
         self.assertEqual(drop_ins.__path__.count(str(folder)), 1)
-        self.assertGreaterEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
         self.assertEqual(self.load("plugin_load_sample:Plugin"), ["made"])
 
 
@@ -130,32 +127,28 @@ class FailedDiscoveryTests(InProcessCase):
         self.folder.mkdir()
         self.patch(drop_ins, "__path__", [str(self.folder)])
         self.addCleanup(sys.modules.pop, "relay.plugins.guard", None)
-        (self.folder / "guard.py").write_text("raise KeyError('a password')")
+        (self.folder / "guard.py").write_text("import missing_ban_list")
 
-    def problems(self, discover=True):
+    def plugin_names(self, discover=True):
         self.start(handlers={"discover": discover})
-        self.flushLoggedErrors(KeyError)
-        return list(self.service.parts[CoreService].problems())
+        return [plugin.name for plugin in self.service.parts[CoreService].plugins]
 
-    def test_node_reports_a_problem_and_stays_ready(self):
-        [problem] = self.problems()
-        self.assertEqual((problem.kind, problem.unready), ("application", False))
-        self.assertIn("importing relay.plugins.guard failed with KeyError,", problem.message)
+    def test_node_does_not_start(self):
+        with self.assertRaisesRegex(ConfigError, "relay.plugins.guard failed: .*missing_ban_list.*`discover: false`"):
+            self.plugin_names()
+        self.assertEqual(len(self.flushLoggedErrors(ModuleNotFoundError)), 1)
 
-    def test_working_module_is_no_problem(self):
+    def test_working_module_is_loaded(self):
         (self.folder / "guard.py").write_text(DROP_IN)
-        self.assertEqual(self.problems(), [])
+        self.assertEqual(self.plugin_names(), ["a-dropped", "b-dropped"])
 
-    def test_no_problem_without_discovery(self):
-        self.assertEqual(self.problems(discover=False), [])
+    def test_node_starts_without_discovery(self):
+        self.assertEqual(self.plugin_names(discover=False), [])
 
-    def test_config_check_has_a_note(self):
+    def test_config_check_has_an_error(self):
         self.patch(sys, "path", list(sys.path))
         file = self.folder / "relay.yaml"
         file.write_text("handlers: {discover: true}")
-        errors, notes = examine(str(file), {}, for_reload=True)
-        self.flushLoggedErrors(KeyError)
-        self.assertEqual(errors, [])
-        [note] = [note for note in notes if "importing relay.plugins.guard failed" in note]
-        self.assertIn("the node serves clients without that module's plugins and their checks", note)
-        self.assertIn("list those plugins in handlers.plugins", note)
+        (error,), _ = examine(str(file), {}, for_reload=True)
+        self.flushLoggedErrors(ModuleNotFoundError)
+        self.assertIn("importing relay.plugins.guard failed", error)

@@ -7,13 +7,17 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config, Handlers
 from relay.errors import ConfigError
-from relay.node.checks.read_hooks import read_hook_warnings
+from relay.node.checks.read_hooks import read_hook_problems
 from relay.node.plugins import load_plugins
 from relay.test.support.fixtures.in_process import InProcessCase
 from relay.test.support.scenarios.config_commands import CommandCase
 
-SITE = {"handlers": {"discover": False, "plugins": [f"{__name__}:Doorman"]}}
-WARNING = "the plugin doorman: read_names guards nothing"
+SITE = {
+    "listeners": [{"address": "tcp:0:interface=127.0.0.1", "protocols": ["relay", "mqtt"]}],
+    "handlers": {"discover": False, "plugins": [f"{__name__}:Doorman"]},
+}
+WARNING = "the plugin doorman: read_names: `staff/pay` does not match"
+MISTAKEN = {"handlers": {"discover": False, "plugins": [f"{__name__}:NatsDoorman"]}}
 
 
 def hook(self, *arguments):
@@ -22,7 +26,12 @@ def hook(self, *arguments):
 
 class Doorman:
     name = "doorman"
-    read_names = ("staff.*",)
+    read_names = ("staff/pay",)
+    before_read = hook
+
+
+class NatsDoorman(Doorman):
+    read_names = ("staff.>",)
 
 
 class Counter:
@@ -36,8 +45,8 @@ def load(**attributes):
     return load_plugins(Handlers(discover=False), [plugin])
 
 
-def warnings_about(**attributes):
-    return list(read_hook_warnings(Config(), load(**attributes)))
+def problems_of(**attributes):
+    return read_hook_problems(Config(), load(**attributes))
 
 
 class ReadNamesTests(SynchronousTestCase):
@@ -68,15 +77,15 @@ class ReadNamesTests(SynchronousTestCase):
             load(before_read=lambda self, session, name, message: None, read_names=["staff"])
 
     def test_pattern_of_another_system(self):
-        (warning,) = warnings_about(before_read=hook, read_names=["staff.#"])
-        self.assertIn("did you mean `staff.**`?", warning)
+        (problem,) = problems_of(before_read=hook, read_names=["staff.#"])
+        self.assertIn("did you mean `staff.**`?", problem)
 
     def test_list_without_the_hook(self):
-        (warning,) = warnings_about(read_names=["staff.*"])
-        self.assertIn("guards nothing without the hook before_read", warning)
+        (problem,) = problems_of(read_names=["staff.*"])
+        self.assertIn("guards nothing without the hook before_read", problem)
 
     def test_method_of_that_name_in_a_plugin_without_the_hook(self):
-        self.assertEqual(warnings_about(read_names=hook), [])
+        self.assertEqual(problems_of(read_names=hook), [])
 
 
 class BeforeSubscribeTests(SynchronousTestCase):
@@ -87,6 +96,10 @@ class BeforeSubscribeTests(SynchronousTestCase):
 
 
 class StartTests(InProcessCase):
+    def test_mistaken_pattern_stops_the_start(self):
+        with self.assertRaisesRegex(ConfigError, "read_names: `staff.>`"):
+            self.start(**MISTAKEN)
+
     def test_warning_is_logged_once(self):
         with capturedLogs() as events:
             self.start(**SITE)
@@ -94,6 +107,11 @@ class StartTests(InProcessCase):
 
 
 class CheckTests(CommandCase):
+    def test_mistaken_pattern_is_an_error(self):
+        report = json.loads(self.run_command("check", "--json", self.file(json.dumps(MISTAKEN))).stdout)
+        (error,) = report["problems"]
+        self.assertIn("read_names: `staff.>`", error)
+
     def test_warning_is_reported_once(self):
         report = json.loads(self.run_command("check", "--json", self.file(json.dumps(SITE))).stdout)
         self.assertEqual(sum(WARNING in note for note in report["notes"]), 1)
