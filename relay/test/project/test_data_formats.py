@@ -37,7 +37,6 @@ from relay.test.support.polling import wait_until
 from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.redis_process import RedisProcess
-from relay.test.support.settings import ALL_PERMISSIONS
 from relay.test.tools.make_format import (
     BEGINNING,
     CANCEL_KEY,
@@ -45,6 +44,7 @@ from relay.test.tools.make_format import (
     LATER_S,
     LOGOUT_TIME,
     PASSWORD,
+    PERMISSIONS,
     Written,
     add_secure_listener,
     busy_client,
@@ -128,7 +128,7 @@ class FixtureCase(SynchronousTestCase):
         config = self.written["config"]
         # These logins relied on the permissions that a credential had by default.
         for credential in (*config["auth"]["static"], *config["auth"].get("jwt", ())):
-            credential.setdefault("permissions", ALL_PERMISSIONS)
+            credential.setdefault("permissions", PERMISSIONS)
         config["webhooks"][0]["url"] = f"http://127.0.0.1:{self.receiver.server_port}/"
         return config
 

@@ -284,7 +284,7 @@ class ChecklistTests(SynchronousTestCase):
         self.addCleanup(self.node.close)
         self.admin = free_port()
         file = self.node.folder / "relay.yaml"
-        self.backend, self.operator = re.findall(r"relay_[\w-]{43}", self.relay("init", "--defaults=2", str(file)))
+        self.backend, self.operator = re.findall(r"relay_[\w-]{43}", self.relay("init", str(file)))
 
         config = yaml.safe_load(file.read_text())
         web, stream = config["listeners"]
@@ -293,6 +293,7 @@ class ChecklistTests(SynchronousTestCase):
         stream["address"] = stream["address"].replace("8000", str(self.node.stream))
         config["listeners"].append({"address": f"tcp:{self.admin}:interface=127.0.0.1", "protocols": ["admin"]})
         config["channels"].append({"pattern": "room.*", "history": {"kind": "durable"}})
+        config["auth"]["jwt"][0]["permissions"]["subscribe"].append("room.*")
         self.node.config = config
         self.node.write_config()
         self.relay("config", "check", str(self.node.file))

@@ -77,6 +77,7 @@ LATER_S = 20 * DAY_S
 LOGOUT_TIME = BEGINNING + 10.5
 PASSWORD = "correct horse"
 JWT_SECRET = "the secret of the stored data fixtures"
+PERMISSIONS = ALL_PERMISSIONS | {"call": ["**", "$raft.**"]}
 CANCEL_KEY = "the key that cancels a stored job"
 HOURS = "open: no"
 """A document that YAML 1.1 and 1.2 read differently."""
@@ -100,13 +101,13 @@ def configuration(webhook: int, password: str) -> Written:
     return {
         "auth": {
             "static": [
-                {"name": "ann", "password_scrypt": password, "permissions": ALL_PERMISSIONS},
-                {"name": "bob", "password_scrypt": password, "permissions": ALL_PERMISSIONS},
-                {"name": "dan", "password_scrypt": password, "permissions": ALL_PERMISSIONS},
-                {"name": "eve", "password_scrypt": password, "realm": "tenant", "permissions": ALL_PERMISSIONS},
+                {"name": "ann", "password_scrypt": password, "permissions": PERMISSIONS},
+                {"name": "bob", "password_scrypt": password, "permissions": PERMISSIONS},
+                {"name": "dan", "password_scrypt": password, "permissions": PERMISSIONS},
+                {"name": "eve", "password_scrypt": password, "realm": "tenant", "permissions": PERMISSIONS},
                 {"name": "ops", "password_scrypt": password, "permissions": operator},
             ],
-            "jwt": [{"algorithms": ["HS256"], "secret": JWT_SECRET, "leeway_s": 60, "permissions": ALL_PERMISSIONS}],
+            "jwt": [{"algorithms": ["HS256"], "secret": JWT_SECRET, "leeway_s": 60, "permissions": PERMISSIONS}],
         },
         "files": {"free_bytes_min": 0},
         "key_groups": [{"name": "orders"}],
