@@ -12,7 +12,6 @@ import msgspec
 from relay.cli.client_run import Options
 from relay.cli.terminal import echo
 from relay.client.tunnels.options import Exposure, TunnelsFile, describe_validation_error, target_of
-from relay.client.tunnels.restrictions import find_empty_restrictions, find_unused_restrictions
 from relay.errors import ConfigError
 
 
@@ -52,7 +51,6 @@ def _exposure_of(options: Options, is_strict: bool) -> Exposure:
     except msgspec.ValidationError as error:
         raise describe_validation_error(error, settings) from None
     _check_exposure(exposure, is_strict)
-    _check_restrictions(exposure, "the command line", is_strict)
     return exposure
 
 
@@ -61,17 +59,6 @@ def _check_exposure(exposure: Exposure, is_strict: bool) -> None:
     _check_address(exposure.target, is_strict)
     if is_strict:
         _reject_what_every_node_refuses(exposure)
-
-
-def _check_restrictions(exposure: Exposure, location: str, is_strict: bool) -> None:
-    """Refuse an empty restriction if ``is_strict``. Otherwise only warn, because earlier releases accept it."""
-    problems = find_empty_restrictions(exposure)
-    if "" in exposure.to:
-        problems.append("`to` has an empty name, which matches nobody; give the name of a user")
-    if problems and is_strict:
-        raise ConfigError(f"{location}: {problems[0]}")
-    for problem in problems + find_unused_restrictions(exposure):
-        echo(f"relay: warning: {location}: {problem}", err=True)
 
 
 @contextmanager
@@ -93,10 +80,8 @@ def _read_file(file: str, is_strict: bool) -> TunnelsFile:
     plan, locations = read_tunnels_file(file)
 
     for index, exposure in enumerate(plan.expose):
-        location = locations.entry_at("expose", index)
-        with _errors_at(location):
+        with _errors_at(locations.entry_at("expose", index)):
             _check_exposure(exposure, is_strict)
-        _check_restrictions(exposure, location, is_strict)
     for index, forward in enumerate(plan.forward):
         with _errors_at(locations.entry_at("forward", index, "listen")):
             _check_address(forward.listen, is_strict)

@@ -16,7 +16,6 @@ from relay.cli.terminal import echo
 from relay.cli.tunnels_plan import read_plan
 from relay.cli.tunnels_report import Reporter
 from relay.client.api import Client
-from relay.client.tunnels import restrictions
 from relay.client.tunnels.forward import Forwards
 from relay.client.tunnels.options import Exposure, Forward, TunnelsFile, target_of
 from relay.client.tunnels.tunnels import Tunnels
@@ -44,7 +43,6 @@ def _run(plan: TunnelsFile, options: Options) -> int:
 
 async def log_in_and_run(command: Command, options: Options) -> int:
     """Like ``connect_and_run``, but take the tokens from ``--token-file`` if it is given."""
-    restrictions.log.disabled = True  # ``read_plan`` has printed these warnings, with their places in the file.
     if options.get("token_file"):
         from relay.cli.token_file import TokenFile
 

@@ -8,7 +8,6 @@
         await tunnel.wait_closed()
 
 - ``options``: describes the services to expose and the ports to forward.
-- ``restrictions``: finds the options that would keep nobody out.
 - ``tunnels``: keeps tunnels open on the node.
 - ``mux_session``: the multiplexed connection that carries their traffic.
 - ``_framing``: passes that connection through the secure channel or a WebSocket.

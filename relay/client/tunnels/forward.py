@@ -20,7 +20,6 @@ from relay.client.events import Event
 from relay.client.tunnels.forward_peer import ForwardPeer
 from relay.client.tunnels.local_connection import LocalConnection
 from relay.client.tunnels.options import Exposure, Forward, Target, target_of
-from relay.client.tunnels.restrictions import find_unused_restrictions, warn_or_refuse
 from relay.client.tunnels.service import AccessRecord, LocalService, Tasks, reason_of
 from relay.errors import RelayError
 from relay.wire.signaling import TUNNEL_SERVICE, service_key
@@ -192,7 +191,6 @@ class Forwards:
         name = exposure.wanted().name or str(target_of(exposure.target).port)
         if name in self._service_names:
             raise errors.ConfigError(f"two services have the name {name}")
-        warn_or_refuse(exposure, find_unused_restrictions(exposure), self._client.options.strict_access)
         # Looking a user up in a string would admit every part of the name.
         users = (exposure.to,) if isinstance(exposure.to, str) else exposure.to
         service = LocalService(exposure, self._tasks.spawn, partial(self._on_visit, name))

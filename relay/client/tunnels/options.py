@@ -87,8 +87,8 @@ class Omitted(tuple[str, ...]):
 class Exposure(TunnelRequest, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A local service to expose. The fields inherited from ``TunnelRequest`` are sent to the node.
 
-    Leave ``to`` and ``allow`` out to admit everybody. Their default equals ``()``, but an empty list that you pass gets
-    a warning, or is refused with the client's option ``strict_access``.
+    Leave ``to`` and ``allow`` out to admit everybody. An empty list is refused, and so are ``allow``, ``deny`` and
+    ``path`` beside ``to``, because they would keep nobody out.
 
     Attributes:
         target: The service's address: ``PORT``, ``HOST:PORT``, ``unix:PATH`` or ``http://HOST:PORT``.
@@ -126,6 +126,7 @@ class Exposure(TunnelRequest, frozen=True, kw_only=True, forbid_unknown_fields=T
             raise ConfigError("only http tunnels can require a password")
         if self.to and self.kind != "tcp":
             raise ConfigError("only tcp can be forwarded between clients")
+        self._check_restrictions()
 
         fields = {name: getattr(self, name) for name in TunnelRequest.__struct_fields__}
         if self.password:
@@ -136,6 +137,19 @@ class Exposure(TunnelRequest, frozen=True, kw_only=True, forbid_unknown_fields=T
             )
         except msgspec.ValidationError as error:
             raise describe_validation_error(error, fields) from None
+
+    def _check_restrictions(self) -> None:
+        """Refuse a restriction that cannot do what its author must have meant."""
+        if not self.to and not isinstance(self.to, Omitted):
+            raise ConfigError("`to` is empty; list the users who may connect, or remove `to` for a public service")
+        if not self.allow and not isinstance(self.allow, Omitted):
+            raise ConfigError("`allow` is empty; list the networks that may connect, or remove `allow` to admit all")
+        if not all(self.to):
+            raise ConfigError("`to` has an empty name, which matches nobody; give the name of a user")
+        # The node applies these, and it has no part in admitting the users of a service with ``to``.
+        for name in ("allow", "deny", "path"):
+            if self.to and getattr(self, name):
+                raise ConfigError(f"`{name}` has no effect beside `to`, which alone decides who may connect; remove it")
 
 
 def describe_validation_error(error: msgspec.ValidationError, fields: Mapping[str, object]) -> ConfigError:

@@ -26,7 +26,6 @@ from relay.client.api import Client
 from relay.client.events import Event
 from relay.client.tunnels.mux_session import ClientMuxSession
 from relay.client.tunnels.options import LOOPBACK, Exposure, target_of
-from relay.client.tunnels.restrictions import find_empty_restrictions, warn_or_refuse
 from relay.client.tunnels.service import AccessRecord, LocalService, Tasks, reason_of
 from relay.client.tunnels.udp_flows import UdpFlows, place_of
 from relay.errors import RelayError
@@ -150,7 +149,6 @@ class Tunnels:
         """Open a tunnel and keep it open. Raises ``RelayError`` if the node rejects it or does not respond."""
         if exposure.to:
             raise errors.ConfigError("a service restricted to certain users needs Forwards.offer, not a tunnel")
-        warn_or_refuse(exposure, find_empty_restrictions(exposure), self._client.options.strict_access)
 
         number = next(self._numbers)
         on_visit = self._on_visit

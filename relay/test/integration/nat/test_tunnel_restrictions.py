@@ -6,7 +6,6 @@ import socket
 from relay import errors
 from relay.client import connect
 from relay.client.options import ClientOptions, DirectSettings
-from relay.client.tunnels import restrictions
 from relay.client.tunnels.forward import Forwards
 from relay.client.tunnels.options import Exposure, Forward
 from relay.client.tunnels.tunnels import Tunnels
@@ -40,16 +39,15 @@ async def empty_page(reader, writer):
 class RestrictionScene(Scene):
     def setUp(self):
         self.owner = self._testMethodName
-        self.patch(restrictions.log, "disabled", False)
 
-    async def relayed_client(self, user, **options):
+    async def relayed_client(self, user):
         options = ClientOptions(
-            direct=DirectSettings(attempts=False), connect_timeout_s=WAIT_S, request_timeout_s=WAIT_S, **options
+            direct=DirectSettings(attempts=False), connect_timeout_s=WAIT_S, request_timeout_s=WAIT_S
         )
         return await self.stack.enter_async_context(await connect(self.node.tcp, user=user, options=options))
 
-    async def start(self, manager_class, user="", **options):
-        client = await self.relayed_client(user or self.owner, **options)
+    async def start(self, manager_class, user=""):
+        client = await self.relayed_client(user or self.owner)
         return await self.stack.enter_async_context(manager_class(client))
 
 
@@ -119,30 +117,21 @@ class PublicTunnelTests(RestrictionScene):
 
 class EmptyListTests(RestrictionScene):
     @asyncio_test
-    async def test_empty_list_opens_the_tunnel_with_a_warning(self):
+    async def test_empty_list_is_refused(self):
         tunnels = await self.start(Tunnels)
-        for field in ("to", "allow"):
-            with self.assertLogs("relay.client", "WARNING") as logs:
-                tunnel = await self.expose(tunnels, greeting_service(b"!"), **{field: []})
-            self.assertIn(f"`{field}` is empty", logs.output[0])
-            self.assertEqual(await self.first(tunnel), b"!")
-
-    @asyncio_test
-    async def test_strict_client_refuses_an_empty_list(self):
-        tunnels = await self.start(Tunnels, strict_access=True)
         for field, empty in (("to", []), ("to", ()), ("to", None), ("allow", [])):
             await self.refused(errors.ConfigError, f"`{field}` is empty", self.expose(tunnels, **{field: empty}))
 
     @asyncio_test
-    async def test_strict_client_opens_a_tunnel_without_the_lists(self):
-        tunnel = await self.expose(await self.start(Tunnels, strict_access=True), greeting_service(b"!"))
+    async def test_tunnel_without_the_lists_is_public(self):
+        tunnel = await self.expose(await self.start(Tunnels), greeting_service(b"!"))
         self.assertEqual(await self.first(tunnel), b"!")
 
 
 class PrivateServiceTests(RestrictionScene):
     @asyncio_test
     async def test_only_the_named_user_is_admitted(self):
-        provider = await self.start(Forwards, strict_access=True)
+        provider = await self.start(Forwards)
         target = await self.service(greeting_service(b"!"))
         member = await self.start(Forwards, "ann")
         stranger = await self.start(Forwards, "an")
@@ -153,15 +142,8 @@ class PrivateServiceTests(RestrictionScene):
             await self.refused(errors.Refused, "", stranger.forward(forward, port=0))
 
     @asyncio_test
-    async def test_strict_client_refuses_every_other_restriction(self):
-        forwards = await self.start(Forwards, strict_access=True)
+    async def test_every_other_restriction_is_refused(self):
+        forwards = await self.start(Forwards)
         for field in RESTRICTIONS.keys() - {"to"}:
             exposure = Exposure(kind="tcp", target=22, name="ssh", to=("ann",), **{field: RESTRICTIONS[field][0]})
             self.assertRaises(errors.ConfigError, forwards.offer, exposure)
-
-    @asyncio_test
-    async def test_networks_get_a_warning(self):
-        forwards = await self.start(Forwards)
-        with self.assertLogs("relay.client", "WARNING") as logs:
-            forwards.offer(Exposure(kind="tcp", target=22, to=("ann",), allow=(MEMBER,)))
-        self.assertIn("`allow` has no effect beside `to`", logs.output[0])

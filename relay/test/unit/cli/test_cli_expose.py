@@ -9,7 +9,7 @@ from unittest import mock
 from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cli import tunnels_plan, tunnels_run
+from relay.cli import tunnels_run
 from relay.cli.token_file import TokenFile
 from relay.cli.tunnels import expose
 from relay.cli.tunnels_plan import read_plan
@@ -88,7 +88,7 @@ class FileTests(FileCase):
 class EmptyRestrictionTests(FileCase):
     def test_empty_list_is_refused(self):
         for name in ("to", "allow"):
-            self.assert_invalid(f"expose[0]: `{name}` is empty", expose=[SSH | {name: []}])
+            self.assert_invalid(f"expose[0]: `{name}` is empty", flags=(), expose=[SSH | {name: []}])
 
     def test_key_without_a_value_is_refused(self):
         file = self.file.with_suffix(".yaml")
@@ -96,14 +96,8 @@ class EmptyRestrictionTests(FileCase):
         error = self.assertRaises(ConfigError, plan_of, "--config", str(file))
         self.assertIn("expose[0]: Expected `array`", str(error))
 
-    def test_empty_list_is_a_warning_without_forever(self):
-        with mock.patch.object(tunnels_plan, "echo") as echo:
-            plan = self.read(flags=(), expose=[SSH | {"to": []}])
-        self.assertEqual(plan.expose[0].to, ())
-        self.assertIn("makes the service public", echo.call_args.args[0])
-
     def test_empty_flag_is_refused(self):
-        error = self.assertRaises(ConfigError, plan_of, "tcp", "22", "--to", "", "--forever")
+        error = self.assertRaises(ConfigError, plan_of, "tcp", "22", "--to", "")
         self.assertIn("matches nobody", str(error))
 
 
@@ -148,11 +142,10 @@ class YamlFileTests(FileCase):
     def test_file_that_is_a_list_is_refused(self):
         self.assertRaises(ConfigError, self.read_yaml, "- {kind: tcp, target: 22}")
 
-    def test_networks_beside_users_are_a_warning(self):
-        with mock.patch.object(tunnels_plan, "echo") as echo:
-            plan = self.read_yaml("expose: [{kind: tcp, target: 22, to: [ann], allow: [10.0.0.0/8]}]")
-        self.assertEqual(plan.expose[0].allow, ("10.0.0.0/8",))
-        self.assertIn(":1: expose[0]: `allow` has no effect beside `to`", echo.call_args.args[0])
+    def test_networks_beside_users_are_refused(self):
+        text = "expose: [{kind: tcp, target: 22, to: [ann], allow: [10.0.0.0/8]}]"
+        error = self.assertRaises(ConfigError, self.read_yaml, text)
+        self.assertIn(":1: expose[0]: `allow` has no effect beside `to`", str(error))
 
 
 class UrlTests(SynchronousTestCase):
