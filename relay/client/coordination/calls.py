@@ -40,12 +40,7 @@ class StoreCalls:
         self.runtime = driver.runtime
 
     def with_deadline(self, deadline: float) -> StoreCalls:
-        """Return a copy whose calls end at ``deadline``, or after ``CALL_S_MIN`` if that is later.
-
-        This needs the option ``strict_waits``, because it makes a short wait fail on a store that is merely slow.
-        """
-        if not self.driver.core.options.strict_waits:
-            return self
+        """Return a copy whose calls end at ``deadline``, or after ``CALL_S_MIN`` if that is later."""
         return StoreCalls(self.driver, self.group, deadline)
 
     @property

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any, Generic, Literal, TypeVar, overload
 
 import msgspec
 
 from relay.client.coordination.calls import StoreCalls, decode_reply
-from relay.client.coordination.watch import RETRY_FOR_S, Watch
+from relay.client.coordination.watch import Watch
 from relay.client.events import Event
 from relay.client.subscriptions import Replies
 from relay.errors import BadBody
@@ -89,12 +90,12 @@ class ConfigStore:
         return reply.deleted
 
     @overload
-    def watch(self, name: str, *, retry_for_s: float = RETRY_FOR_S) -> Watch[ConfigEntry[Any] | None]: ...
+    def watch(self, name: str, *, retry_for_s: float = math.inf) -> Watch[ConfigEntry[Any] | None]: ...
 
     @overload
-    def watch(self, name: str, type: type[T], *, retry_for_s: float = RETRY_FOR_S) -> Watch[ConfigEntry[T] | None]: ...
+    def watch(self, name: str, type: type[T], *, retry_for_s: float = math.inf) -> Watch[ConfigEntry[T] | None]: ...
 
-    def watch(self, name: str, type: Any = Any, *, retry_for_s: float = RETRY_FOR_S) -> Watch[ConfigEntry[Any] | None]:
+    def watch(self, name: str, type: Any = Any, *, retry_for_s: float = math.inf) -> Watch[ConfigEntry[Any] | None]:
         """Iterate over the current document and each later version, or None while it does not exist.
 
         The watch may skip versions, but it always arrives at the newest.

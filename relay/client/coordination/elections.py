@@ -17,7 +17,6 @@ import msgspec
 from relay.client.coordination.calls import StoreCalls
 from relay.client.coordination.keys import Entries, Keys
 from relay.client.coordination.leases import TTL_S, Lease
-from relay.client.coordination.watch import RETRY_FOR_S
 from relay.client.runtime import OneShotEvent
 from relay.errors import BadName, Conflict, DeadlineExceeded, Full, Gone, NotFound, RelayError, Unavailable
 from relay.wire.names import check_name
@@ -90,7 +89,7 @@ class Election:
         reply = await self._calls.call_keys("election", {"election": self.name}, _ElectionReply)
         return reply.to_leader()
 
-    async def observe(self, *, retry_for_s: float = RETRY_FOR_S) -> AsyncGenerator[Leader | None, None]:
+    async def observe(self, *, retry_for_s: float = math.inf) -> AsyncGenerator[Leader | None, None]:
         """Yield the current leader and then each new one, or None while there is none.
 
         Args:

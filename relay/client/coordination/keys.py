@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from functools import partial
 from typing import Any, TypeVar, overload
@@ -13,7 +14,7 @@ from relay.client.coordination.key_watch import Change, KeyWatch, to_change
 from relay.client.coordination.leases import TTL_S, Lease, lease_id
 from relay.client.coordination.transactions import Condition, Get, Step, TransactionResult
 from relay.client.coordination.values import Entry, StoredPair, decode_value, encode_value
-from relay.client.coordination.watch import RETRY_FOR_S, Watch
+from relay.client.coordination.watch import Watch
 
 T = TypeVar("T")
 
@@ -164,15 +165,15 @@ class Keys:
         return TransactionResult(reply.succeeded, reply.revision, entries)
 
     @overload
-    def watch(self, prefix: str, *, revision: int = 0, retry_for_s: float = RETRY_FOR_S) -> Watch[Change[str]]: ...
+    def watch(self, prefix: str, *, revision: int = 0, retry_for_s: float = math.inf) -> Watch[Change[str]]: ...
 
     @overload
     def watch(
-        self, prefix: str, type: type[T], *, revision: int = 0, retry_for_s: float = RETRY_FOR_S
+        self, prefix: str, type: type[T], *, revision: int = 0, retry_for_s: float = math.inf
     ) -> Watch[Change[T]]: ...
 
     def watch(
-        self, prefix: str, type: Any = str, *, revision: int = 0, retry_for_s: float = RETRY_FOR_S
+        self, prefix: str, type: Any = str, *, revision: int = 0, retry_for_s: float = math.inf
     ) -> Watch[Change[Any]]:
         """Iterate over the changes of the keys that begin with ``prefix``, in order and each once.
 
@@ -181,7 +182,8 @@ class Keys:
 
         Args:
             revision: The first revision to deliver, or 0 to start now.
-            retry_for_s: Raise ``Unavailable`` if the store stays out of reach for this long, by default 30 s.
+            retry_for_s: Raise ``Unavailable`` if the store stays out of reach for this long. By default, the watch
+                outlasts any outage.
         """
         return KeyWatch(self._calls, prefix, partial(to_change, type), revision, retry_for_s)
 

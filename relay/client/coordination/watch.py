@@ -17,8 +17,6 @@ SILENT_S_MAX: Final = 10.0
 """How long it can take to notice a node that has fallen silent."""
 CALL_S: Final = SILENT_S_MAX / 2
 """The deadline of one call. A quiet call looks like a silent node, so only the next call, unanswered, reveals one."""
-RETRY_FOR_S: Final = 30.0
-"""How long a watch tries to continue by default."""
 
 
 class Watch(ABC, Generic[Item]):

@@ -236,7 +236,6 @@ class WatchTests(CoordinationCase):
         self.assertRaises(Gone, self.result_of, following, within_s=1)
 
     def test_retry_for_s_limits_the_last_call(self):
-        self.use_strict_waits()
         following = self.follow(self.client.keys.watch("w/", retry_for_s=1))
         self.connection.frozen = True
         self.assertRaises(Unavailable, self.result_of, following, within_s=SILENT_S_MAX + 3)
@@ -273,6 +272,14 @@ class WatchTests(CoordinationCase):
         self.cluster.cut.add(2)
         error = self.assertRaises(Unavailable, self.result_of, following, within_s=SILENT_S_MAX)
         self.assertIn("retry_for_s", str(error))
+
+    def test_outlasts_a_long_outage_by_default(self):
+        self.follow(self.client.keys.watch("w/"))
+        self.cluster.cut.add(2)
+        self.pass_time(SILENT_S_MAX + 35)
+        self.cluster.cut.remove(2)
+        self.put("w/1")
+        self.until(lambda: self.seen == ["w/1"], within_s=SILENT_S_MAX)
 
     def test_future_revision_is_awaited(self):
         self.follow(self.client.keys.watch("w/", revision=2))

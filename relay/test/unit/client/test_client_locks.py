@@ -224,19 +224,11 @@ class LockTests(LockCase):
         error = self.assertRaises(Conflict, self.result_of, self.hold("b", self.lock(wait_s=1)))
         self.assertIn("still held by the other", str(error))
 
-    def test_short_wait_s_leaves_a_slow_node_its_request_timeout(self):
-        self.connection.frozen = True
-        began_s = self.clock.seconds()
-        self.assertRaises(DeadlineExceeded, self.result_of, self.hold("a", self.lock(wait_s=0)), within_s=31)
-        self.assertApproximates(self.clock.seconds() - began_s, 30, 1)
-
     def test_wait_s_applies_while_the_node_is_silent(self):
-        self.use_strict_waits()
         self.connection.frozen = True
         self.assertRaises(DeadlineExceeded, self.result_of, self.hold("a", self.lock(wait_s=3)), within_s=3)
 
     def test_wait_s_applies_if_the_node_falls_silent_after_the_grant(self):
-        self.use_strict_waits()
         lock = self.client.lock("job", ttl_s=60, wait_s=3)
         self.patch(
             lock, "_extend", lambda at, extend=lock._extend: (extend(at), setattr(self.connection, "frozen", True))
@@ -244,7 +236,6 @@ class LockTests(LockCase):
         self.assertRaises(DeadlineExceeded, self.result_of, self.hold("a", lock), within_s=3)
 
     def test_retry_for_s_applies_to_the_first_read_of_an_observer(self):
-        self.use_strict_waits()
         self.connection.frozen = True
         leaders = self.client.election("job").observe(retry_for_s=3)
         self.assertIn("retry_for_s", str(self.assertRaises(Unavailable, self.wait, anext(leaders), within_s=3.1)))
