@@ -91,12 +91,47 @@ func (r *reader) receive(ctx context.Context) (*wireFrame, error) {
 		if s.tracksPositions() {
 			r.behind = slices.Sorted(maps.Keys(r.cursors))
 		}
-	case !f.Has(fieldOffset) || f.Flags&flagRetained != 0 || !s.tracksPositions():
+	case isPositionedLastValue(f):
+		return r.claimLastValue(f.Name, func(waiting *wireFrame) bool { return waiting == f }), nil
+	case !f.Has(fieldOffset) || !s.tracksPositions():
 		return f, nil
 	default:
 		return r.sequence(f, false), nil
 	}
 	return nil, nil
+}
+
+// isPositionedLastValue reports whether an event is the last value of a channel that has a history.
+func isPositionedLastValue(f *wireFrame) bool { return f.Flags&flagRetained != 0 && f.Has(fieldOffset) }
+
+// claimLastValue returns the channel's undelivered last value if that is due, and otherwise nil. It returns each once.
+func (r *reader) claimLastValue(channel string, isDue func(*wireFrame) bool) *wireFrame {
+	s := r.sub
+	s.client.mu.Lock()
+	defer s.client.mu.Unlock()
+	f := s.lastValues[channel]
+	if f == nil || !isDue(f) {
+		return nil
+	}
+	delete(s.lastValues, channel)
+	return f
+}
+
+// mergeLastValue moves the channel's last value from the mailbox to its place in the fetched page, if the page has
+// passed it. It would otherwise follow newer events, and seem to replace them.
+func (r *reader) mergeLastValue(channel string, reached Position) {
+	f := r.claimLastValue(channel, func(waiting *wireFrame) bool {
+		at := positionOf(waiting)
+		return at.Epoch == reached.Epoch && at.Offset <= reached.Offset
+	})
+	if f == nil {
+		return
+	}
+	index := slices.IndexFunc(r.page, func(event *wireFrame) bool { return event.Uint(fieldOffset) > f.Uint(fieldOffset) })
+	if index < 0 {
+		index = len(r.page)
+	}
+	r.page = slices.Insert(r.page, index, f)
 }
 
 // sequence returns f if it is the channel's next event. It returns nil if f is a duplicate, or must wait for a gap to
@@ -176,6 +211,7 @@ func (r *reader) fetch(ctx context.Context) error {
 		cur.Offset = max(cur.Offset, end.Last)
 		shift(&r.behind)
 	}
+	r.mergeLastValue(channel, cur.Position)
 	return nil
 }
 

@@ -60,7 +60,8 @@ func SinceTime(t time.Time) SubscribeOption {
 	return func(o *subscribeOptions) { o.SinceTime = toUnixMilli(t) }
 }
 
-// WithRetained starts the subscription with the last value (retained message) of each matching channel.
+// WithRetained starts the subscription with the last value (retained message) of each matching channel. A new session
+// gets the last values again, unless the subscription names a channel with a history, and recovers its missed events.
 func WithRetained() SubscribeOption { return func(o *subscribeOptions) { o.Retained = true } }
 
 // MatchTags selects the publications that have all of these tags.
@@ -176,6 +177,8 @@ type Subscription struct {
 	recovered        bool
 	patternsSince    uint64 // replayed events from before this Unix time in ms are not for the client's patterns
 	logoutGeneration int    // the session in which a logout last made it ask for a new token
+	// lastValues has the undelivered last value of each channel with a history. It is in the mailbox too.
+	lastValues map[string]*wireFrame
 
 	reading chan struct{} // a lock for reader
 	reader  reader
@@ -186,6 +189,8 @@ func (c *Client) newSubscription(name string, opts []SubscribeOption) *Subscript
 		opts:     subscribeOptions{maxMessages: defaultBufferMessages, maxBytes: defaultBufferBytes},
 		tokenDue: make(chan struct{}, 1),
 		reading:  make(chan struct{}, 1),
+
+		lastValues: map[string]*wireFrame{},
 	}
 	for _, opt := range opts {
 		opt(&s.opts)
@@ -326,7 +331,9 @@ func (s *Subscription) joinFrame() *wireFrame {
 	body := s.opts
 	if s.established {
 		// From now on, the reader fetches whatever it misses from the history.
-		body.Since, body.Last, body.SinceTime, body.Retained = nil, 0, 0, false
+		body.Since, body.Last, body.SinceTime = nil, 0, 0
+		recoversFromHistory := s.start.Epoch != "" && s.tracksPositions()
+		body.Retained = body.Retained && !s.active && !recoversFromHistory
 	}
 	return jsonFrame(kindSubscribe, s.name, body)
 }
@@ -380,6 +387,9 @@ func (s *Subscription) ended(reason error) {
 
 func (s *Subscription) offerLocked(it item, size int) {
 	if s.mailbox.offer(it, size+frameOverhead) {
+		if f := it.message; f != nil && isPositionedLastValue(f) {
+			s.lastValues[f.Name] = f
+		}
 		return
 	}
 	s.dropped.Add(1)
