@@ -11,6 +11,7 @@ from typing import Any, Protocol, TypeVar
 import msgspec
 
 from relay.errors import ConfigError
+from relay.util.retired_arguments import check_retired_argument
 from relay.wire._masked_repr import masked_repr
 from relay.wire.message import Message
 from relay.wire.server_urls import ENCODING_HINT, parse_http_url, scheme_of
@@ -209,13 +210,10 @@ class ClientOptions(msgspec.Struct, frozen=True, kw_only=True):
     direct: DirectSettings = DirectSettings()
     tracing: Traced | None = None
     """Set this to ``relay.client.tracing.Tracing()`` to propagate OpenTelemetry traces through messages."""
-    strict_waits: bool = False
-    """Whether a lock's ``wait_s`` and a watch's ``retry_for_s`` also cut short a request that is still unanswered."""
-    strict_access: bool = False
-    """Whether to fail safely after a slip that would admit everybody, instead of only warning.
-
-    An ``accept`` callback that returns None then declines, and an ``Exposure`` with ``to=[]`` raises ``ConfigError``.
-    """
+    strict_waits: bool = True
+    """Has no effect, because a lock's ``wait_s`` and a watch's ``retry_for_s`` always end an unanswered request."""
+    strict_access: bool = True
+    """Has no effect, because access is always strict: ``accept`` must return true, and an empty ``to`` is refused."""
     proxy: str = ""
     """The HTTP proxy for all connections to nodes, as ``http://[USER:PASSWORD@]HOST:PORT``.
 
@@ -236,6 +234,8 @@ class ClientOptions(msgspec.Struct, frozen=True, kw_only=True):
         return self.close_timeout_s is not ClientOptions().close_timeout_s
 
     def __post_init__(self) -> None:
+        check_retired_argument("strict_waits", self.strict_waits)
+        check_retired_argument("strict_access", self.strict_access)
         if self.proxy:
             check_proxy_url(self.proxy)
         for name in ("connect_timeout_s", "fallback_delay_s", "backoff_s_min", "backoff_s_max", "request_timeout_s"):

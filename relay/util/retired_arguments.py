@@ -11,6 +11,11 @@ _UPGRADE_STEPS: Final = {
         "results are always filtered by the handler's return annotation. Remove the argument, and declare each field "
         "that you want to send"
     ),
+    "strict_access": (
+        "access is always strict. Remove the option, return True from the accept callback of on_direct, and leave out "
+        "an empty `to` or `allow`"
+    ),
+    "strict_waits": "waits always end on time. Remove the option, and pass a longer wait_s or retry_for_s",
 }
 
 

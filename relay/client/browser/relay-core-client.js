@@ -14,7 +14,7 @@
 // documented in relay.d.ts, and the protocol in docs/reference/protocol.md.
 
 import { Subscriptions } from "./relay-core-channels.js";
-import { ErrorCode, isSignedOut } from "./relay-core-errors.js";
+import { ErrorCode, isSignedOut, refusal } from "./relay-core-errors.js";
 import { Identity, fetchToken } from "./relay-core-identity.js";
 import { InterestTable } from "./relay-core-interests.js";
 import { Procedures } from "./relay-core-procedures.js";
@@ -101,6 +101,10 @@ export class Client extends EventTarget {
     if (isObject(url) && !(url instanceof URL)) [url, options] = [undefined, url];
     this._warnings = new Warnings();
     this._warnings.checkOptions("connect", options);
+    if (options.strictAccess === false) {
+      const text = "strictAccess cannot be turned off; remove it, and return true from the accept callback of onDirect";
+      throw refusal(ErrorCode.CONFIGURATION, text);
+    }
     this.urls = [url ?? options.url ?? defaultUrl()].flat();
     this.options = { ...options };
     for (const [name, value] of Object.entries(DEFAULTS)) this.options[name] ??= value;
@@ -314,7 +318,7 @@ export class Client extends EventTarget {
     return directs.begin(await this.call("$direct.call", request, { timeoutMs: RING_MS }), true);
   }
 
-  /** Accepts conversations, calling `handler(direct)` for each that `accept(invitation)` does not decline. */
+  /** Accepts conversations, calling `handler(direct)` for each for which `accept(invitation)` returns true. */
   async onDirect(handler, { accept = () => true, ...others } = {}) {
     this._warnings.checkOptions("onDirect", others);
     const directs = await this._conversations();
@@ -611,6 +615,8 @@ export class Client extends EventTarget {
     this.socket = null;
     socket?.close(1000);
     this.dispatchEvent(new CustomEvent("closed", { detail: bye }));
+    if (bye === NORMAL) return; // The program has closed the client itself.
+    for (const table of [this.subscriptions, this.procedures]) table.reportClosing(this._farewell(bye));
   }
 
   // --- frames --------------------------------------------------------------------------------------------------------

@@ -45,6 +45,18 @@ export class InterestTable extends Map {
   close() {
     for (const interest of this.values()) clearTimeout(interest.rejoinTimer);
   }
+
+  /** Tells the program that its interests have ended with the client. A first join is rejected instead. */
+  reportClosing(error) {
+    const established = [...this.values()].filter((interest) => interest.isEstablished);
+    for (const onEnd of established.flatMap((interest) => interest.endCallbacks())) {
+      try {
+        onEnd?.(error);
+      } catch (failure) {
+        console.error(failure); // One failing callback must not affect the others.
+      }
+    }
+  }
 }
 
 /** The base class of interests. `fields` are those of the join's frame. */

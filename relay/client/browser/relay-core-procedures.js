@@ -27,7 +27,7 @@ class Registration extends Interest {
         // Once the node has answered, the timeout has done its job, and must not end the wait during an outage.
         return await (this.isWaiting ? this.join() : super.firstJoin());
       } catch (error) {
-        const isOutage = this.isWaiting && error.code === ErrorCode.UNAVAILABLE && error.temporary;
+        const isOutage = this.isWaiting && error.temporary;
         if (!this.isWanted || !(isOutage || this.beginWaiting(error))) throw error;
       }
       await new Promise((resolve) => setTimeout(resolve, NAME_RETRY_MS));
@@ -40,7 +40,9 @@ class Registration extends Interest {
 
   /** Returns whether the registration outlasts `error` by waiting for its name, and then tells the program once. */
   beginWaiting(error) {
-    if (!this.waitsForName || error.code !== ErrorCode.CONFLICT) return false;
+    // Only the conflict of a first registration is a mistake. A later one is the result of an outage.
+    const mayWait = this.waitsForName || this.isEstablished;
+    if (!mayWait || error.code !== ErrorCode.CONFLICT) return false;
     if (this.isWaiting) return true;
     this.reportedAt = this.acceptedCount;
     const [cause] = error.message.split(";"); // The node's remedies are for clients that do not wait.

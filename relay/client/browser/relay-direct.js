@@ -582,7 +582,6 @@ export class Directs extends Map {
     this._endedCleanly = new Map(); // "CALL KEY" -> boolean, oldest first
     this._application = null; // {handler, accept}
     this._fileReceiver = null; // The same, for the invitations of a file's sender.
-    this._hasWarnedOfVerdict = false;
     const rest = (event) => {
       const at = event.value.indexOf(" ");
       return [this.get(event.value.slice(0, at < 0 ? undefined : at)), event.value.slice(at + 1)];
@@ -639,15 +638,7 @@ export class Directs extends Map {
     const isForFileReceiver = isForFiles && this._fileReceiver !== null;
     const { handler, accept } = (isForFileReceiver ? this._fileReceiver : this._application) ?? {};
     const verdict = accept ? await accept(ring) : false;
-    const isDeclined = this.client.options.strictAccess ? !verdict : verdict === false;
-    if (isDeclined) throw new RequestError("declined", CODES.refused, false, "not_done");
-    if (!verdict && !this._hasWarnedOfVerdict) {
-      this._hasWarnedOfVerdict = true;
-      console.warn(
-        `relay: the accept callback of onDirect returned ${verdict}, which admits the user "${ring.user ?? ""}"; ` +
-          "return false to decline, or true to accept",
-      );
-    }
+    if (!verdict) throw new RequestError("declined", CODES.refused, false, "not_done");
 
     call.signal.throwIfAborted(); // The invitation, or its session, has ended while `accept` was deciding.
     const direct = this.begin(ring, false);

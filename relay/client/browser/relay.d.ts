@@ -45,8 +45,8 @@ export interface Options {
   heldMax?: number;
   /** How long a conversation without a working path waits for the clients to reconnect. The default is 60,000. */
   rejoinTimeoutMs?: number;
-  /** Whether every falsy result of the `accept` callback of `onDirect` declines. By default, only false does. */
-  strictAccess?: boolean;
+  /** Has no effect, because every falsy result of the `accept` callback of `onDirect` declines. */
+  strictAccess?: true;
   /** Called for each outgoing message to get its W3C Trace Context. */
   trace?(): { traceparent?: string; tracestate?: string } | undefined;
 }
@@ -160,7 +160,8 @@ export interface SubscribeOptions {
   token?: string | (() => string | Promise<string>);
   /**
    * Called if the server ends the subscription, for example because its subscription token has expired. Without
-   * it, the client emits `trouble`, or warns in the console if that has no listener.
+   * it, the client emits `trouble`, or warns in the console if that has no listener. It is also called if the client
+   * closes for any reason other than `close`.
    */
   onEnd?(error: RelayError): void;
   onJoined?(member: Member, channel: string): void;
@@ -406,8 +407,9 @@ export class Client extends EventTarget {
   pull<Result = Value, T = Value>(name: string, value?: T, options?: CallOptions): Promise<Result>;
   /**
    * Provides a procedure. The handler's result is the reply, and an error that it throws is sent to the caller. `onEnd`
-   * is called if the server ends the registration, or refuses it in a new session. With `waitForName`, whenever another
-   * provider has the name, now or after an outage, the client emits `trouble` and waits until the name is free.
+   * is called if the server ends the registration, or refuses it in a new session, or if the client closes for any reason
+   * other than `close`. If another provider has taken the name during an outage, the client emits `trouble` and waits
+   * until the name is free. With `waitForName`, it does so at the first registration too, instead of failing.
    */
   register<T = Value, Result = Value>(name: string, handler: (value: T, call: Call<T>) => Result | Promise<Result>,
     options?: { policy?: Policy; weight?: number; labels?: string[]; waitForName?: boolean;
@@ -422,7 +424,7 @@ export class Client extends EventTarget {
   /** Opens a peer-to-peer conversation, and resolves when the other client accepts. See docs/guides/peer-to-peer.md. */
   direct(target: string | { user: string; device?: string } | { session: string }, options?: { info?: Value }):
     Promise<Direct>;
-  /** Accepts peer-to-peer conversations. `accept` can decline one by returning false. Other falsy values accept with a warning, unless the client has `strictAccess`. */
+  /** Accepts peer-to-peer conversations. If `accept` is given, an invitation is declined unless it returns true. */
   onDirect(handler: (direct: Direct) => void | Promise<void>, options?: { accept?(ring: Ring): boolean | Promise<boolean> }):
     Promise<void>;
   /**

@@ -63,7 +63,6 @@ class ConversationManager:
         self._early_events: deque[Event] = deque(maxlen=EARLY_MAX)
         self._invite_route: LocalRoute | None = None
         self._acceptors: dict[str, _Acceptor] = {}  # By service key.
-        self._has_warned_of_verdict = False
         self._ended_cleanly: BoundedTable[tuple[str, str], bool] = BoundedTable(
             _ENDED_MAX
         )  # By call ID and rejoin key.
@@ -174,14 +173,8 @@ class ConversationManager:
         verdict = acceptor.accept(invite)
         if inspect.isawaitable(verdict):
             verdict = await verdict
-        if verdict is False or (not verdict and self._driver.core.options.strict_access):
+        if not verdict:
             raise Refused("declined")
-        if not verdict and not self._has_warned_of_verdict:
-            self._has_warned_of_verdict = True
-            self._driver.callbacks.warn(
-                f"the accept callback of on_direct returned {verdict!r}, which admits the user {invite.user!r}; "
-                "return False to decline, or True to accept"
-            )
 
         direct = self._start_conversation(invite, calling=False)
         runtime = self._driver.runtime

@@ -8,8 +8,8 @@ one *entry*, which corresponds to one subscription on the server. An entry has t
     confirmed  the options that the server has confirmed in this session, or None
 
 Whenever ``confirmed`` differs from ``wanted``, the entry sends a request. It has at most one request pending. In a new
-session, ``confirmed`` is reset, so the entry subscribes again. That request is retried for as long as the node is
-temporarily unavailable. The subscription ends only if the server rejects the request.
+session, ``confirmed`` is reset, so the entry subscribes again. That request is retried for as long as it fails with a
+temporary error, or another provider has the procedure's name. The entry ends if the server rejects it in any other way.
 
 A new subscription is *muted* while the events that arrive cannot be its own: until the server has answered an earlier
 ``unsubscribe`` of the same name, or, if it starts with a replay, until its own reply. Other subscriptions are not,
@@ -53,6 +53,8 @@ AGAIN_S: Final = 0.25
 
 It is long enough for a cluster to elect a new leader.
 """
+RESTORE_RETRY_S: Final = 1.0
+"""The delay before a retry after any other temporary error, such as a rate limit."""
 NAME_RETRY_S: Final = 0.5
 """The delay before a registration that waits for its name asks again."""
 
@@ -88,6 +90,7 @@ class _Entry(msgspec.Struct, Generic[Options], eq=False):
     expired: bool = False  # Whether it is waiting for a listener's new token.
     is_muted: bool = True  # A muted entry is not in the table of patterns.
     precedes_seats: bool = False  # Whether the latest request was sent before the client had rejoined its rooms.
+    has_reported_delay: bool = False  # Whether the application knows that restoring it is taking several attempts.
     name_retry: Deadline | None = None  # Set from a conflict until the next confirmation, if it waits for its name.
 
 
@@ -242,7 +245,8 @@ class InterestRegistry(Generic[Options]):
 
         If ``renews`` is true, the listener can replace its token, and gets ``TokenExpired`` when the token expires
         or its user has been logged out.
-        If ``waits_for_name`` is true, the request is repeated for as long as it fails with ``Conflict``.
+        If ``waits_for_name`` is true, the request is repeated for as long as it fails with ``Conflict``. That always
+        applies to a registration once it has been confirmed.
         """
         if self._requests.closed is not None:
             raise copy_error(self._requests.closed)
@@ -439,10 +443,17 @@ class InterestRegistry(Generic[Options]):
             cause, _, _ = str(conflict).partition(";")  # The node's remedies are for clients that do not wait.
             self._effects.append(Notice(entry.name, Conflict(f"{cause}; waiting until the name is free")))
         self._stop_waiting_for_name(entry)
-        entry.name_retry = self._deadlines.add(
-            now + NAME_RETRY_S, lambda now: None if self._requests.closed else self._sync(entry, now)
-        )
+        entry.name_retry = self._schedule_sync(entry, now + NAME_RETRY_S)
         return True
+
+    def _retry_restoring(self, entry: _Entry[Options], error: RelayError, now: float) -> None:
+        if not entry.has_reported_delay:
+            entry.has_reported_delay = True
+            self._effects.append(Notice(entry.name, error))
+        self._schedule_sync(entry, now + RESTORE_RETRY_S)
+
+    def _schedule_sync(self, entry: _Entry[Options], due_at: float) -> Deadline:
+        return self._deadlines.add(due_at, lambda now: None if self._requests.closed else self._sync(entry, now))
 
     def _stop_waiting_for_name(self, entry: _Entry[Options]) -> None:
         if entry.name_retry is not None:
@@ -515,12 +526,13 @@ class InterestRegistry(Generic[Options]):
         interests = [
             interest for interest in entry.awaiting_response if entry.wanted.get(interest.listener) is interest
         ]
-        was_established = any(interest.pending is None for interest in interests)
+        may_retry = entry.name_retry is not None or any(interest.pending is None for interest in interests)
         entry.awaiting_response = ()
         entry.request = None
 
         if isinstance(result, Message):
             entry.confirmed = entry.requested
+            entry.has_reported_delay = False
             self._stop_waiting_for_name(entry)
             self._unmute_if_due(entry)
             observer = self._get_observer()
@@ -532,14 +544,16 @@ class InterestRegistry(Generic[Options]):
                 else:
                     self._effects.append(Renewed(interest.listener, result))
                 self._finish_changes(interest, None)
-        elif isinstance(result, Unavailable) and result.temporary and (was_established or entry.name_retry is not None):
-            # Other temporary errors are not retried, because released programs rely on getting them in ``on_end``.
-            self._deadlines.add(now + AGAIN_S, lambda now: None if self._requests.closed else self._sync(entry, now))
+        elif isinstance(result, Unavailable) and result.temporary and may_retry:
+            self._schedule_sync(entry, now + AGAIN_S)
             return
         elif isinstance(result, Denied) and entry.precedes_seats:
             self._sync_after_seats(entry, now)
             return
         elif self._postpone(entry, result, now):
+            return
+        elif result.temporary and may_retry and entry.confirmed is None:
+            self._retry_restoring(entry, result, now)
             return
         else:
             for interest in interests:
@@ -557,6 +571,8 @@ class InterestRegistry(Generic[Options]):
         assert interest.pending is not None
         interest.pending.cancel()
         interest.pending = None
+        # From now on, a conflict is the result of an outage, and not a mistake of the application.
+        interest.waits_for_name = self._join_kind == kinds.REGISTER
         self._effects.append(Resolve(interest.listener, reply))
 
     def _refuse(self, entry: _Entry[Options], interest: _Interest[Options], error: RelayError) -> None:

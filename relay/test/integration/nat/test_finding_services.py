@@ -156,21 +156,11 @@ class BesideAnApplicationTests(ServiceScene):
         await self.refused(errors.NoReceiver, "not connected", lookup)
 
     @asyncio_test
-    async def test_accept_that_returns_none_admits_with_one_warning(self):
-        (await self.client(self.owner)).on_direct(lambda direct: None, accept=lambda invitation: invitation.info)
-        ann = await self.relayed_client("ann")
-        with self.assertLogs("relay.client", "WARNING") as logs:
-            for verdict in (True, None, None):
-                await ann.direct(self.owner, info=verdict)
-        (warning,) = logs.output
-        self.assertIn("returned None, which admits the user 'ann'", warning)
-
-    @asyncio_test
-    async def test_strict_client_declines_unless_accept_returns_a_true_value(self):
-        callee = await self.relayed_client(self.owner, strict_access=True)
+    async def test_invitation_is_declined_unless_accept_returns_a_true_value(self):
+        callee = await self.relayed_client(self.owner)
         callee.on_direct(lambda direct: None, accept=lambda invitation: invitation.info)
         ann = await self.relayed_client("ann")
-        for verdict in (None, 0, ""):
+        for verdict in (False, None, 0, ""):
             await self.refused(errors.Refused, "declined", ann.direct(self.owner, info=verdict))
         self.assertEqual((await ann.direct(self.owner, info="yes")).user, self.owner)
 

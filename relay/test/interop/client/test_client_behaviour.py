@@ -240,8 +240,7 @@ class ProviderTests(SynchronousTestCase):
         async with await connect(node().tcp, token=sign(app.name)) as restarted:
             await restarted.register(app.name, lambda call: "restarted")
             app.go_online()
-            # The Go client reports the error and keeps trying, instead of ending the registration.
-            await app.until(lambda: app.events["ended"] + app.events["notice"] == [errors.Conflict.code])
+            await app.until(lambda: app.events["notice"] == [errors.Conflict.code])
             self.assertEqual(await app.run("session"), session)
             self.assertEqual((await app.observer.call(app.name)).value, "restarted")
 
@@ -261,6 +260,13 @@ class ProviderTests(SynchronousTestCase):
         await rival.register(app.name, lambda call: "rival")
         return rival
 
+    @in_clients(*ALL)
+    async def test_first_registration_fails_if_its_name_is_taken(self, app):
+        await app.connect()
+        async with await self.start_rival(app):
+            with self.assertRaises(errors.Conflict):
+                await app.run("provide", name=app.name)
+
     @in_clients("python", "javascript")
     async def test_first_registration_can_wait_for_its_name_beyond_the_timeout(self, app):
         url = f"ws://127.0.0.1:{app.network.port}/ws"
@@ -277,9 +283,9 @@ class ProviderTests(SynchronousTestCase):
         await providing
 
     @in_clients(*ALL, variants=("resumed session", "new session"))
-    async def test_registration_can_wait_for_a_name_that_it_has_lost(self, app, variant):
+    async def test_registration_waits_for_a_name_that_it_has_lost(self, app, variant):
         await app.connect()
-        await app.run("provide", name=app.name, waits=True)
+        await app.run("provide", name=app.name)
         await app.go_offline()
         connected = {"device": app.name, "state": "connected"}
         await until_response(
@@ -290,6 +296,35 @@ class ProviderTests(SynchronousTestCase):
         async with await self.start_rival(app) as rival:
             app.go_online()
             await self.assert_gets_name_after(app, rival)
+
+
+class InterestTests(SynchronousTestCase):
+    """What holds for both subscriptions and registrations."""
+
+    @in_clients(*ALL, variants=("subscribe", "provide"))
+    async def test_restoring_is_retried_after_a_temporary_error(self, app, command):
+        await app.connect()
+        await app.run(command, name=app.name)
+        await app.go_offline()
+        await app.end_session()
+        await app.observer.call("stalling.refuse_next_join", app.name)
+        app.go_online()
+        await app.until(lambda: app.events["connected"][-1])
+
+        session = {"session": await app.run("session")}
+        counted = "subscriptions" if command == "subscribe" else "registrations"
+        await until_response(
+            lambda: app.observer.call("$admin.session.show", session), lambda reply: reply.value["session"].get(counted)
+        )
+        self.assertEqual(app.events["ended"], [])
+
+    @in_clients(*ALL, variants=("subscribe", "provide"))
+    async def test_it_ends_with_the_reason_when_the_client_closes_for_good(self, app, command):
+        app.login.lifetime_s = SHORT_LIFETIME_S
+        await app.connect()
+        await app.run(command, name=app.name)
+        app.login.state = "signed out"
+        await app.until(lambda: app.events["ended"] == [errors.Unauthenticated.code])
 
 
 class ConsumerTests(SynchronousTestCase):
@@ -460,7 +495,7 @@ class OverlapTests(SynchronousTestCase):
         await app.end_session()
         await self.publish(app, *values, flags=["retained"])
 
-    @in_clients("python", "javascript")  # Go does not ask for last values again.
+    @in_clients(*ALL)
     async def test_last_value_does_not_overtake_missed_events(self, app):
         await self.miss_last_values(app, 2, 3)
         await self.publish(app, 4)
@@ -468,7 +503,14 @@ class OverlapTests(SynchronousTestCase):
         await app.until(lambda: 4 in app.events["event"])
         self.assertEqual(app.events["event"], [1, 2, 3, 3, 4])
 
-    @in_clients("python", "javascript")
+    @in_clients(*ALL)
+    async def test_last_value_of_a_new_channel_arrives_in_a_new_session(self, app):
+        await self.miss_last_values(app)
+        await app.observer.publish(f"{app.name}.b", 2, flags=["retained"])
+        app.go_online()
+        await app.until(lambda: 2 in app.events["event"])
+
+    @in_clients(*ALL)
     async def test_last_value_follows_the_last_missed_event(self, app):
         await self.miss_last_values(app, 2, 3)
         app.go_online()

@@ -292,17 +292,17 @@ const checks = {
     assert.equal(await bob.call("twice"), "new");
   },
 
-  async "a refused registration ends if it has onEnd, and otherwise waits for the next session"(ann) {
+  async "a registration whose name is taken keeps asking, with or without onEnd"(ann) {
     await ann.bind({}); // The lost session of a named user would yield to the new one.
     const codes = [];
-    await ann.register("ends", ignore, { onEnd: ({ code }) => codes.push(code) });
-    await ann.register("waits", ignore);
+    await ann.register("heard", ignore, { onEnd: ({ code }) => codes.push(code) });
+    await ann.register("unheard", ignore);
     ann._instance = "another"; // The lost session still holds both names, and now counts as another client's.
-    const [{ message }] = await Promise.all([once(ann, "trouble"), reset(ann)]);
-    assert.deepEqual([codes, message.name], [[ErrorCode.CONFLICT], "waits"]);
+    const [{ error }] = await Promise.all([once(ann, "trouble"), reset(ann)]);
     const frames = sentBy(ann);
-    await reset(ann);
-    assert.deepEqual(frames.filter(({ kind }) => kind === "register").map(({ name }) => name), ["waits"]);
+    const askedNames = () => new Set(frames.filter(({ kind }) => kind === "register").map(({ name }) => name));
+    await until("both names are asked for again", () => askedNames().size === 2);
+    assert.deepEqual([error.code, codes], [ErrorCode.CONFLICT, []]);
   },
 
   async "a stopped consumer's job is not settled in the next session"(ann) {

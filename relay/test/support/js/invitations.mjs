@@ -22,20 +22,15 @@ async function receiverOf(user) {
 }
 const sendTo = (user) => sendFile(ann, new Blob(["text"]), user, { name: "sent" });
 
-async function falsyVerdictAdmitsWithOneWarning() {
-  const warnings = [];
-  console.warn = (text) => warnings.push(text);
+async function falsyVerdictDeclines() {
   await (await clientOf("bob")).onDirect(() => {}, { accept: ({ info }) => info });
-  await assert.rejects(ann.direct("bob", { info: false }), /declined/);
-  for (const info of [true, undefined, undefined]) (await ann.direct("bob", { info })).close();
-  assert.equal(warnings.length, 1);
-  assert.match(warnings[0], /returned undefined, which admits the user "ann"/);
+  for (const info of [false, undefined, 0, ""]) await assert.rejects(ann.direct("bob", { info }), /declined/);
+  (await ann.direct("bob", { info: "yes" })).close();
 }
 
-async function strictClientDeclinesAFalsyVerdict() {
-  await (await clientOf("kim", { strictAccess: true })).onDirect(() => {}, { accept: ({ info }) => info });
-  for (const info of [undefined, 0, ""]) await assert.rejects(ann.direct("kim", { info }), /declined/);
-  (await ann.direct("kim", { info: "yes" })).close();
+async function strictAccessCannotBeTurnedOff() {
+  await clientOf("kim", { strictAccess: true });
+  await assert.rejects(clientOf("kim", { strictAccess: false }), /return true from the accept callback/);
 }
 
 async function fileDoesNotDisturbAnApplication() {
@@ -109,8 +104,8 @@ async function invitationOfALostSessionStartsNoConversation() {
 }
 
 await invitationOfALostSessionStartsNoConversation();
-await falsyVerdictAdmitsWithOneWarning();
-await strictClientDeclinesAFalsyVerdict();
+await falsyVerdictDeclines();
+await strictAccessCannotBeTurnedOff();
 await fileDoesNotDisturbAnApplication();
 await applicationKeepsAnInvitationThatMentionsAFile();
 await fileReceiverRemovesAnEarlierHandler();

@@ -14,6 +14,13 @@ const checks = {
     await assert.rejects(ann.call("anything"), { code: 44, temporary: false, outcome: "not_done" });
   },
 
+  async "the program's own close calls no onEnd"(ann) {
+    const ends = [];
+    await ann.subscribe("closing", null, { onEnd: (error) => ends.push(error) });
+    ann.close();
+    assert.deepEqual(ends, []);
+  },
+
   async "a refused first login has had no effect"() {
     const login = connect(url, { user: "tokened", token: "wrong" }).then((client) => client.close());
     await assert.rejects(login, { code: 20, temporary: false, outcome: "not_done" });

@@ -1,6 +1,10 @@
 """Tests that a client keeps a whole node's view of its subscriptions and registrations up to date."""
 
+from twisted.trial.unittest import SynchronousTestCase
+
 from relay import errors
+from relay.client import ClientOptions
+from relay.client.protocol.subscriptions import RESTORE_RETRY_S
 from relay.interfaces import IRelayPlugin, implementer
 from relay.test.support.fixtures.in_process import InProcessCase
 from relay.wire import kinds
@@ -18,6 +22,15 @@ class Gatekeeper:
         self.kinds.append(message.kind)
         if message.kind in (kinds.REGISTER, kinds.SUBSCRIBE) and self.refusals:
             raise self.refusals.pop()
+
+
+class RetiredOptionTests(SynchronousTestCase):
+    def test_true_is_accepted(self):
+        self.assertIs(ClientOptions(strict_access=True, strict_waits=True).strict_access, True)
+
+    def test_false_names_the_step(self):
+        self.assertRaisesRegex(errors.ConfigError, "return True from the accept", ClientOptions, strict_access=False)
+        self.assertRaisesRegex(errors.ConfigError, "pass a longer wait_s", ClientOptions, strict_waits=False)
 
 
 class InterestTests(InProcessCase):
@@ -54,17 +67,18 @@ class InterestTests(InProcessCase):
         self.settle()
         self.assertEqual([event.value for event in events], [1])
 
-    def test_registration_ends_with_another_temporary_error(self):
-        ends = []
-        self.wait(self.client.register("answer", lambda call: 42, on_end=ends.append))
+    def test_registration_is_restored_after_another_temporary_error(self):
+        self.register()
         self.lose_session_and_refuse_once(errors.AuthUnavailable)
-        self.assertEqual([type(error) for error in ends], [errors.AuthUnavailable])
+        self.pass_time(RESTORE_RETRY_S)
+        self.assertEqual(self.wait(self.connect().call("answer")).value, 42)
+        self.assertEqual(len(self.flushLoggedErrors(errors.AuthUnavailable)), 1)
 
-    def test_subscription_ends_with_another_temporary_error(self):
+    def test_subscription_ends_with_an_error_that_is_not_temporary(self):
         ends = []
         self.wait(self.client.subscribe("news", on_end=ends.append))
-        self.lose_session_and_refuse_once(errors.AuthUnavailable)
-        self.assertEqual([type(error) for error in ends], [errors.AuthUnavailable])
+        self.lose_session_and_refuse_once(errors.Denied)
+        self.assertEqual([type(error) for error in ends], [errors.Denied])
 
     def test_first_registration_fails_with_a_temporary_error(self):
         self.plugin.refusals.append(errors.AuthUnavailable("the back end is down"))

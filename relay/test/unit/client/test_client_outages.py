@@ -175,8 +175,8 @@ class BindTimeoutTests(ConnectedCase):
         binding = self.bind_during_outage(REQUEST_TIMEOUT_S + 1, REQUEST_TIMEOUT_S + 2)
         self.failureResultOf(binding, errors.DeadlineExceeded)
 
-    def test_shorter_timeout_has_no_effect(self):
-        self.successResultOf(self.bind_during_outage(1, 2))
+    def test_shorter_timeout_ends_the_wait(self):
+        self.failureResultOf(self.bind_during_outage(1, 2), errors.DeadlineExceeded)
 
 
 class ClosingTests(ConnectedCase):

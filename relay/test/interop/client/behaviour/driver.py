@@ -223,8 +223,7 @@ class Command:
         def dispatch(call):
             return stream(call) if call.value["streams"] else handle(call)
 
-        options = {"wait_for_name": True} if waits else {}  # Earlier releases lack the option.
-        registration = await self.client.register(name, dispatch, on_end=self.emit_end, **options)
+        registration = await self.client.register(name, dispatch, on_end=self.emit_end, wait_for_name=waits)
         self.app.registrations[self.number] = registration
 
     async def unregister(self, handle):

@@ -23,7 +23,7 @@ from relay.test.support.servers.node_process import NodeProcess
 SECRET = "a secret for the behaviour tests, 32 bytes or more"
 WAIT_S = 30
 CONNECT_TIMEOUT_MS = 10_000
-ACTIONS = ("publish", "subscribe", "presence", "call", "register", "push", "consume", "manage")
+ACTIONS = ("publish", "subscribe", "presence", "call", "register", "push", "enqueue", "consume", "manage")
 
 
 @functools.cache
