@@ -10,7 +10,7 @@ import msgspec
 import msgspec.inspect as inspect
 
 from relay.config._markers import ADVANCED, has_marker
-from relay.config.auth import EVERYTHING, NOTHING
+from relay.config.auth import NOTHING
 from relay.config.loader import schema
 from relay.config.loader.load import RESTART
 from relay.config.types import NAME_BYTES_MAX, SECONDS_MAX, WHOLE_MAX, SecretRef
@@ -374,8 +374,6 @@ def _format_value(name: str, value: object) -> str:
         return "not set"
     if value is NOTHING:
         return "none"
-    if value == EVERYTHING:
-        return "everything but `bind`"
     if isinstance(value, msgspec.Struct) and not without_defaults(value):
         return ""  # The section's own table has the defaults.
     if isinstance(value, int | float) and not isinstance(value, bool):

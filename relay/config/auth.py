@@ -108,7 +108,13 @@ class Anonymous(Section, frozen=True, kw_only=True):
             "that give one; null: accept it only if the node has no other way to authenticate"
         ),
     ] = None
-    permissions: Annotated[Permit, Meta(description="permissions of anonymous sessions")] = EVERYTHING
+    permissions: Annotated[
+        Permit | UnsetType,
+        Meta(
+            description="permissions of anonymous sessions; if they are not set, everything but `bind`. A node that "
+            "has logins requires them"
+        ),
+    ] = UNSET
     authrole: AuthRole = ""
     any_realm: Annotated[
         bool,
@@ -117,6 +123,11 @@ class Anonymous(Section, frozen=True, kw_only=True):
             "`wamp.realms` decides"
         ),
     ] = False
+
+    @property
+    def permit(self) -> Permit:
+        """The permissions that apply, whether or not they are written."""
+        return EVERYTHING if self.permissions is UNSET else self.permissions
 
 
 class ListenerAnonymous(Section, frozen=True, kw_only=True):
@@ -360,8 +371,12 @@ class Role(Section, frozen=True, kw_only=True):
 
     name: Annotated[Name, Meta(description="role name (WAMP's authrole)")]
     permissions: Annotated[
-        Permit, Meta(description="permissions of sessions with this role; required unless rules or an authorizer apply")
-    ] = EVERYTHING
+        Permit | UnsetType,
+        Meta(
+            description="permissions of sessions with this role; if they are not set, rules or an authorizer must "
+            "restrict it"
+        ),
+    ] = UNSET
     realm: Annotated[str, Meta(description="realm in which the role exists; empty: all")] = ""
     authorizer: Annotated[
         str, Meta(description="procedure in the session's realm that must approve each action of this role")
@@ -369,6 +384,11 @@ class Role(Section, frozen=True, kw_only=True):
     rules: Annotated[
         tuple[UriRule, ...], Meta(description="instead of `authorizer`: rules that must allow each action of this role")
     ] = ()
+
+    @property
+    def permit(self) -> Permit:
+        """The permissions that apply, whether or not they are written."""
+        return EVERYTHING if self.permissions is UNSET else self.permissions
 
 
 class Procedures(Section, frozen=True, kw_only=True):

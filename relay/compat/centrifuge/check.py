@@ -19,7 +19,7 @@ def private_channel_warnings(config: Config) -> Iterator[str]:
     auth = config.auth
     permits = [(f"auth.jwt {issuer.name!r}", issuer.permissions) for issuer in auth.jwt]
     permits += [(f"auth.http {webhook.name!r}", webhook.permissions) for webhook in auth.http]
-    for setting, permit in (*permits, ("auth.anonymous", auth.anonymous.permissions)):
+    for setting, permit in (*permits, ("auth.anonymous", auth.anonymous.permit)):
         private_patterns = explicit_patterns(Permissions(permit), "subscribe", PRIVATE)
         if private_patterns:
             yield (

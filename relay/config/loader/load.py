@@ -23,7 +23,7 @@ import yaml
 
 from relay.config import Config, Listener
 from relay.config._markers import DIALED, has_marker
-from relay.config.auth import EVERYTHING, NOTHING
+from relay.config.auth import NOTHING
 from relay.config.loader import plugin_values, redaction, schema
 from relay.config.loader._reload import plan_reload, restart_settings
 from relay.config.loader._secret_text import SecretText as SecretText
@@ -519,7 +519,7 @@ def _map_secrets(
     Each secret is replaced by ``map_secret(secret, path)``, each address that relay dials by
     ``map_address(address, path)``, and every other setting by ``map_other(value)``.
     """
-    if value is EVERYTHING or value is NOTHING:
+    if value is NOTHING:
         return value  # Its identity tells the checks that the file has left `permissions` out.
     if isinstance(value, tuple):
         return tuple(

@@ -8,7 +8,7 @@ from typing import Final
 from zope.interface import implementer
 
 from relay.config import Listener
-from relay.config.auth import Anonymous, Permit
+from relay.config.auth import Anonymous
 from relay.core.auth.grant import Declined, Grant, check_permit, identity_of
 from relay.core.identity import Identity
 from relay.errors import BadName, Unauthenticated
@@ -57,14 +57,14 @@ class AnonymousAuthenticator:
         self._reserved = reserved
         self.has_credentials = has_credentials
 
-        check_permit(config.permissions, "auth.anonymous.permissions")
+        check_permit(config.permit, "auth.anonymous.permissions")
         for label, (settings, _) in self._by_listener.items():
-            check_permit(settings.permissions, f"listener {label}, anonymous.permissions")
+            check_permit(settings.permit, f"listener {label}, anonymous.permissions")
 
-    def permit_on(self, listener: str) -> Permit:
-        """Return the configured permissions of a listener's guests."""
+    def settings_on(self, listener: str) -> Anonymous:
+        """Return the settings of a listener's guests."""
         settings, _ = self._by_listener.get(listener, self._default)
-        return settings.permissions
+        return settings
 
     def authenticate(self, hello: Hello, peer: IPeer) -> Identity | None:
         """Return an anonymous identity in the realm named by ``hello``, or by default in the listener's realm."""
@@ -92,7 +92,7 @@ class AnonymousAuthenticator:
 
         try:
             return identity_of(
-                Grant(hello.user, hello.realm), method=NAME, permit=settings.permissions, authrole=settings.authrole
+                Grant(hello.user, hello.realm), method=NAME, permit=settings.permit, authrole=settings.authrole
             )
         except BadName as error:
             raise Unauthenticated(str(error)) from None

@@ -133,7 +133,7 @@ class ProcedureAuthenticator:
         listener_realms: Mapping[str, str] | None = None,
     ) -> None:
         for role in settings.roles:
-            check_permit(role.permissions, f"auth.procedures.roles, {role.name!r}")
+            check_permit(role.permit, f"auth.procedures.roles, {role.name!r}")
         self._settings = settings
         self._caller = caller
         self._passwords = passwords
@@ -275,7 +275,7 @@ class ProcedureAuthenticator:
         role = self._settings.find_role(name, realm)
         if role is None:
             raise LoginRefused(f"there is no role {name!r} (auth.procedures.roles)", NO_SUCH_ROLE)
-        return role.permissions
+        return role.permit
 
 
 def _uri_of_error(error: errors.ApplicationError) -> str:
@@ -404,12 +404,12 @@ def authorizer_for(auth: Auth, role: str, realm: str) -> Procedures | Role | Non
     return settings if settings.authorizer and role in settings.authorized_roles else None
 
 
-def is_unrestricted(auth: Auth, permit: Permit, role: str, realm: str) -> bool:
+def is_unrestricted(auth: Auth, permissions: Permit | msgspec.UnsetType, role: str, realm: str) -> bool:
     """Return whether neither written permissions, nor rules, nor an authorizer restrict ``role`` in ``realm``.
 
-    ``permit`` must be the object in the configuration. Only the default counts, and not a written copy of it.
+    ``permissions`` is the setting of the guests or of the role. Any written value is the operator's decision.
     """
-    return permit is EVERYTHING and authorizer_for(auth, role, realm) is None
+    return permissions is msgspec.UNSET and authorizer_for(auth, role, realm) is None
 
 
 class AuthorizerQuery(NamedTuple):

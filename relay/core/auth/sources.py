@@ -26,6 +26,7 @@ from hashlib import sha256
 from typing import Final, cast
 
 import attrs
+from msgspec import UNSET
 from zope.interface import implementer
 
 from relay.config.auth import EVERYTHING, Auth, Permit
@@ -175,22 +176,20 @@ class CredentialSources:
         )
 
     def check_restricted(self, identity: Identity) -> None:
-        """Raise ``Unauthenticated`` for a guest or a procedure's client whose permissions nobody has decided about.
-
-        Only the configuration can tell the default from a written copy, because sessions share their equal permits.
-        """
+        """Raise ``Unauthenticated`` for a guest or a procedure's client whose permissions nobody has written."""
         if identity.source_kind == ANONYMOUS and self._anonymous is not None:
             _, _, listener = identity.source.split(":", 2)
-            permit = self._anonymous.permit_on(listener)
+            guests = self._anonymous.settings_on(listener)
             has_logins = self._anonymous.has_credentials
-            if has_logins and is_unrestricted(self._config, permit, identity.known_as, identity.realm):
+            if has_logins and is_unrestricted(self._config, guests.permissions, identity.known_as, identity.realm):
                 raise Unauthenticated(
                     "guests would bypass the login with every permission; log in, or give them `permissions` in "
                     "auth.anonymous"
                 )
-        elif identity.source_kind in (ANY_ROLE, APPROVED_GUEST):
-            permit = self._entry_of_role(identity.authrole, identity.realm).permit
-            if is_unrestricted(self._config, permit, identity.known_as, identity.realm):
+        elif identity.source_kind in (ANY_ROLE, APPROVED_GUEST) and self._procedures is not None:
+            role = self._procedures.find_role(identity.authrole, identity.realm)
+            permissions = UNSET if role is None else role.permissions
+            if is_unrestricted(self._config, permissions, identity.known_as, identity.realm):
                 raise Unauthenticated(
                     f"the role {identity.known_as!r} would have every permission; give it `permissions`, `rules` or an "
                     "`authorizer` in auth.procedures.roles"
@@ -269,7 +268,7 @@ class CredentialSources:
         role = self._procedures.find_role(name, realm)
         if role is None:
             raise Unauthenticated(f"the role {name!r} was removed (auth.procedures.roles)")
-        return Entry(role.permissions)
+        return Entry(role.permit)
 
     def _add_sources(self, config: Auth, authenticator: IAuthenticator) -> None:
         name = authenticator.name

@@ -45,7 +45,7 @@ def identity_of_component(config: Config, component: Component) -> Identity:
     """Return the identity that the component's role gives it."""
     role = find_component_role(config, component)
     if role is not None:
-        identity = in_process_identity(component.realm, permit=role.permissions)
+        identity = in_process_identity(component.realm, permit=role.permit)
         return attrs.evolve(identity, authrole=role.name, own_permissions=False)
     # ``check_components`` refuses any other role, also in a reload. Should one get here, it may do nothing.
     return in_process_identity(component.realm, permit=ALL_PERMISSIONS if component.role == TRUSTED_ROLE else Permit())

@@ -15,8 +15,6 @@ import os
 import socket
 import tempfile
 from collections.abc import Callable, Sequence
-from functools import reduce
-from operator import getitem
 from typing import Any, Final
 
 import msgspec
@@ -24,12 +22,10 @@ from twisted.internet.interfaces import IReactorFDSet, IReadDescriptor
 from zope.interface import implementer
 
 from relay.config import Config
-from relay.config.auth import EVERYTHING, Anonymous, Role
 from relay.config.loader.load import follow_secrets
 from relay.config.loader.own_paths import record_private_paths
 from relay.config.loader.plugin_values import as_resolved
 from relay.errors import ConfigError
-from relay.node.checks.guards.sections import walk_sections
 from relay.util.fork_descriptors import mark_descriptor
 from relay.util.own_files import PrivatePath
 
@@ -84,21 +80,9 @@ def config_to_fd(config: Config, private_paths: Sequence[PrivatePath] = ()) -> i
         private_paths: The files that the receiver must not serve. It cannot derive all of them from ``config``.
     """
     with tempfile.TemporaryFile() as file:
-        file.write(_encode((_as_settings(config), private_paths)))
+        file.write(_encode((config, private_paths)))
         file.seek(0)
         return os.dup(file.fileno())
-
-
-def _as_settings(config: Config) -> Any:
-    """Convert ``config`` to plain values, without the ``permissions`` that default to everything.
-
-    Logins are refused with that default, but not with a written copy of it, so the receiver must be able to tell.
-    """
-    settings = msgspec.msgpack.decode(_encode(config))
-    for path, section in walk_sections(config):
-        if isinstance(section, Anonymous | Role) and section.permissions is EVERYTHING:
-            del reduce(getitem, path, settings)["permissions"]
-    return settings
 
 
 def config_from_fd(file: int) -> Config:

@@ -90,7 +90,7 @@ class ApiAccess:
 
         # Requests without a session would bypass an external authorizer or HTTP hooks, so they then get no permissions.
         authorizer = authorizer_for(config.auth, role, listener.realm)
-        permit = Permit() if config.http_hooks or authorizer else anonymous.permissions
+        permit = Permit() if config.http_hooks or authorizer else anonymous.permit
         return Caller(
             name="a program",
             address=request.caller.address,

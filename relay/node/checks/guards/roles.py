@@ -5,8 +5,10 @@ from __future__ import annotations
 import difflib
 from collections.abc import Iterator, Sequence
 
+from msgspec import UNSET
+
 from relay.config import Config
-from relay.config.auth import EVERYTHING, NOTHING, Anonymous, CallOut, Jwt, ListenerAnonymous, Procedures
+from relay.config.auth import NOTHING, Anonymous, CallOut, Jwt, ListenerAnonymous, Procedures
 from relay.config.loader.schema import dotted
 from relay.config.loader.suggestions import TYPO_SIMILARITY_MIN
 from relay.core.auth.chain import anonymous_settings_for, credential_settings, external_credential_setting
@@ -170,7 +172,7 @@ def _configured_roles(config: Config, procedures: Procedures) -> set[str]:
 
 def _permission_warnings(config: Config, procedures: Procedures) -> Iterator[str]:
     """Warn about the permissions of roles, which apply only to logins by the authenticator procedure."""
-    restricted = [role.name for role in procedures.roles if role.permissions is not EVERYTHING]
+    restricted = [role.name for role in procedures.roles if role.permissions is not UNSET]
     if not procedures.has_authenticator:
         component_roles = {component.role for component in config.components}
         for name in (name for name in restricted if name not in component_roles):

@@ -6,14 +6,14 @@ from collections.abc import Iterator
 
 from msgspec import Struct
 
-from relay.config.auth import EVERYTHING, NOTHING
+from relay.config.auth import NOTHING
 from relay.config.loader.schema import Path
 
 
 def walk_sections(section: Struct, path: Path = ()) -> Iterator[tuple[Path, Struct]]:
     """Yield ``section`` and every section in it, each with its path."""
-    if section is EVERYTHING or section is NOTHING:
-        return  # The defaults need no checks, and there may be many thousands of users.
+    if section is NOTHING:
+        return  # The default needs no checks, and there may be many thousands of users.
     yield path, section
     for name in section.__struct_fields__:
         value = getattr(section, name)

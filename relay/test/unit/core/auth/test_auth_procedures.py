@@ -1,10 +1,12 @@
 """Tests for authenticator and authorizer procedures, which a scripted WAMP client provides."""
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from msgspec import UNSET
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.config.auth import Anonymous, Auth, Procedures
+from relay.config.auth import EVERYTHING, Anonymous, Auth, Procedures
 from relay.dialects.challenge_auth import cra_signature, salted_key
+from relay.node.workers.control_channel import config_from_fd, config_to_fd
 from relay.test.support.fixtures.centrifuge import CentrifugeClient
 from relay.test.support.fixtures.credentials import token
 from relay.test.support.fixtures.logins import JWT, LoginNode, identity_of, refusal_of, succeeds
@@ -21,11 +23,17 @@ from relay.test.support.samples.wamp_codes import (
     WELCOME,
     YIELD,
 )
+from relay.test.support.settings import ALL_PERMISSIONS
 from relay.wire import kinds
 
 KEYS = {"right": Ed25519PrivateKey.generate(), "wrong": Ed25519PrivateKey.generate()}
 PUBLIC_KEYS = {name: key.public_key().public_bytes_raw().hex() for name, key in KEYS.items()}
-USERS = [{"name": "service", "secret": "right"}, {"name": "intern", "secret": "right", "authrole": "intern"}]
+USERS = [
+    {"name": "service", "secret": "right", "permissions": ALL_PERMISSIONS},
+    {"name": "intern", "secret": "right", "permissions": ALL_PERMISSIONS, "authrole": "intern"},
+]
+STAFF = {"name": "staff", "permissions": ALL_PERMISSIONS}
+GUESTS = {"allow_anonymous": True, "anonymous": {"permissions": {}}}
 REFUSE = object()
 
 
@@ -44,7 +52,7 @@ class ProcedureTestCase(SynchronousTestCase):
         """Start a node whose procedures return ``result``."""
         self.result = result
         self.calls = []
-        self.settings = {"authenticator": "app.decide", **procedures}
+        self.settings = {"authenticator": "app.decide", "roles": [STAFF], **procedures}
         self.node = LoginNode(self.mktemp(), wamp=USERS, procedures=self.settings, **(auth or {}))
         self.service = WampClient(self.node)
         self.service = self.log_in("wampcra", "right", "service")
@@ -141,7 +149,7 @@ class ReturnedCredentialTests(ProcedureTestCase):
 class GuestTests(ProcedureTestCase):
     def visit(self, result, methods=("anonymous",), **auth):
         roles = [{"name": "visitor", "permissions": {"subscribe": ["news"]}}]
-        self.start(result, {"allow_anonymous": True, **auth}, methods=methods, roles=roles)
+        self.start(result, GUESTS | auth, methods=methods, roles=roles)
         client = self.node.start_login()
         self.serve()
         return client
@@ -168,7 +176,7 @@ class GuestTests(ProcedureTestCase):
         self.assertEqual(self.node.start_login(token="junk").peer.closed, kinds.UNAUTHORIZED)
 
     def test_procedure_is_not_asked_by_default(self):
-        self.start(REFUSE, {"allow_anonymous": True})
+        self.start(REFUSE, GUESTS)
         self.assertIsNotNone(self.log_in("anonymous"))
 
     def test_reload_closes_guests_that_were_never_approved(self):
@@ -188,10 +196,8 @@ class GuestTests(ProcedureTestCase):
 
 
 class UnrestrictedRoleTests(ProcedureTestCase):
-    """``allow_unrestricted`` is off."""
-
     def start(self, auth=None, **procedures):
-        super().start("staff", auth, **{"allow_unrestricted": False, **procedures})
+        super().start("staff", auth, **{"roles": [], **procedures})
 
     def connect(self, **hello):
         client = self.node.start_login(**hello)
@@ -212,6 +218,25 @@ class UnrestrictedRoleTests(ProcedureTestCase):
         for restriction in ({"permissions": {}}, {"rules": [{"uri": "news"}]}, {"authorizer": "app.decide"}):
             self.start(roles=[{"name": "staff", **restriction}])
             self.assertIsNotNone(self.log_in("ticket"), restriction)
+
+    def test_role_may_be_given_everything_in_writing(self):
+        self.start(roles=[STAFF])
+        self.assertIsNotNone(self.log_in("ticket"))
+
+    def connect_to_a_worker(self, **hello):
+        """Connect after the configuration has been passed on as it is to a worker process."""
+        hub = self.node.core.hub
+        hub.reconfigure(config_from_fd(config_to_fd(hub.config, ())))
+        self.node.reload()
+        return self.connect(**hello)
+
+    def test_worker_refuses_a_role_without_permissions(self):
+        self.start(roles=[{"name": "staff"}])
+        self.assertIn("would have every permission", refusal_of(self.connect_to_a_worker(user="ann", password="right")))
+
+    def test_worker_refuses_a_guest_without_permissions(self):
+        self.start({"allow_anonymous": True})
+        self.assertIn("with every permission", refusal_of(self.connect_to_a_worker()))
 
     def test_role_that_the_common_authorizer_checks_is_admitted(self):
         self.start(authorizer="app.decide", authorized_roles=["staff"])
@@ -256,7 +281,7 @@ class ConfiguredRoleTests(ProcedureTestCase):
     def test_authorizer_is_told_a_dropped_name(self):
         auth = {"jwt": [JWT | {"authrole": "intern"}]}
         self.start(False, auth, authorizer="app.decide", authorized_roles=["intern"])
-        client = self.node.core.connect(token=token("ann"))
+        client = self.node.core.connect(token=token("ann", {"subscribe": ["**"], "bind": ["{user}"]}))
         self.assertTrue(succeeds(client, kinds.BIND))
         client.send(kinds.SUBSCRIBE, "salaries")
         self.serve()
@@ -274,8 +299,8 @@ class ConfiguredRoleTests(ProcedureTestCase):
 class SessionlessGuestTests(WebCase):
     """Majula's HTTP API serves local guests without a session, so no procedure can be asked about them."""
 
-    def publish_status(self, **procedures):
-        anonymous = Anonymous(authrole="visitor")
+    def publish_status(self, permissions=EVERYTHING, **procedures):
+        anonymous = Anonymous(authrole="visitor", permissions=permissions)
         self.use(auth=Auth(allow_anonymous=True, anonymous=anonymous, procedures=Procedures(**procedures)))
         status, _ = self.ask("/majula/pub", {"topic": "news", "msg": "hi"})
         return status
@@ -283,8 +308,8 @@ class SessionlessGuestTests(WebCase):
     def test_accepted_if_no_procedure_is_responsible(self):
         self.assertEqual(self.publish_status(authenticator="app.decide"), 200)
 
-    def test_refused_if_guests_must_be_restricted(self):
-        self.assertEqual(self.publish_status(authenticator="app.decide", allow_unrestricted=False), 401)
+    def test_refused_if_their_permissions_are_not_written(self):
+        self.assertEqual(self.publish_status(UNSET, authenticator="app.decide"), 401)
 
     def test_refused_if_the_authenticator_decides_about_guests(self):
         self.assertEqual(self.publish_status(authenticator="app.decide", methods=("anonymous",)), 401)
@@ -297,7 +322,7 @@ class RoleOfOneRealmTests(ProcedureTestCase):
     """A client of another protocol than WAMP names no realm, and so joins the listener's."""
 
     def log_in_by_password(self, realm_of_role):
-        self.start("staff", roles=[{"name": "staff", "realm": realm_of_role}])
+        self.start("staff", roles=[STAFF | {"realm": realm_of_role}])
         client = self.node.start_login(user="ann", password="right")
         self.serve()
         self.node.door.turn()
