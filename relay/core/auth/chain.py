@@ -126,6 +126,12 @@ def reachable_credential_settings(config: Auth) -> tuple[str, ...]:
     return tuple(setting for setting in credential_settings(config) if setting not in left_out)
 
 
+def has_logins(config: Config, plugins: Iterable[Any]) -> bool:
+    """Return whether any setting or plugin authenticates users."""
+    has_credentials = bool(credential_settings(config.auth) or external_credential_setting(config))
+    return has_credentials or bool(authenticating_plugins(plugins))
+
+
 def external_credential_setting(config: Config) -> str:
     """Return the name of the setting outside ``auth`` that configures credentials, or "" if there is none."""
     users = None if config.redis is None else config.redis.users

@@ -36,8 +36,8 @@ from relay.admin.rest import problems
 from relay.admin.rest.csrf import has_fetch_metadata, is_cross_origin
 from relay.config import Config
 from relay.config.auth import Permit
-from relay.core.auth.chain import anonymous_settings_for
-from relay.core.auth.dynamic import authorizer_for, decides_about_guests
+from relay.core.auth.chain import anonymous_settings_for, has_logins
+from relay.core.auth.dynamic import authorizer_for, decides_about_guests, is_unrestricted
 from relay.core.authorization import explicit_patterns, is_allowed
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
@@ -87,6 +87,9 @@ class ApiAccess:
         if config.api.this_machine != "auto" or not anonymous.enabled or decides_about_guests(config.auth):
             return self._keys.identify_caller(request)
         role = anonymous.authrole or "anonymous"
+        if is_unrestricted(config.auth, anonymous.permissions, role, listener.realm):
+            if has_logins(config, self._plugins):
+                return self._keys.identify_caller(request)
 
         # Requests without a session would bypass an external authorizer or HTTP hooks, so they then get no permissions.
         authorizer = authorizer_for(config.auth, role, listener.realm)

@@ -255,9 +255,9 @@ class UnrestrictedRoleTests(ProcedureTestCase):
         self.start({"allow_anonymous": True, "anonymous": {"permissions": {"subscribe": ["news"]}}})
         self.assertTrue(succeeds(self.connect(), kinds.SUBSCRIBE, "news"))
 
-    def test_guest_is_admitted_without_an_authenticator(self):
+    def test_guest_without_permissions_is_refused_beside_other_logins_too(self):
         self.start({"allow_anonymous": True}, authenticator="")
-        self.assertIsNotNone(self.log_in("anonymous"))
+        self.assertIsNone(self.log_in("anonymous"))
 
     def test_approved_guest_needs_a_restricted_role(self):
         self.start({"allow_anonymous": True}, methods=["anonymous"])
