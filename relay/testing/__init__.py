@@ -11,10 +11,12 @@ With pytest, use the ``relay_server`` fixture. ``docs/guides/testing.md`` is the
 
     server      starts and stops the node
     settings    adapts an application's configuration to a test
+    isolation   keeps the node away from the real site's servers and files
     _process    starts, probes and stops a server process
     watchdog    cleans up if the test process is killed
 """
 
+from relay.testing.isolation import FROM_FILE
 from relay.testing.server import RelayServer, StartupError
 
-__all__ = ["RelayServer", "StartupError"]
+__all__ = ["FROM_FILE", "RelayServer", "StartupError"]

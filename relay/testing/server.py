@@ -40,9 +40,12 @@ class RelayServer:
 
     Args:
         settings: Settings in the structure of the configuration file. They override the settings in ``config``.
+            The value ``FROM_FILE`` stands for the file's own, as in ``{"bridges": FROM_FILE}``.
         config: The application's configuration file. Its listeners, data directory and log file are replaced. If the
             first ``auth.jwt`` entry has a secret in plain text, that secret is kept. Otherwise the entry's key is
-            replaced with a random secret, so that tests can sign tokens.
+            replaced with a random secret, so that tests can sign tokens. Sections that reach other servers, such as
+            ``bridges``, ``webhooks``, ``cluster`` and ``redis``, apply only if ``settings`` names them. Those that
+            decide about access, ``auth`` and ``http_hooks``, always apply.
         key_name: The name of the entry of ``api.keys`` that your back end uses in production. ``api_key`` and the
             back ends then have exactly that entry's rights. Its hash is replaced, so tests need no production key.
         env: Extra environment variables for the node, such as secrets that the file refers to.

@@ -19,10 +19,10 @@ from relay.config._credentials import CREDENTIAL_KINDS
 from relay.config.auth import EVERYTHING
 from relay.config.loader.env import LEVEL, PREFIX
 from relay.config.loader.load import effective_value
+from relay.config.loader.retired import is_retired
 from relay.config.loader.schema import as_written
 from relay.errors import ConfigError
-
-Settings = dict[str, Any]
+from relay.testing.isolation import Settings, fill_from_file, isolate
 
 SECTIONS: Final = Config.__struct_fields__
 _KEY_SOURCES: Final = ("secret", "public_key_file", "jwks_url")
@@ -46,15 +46,16 @@ def for_test(file: Settings, extra: Mapping[str, Any], data: Path, ports: tuple[
         ports: The ports of the ``web`` and ``stream`` listeners.
     """
     for name in extra:
-        if name not in SECTIONS:
+        if not _is_section(name):
             close = difflib.get_close_matches(name, SECTIONS, 1)
             hint = f"; did you mean {close[0]}?" if close else ""
             raise ConfigError(f"settings: there is no setting {name}{hint}")
+    extra = fill_from_file(extra, file)
 
     # A call that a test leaves running must not delay the node until it is killed, without stopping its plugins.
     timing = {"drain_s": 0.2, "unready_s": 0, "handover_max_s": 0.2}
-    isolated = {"data": str(data), "log": {"file": ""}, "timing": timing}
-    settings = merge(merge(file, isolated), extra)
+    base = merge(isolate(file, extra), {"data": str(data), "timing": timing})
+    settings = merge(base, extra)
     settings["listeners"] = _listeners(file.get("listeners") or [], extra.get("listeners", []), ports)
 
     api = settings.get("api") or {}
@@ -147,4 +148,8 @@ def stop_deadline_s(settings: Settings, variables: Mapping[str, str]) -> float:
 
 def _overrides_setting(variable: str) -> bool:
     name = variable.removeprefix(PREFIX)
-    return variable.startswith(PREFIX) and (LEVEL in name or name.lower() in SECTIONS)
+    return variable.startswith(PREFIX) and (LEVEL in name or _is_section(name.lower()))
+
+
+def _is_section(name: str) -> bool:
+    return name in SECTIONS or is_retired((name,))

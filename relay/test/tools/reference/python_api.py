@@ -182,7 +182,8 @@ def backend_page() -> str:
 
 
 def testing_page() -> str:
-    return _page(TESTING, {"Classes": tuple(f"relay.testing:{name}" for name in relay.testing.__all__)})
+    classes = tuple(f"relay.testing:{name}" for name in relay.testing.__all__ if not name.isupper())
+    return _page(TESTING, {"Classes": classes})
 
 
 def plugin_page() -> str:
