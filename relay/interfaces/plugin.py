@@ -230,7 +230,6 @@ class IRelayPlugin(Interface):
         session_ended(session, reason)                the session ended
         before_message(session, message) -> Message   called for every session frame; may rewrite it
         after_message(session, message)               called after the message was routed
-        before_subscribe(session, name, message)      raise to reject the subscription
         before_read(session, channel)                 raise to keep the session from reading the channel in any way
         before_publish(session, message) -> Message   may rewrite the publication
         tick(now_s)                                   called every second, or every self.tick_s seconds if that is set
@@ -238,8 +237,7 @@ class IRelayPlugin(Interface):
     A plugin may set the attribute ``message_names`` to a list of patterns. ``before_message``, ``before_publish`` and
     ``after_message`` are then called only for publications, one-way messages and calls whose names match a pattern.
 
-    ``before_subscribe`` does not protect a channel's contents; use ``deny`` in the permissions, or ``before_read``.
-    That hook needs the attribute ``read_names``, which lists the patterns of the channels that it guards.
+    ``before_read`` needs the attribute ``read_names``, which lists the patterns of the channels that it guards.
     """
 
     name: str = Attribute("Label in logs, metrics and errors.")

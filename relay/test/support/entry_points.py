@@ -31,7 +31,7 @@ TRACED = {"traceparent": f"00-{TRACE_ID}-b7ad6b7169203331-01"}
 PAUSE_S = 0.02
 
 HANDLERS = ("call", "fast call", "push", "unknown", "stream")
-MESSAGE_HOOKS = ("before_message", "before_publish", "before_subscribe", "before_read", "after_message")
+MESSAGE_HOOKS = ("before_message", "before_publish", "before_read", "after_message")
 SESSION_HOOKS = ("accept", "authenticate", "session_started", "session_lost", "session_resumed", "session_ended")
 PLUGIN_METHODS = ("tick", "start", "stop", "changed", "singleton")
 CLIENT_CALLBACKS = ("provider", "job", "subscription", "on_push", "on_end", "on_state", "on_unclaimed")
@@ -331,7 +331,7 @@ class EntryPointCase(InProcessCase):
         self.plugins = create_plugins(self.script)
         self.start(
             *self.plugins,
-            rooms={"classes": [f"{__name__}:Game"], "await_closed": True},
+            rooms={"classes": [f"{__name__}:Game"]},
             components=[{"classname": f"{__name__}.Backend", "realm": "default", "role": "trusted"}],
             queues=[{"pattern": "jobs", "deliveries_max": 1}],
             **self.settings,
@@ -427,10 +427,6 @@ class EntryPointCase(InProcessCase):
 
     def _trigger_stream(self):
         return self.outside.call("stream", **TRACED)
-
-    async def _trigger_before_subscribe(self):
-        subscription = await self.outside.subscribe(f"news.{next(self._numbers)}", nothing)
-        await subscription.unsubscribe()
 
     async def _trigger_before_read(self):
         subscription = await self.outside.subscribe(f"staff.{next(self._numbers)}", nothing)

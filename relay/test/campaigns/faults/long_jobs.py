@@ -23,8 +23,8 @@ CLIENT_QUEUES: Final = {"outlasting.resuming": replace(PATIENT, resume=True), "o
 QUEUES: Final = (LONG_PLUGIN_QUEUE, *CLIENT_QUEUES)
 JOBS_PER_QUEUE: Final = 24
 """There are more jobs than consumers, so a new process gets one even before those of its predecessor have returned."""
-DEPLOYMENTS: Final = ((signal.SIGTERM, True), (signal.SIGUSR2, False), (signal.SIGTERM, False))
-"""For each deployment, its signal and the value of ``handlers.cancel_jobs`` with which it starts the nodes."""
+DEPLOYMENTS: Final = (signal.SIGTERM, signal.SIGUSR2, signal.SIGTERM)
+"""The signal of each deployment."""
 
 
 class LongJobs(Workload):
@@ -84,12 +84,10 @@ async def roll_three_times(scene: Scene) -> None:
     """Deploy three times, and stop each node while its plugin has a job that cannot finish."""
     jobs = scene.workloads["long_jobs"]
     await jobs.start_work()
-    for signal_number, cancels_jobs in DEPLOYMENTS:
+    for signal_number in DEPLOYMENTS:
         for node in scene.deployment.nodes.values():
             await scene.wait(partial(jobs.has_job, node), f"node {node.node} gets no long job")
             jobs.forget_job_of(node)
-            node.change["handlers"] = {"cancel_jobs": cancels_jobs}
-            node.write_config()
             await deploy(scene, node, signal_number)
             jobs.counts["stops"] += 1
     await scene.hold()

@@ -81,7 +81,7 @@ MODULES_WITH_ENTRIES = {
 }
 
 TRACED = {*entry_points.HANDLERS, *entry_points.MESSAGE_HOOKS, "provider", "job", "subscription", "on_push"}
-TRACED -= {"fast call", "before_subscribe", "before_read"}
+TRACED -= {"fast call", "before_read"}
 """The entry points that handle a message with a ``traceparent``. Neither WAMP nor the fast path carries one."""
 
 
@@ -333,7 +333,7 @@ class Properties:
 
     def test_clean_up_finishes_before_stop_which_runs_once(self):
         self.settings = {"timing": {"stop_max_s": 6}}  # Without a deadline, endless work leaves no time for this.
-        self.settings["handlers"] = {"discover": False, "cancel_start": True}
+        self.settings["handlers"] = {"discover": False}
 
         def observe(name):
             events = []

@@ -1,4 +1,4 @@
-"""The version of the defaults reaches a test's node, each of its workers, and their reloads."""
+"""The permissions in a file reach a test's node, each of its workers, and their reloads."""
 
 import asyncio
 import json
@@ -16,9 +16,9 @@ CONNECTION_COUNT = 30
 
 
 class WorkerDefaultsTests(SynchronousTestCase):
-    def write(self, version):
-        issuer = {"algorithms": ["HS256"], "secret": "s" * 32}
-        self.file.write_text(json.dumps({"defaults_version": version, "workers": 2, "auth": {"jwt": [issuer]}}))
+    def write(self, **issuer):
+        issuer |= {"algorithms": ["HS256"], "secret": "s" * 32}
+        self.file.write_text(json.dumps({"workers": 2, "auth": {"jwt": [issuer]}}))
 
     def count_denied(self, server):
         async def is_denied():
@@ -33,9 +33,9 @@ class WorkerDefaultsTests(SynchronousTestCase):
 
     def test_every_worker_follows_the_file(self):
         self.file = Path(self.mktemp() + ".json")
-        self.write(1)
+        self.write()
         with RelayServer(config=self.file) as server:
             self.assertEqual(self.count_denied(server), CONNECTION_COUNT)
-            self.write(0)
+            self.write(permissions={"subscribe": ["payroll"]})
             server.backend.request("node.reload")
             wait_until(lambda: self.count_denied(server) == 0, "all workers to reload")

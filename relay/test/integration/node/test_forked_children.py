@@ -87,22 +87,16 @@ def ordinary_settings():
 
 
 class ForkedChildTests(SynchronousTestCase):
-    def start_and_await_reports(self, **handlers):
-        node = NodeProcess({"workers": 2, "handlers": {"plugins": ["forker:Plugin"], **handlers}})
+    def start_and_await_reports(self):
+        node = NodeProcess({"workers": 2, "handlers": {"plugins": ["forker:Plugin"]}})
         self.addCleanup(node.close)
         (node.folder / "forker.py").write_text(PLUGIN)
         node.start()
         node.wait_until(lambda: len(list(node.folder.glob("*.report"))) == 2)
         return node
 
-    def test_child_finishes_its_work_after_sigterm_by_default(self):
-        node = self.start_and_await_reports()
-        statuses = [json.loads(file.read_text())["terminated"] for file in node.folder.glob("*.report")]
-        self.assertEqual(statuses, [0, 0])
-        self.assertTrue(node.ready())
-
     def test_children_of_each_worker_are_ordinary_processes(self):
-        node = self.start_and_await_reports(terminate_forks=True)
+        node = self.start_and_await_reports()
         ordinary = ordinary_settings()
         expected = {
             "at import": ordinary,

@@ -16,7 +16,7 @@ from relay.test.support.paths import DATA
 from relay.test.support.requirements import require
 from relay.test.support.samples.unusual_types import UNUSUAL_TYPES
 from relay.test.support.servers import npm, python_tools
-from relay.test.support.typed_replies import VERSION_1, TypedApplication, request_of
+from relay.test.support.typed_replies import TypedApplication, request_of
 
 SAMPLE = tomllib.loads((DATA / "sample_types.toml").read_text("utf-8"))["types"]
 TSC_OPTIONS = ("--strict", "--noEmit", "--skipDefaultLibCheck", "--target", "es2022", "--module", "nodenext")
@@ -32,8 +32,8 @@ def types_and_values():
     return [(module.Annotation, module.value) for module in modules] + [(each, None) for each in UNUSUAL_TYPES]
 
 
-def create_application(settings):
-    application = TypedApplication(**settings)
+def create_application():
+    application = TypedApplication()
     for index, (annotation, value) in enumerate(types_and_values()):
         application.add_result(f"give_{index}", annotation, value)
         application.add_argument(f"take_{index}", annotation)
@@ -66,7 +66,7 @@ class GeneratorTests(SynchronousTestCase):
 
     def test_real_replies_and_the_examples_compile(self):
         require("npm", "checkout")
-        application = create_application(VERSION_1)
+        application = create_application()
         document = application.describe()
         openapi_spec_validator.validate(document)
 
@@ -88,8 +88,7 @@ class GeneratorTests(SynchronousTestCase):
         self.run_program("node", "node_modules/typescript/bin/tsc", *TSC_OPTIONS, "page.ts")
 
     def test_python_client_keeps_every_operation_and_response(self):
-        for name, settings in (("default", {}), ("version_1", VERSION_1)):
-            application = create_application(settings)
-            kept, output = self.generate_python(name, application.describe())
-            self.assertEqual(kept, set(application.application.providers()), output)
-            self.assertNotIn("Warning", output)
+        application = create_application()
+        kept, output = self.generate_python("client", application.describe())
+        self.assertEqual(kept, set(application.application.providers()), output)
+        self.assertNotIn("Warning", output)

@@ -68,7 +68,6 @@ def settings_of(topology):
         "schedules": [{"name": "due", "cron": this_minute, "queue": "jobs.due", "value": "due", "missed_s": 1800}],
         "rooms": {
             "classes": [f"{APPLICATION}:{name}" for name in ("Table", "Tournament", "Ticker", "Poker")],
-            "require_hidden_fields": True,
         },
         "handlers": {"plugins": [f"{APPLICATION}:{name}" for name in plugins]},
         "proxy": {"pools": [{"name": "spare", "backends": [{"address": "tunnel:spare"}]}]},

@@ -117,12 +117,12 @@ class CompositionTests(HooksTestCase):
 
         hooks = self.hooks(
             Plugin("a", accept=lambda peer: calls.append(peer.address)),
-            Plugin("b", accept=waits, before_subscribe=lambda *args: calls.append(args[1:])),
+            Plugin("b", accept=waits, read_names=["room.*"], before_read=lambda *args: calls.append(args[1:])),
             Plugin("c", accept=lambda peer: calls.append("c")),
         )
 
-        self.assertIsNone(hooks.before_subscribe(self.session, "room.*", None))
-        self.assertEqual(calls, [("room.*", None)])
+        self.assertIsNone(hooks.before_read(self.session, "room.1"))
+        self.assertEqual(calls, [("room.1",)])
         result = hooks.accept(FakePeer())
         self.assertNoResult(result)
         self.assertEqual(calls[1:], ["127.0.0.1", "waits"])

@@ -16,11 +16,9 @@ from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, PositiveInt, SecretStr
 from twisted.internet.defer import succeed
 
-from relay.app import Application, route
-from relay.config import Handlers
+from relay.app import route
 from relay.errors import ApplicationError, BadBody, InternalError
 from relay.test.support.fixtures.app import AppTestCase, Point
-from relay.test.support.fixtures.links import capture_log_lines
 from relay.wire import kinds
 from relay.wire._handler_errors import encode_error
 from relay.wire.bodies import decode_body, encode_body
@@ -375,11 +373,6 @@ class RefusalTests(ShopCase):
 
 
 class ValidatedResultTests(ShopCase):
-    def setUp(self):
-        super().setUp()
-        self.app = Application(self.node, Handlers(validate_results=True), self.clock, self.metrics)
-        self.app.add(Shop())
-
     def test_undeclared_keys_are_left_out(self):
         self.assert_returns("dictionary", {"count": 2, "password": SECRET}, {"itemName": "tea", "count": 2})
 
@@ -404,22 +397,6 @@ class ResultTests(ShopCase):
         self.assertIsInstance(self.call("wrong_row").error, InternalError)
         [failure] = self.flushLoggedErrors(TypeError)
         self.assertEqual(str(failure.value), "the result does not fit the return annotation: count: int_parsing")
-
-    def test_dictionary_is_sent_whole(self):
-        for row in ({"count": 2, "note": "extra"}, {"count": None, "note": "extra"}):
-            self.assert_returns("dictionary", row, row)
-
-    def test_undeclared_key_gets_one_warning_without_its_value(self):
-        lines = capture_log_lines(self)
-        self.assert_returns("dictionary", {"count": 2}, {"count": 2})
-        self.assertEqual(lines, [])
-
-        row = {"count": 2, "password": SECRET}
-        for _ in range(2):
-            self.assert_returns("dictionary", row, row)
-        [warning] = lines
-        self.assertIn("dictionary has sent the key 'password'", warning)
-        self.assertNotIn(SECRET, warning)
 
     def test_dumped_model_keeps_the_names_of_its_fields(self):
         self.assert_returns("dumped", {}, {"order_id": 7})

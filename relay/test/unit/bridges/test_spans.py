@@ -254,7 +254,7 @@ class SpanTests(ApiCase):
 
     def test_message_stays_in_trace_after_slow_hook(self):
         waiting: Deferred[None] = Deferred()
-        plugin = type("Plugin", (), {"name": "slow", "before_subscribe": staticmethod(lambda *args: waiting)})()
+        plugin = type("Plugin", (), {"name": "slow", "before_message": staticmethod(lambda *args: waiting)})()
         self.core.hooks.use([plugin])
         happened: list[str] = []
         self.core.hub.on_lifecycle_event = lambda occurrence: happened.append(

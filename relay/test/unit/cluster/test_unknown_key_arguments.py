@@ -1,6 +1,4 @@
-"""Tests that an unknown argument of a key-value procedure gets a warning, or is refused."""
-
-from typing import Any
+"""Tests that an unknown argument of a key-value procedure is refused."""
 
 import msgspec
 from twisted.trial.unittest import SynchronousTestCase
@@ -8,19 +6,15 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay import errors
 from relay.app import Application
 from relay.app.routing import routes_of
-from relay.app.unknown_arguments import WARNING_PERIOD_S
 from relay.cluster.coordination.key_group import KeyGroupProcedures
 from relay.cluster.coordination.procedures import KeyValueProcedures
 from relay.cluster.kv.commands import Limits
 from relay.config import Handlers
-from relay.config.loader.load import load_settings
 from relay.core.metrics import Metrics
 from relay.core.rpc.system_access import SystemProcedureGuard
 from relay.test.support.fakes_raft import FakeCluster
 from relay.test.support.fixtures.core import Core, FakeClient
-from relay.test.support.fixtures.links import capture_log_lines
 from relay.wire import kinds
-from relay.wire.bodies import decode_body
 
 ARGUMENTS = {
     "put": {"key": "a", "value": "1"},
@@ -50,11 +44,11 @@ MISPLACED = {"compare": [{"key": "a", "what": "mod", "value": "7"}]}
 
 
 class UnknownArgumentTests(SynchronousTestCase):
-    def start(self, handlers):
+    def setUp(self):
         core = self.core = Core()
         self.cluster = FakeCluster(core.clock, write_timeout_s=1.0)
         self.keys = self.cluster.keys[2]
-        application = Application(core.node, handlers, core.clock, Metrics())
+        application = Application(core.node, Handlers(), core.clock, Metrics())
         self.addCleanup(application.stop)
         application.add(KeyValueProcedures(self.keys), own=True)
         application.add(KeyGroupProcedures(self.keys, dict, Limits()), "$raft.group", own=True)
@@ -63,15 +57,11 @@ class UnknownArgumentTests(SynchronousTestCase):
         self.client = FakeClient(core)
         self.client.peer.transport = "tcp"
         self.client.hello()
-        self.log = capture_log_lines(self)
 
     def call(self, name, arguments, codec=kinds.JSON):
         seq = self.client.send(kinds.PULL, f"$raft.{name}", ENCODERS[codec](arguments), codec=codec)
         self.cluster.run(0.1)
         return self.client.reply_to(seq)
-
-    def warnings(self):
-        return [line for line in self.log if "has no argument" in line]
 
     def assert_refused(self, reply, words):
         self.assertEqual(reply.get(kinds.ERROR_CODE), errors.BadBody.code)
@@ -82,62 +72,31 @@ class UnknownArgumentTests(SynchronousTestCase):
         names = {route.names[0].removeprefix("$raft.") for route in routes}
         self.assertEqual(names, {*ARGUMENTS, *ALWAYS_STRICT, *WITHOUT_ARGUMENTS})
 
-    def test_version_2_refuses_it_in_each_procedure_and_encoding(self):
-        self.start(load_settings({"defaults_version": 2}, {}).handlers)
+    def test_it_is_refused_in_each_procedure_and_encoding(self):
         for name, arguments in (ARGUMENTS | ALWAYS_STRICT).items():
             for codec in ENCODERS:
                 for prefix in ("", "group."):
                     self.assert_refused(self.call(prefix + name, arguments | WHEN, codec), "when")
         self.assertIsNone(self.keys.state.keys.get("a"))
 
-    def test_strict_node_runs_a_call_with_known_arguments(self):
-        self.start(Handlers(strict_key_arguments=True))
+    def test_call_with_known_arguments_runs(self):
         for codec in ENCODERS:
             self.call("txn", ARGUMENTS["txn"], codec)
         self.assertEqual(self.keys.state.keys.get("a").version, len(ENCODERS))
 
-    def test_version_1_ignores_it_with_a_warning(self):
-        self.start(load_settings({"defaults_version": 1}, {}).handlers)
-        reply = self.call("txn", ARGUMENTS["txn"] | WHEN)
-        self.assertTrue(decode_body(reply.body, reply.codec, Any)["succeeded"])
-        (warning,) = self.warnings()
-        self.assertIn("$raft.txn has no argument of the name that a caller used; it takes then, compare", warning)
-        self.assertNotIn("when", warning)
-
     def test_operand_in_the_wrong_field_is_refused(self):
-        self.start(Handlers(strict_key_arguments=True))
         for codec in ENCODERS:
             self.assert_refused(self.call("txn", ARGUMENTS["txn"] | MISPLACED, codec), "it takes number")
         self.assertIsNone(self.keys.state.keys.get("a"))
 
-    def test_operand_in_the_wrong_field_is_otherwise_ignored_with_a_warning(self):
-        self.start(Handlers())
-        self.call("txn", ARGUMENTS["txn"] | MISPLACED)
-        self.assertIsNotNone(self.keys.state.keys.get("a"))
-        self.assertEqual(len(self.warnings()), 1)
-
     def test_empty_operand_beside_the_right_one_is_accepted(self):
-        self.start(Handlers(strict_key_arguments=True))
         self.call("txn", ARGUMENTS["txn"] | {"compare": [{"key": "a", "what": "mod", "number": 0, "value": ""}]})
         self.assertIsNotNone(self.keys.state.keys.get("a"))
 
-    def test_warning_is_throttled_for_each_procedure(self):
-        self.start(Handlers())
-        for name in ("get", "get", "get", "range"):
-            self.call(name, ARGUMENTS[name] | WHEN)
-        self.assertEqual(len(self.warnings()), 2)
-
-        self.core.clock.rightNow += WARNING_PERIOD_S
-        self.call("get", ARGUMENTS["get"] | WHEN)
-        self.assertIn("and 2 more", self.warnings()[-1])
-
     def test_long_name_is_shortened(self):
-        self.start(Handlers(strict_key_arguments=True))
         reply = self.call("range", {"x" * 1000: 1})
         self.assert_refused(reply, "has no argument 'xxx")
         self.assertLess(len(reply.body), 300)
 
-    def test_invalid_argument_is_refused_without_a_warning(self):
-        self.start(Handlers())
+    def test_invalid_argument_is_refused(self):
         self.assert_refused(self.call("get", {"key": 1}), "Expected `str`")
-        self.assertEqual(self.warnings(), [])

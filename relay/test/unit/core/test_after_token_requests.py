@@ -49,9 +49,9 @@ class AfterTokenRequestTests(SynchronousTestCase):
         self.assertEqual(error_code_of(self.ann.reply_to(seq)), errors.Refused.code)
         self.assertEqual(self.seen, [kinds.BIND])
 
-    def test_hook_runs_last_if_before_subscribe_waits_too(self):
+    def test_hook_runs_last_if_before_message_waits_too(self):
         approval, verification = Deferred(), Deferred()
-        self.core.hooks.before_subscribe = lambda session, name, message: approval
+        self.core.hooks.before_message = lambda session, message: approval.addCallback(lambda _: message)
         self.request(kinds.SUBSCRIBE, verification)
         approval.callback(None)
         self.assertEqual(self.seen, [])

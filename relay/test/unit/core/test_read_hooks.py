@@ -121,28 +121,3 @@ class SeveralGuardsTests(ChannelAccessCase):
         for kind in (kinds.HISTORY, kinds.PRESENCE):
             self.assertEqual(self.result(self.connect("eve", READER), kind, "private.1"), "denied")
             self.assertEqual(self.result(self.connect("ann", READER), kind, "private.1"), "ok")
-
-
-class Counter:
-    name = "counter"
-
-    def __init__(self):
-        self.calls = []
-
-    def before_subscribe(self, session, name, message):
-        self.calls.append((name, message.kind))
-
-
-class BeforeSubscribeTests(ChannelAccessCase):
-    def test_it_gets_each_subscription_as_it_was_written_and_no_read(self):
-        for guards in ([], [Guard("staff.*")]):
-            counter = Counter()
-            self.start([counter, *guards], http_hooks=[])
-            ann = self.connect("ann", READER)
-            for kind in READS:
-                self.result(ann, kind, "staff.1")
-            names = ["staff.1", "staff.1", "news.*", "$group.g.staff.2"]
-            for name in names:
-                self.result(ann, kinds.SUBSCRIBE, name)
-            self.enter(ann, "staff.3")
-            self.assertEqual(counter.calls, [(name, kinds.SUBSCRIBE) for name in (*names, "staff.3")])

@@ -1,11 +1,9 @@
 """Tests who may open a view of last values, who is asked about it, and when it ends."""
 
 import attrs
-from twisted.internet.defer import Deferred
 
 from relay.core.authorization import RESPONSE_CHANNEL_PREFIX
 from relay.core.channels.last_value_views import WAIT_S
-from relay.errors import Denied
 from relay.test.support.fixtures.channel_access import READER, ChannelAccessCase, Guard
 from relay.test.support.fixtures.credentials import Credentials, token
 from relay.test.support.fixtures.views import Viewer
@@ -22,16 +20,11 @@ class Recorder:
 
     def __init__(self):
         self.calls = []
-        self.decide = lambda: None
 
     def before_message(self, session, message):
         if message.kind == kinds.LAST_VALUES:
             self.calls.append("before_message")
         return message
-
-    def before_subscribe(self, session, name, message):
-        self.calls.append(f"before_subscribe {name}")
-        return self.decide()
 
     def after_message(self, session, message):
         if message.kind == kinds.LAST_VALUES:
@@ -256,18 +249,4 @@ class PluginTests(AccessCase):
         self.viewer.open()
         self.viewer.ask(immediate=True)
         self.viewer.ask(close=True)
-        self.assertEqual(self.plugin.calls, ["before_message", "before_subscribe room.*", "after_message"])
-
-    def test_before_subscribe_can_refuse_later(self):
-        answer = Deferred()
-        self.plugin.decide = lambda: answer
-        self.assertEqual(self.viewer.open(), "waiting")
-        answer.errback(Denied("not for you"))
-        self.assertEqual((self.viewer.result(), self.viewer.ask()), ("denied", "not_found"))
-
-    def test_before_subscribe_can_agree_later(self):
-        answer = Deferred()
-        self.plugin.decide = lambda: answer
-        self.viewer.open()
-        answer.callback(None)
-        self.assertEqual(self.viewer.result(), "ok")
+        self.assertEqual(self.plugin.calls, ["before_message", "after_message"])

@@ -46,7 +46,7 @@ TABLE = {
 
 EXEMPT = {
     "It gets relay's own objects, and its result is sent to nobody.": (
-        "before_message before_publish before_subscribe before_read after_message "
+        "before_message before_publish before_read after_message "
         "accept authenticate session_started session_lost session_resumed session_ended "
         "tick start stop singleton on_end on_state created admit joined step left closed"
     ),
@@ -110,7 +110,6 @@ class TableCase(InProcessCase):
         self.patch(sys.modules[__name__], "SharedState", self.application.room_classes["SharedState"])
         self.start(
             self.application.plugin,
-            defaults_version=2,
             auth={"jwt": [{"secret": SECRET, "algorithms": ["HS256"], "permissions": EVERYTHING}]},
             rooms={"classes": [f"{__name__}:Game", f"{__name__}:SharedState"]},
             queues=[{"pattern": "jobs", "deliveries_max": 1}],

@@ -34,9 +34,9 @@ class SlowCensor(Censor):
 
 
 class CompressedBodyTests(InProcessCase):
-    def start_with(self, censor, version=2):
+    def start_with(self, censor):
         self.censor = censor
-        self.start(censor, handlers={"discover": False}, defaults_version=version)
+        self.start(censor, handlers={"discover": False})
         censor.clock = self.clock
         self.client = self.connect_outside(ClientOptions(resume=False))
 
@@ -69,8 +69,3 @@ class CompressedBodyTests(InProcessCase):
     def test_body_that_no_hook_inspects_is_not_decompressed(self):
         self.start_with(Censor())
         self.assertIs(*self.inspect(b"not gzip", name="other"))
-
-    def test_earlier_defaults_leave_the_body_as_sent(self):
-        self.start_with(Censor(), version=1)
-        message, _ = self.inspect(filters.wrap(b"darn", GZIP))
-        self.assertEqual(self.censor.seen, [message.body])

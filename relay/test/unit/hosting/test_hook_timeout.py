@@ -60,7 +60,7 @@ class GuardTests(TimeoutCase):
     def request(self, hook):
         if hook in ("accept", "authenticate"):
             return self.open_outside()
-        if hook in ("before_subscribe", "before_read"):
+        if hook == "before_read":
             return self.client.subscribe("news")
         return self.client.publish("news", 1)
 

@@ -30,6 +30,7 @@ class Orders:
 
 class Shop:
     name = "shop"
+    read_names = ("news",)
 
     def __init__(self):
         self.orders = Orders()
@@ -40,7 +41,7 @@ class Shop:
     async def start(self, node):
         return Deferred()  # As from ``LoopingCall.start``, which is not waited for.
 
-    async def before_subscribe(self, session, name, message):
+    async def before_read(self, session, channel):
         return self.orders.gate
 
 

@@ -17,7 +17,6 @@ from relay.core.rpc.system_access import SystemProcedureGuard
 from relay.node.cluster.app_config import TEXT_LETTERS_MAX, AppConfig, Format, encode_entry
 from relay.test.support.fakes_raft import FakeCluster
 from relay.test.support.fixtures.core import Core, FakeClient
-from relay.test.support.fixtures.links import capture_log_lines
 from relay.wire import kinds
 
 
@@ -83,13 +82,7 @@ class ProcedureTests(SynchronousTestCase):
             {"name": "shop", "revision": revision, "format": "yaml", "text": "open: true", "value": {"open": True}},
         )
 
-    def test_misspelt_revision_is_ignored_with_a_warning(self):
-        log = capture_log_lines(self)
-        self.assertIn("revision", self.call(self.ops, "put", name="shop", text="1", revison=7))
-        self.assertIn("$config.put has no argument of the name that a caller used", "".join(log))
-
-    def test_strict_node_refuses_a_misspelt_revision(self):
-        self.start(Handlers(strict_key_arguments=True))
+    def test_misspelt_revision_is_refused(self):
         self.assertEqual(self.call(self.ops, "put", name="shop", text="1", revison=7), errors.BadBody.code)
 
     def test_revision_is_refused_where_it_would_have_no_effect(self):

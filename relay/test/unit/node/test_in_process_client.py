@@ -212,7 +212,7 @@ class PipeTests(InProcessCase):
 class HookTests(InProcessCase):
     def start_watching(self):
         seen = []
-        names = "accept session_started session_ended before_message after_message before_publish before_subscribe"
+        names = "accept session_started session_ended before_message after_message before_publish"
         hooks = {name: lambda plugin, *_, name=name: seen.append(name) for name in names.split()}
         self.start(type("Watching", (), {"name": "watching", **hooks})())
         return seen
@@ -230,7 +230,7 @@ class HookTests(InProcessCase):
     def test_hooks_still_run_for_other_clients(self):
         seen = self.start_watching()
         self.use(self.connect_outside())
-        self.assertEqual(len(set(seen)), 7)
+        self.assertEqual(len(set(seen)), 6)
 
     def test_http_hooks_are_not_asked(self):
         url = "http://127.0.0.1:1/"

@@ -278,21 +278,18 @@ class JournalTests(SynchronousTestCase):
         return path.read_text().splitlines()
 
     def test_entry_has_its_priority(self):
-        lines = self.written(Log(journal_priorities=True), log_level=LogLevel.warn, log_format="a\n<0>b")
+        lines = self.written(Log(), log_level=LogLevel.warn, log_format="a\n<0>b")
         self.assertEqual(lines, [f"<4>{MOMENT} warn  relay.core.sessions: a\\n<0>b"])
 
     def test_traceback_has_the_priority_of_its_entry(self):
-        lines = self.written(Log(journal_priorities=True), log_level=LogLevel.error, log_failure=Failure(KeyError()))
+        lines = self.written(Log(), log_level=LogLevel.error, log_failure=Failure(KeyError()))
         self.assertGreater(len(lines), 1)
         self.assertEqual({line[:3] for line in lines}, {"<3>"})
 
-    def test_earlier_defaults_add_no_priority(self):
-        self.assertTrue(self.written(Log())[0].startswith(MOMENT))
-
     def test_redirected_output_gets_no_priority(self):
-        self.assertTrue(self.written(Log(journal_priorities=True), is_journal=False)[0].startswith(MOMENT))
+        self.assertTrue(self.written(Log(), is_journal=False)[0].startswith(MOMENT))
 
     def test_log_file_gets_no_priority(self):
         file = Path(self.mktemp())
-        self.written(Log(journal_priorities=True, file=str(file)))
+        self.written(Log(file=str(file)))
         self.assertTrue(file.read_text().startswith(MOMENT))

@@ -85,8 +85,8 @@ class StopCase(InProcessCase):
     def setUp(self):
         self.events = []
 
-    def start_node(self, *plugins, cancel_start=False, **timing):
-        handlers = {"discover": False, "cancel_start": cancel_start}
+    def start_node(self, *plugins, **timing):
+        handlers = {"discover": False}
         self.start(*plugins, handlers=handlers, timing={"unready_s": 0, "drain_s": 0, **timing})
 
     def begin_stop(self):
@@ -296,7 +296,7 @@ class HookTests(StopCase):
             def stop(plugin):  # noqa: N805
                 plugin.is_stopped = True
 
-        self.start_node(Looping(), cancel_start=True, stop_max_s=55)
+        self.start_node(Looping(), stop_max_s=55)
         self.begin_stop()
         self.assert_stops_after(GRACE_S + CLEANUP_S_MAX)
 
@@ -368,7 +368,7 @@ class StartTests(StopCase):
         self.assert_stops_after(0)
 
     def test_endless_start_can_be_cancelled_and_later_plugins_are_left_alone(self):
-        self.start_node(Plugin(self, start=FOR_EVER_S), Plugin(self, "later"), cancel_start=True, stop_max_s=55)
+        self.start_node(Plugin(self, start=FOR_EVER_S), Plugin(self, "later"), stop_max_s=55)
         self.begin_stop()
         self.assert_stops_after(6)
         self.assertEqual(self.events, ["shop.start began", "shop.start ended", "shop.stop began", "shop.stop ended"])

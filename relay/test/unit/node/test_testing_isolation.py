@@ -29,7 +29,7 @@ OUTSIDE = {
     "registry": {"kind": "etcd"},
     "teleport_servers": [{"address": "teleport.example:9090"}],
     "tracing": {"url": URL},
-    "webhooks": [{"name": "shop", "url": URL}],
+    "webhooks": [{"name": "shop", "secret": SECRET, "url": URL}],
 }
 KEPT = {
     ("auth", "jwt", "jwks_url"),
@@ -127,7 +127,9 @@ class AskingTests(IsolationCase):
         self.assertRaisesRegex(ConfigError, "bridges is FROM_FILE", self.configure, {}, bridges=FROM_FILE)
 
     def test_tests_own_list(self):
-        (webhook,) = self.configure(OUTSIDE, webhooks=[{"name": "test", "url": "http://127.0.0.1:1/"}]).webhooks
+        (webhook,) = self.configure(
+            OUTSIDE, webhooks=[{"name": "test", "secret": SECRET, "url": "http://127.0.0.1:1/"}]
+        ).webhooks
         self.assertEqual(webhook.url, "http://127.0.0.1:1/")
 
     def test_tests_own_section_is_merged_with_the_files(self):

@@ -7,14 +7,12 @@ from typing import TYPE_CHECKING, Annotated, Generic, TypeVar
 
 import msgspec
 from pydantic import BaseModel, Field, RootModel, field_serializer, field_validator
-from twisted.logger import capturedLogs, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.errors import ConfigError
 from relay.interfaces import IRelayPlugin, implementer
 from relay.rooms import Room, backend_method
 from relay.test.support.fixtures.in_process import InProcessCase
-from relay.test.support.fixtures.links import capture_log_lines
 from relay.test.support.scenarios.config_commands import CommandCase
 from relay.wire.typed.results.shapes import shape_of
 from relay.wire.typed.unenforced import parameter_gaps, result_gaps
@@ -95,12 +93,15 @@ def show_receipt(call) -> Receipt:
 
 
 PLUGIN = {"handlers": {"discover": False, "plugins": [f"{__name__}:Shop"]}}
-PLUGIN_GAPS = ["Orders.place: msgspec decodes its parameter order", "Orders.receipt: the field Receipt.account is sent"]
+PLUGIN_GAPS = [
+    "Orders.place: msgspec decodes its parameter order",
+    "Orders.receipt: the field Receipt.account cannot be filtered",
+]
 ROOM = {"rooms": {"classes": [f"{__name__}:Table"]}}
 ROOM_GAPS = [
     "Table.input: msgspec decodes its parameter value",
-    "Table.asked: the field Receipt.account is sent",
-    "the results of Table.view are sent whole",
+    "Table.asked: the field Receipt.account cannot be filtered",
+    "the results of Table.view cannot be filtered",
     "Table.deal: relay ignores the Field() that is the default",
 ]
 ASKING = {"rooms": {"classes": [f"{__name__}:Asking"]}}
@@ -176,17 +177,12 @@ class FindingTests(SynchronousTestCase):
 
 class StartTests(InProcessCase):
     def refusal(self, **settings):
-        return str(self.assertRaises(ConfigError, self.start, defaults_version=2, **settings)).splitlines()
+        return str(self.assertRaises(ConfigError, self.start, **settings)).splitlines()
 
-    def test_version_1_warns_once(self):
-        with capturedLogs() as events:
-            self.start(defaults_version=1, **PLUGIN, **ROOM)
-        assert_each_once(self, PLUGIN_GAPS + ROOM_GAPS, map(formatEvent, events))
-
-    def test_version_2_refuses_a_plugin(self):
+    def test_node_refuses_a_plugin(self):
         assert_each_once(self, PLUGIN_GAPS, self.refusal(**PLUGIN))
 
-    def test_version_2_refuses_an_alias_on_a_parameter(self):
+    def test_node_refuses_an_alias_on_a_parameter(self):
         def place(self, item: Annotated[str, Field(alias="itemName")], count: int = Field(1, validation_alias="n")):
             pass
 
@@ -195,45 +191,30 @@ class StartTests(InProcessCase):
         assert_each_once(self, expected, self.refusal(**PLUGIN))
         self.flushWarnings()
 
-    def test_version_2_refuses_a_room(self):
+    def test_node_refuses_a_room(self):
         assert_each_once(self, ROOM_GAPS, self.refusal(**ROOM))
 
-    def test_version_2_refuses_the_parameter_of_asked(self):
+    def test_node_refuses_the_parameter_of_asked(self):
         [line] = self.refusal(**ASKING)
         self.assertIn("Asking.asked: msgspec decodes its parameter value", line)
-        self.assertIn("handlers.strict_annotations", line)
 
-    def test_version_1_warns_of_a_clients_handler(self):
-        self.start(defaults_version=1)
-        lines = capture_log_lines(self)
-        self.wait(self.connect().register("show", show_receipt))
-        assert_each_once(self, ["show_receipt: the field Receipt.account is sent"], lines)
-
-    def test_version_2_refuses_a_clients_handler(self):
-        self.start(defaults_version=2)
+    def test_node_refuses_a_clients_handler(self):
+        self.start()
         error = self.assertRaises(ConfigError, self.wait, self.connect().register("show", show_receipt))
-        self.assertIn("show_receipt: the field Receipt.account is sent", str(error))
+        self.assertIn("show_receipt: the field Receipt.account cannot be filtered", str(error))
 
 
 class CheckTests(CommandCase):
     def check(self, **settings):
         return json.loads(self.run_command("check", "--json", self.file(json.dumps(settings))).stdout)
 
-    def test_version_1_has_notes(self):
-        handlers = PLUGIN["handlers"] | {"costly_body_bytes_max": 1024}  # This lets the check call ``routes``.
-        notes = self.check(defaults_version=1, handlers=handlers, **ROOM)["notes"]
-        assert_each_once(self, PLUGIN_GAPS + ROOM_GAPS, notes)
-
-    def test_version_2_has_errors(self):
-        assert_each_once(self, PLUGIN_GAPS + ROOM_GAPS, self.check(defaults_version=2, **PLUGIN, **ROOM)["problems"])
+    def test_each_gap_is_an_error(self):
+        assert_each_once(self, PLUGIN_GAPS + ROOM_GAPS, self.check(**PLUGIN, **ROOM)["problems"])
 
     def test_handler_that_stops_the_start_is_an_error(self):
         handlers = {"discover": False, "plugins": [f"{__name__}:Bank"]}
-        (problem,) = self.check(defaults_version=2, handlers=handlers)["problems"]
+        (problem,) = self.check(handlers=handlers)["problems"]
         self.assertIn("its type annotations cannot be resolved", problem)
-
-    def test_unchecked_request_has_a_note(self):
-        assert_each_once(self, ["Asking.asked: players can pass anything"], self.check(**ASKING)["notes"])
 
 
 class DecoratorTests(SynchronousTestCase):

@@ -129,6 +129,7 @@ SITE = {
     "handlers": {"discover": False, "plugins": [f"{__name__}:Shop"]},
     "rooms": {"classes": [f"{__name__}:Table"]},
 }
+UNLIMITED = SITE["handlers"] | {"costly_body_bytes_max": None}
 COSTLY_METHODS = ["input", "lone", "nested", "serve", "several"]
 
 
@@ -204,7 +205,7 @@ class NodeTests(InProcessCase):
         self.assertIn(SETTING, str(self.assertRaises(BadBody, function, *arguments)))
 
     def test_each_kind_of_parameter_is_limited(self):
-        self.start(defaults_version=2, **SITE)
+        self.start(**SITE)
         self.assert_limited(self.call, "lone", LARGE)
         self.assert_limited(self.call, "several", {"order": LARGE})
         self.assert_limited(self.call, "nested", {"order": LARGE})
@@ -212,7 +213,7 @@ class NodeTests(InProcessCase):
         self.assert_limited(method.decode_arguments, json.dumps({"order": LARGE}).encode())
 
     def test_event_that_a_plugin_decodes_is_limited_until_the_node_stops(self):
-        self.start(defaults_version=2)
+        self.start()
         events = []
         self.wait(self.connect().subscribe("orders", events.append))
         self.wait(self.connect_outside().publish("orders", LARGE))
@@ -222,15 +223,15 @@ class NodeTests(InProcessCase):
         self.assertEqual(events[0].decode(Initialized).lines, LARGE["lines"])
 
     def test_ordinary_model_has_no_limit(self):
-        self.start(defaults_version=2, **SITE)
+        self.start(**SITE)
         self.assertEqual(self.call("plain", LARGE), LIMIT)
 
-    def test_version_1_has_no_limit(self):
-        self.start(defaults_version=1, **SITE)
+    def test_limit_can_be_turned_off(self):
+        self.start(**SITE | {"handlers": UNLIMITED})
         self.assertEqual(self.call("lone", LARGE), LIMIT)
 
     def test_state_of_a_room_has_no_limit(self):
-        self.start(defaults_version=2)
+        self.start()
         self.assertEqual(RoomType(Table).convert_state(LARGE).lines, LARGE["lines"])
 
     def test_settings_have_no_limit(self):
@@ -251,19 +252,13 @@ class CheckTests(CommandCase):
         return json.loads(self.run_command("check", "--json", file).stdout)["notes"]
 
     def test_check_warns_of_each_method(self):
-        notes = self.notes(handlers=SITE["handlers"] | {"strict_annotations": True})
+        notes = self.notes(handlers=UNLIMITED)
         self.assertEqual(warned_methods(notes), COSTLY_METHODS)
         self.assertIn("can end the node", str(notes))
 
-    def test_version_1_does_not_call_routes(self):
-        calls = []
-        self.patch(Shop, "routes", lambda shop: calls.append(shop) or [])
-        self.notes(defaults_version=1)
-        self.assertEqual(calls, [])
-
     def test_warning_states_the_limit(self):
-        self.assertIn("above 16384 bytes or 32 levels", str(self.notes(defaults_version=2)))
+        self.assertIn("above 16384 bytes or 32 levels", str(self.notes()))
 
     def test_failure_of_routes_is_only_a_note(self):
-        notes = self.notes(defaults_version=2, handlers={"plugins": [f"{__name__}:UnreadyShop"]})
+        notes = self.notes(handlers={"plugins": [f"{__name__}:UnreadyShop"]})
         self.assertIn("the models of the plugin shop were not checked", str(notes))

@@ -192,7 +192,7 @@ class DueRecipeTests(InProcessCase):
         section = (ROOT / "docs/guides/games.md").read_text("utf-8").split("## Unity and Godot")[1]
         (listener,) = msgspec.yaml.decode(section.split("```")[1].removeprefix("yaml"))["listeners"]
         listener.update(name="clients", address="external")
-        self.start(defaults_version=1, auth={}, rooms=ROOMS, listeners=[listener])
+        self.start(auth={}, rooms=ROOMS, listeners=[listener])
         self.connect_engine()
         self.seat = self.call(JOIN, room="race.*", create=True)
         self.name = self.seat["room"]

@@ -4,7 +4,7 @@ import asyncio
 from collections import UserList
 
 import msgspec
-from twisted.internet.defer import Deferred, ensureDeferred
+from twisted.internet.defer import ensureDeferred
 from twisted.internet.task import deferLater
 from twisted.logger import capturedLogs, formatEvent
 
@@ -129,29 +129,11 @@ class EndingTests(NodeCase):
         self.create_room()
         self.assertEqual(describe_unfinished_tasks(self.clock), "")
 
-    def test_deferred_of_a_plain_closed_needs_no_capacity_and_has_no_time_limit(self):
-        writing = Deferred()
-        self.patch(Guarded, "closed", lambda room: writing)
-        self.patch(runner, "CLOSED_S_MAX", 2)
-        self.start_node({"rooms_max": 1})
-        self.wait(self.create_room("guarded.*").leave())
-        self.pass_time(5)
-        self.create_room()
-        self.assertFalse(writing.called)
-        writing.callback(None)
-
-    def stop_during_a_plain_closed(self, **settings):
+    def test_stop_waits_for_a_plain_closed(self):
         self.patch(Guarded, "closed", lambda room: deferLater(self.clock, 10, RESULTS.append, "stored"))
-        self.start_node(**settings)
+        self.start_node()
         self.create_room("guarded.*")
         self.stop()
-
-    def test_stop_does_not_wait_for_a_plain_closed_by_default(self):
-        self.stop_during_a_plain_closed()
-        self.assertEqual(RESULTS, [])
-
-    def test_stop_waits_for_a_plain_closed_with_version_1(self):
-        self.stop_during_a_plain_closed(defaults_version=1)
         self.assertEqual(RESULTS, ["stored"])
 
     def test_stop_can_wait_for_a_match(self):
@@ -199,14 +181,14 @@ class EndingTests(NodeCase):
 
 
 class VerdictTests(NodeCase):
-    def test_false_refuses_with_version_1(self):
-        self.start_node(defaults_version=1)
+    def test_false_refuses(self):
+        self.start_node()
         for callback in ("created", "admit", "later", "joined"):
             for verdict in (False, 0, ""):
                 self.assertRaises(errors.Denied, self.create_room, "guarded.*", **{callback: verdict})
 
     def test_any_zero_or_empty_collection_refuses(self):
-        self.start_node(defaults_version=1)
+        self.start_node()
         verdicts = [0.0, b"", frozenset(), UserList(), UserList(["ticket"])]
         self.patch(Guarded, "admit", lambda room, member: verdicts.pop(0))
         while len(verdicts) > 1:
@@ -214,15 +196,9 @@ class VerdictTests(NodeCase):
         self.assertEqual(self.create_room("guarded.*").reason, "")
 
     def test_true_and_none_admit(self):
-        self.start_node(defaults_version=1)
+        self.start_node()
         for verdict in (True, None):
             self.assertEqual(self.create_room("guarded.*", admit=verdict).reason, "")
-
-    def test_false_admits_with_one_warning_by_default(self):
-        self.start_node()
-        self.create_room("guarded.*", admit=False)
-        self.create_room("guarded.*", later=False)
-        self.assertEqual(self.logged("admit() returned False"), 1)
 
 
 class NewScore(msgspec.Struct):

@@ -274,7 +274,7 @@ class MigrationTests(ModelCase):
 
     def test_room_whose_required_hidden_fields_do_not_fit_keeps_running_where_it_is(self):
         with capturedLogs() as events:
-            self.open(room_with(Table(pot=5, deck=[7] * 5000)), move_bytes_max=5000, require_hidden_fields=True)
+            self.open(room_with(Table(pot=5, deck=[7] * 5000)), move_bytes_max=5000)
             [home] = self.homes()
             self.nodes[home - 1].draining = True
             self.wait(2)
@@ -297,7 +297,7 @@ class MigrationTests(ModelCase):
         self.open(room_with(Table(pot=5, deck=[7])))
         transfer = migration.serialize_room(self.runner())
         later = pydantic.create_model("Later", pot=(int, 0), deck=(str, Field("", exclude=True)))
-        self.open(room_with(later()), require_hidden_fields=True)
+        self.open(room_with(later()))
         self.assertRaises(RelayError, migration.restore_room, self.runner(), transfer)
         self.assertEqual(len(self.flushLoggedErrors()), 1)
 
@@ -328,7 +328,7 @@ class RequiredSecretTests(ModelCase):
 
     def assert_stays(self, state, annotation=None):
         with capturedLogs() as events:
-            self.open(room_with(state, annotation), require_hidden_fields=True, warnings=False)
+            self.open(room_with(state, annotation), warnings=False)
             [home] = self.homes()
             self.nodes[home - 1].draining = True
             self.wait(2)
@@ -347,7 +347,7 @@ class RequiredSecretTests(ModelCase):
         self.assert_stays({"safe": Safe(code=self.secret)}, dict)
 
     def test_room_migrates_if_it_skips_only_a_field_without_secrets(self):
-        self.open(room_with(Safe(code=self.secret, excluded=random.Random())), require_hidden_fields=True)
+        self.open(room_with(Safe(code=self.secret, excluded=random.Random())))
         self.migrate_room()
         self.assertEqual(self.runner().room.state, Safe(code=self.secret))
 
@@ -356,12 +356,12 @@ class RequiredSecretTests(ModelCase):
             def restore(self, saved):
                 self.state.ambiguous = SecretStr("restored")
 
-        self.open(Restoring, require_hidden_fields=True)
+        self.open(Restoring)
         self.migrate_room()
         self.assertEqual(self.runner().room.state.ambiguous, SecretStr("restored"))
 
     def test_checkpoint_is_made_without_the_secret(self):
-        self.open(room_with(Safe(code=self.secret, ambiguous=self.secret)), require_hidden_fields=True)
+        self.open(room_with(Safe(code=self.secret, ambiguous=self.secret)))
         checkpoint = migration.serialize_room(self.runner(), is_checkpoint=True)
         migration.restore_room(self.runner(), checkpoint, is_checkpoint=True)
         self.assertEqual(self.runner().room.state, Safe(code=self.secret, ambiguous=MASK))

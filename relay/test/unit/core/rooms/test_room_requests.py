@@ -3,9 +3,9 @@
 from typing import Annotated, Any, Literal
 
 import msgspec
-from twisted.logger import capturedLogs, formatEvent
 
 from relay import errors
+from relay.core.rooms.request_types import RequestTypes
 from relay.rooms import Room
 from relay.test.support.fixtures.in_process import InProcessCase
 
@@ -55,22 +55,16 @@ class Unresolved(Table):
 
 class RequestCase(InProcessCase):
     def join(self, room_class):
-        with capturedLogs() as events:
-            self.start(defaults_version=self.version, rooms={"classes": [f"{__name__}:{room_class.__name__}"]})
-            room = self.wait(self.connect().rooms.create("table.1"))
-        self.warnings = [text for text in map(formatEvent, events) if ".asked" in text]
-        return room
+        self.start(rooms={"classes": [f"{__name__}:{room_class.__name__}"]})
+        return self.wait(self.connect().rooms.create("table.1"))
 
 
 class CheckedTests(RequestCase):
-    version = 2
-
     def test_value_outside_the_annotation_is_refused(self):
         room = self.join(Table)
         error = self.assertRaises(errors.BadBody, self.wait, room.ask("bet", -50))
         self.assertIn("the argument stake of asked: Expected `int` >= 1", str(error))
         self.assertEqual(self.wait(room.ask("bet", 5)), 95)
-        self.assertEqual(self.warnings, [])
 
     def test_name_outside_the_annotation_is_refused(self):
         self.assertRaises(errors.BadBody, self.wait, self.join(Table).ask("steal", 5))
@@ -86,27 +80,9 @@ class CheckedTests(RequestCase):
     def test_method_that_does_not_list_its_parameters_gets_any_value(self):
         self.assertEqual(self.wait(self.join(Variadic).ask("bet", "all")), "all")
 
+    def test_annotations_that_allow_everything_are_not_checked(self):
+        self.assertEqual(RequestTypes(Untyped).checked, {})
+
     def test_unresolved_annotation_is_refused_at_the_start(self):
         error = self.assertRaises(errors.ConfigError, self.join, Unresolved)
         self.assertIn("the type of value in `asked`: name 'NotImported' is not defined", str(error))
-
-
-class UncheckedTests(RequestCase):
-    version = 1
-
-    def test_any_value_arrives(self):
-        self.assertEqual(self.wait(self.join(Table).ask("steal", -50)), 150)
-
-    def test_start_warns_once_of_each_annotation(self):
-        self.join(Table)
-        of_name, of_stake = self.warnings
-        self.assertIn("Table.asked: players can pass anything as name", of_name)
-        self.assertIn("as stake, whatever its annotation; to check it, set rooms.validate_requests", of_stake)
-
-    def test_annotations_that_allow_everything_get_no_warning(self):
-        self.join(Untyped)
-        self.assertEqual(self.warnings, [])
-
-    def test_unresolved_annotation_only_warns(self):
-        self.assertEqual(self.wait(self.join(Unresolved).ask("bet", -50)), -50)
-        self.assertEqual(len(self.warnings), 1)
