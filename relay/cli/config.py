@@ -12,7 +12,6 @@ from typing import Any
 
 import click
 import msgspec
-import yaml
 
 from relay.cli._retired import retired_defaults_option
 from relay.cli.terminal import ask_for_new_password, echo, echo_json
@@ -20,9 +19,9 @@ from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config import Config
 from relay.config.imports.defaults import default_notes
 from relay.config.loader import load as config_load
-from relay.config.loader.invisible import cleaned
 from relay.config.loader.protocol_plugins import load_plugin
 from relay.config.loader.retired import retired_notes
+from relay.config.loader.yaml_versions import dump_yaml
 from relay.errors import ConfigError
 
 SCHEMA_DIALECT = "https://json-schema.org/draft/2020-12/schema"
@@ -242,21 +241,6 @@ def to_plain_data(value: Config) -> Any:
     A secret is written as a mapping that contains only the field that is set, such as ``{file: PATH}``.
     """
     return _trim_secret_references(msgspec.to_builtins(value))
-
-
-def dump_yaml(document: object) -> str:
-    """Format ``document`` as YAML, preserving the order of its keys."""
-
-    def dump(allow_unicode: bool) -> str:
-        return str(
-            yaml.safe_dump(document, sort_keys=False, allow_unicode=allow_unicode, default_flow_style=False, width=120)
-        )
-
-    text = dump(allow_unicode=True)
-    # PyYAML does not escape these. It reads the first three as line breaks, and relay refuses the others in a name.
-    if any(character in text for character in "\x85\u2028\u2029") or cleaned(text) != text:
-        return dump(allow_unicode=False)
-    return text
 
 
 def _trim_secret_references(value: Any) -> Any:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from relay.config import Config
 from relay.config.loader.error_messages import is_caused_by_placeholder
-from relay.config.loader.file_notes import file_notes, variable_notes
+from relay.config.loader.file_notes import file_notes
 from relay.config.loader.load import review
 from relay.config.loader.parsers import FILE_BYTES_MAX
 from relay.config.loader.schema import Path
@@ -92,7 +92,7 @@ def examine(
     if errors:
         return errors, []
 
-    warnings = [*file_notes(file), *variable_notes(environ)]
+    warnings = list(file_notes(file))
     warnings += [f"{error}; a node would not start here" for error in missing_rooms]
     warnings += [message for message, _ in notes(config)]
     warnings += declaration_warnings(plugins, sys.modules.keys() - earlier_modules)

@@ -18,6 +18,7 @@ import yaml
 
 from relay.config.loader.env import variables_for
 from relay.config.loader.parsers import Tree, parse_json, parse_toml, parse_yaml, read_file
+from relay.config.loader.yaml_versions import dump_yaml
 from relay.errors import ConfigError
 from relay.util.atomic_write import atomic_write
 
@@ -125,4 +126,4 @@ def _prepend(text: str, node: yaml.Node, items: Tree) -> str:
 
 
 def _to_block(items: Tree) -> str:
-    return yaml.safe_dump(items, default_flow_style=None, sort_keys=False, width=sys.maxsize)
+    return dump_yaml(items, default_flow_style=None, width=sys.maxsize)

@@ -10,7 +10,6 @@ from contextlib import contextmanager
 import msgspec
 
 from relay.cli.client_run import Options
-from relay.cli.terminal import echo
 from relay.client.tunnels.options import Exposure, TunnelsFile, describe_validation_error, target_of
 from relay.errors import ConfigError
 
@@ -73,10 +72,7 @@ def _errors_at(location: str) -> Iterator[None]:
 def _read_file(file: str, is_strict: bool) -> TunnelsFile:
     # Imported lazily: only a file needs the configuration's loader, which is slow to load.
     from relay.cli.tunnels_file import read_tunnels_file
-    from relay.config.loader.file_notes import yaml_file_notes
 
-    for note in yaml_file_notes(file):
-        echo(f"relay: {file}: {note}", err=True)
     plan, locations = read_tunnels_file(file)
 
     for index, exposure in enumerate(plan.expose):

@@ -294,9 +294,6 @@ class Config(Section, frozen=True, kw_only=True):
     config_sources: Annotated[
         tuple[ConfigSource, ...], Meta(description="directories and registry prefixes that `$config` mirrors")
     ] = ()
-    yaml_1_2_documents: Annotated[
-        bool, Meta(description="read the YAML documents of `$config` as YAML 1.2, unless they name another version")
-    ] = True
     plugin_settings: Annotated[
         dict[str, dict[str, Any]],
         Meta(description="settings of application plugins, by the plugin's name; see docs/guides/plugins.md"),

@@ -40,7 +40,7 @@ from relay.node.checks.config import check, problems, problems_with_plugins
 from relay.node.checks.costly_models import costly_model_warnings
 from relay.node.checks.declarations import declaration_warnings
 from relay.node.checks.plugin_settings import located_settings_problems
-from relay.node.checks.warnings import log_guard_warnings, log_yaml_warnings
+from relay.node.checks.warnings import log_guard_warnings
 from relay.node.command_line import CommandLineOverrides
 from relay.node.core import CoreService
 from relay.node.deployment import choose_deployment
@@ -282,7 +282,6 @@ class RelayService(MultiService):
 
     def _log_startup_warnings(self) -> None:
         log_guard_warnings(self.config)
-        log_yaml_warnings(self.config, self.path)
         if self.config.handlers.working_directory:
             log.warn("handlers.working_directory has no effect in an embedded node; change the directory yourself")
 
@@ -454,7 +453,6 @@ class RelayService(MultiService):
         if plan.pending:
             log.warn("restart the node to apply: {restart}", restart=", ".join(plan.pending))
         log_guard_warnings(plan.config)
-        log_yaml_warnings(plan.config, self.path)
         return plan.applied, plan.pending
 
     def _read(self, parts: NodeServices) -> tuple[Config, Config]:

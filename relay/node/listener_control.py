@@ -25,7 +25,6 @@ from relay.core.sessions.drain import GradualDisconnect
 from relay.errors import ConfigError, Conflict, LimitExceeded, NotFound
 from relay.node.admission import AdmissionService
 from relay.node.auth import AuthService
-from relay.node.checks.warnings import log_setting_warnings
 from relay.node.core import CoreService
 from relay.node.service import NodeServices
 
@@ -222,7 +221,6 @@ class ListenerControl:
     def _parse_listener(self, name: str, settings: object) -> Listener:
         file = self._node.config_file
         directory = os.path.dirname(file.path) if file is not None and file.path is not None else ""
-        log_setting_warnings(f"the settings of the listener {name!r}", settings, ("listeners", 0))
         try:
             return read_listener(name, settings, os.environ, directory)
         except ConfigError as error:

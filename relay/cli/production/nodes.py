@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import copy
-import datetime
 from typing import Final, NamedTuple
-
-import yaml
 
 from relay.admin.auth import hash_of
 from relay.cli._config_generator import LOOPBACK, Node, listening_endpoint, new_api_key
@@ -18,7 +15,7 @@ from relay.cli.production.site import ADMIN_PORT, Site
 from relay.config import Listener
 from relay.config.loader.load import validate_settings
 from relay.config.loader.parsers import Tree
-from relay.config.loader.yaml_versions import TAG_PREFIX, type_in_1_2
+from relay.config.loader.yaml_versions import dump_yaml
 from relay.errors import ConfigError
 from relay.node.endpoints import parse_endpoint
 
@@ -217,21 +214,9 @@ def _render_node(project: Project, site: Site, node: Node, web_index: int) -> st
     project.check_overrides_survive(settings)
     validate_settings(settings, OVERRIDES_FILE)
 
-    text = yaml.dump(settings, Dumper=_Dumper, sort_keys=False, default_flow_style=None, allow_unicode=True, width=120)
+    text = dump_yaml(settings, default_flow_style=None)
     conflicts = find_import_conflicts(text)
     if conflicts:
         heading = f"a node would refuse these settings; change them in {project.file.name} or {OVERRIDES_FILE}:"
         raise ConfigError("\n".join([heading, *conflicts]))
     return text
-
-
-class _Dumper(yaml.SafeDumper):
-    """Writes text so that YAML 1.1 and 1.2 read it alike, whichever format the project uses."""
-
-    def represent_text(self, value: str | datetime.time) -> yaml.ScalarNode:
-        text = str(value)
-        return self.represent_scalar(f"{TAG_PREFIX}str", text, style=None if type_in_1_2(text) == "str" else "'")
-
-
-_Dumper.add_representer(str, _Dumper.represent_text)
-_Dumper.add_representer(datetime.time, _Dumper.represent_text)  # Only TOML has this type.

@@ -8,6 +8,7 @@ from itertools import pairwise
 from typing import Any, Final
 
 import msgspec
+import msgspec.inspect as inspect
 
 from relay.cli.production.site import DIRECTORY
 from relay.config import Config
@@ -16,6 +17,7 @@ from relay.config.loader.coercion import coerce_to_type
 from relay.config.loader.load import read_settings, validate_settings, value_at
 from relay.config.loader.parsers import Tree, read_file
 from relay.config.loader.schema import Path, dotted
+from relay.config.loader.yaml_versions import types_in
 from relay.errors import ConfigError
 
 OVERRIDES_FILE: Final = f"{DIRECTORY}/overrides.yaml"
@@ -132,14 +134,25 @@ def _default_listeners() -> Tree:
 def _read_overrides(file: pathlib.Path) -> Overrides:
     if not file.exists():
         return Overrides()
-    tree, _ = read_file(str(file), settings=None)
+    tree, _ = read_file(str(file), settings=None, type_at=_type_in_overrides)
     try:
         return msgspec.convert(tree, Overrides)
     except msgspec.ValidationError as error:
         raise ConfigError(f"{file}: {error}; the file has the section `set` and the list `keep`") from None
 
 
+def _type_in_overrides(path: Path) -> inspect.Type | None:
+    """Return the type of a value in ``OVERRIDES_FILE``, whose section ``set`` has the names of settings as its keys."""
+    if len(path) < 2 or path[0] != "set":
+        return types_in(schema.struct(Overrides))(path)
+    return types_in(schema.root())((*_split_path(str(path[1])), *path[2:]))
+
+
 def _parse_path(name: str) -> Path:
     if not re.fullmatch(r"[\w-]+(\.[\w-]+|\[\d+\])*", name):
         raise ConfigError(f"{OVERRIDES_FILE}: {name!r} is not the name of a setting, such as webhooks[0].url")
+    return _split_path(name)
+
+
+def _split_path(name: str) -> Path:
     return tuple(int(index) if index else key for index, key in re.findall(r"\[(\d+)\]|([\w-]+)", name))

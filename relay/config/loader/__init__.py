@@ -3,7 +3,7 @@
 load              the entry points; also resolves secrets and compares configurations
 parsers           parses YAML, JSON and TOML
 parser_limits     rejects documents that would be expensive to parse
-yaml_versions     reads YAML 1.2, and finds the values that YAML 1.1 reads differently
+yaml_versions     reads and writes YAML 1.2, and finds the values that YAML 1.1 reads differently
 xml_file          parses XML
 env               applies ``RELAY_*`` environment variables
 retired           accepts retired settings at their remaining value, and refuses others with the upgrade step

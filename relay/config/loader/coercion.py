@@ -5,7 +5,8 @@
     drain_s: 2m                 120
     channels_max: "200"         200
     level: INFO                 info
-    metrics: off                "off", although YAML reads it as false
+    enabled: yes                true
+    metrics: false              "off"
     protocols: mqtt             [mqtt]
 
 A value is left unchanged if it is ambiguous or would be invalid after conversion. The validation error then quotes the
@@ -27,13 +28,16 @@ from relay.config.cluster import Cluster, ClusterPeer
 from relay.config.endpoints import endpoint_for
 from relay.config.listener import Listener
 from relay.config.loader import schema
-from relay.config.loader.parsers import Tree
+from relay.config.loader.schema import Tree
 from relay.config.mesh import Mesh
 from relay.config.quantities import parse_quantity
 from relay.config.redis import Redis
 
 _BOOLEANS: Final = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
-_SYNONYMS: Final = {"warning": "warn", "false": "off", "true": "on"}
+_SYNONYMS: Final = {"warning": "warn", "false": "off", "no": "off", "true": "on", "yes": "on"}
+_PYTHON_NUMBER: Final = re.compile(
+    r"\+?(?:0b(?:_?[01]){1,64}|0x(?:_?[0-9a-fA-F]){1,16}|(?:0|[1-9](?:_?[0-9]){0,19})(?:\.[0-9](?:_?[0-9]){0,19})?)"
+)
 _PLAIN_SCHEME: Final = re.compile(r"\A(?:(?:tcp|http|ws|mqtt)://|tcp:(?=[^/]*:\d+\Z))")
 """Matches the URL schemes that can be removed from an address.
 
@@ -83,7 +87,10 @@ def _coerce_scalar(value: Tree, type_info: inspect.Type, name: str) -> Tree:
             return _BOOLEANS.get(word)
         case inspect.IntType() | inspect.FloatType():
             sign = -1 if word.startswith("-") else 1
-            number = parse_quantity(name, str(value).strip().removeprefix("-"))
+            magnitude = str(value).strip().removeprefix("-")
+            number = parse_quantity(name, magnitude)
+            if number is None:
+                number = _parse_python_number(magnitude)
             return sign * number if number is not None and _is_in_range(sign * number, type_info) else None
         case inspect.LiteralType():
             allowed = {str(literal).lower(): literal for literal in type_info.values}
@@ -92,6 +99,13 @@ def _coerce_scalar(value: Tree, type_info: inspect.Type, name: str) -> Tree:
             if isinstance(schema.choices(type_info.item_type)[0], inspect.StrType | inspect.LiteralType):
                 return [coerce_to_type(value, type_info.item_type, name)]
     return None
+
+
+def _parse_python_number(text: str) -> float | None:
+    """Parse a number that is written with underscores, or in another base, such as ``10_00`` or ``0b11``."""
+    if not _PYTHON_NUMBER.fullmatch(text):
+        return None
+    return float(text) if "." in text else int(text, base=0)
 
 
 def _is_in_range(number: float, type_info: inspect.IntType | inspect.FloatType) -> bool:

@@ -21,9 +21,10 @@ import yaml
 
 from relay.config.loader import schema
 from relay.config.loader.error_messages import format_for_error, suggest_closest
-from relay.config.loader.parsers import Tree, parse_json, parse_yaml
+from relay.config.loader.parsers import Tree, parse_json
 from relay.config.loader.retired import is_retired
 from relay.config.loader.schema import Path, dotted
+from relay.config.loader.yaml_versions import Ambiguity, load_yaml
 from relay.errors import ConfigError
 
 PREFIX: Final = "RELAY_"
@@ -87,11 +88,11 @@ def _apply_variable(tree: dict[str, Tree], variable: str, value: str, remote: Tr
 
         path = (*path, step)
         if depth == len(steps) - 1:
-            _set_entry(section, step, _parse_value(value, inner))
+            _set_entry(section, step, _parse_value(variable, value, inner))
             sources[path] = variable
             return
 
-        if not _allows(inner, inspect.StructType, inspect.VarTupleType, inspect.DictType):
+        if not schema.allows(inner, inspect.StructType, inspect.VarTupleType, inspect.DictType):
             raise ConfigError(f"{variable}: {dotted(path)} is {schema.words(inner)}: there is nothing in it to set")
         existing = _get_entry(section, step)
         remote = _get_entry(remote, step) if isinstance(section, dict) else None
@@ -105,7 +106,7 @@ def _apply_variable(tree: dict[str, Tree], variable: str, value: str, remote: Tr
 
         section = _get_entry(section, step)
         type_info = inner
-        is_expected_list = isinstance(section, list) and _allows(inner, inspect.VarTupleType, inspect.AnyType)
+        is_expected_list = isinstance(section, list) and schema.allows(inner, inspect.VarTupleType, inspect.AnyType)
         if not isinstance(section, dict) and not is_expected_list:
             raise ConfigError(
                 f"{variable}: {dotted(path)}: expected {schema.words(inner)}, got {format_for_error(section)}"
@@ -135,43 +136,52 @@ def _set_entry(section: Tree, step: str | int, value: Tree) -> None:
         section[step] = value
 
 
-def _allows(type_info: inspect.Type, *kinds: type[inspect.Type]) -> bool:
-    return any(isinstance(choice, kinds) for choice in schema.choices(type_info))
-
-
 def _empty_container(type_info: inspect.Type) -> Tree:
-    return [] if _allows(type_info, inspect.VarTupleType) else {}
+    return [] if schema.allows(type_info, inspect.VarTupleType) else {}
 
 
-def _parse_value(text: str, type_info: inspect.Type) -> Tree:
-    """Parse a variable's value as YAML, unless the setting expects text."""
+def _parse_value(variable: str, text: str, type_info: inspect.Type) -> Tree:
+    """Parse a variable's value as YAML, unless the setting expects text. Raises ``ConfigError`` if it is ambiguous."""
     try:
-        value = _parse_json_or_yaml(text)
+        parsed, ambiguities = _parse_json_or_yaml(text, type_info)
     except (yaml.YAMLError, ConfigError, ValueError, RecursionError):
         return text
 
-    expects_text = _allows(type_info, inspect.StrType, inspect.LiteralType)
-    is_valid_integer = type(value) is int and _allows(type_info, inspect.IntType)
+    value = _value_or_text(parsed, text, type_info)
+    for ambiguity in ambiguities:
+        # The versions cannot differ about a variable that both leave as it is written.
+        is_verbatim = ambiguity.is_whole_text and schema.allows(type_info, inspect.StrType, inspect.LiteralType)
+        if not is_verbatim or _value_or_text(ambiguity.value_in_1_1, text, type_info) != value:
+            line = f"line {ambiguity.line}: " if "\n" in text.strip() else ""
+            raise ConfigError(f"{variable}: {line}{ambiguity.problem}")
+    return value
+
+
+def _value_or_text(value: Tree, text: str, type_info: inspect.Type) -> Tree:
+    """Return the parsed ``value``, or the variable's ``text`` if the setting expects text instead."""
+    expects_text = schema.allows(type_info, inspect.StrType, inspect.LiteralType)
+    is_valid_integer = type(value) is int and schema.allows(type_info, inspect.IntType)
     if not expects_text or is_valid_integer:
         return value
-    if isinstance(value, list) and _allows(type_info, inspect.VarTupleType):
+    if isinstance(value, list) and schema.allows(type_info, inspect.VarTupleType):
         return value
-    if isinstance(value, bool) and _allows(type_info, inspect.BoolType):
+    if isinstance(value, bool) and schema.allows(type_info, inspect.BoolType):
         return value
-    if value is None and _allows(type_info, inspect.NoneType):
+    if value is None and schema.allows(type_info, inspect.NoneType):
         return None
     return value if isinstance(value, dict) and schema.section(type_info) is not None else text
 
 
-def _parse_json_or_yaml(text: str) -> Tree:
-    """Parse ``text`` as JSON if possible, and otherwise as YAML.
+def _parse_json_or_yaml(text: str, type_info: inspect.Type) -> tuple[Tree, list[Ambiguity]]:
+    """Parse ``text`` as JSON if possible, and otherwise as YAML. Return its value and its ambiguities.
 
     JSON is tried first because PyYAML does not combine escaped surrogate pairs into one character.
     """
     try:
-        return parse_json(text)
+        return parse_json(text), []
     except json.JSONDecodeError:
-        return parse_yaml(text)
+        document = load_yaml(text, type_info)
+        return document.value, document.ambiguities
 
 
 def variable_at(overrides: Mapping[Path, str], place: Path) -> str | None:

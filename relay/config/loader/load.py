@@ -33,13 +33,14 @@ from relay.config.loader.env import override, variable_at, variables_for
 from relay.config.loader.error_messages import explain, insert_placeholder, not_one_of
 from relay.config.loader.fabrica_env import with_fabrica_variables
 from relay.config.loader.own_paths import files_to_read, record_private_paths
-from relay.config.loader.parsers import Tree, describe_yaml_error, parse_yaml, read_file, read_sent, read_text
+from relay.config.loader.parsers import Tree, describe_yaml_error, read_file, read_sent, read_text
 from relay.config.loader.paths import expand_all_paths
 from relay.config.loader.paths import resolve_file_path as expand_path
 from relay.config.loader.protocol_plugins import register_protocols
 from relay.config.loader.retired import remove_retired
 from relay.config.loader.schema import Path, dotted
 from relay.config.loader.source_overlap import source_overlaps
+from relay.config.loader.yaml_versions import describe_ambiguities, load_yaml
 from relay.config.registry import Registry
 from relay.config.types import SecretRef, Sent
 from relay.dialects.registry import protocols
@@ -169,14 +170,19 @@ def read_part(part: object, called: str, example: str, section: str, name: str |
     """
     if isinstance(part, str):
         text = part
+        shape = schema.at((section,) if name is None else (section, 0))
+        assert shape is not None
         try:
-            part = parse_yaml(text)
+            document = load_yaml(text, shape)
         except yaml.MarkedYAMLError as error:
             mark = error.problem_mark
             position = "" if mark is None else f" (line {mark.line + 1}, column {mark.column + 1})"
             raise BadBody(f"{called}: {describe_yaml_error(error, text)}{position}") from None
         except (yaml.YAMLError, ValueError, RecursionError) as error:
             raise BadBody(f"{called}: {' '.join(str(error).split())}") from None
+        if document.ambiguities:
+            raise BadBody(f"{called}: {describe_ambiguities(document.ambiguities)}")
+        part = document.value
     if not isinstance(part, dict):
         raise BadBody(f"{called}: expected an object such as {example}")
 

@@ -12,17 +12,19 @@ import tomllib
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Callable, Iterator
 from pathlib import Path as FilePath
-from typing import Any, Final
+from typing import Final
 
 import msgspec
+import msgspec.inspect as inspect
 import yaml
 
 from relay.config import Config
 from relay.config.loader.invisible import cleaned, invisible_characters
-from relay.config.loader.parser_limits import DepthLimitedLoader, YamlLimits, check_json, check_toml, check_yaml
+from relay.config.loader.parser_limits import check_json, check_toml
 from relay.config.loader.redaction import masked_line
-from relay.config.loader.schema import Path, struct
-from relay.config.loader.yaml_versions import TAG_PREFIX, VERSION_1_2, type_in_1_2
+from relay.config.loader.schema import Path, root, struct
+from relay.config.loader.schema import Tree as Tree
+from relay.config.loader.yaml_versions import DECLARE_VERSION, FREE_FORM, Ambiguity, TypeLookup, load_yaml, types_in
 from relay.config.types import Sent
 from relay.errors import ConfigError
 
@@ -43,8 +45,6 @@ _PLAIN_MESSAGES: Final = (
 )
 """Pairs each of PyYAML's most common error messages with a plain explanation to show instead."""
 
-Tree = Any
-"""Parsed data that has not been validated yet."""
 Line = Callable[[Path], int | None]
 """Returns the line number of the value at a path, or None if it is unknown."""
 
@@ -54,17 +54,21 @@ def read_sent(sent: Sent, name: str, tabs: list[str]) -> tuple[Tree, Line]:
     text = sent.text.removeprefix("\ufeff")
     if text.lstrip().startswith("{"):  # JSON, in which indentation is insignificant
         text = re.sub(r"^[ \t]+", lambda indentation: indentation[0].expandtabs(2), text, flags=re.MULTILINE)
-    return _parse_text(text, _PARSERS[f".{sent.format}"], name, tabs)
+    return _parse_text(text, _PARSERS[f".{sent.format}"], name, tabs, types_in(root()))
 
 
 def read_file(
-    path: str, tabs: list[str] | None = None, settings: type[msgspec.Struct] | None = Config
+    path: str,
+    tabs: list[str] | None = None,
+    settings: type[msgspec.Struct] | None = Config,
+    type_at: TypeLookup | None = None,
 ) -> tuple[Tree, Line]:
     """Parse a file, and return its data and a line number lookup. Raises ``ConfigError``.
 
     An empty file gives an empty dict. If ``tabs`` is a list, YAML that is indented with tabs is parsed anyway, and an
     error message for each such line is appended to the list. ``settings`` is the struct class that describes the file's
-    contents. The XML parser needs it to recognize lists. Pass None for the files of other programs.
+    contents. The XML parser needs it to recognize lists, and the YAML parser to find ambiguous values. Pass None for
+    the files of other programs, or together with ``type_at`` for a YAML file that no struct describes.
     """
     parse = _PARSERS.get(FilePath(path).suffix.lower())
     if parse is None:
@@ -73,15 +77,19 @@ def read_file(
         parse = functools.partial(_read_xml, settings=settings)
     elif parse is _read_json and settings is None:
         parse = functools.partial(_read_json, parse=_parse_foreign_json)
-    return _parse_text(read_text(path, FILE_BYTES_MAX, path), parse, path, tabs)
+    type_at = type_at or types_in(FREE_FORM if settings is None else struct(settings))
+    return _parse_text(read_text(path, FILE_BYTES_MAX, path), parse, path, tabs, type_at)
 
 
 def _parse_text(
-    text: str, parse: Callable[[str], tuple[Tree, Line]], path: str, tabs: list[str] | None
+    text: str, parse: Callable[[str], tuple[Tree, Line]], path: str, tabs: list[str] | None, type_at: TypeLookup
 ) -> tuple[Tree, Line]:
     _reject_invisible(text, parse, path)
     if tabs is not None and parse is _read_yaml:
         text = _without_tabs(text, path, tabs)
+    ambiguities: list[Ambiguity] = []
+    if parse is _read_yaml:
+        parse = functools.partial(_read_yaml, shape=type_at, ambiguities=ambiguities)
     try:
         tree, line = parse(text)
     except ConfigError as error:
@@ -90,7 +98,17 @@ def _parse_text(
         raise ConfigError(f"{path}: {error}") from None
     except RecursionError:
         raise ConfigError(f"{path}: nested too deeply") from None
+    if ambiguities:
+        raise ConfigError("\n".join(_list_ambiguities(ambiguities, path)))
     return ({} if tree is None else tree), line
+
+
+def _list_ambiguities(ambiguities: list[Ambiguity], path: str) -> Iterator[str]:
+    for ambiguity in ambiguities[:LINES_LISTED_MAX]:
+        yield f"{path}:{ambiguity.line}: {ambiguity.problem}"
+    if len(ambiguities) > LINES_LISTED_MAX:
+        yield f"{path}: {len(ambiguities) - LINES_LISTED_MAX} more values are ambiguous"
+    yield f"{path}: or, {DECLARE_VERSION}"
 
 
 def _reject_invisible(text: str, parse: Callable[[str], tuple[Tree, Line]], path: str) -> None:
@@ -145,17 +163,12 @@ def decode_text(data: bytes, what: str, errors: str = "strict") -> str:
         raise ConfigError(f"{what}: not UTF-8 (byte {error.start}, line {line}); save the file as UTF-8") from None
 
 
-def parse_yaml(text: str, *, allows_aliases: bool = True, assumes_1_2: bool = False) -> Tree:
-    """Parse YAML text. Raises ``yaml.YAMLError`` or ``ValueError``, which includes ``TooComplex``.
+def parse_yaml(text: str) -> Tree:
+    """Parse a configuration's YAML text, whether or not it is ambiguous.
 
-    A text that names no version is read as YAML 1.1, unless ``assumes_1_2`` is true.
+    Raises ``yaml.YAMLError`` or ``ValueError``, which includes ``TooComplex``.
     """
-    check_yaml(text, allows_aliases=allows_aliases)
-    loader = _Loader(text, allows_aliases=allows_aliases, assumes_1_2=assumes_1_2)
-    try:
-        return loader.get_single_data()
-    finally:
-        loader.dispose()
+    return load_yaml(text, root()).value
 
 
 def parse_toml(text: str) -> Tree:
@@ -184,54 +197,12 @@ def _parse_foreign_json(text: str) -> Tree:
     return json.loads(text)
 
 
-class _Loader(DepthLimitedLoader):
-    """A safe YAML loader that applies the limits, rejects duplicate keys and honours ``%YAML 1.2``."""
-
-    def __init__(self, stream: str, *, allows_aliases: bool = True, assumes_1_2: bool = False) -> None:
-        super().__init__(stream)
-        self._limits = YamlLimits(allows_aliases=allows_aliases)
-        self._is_1_2 = assumes_1_2
-
-    def get_event(self) -> Any:
-        """Return the parser's next event."""
-        event = super().get_event()  # type: ignore[no-untyped-call]
-        self._limits.count(event)
-        if isinstance(event, yaml.DocumentStartEvent) and event.version is not None:
-            self._is_1_2 = event.version >= VERSION_1_2
-        return event
-
-    def resolve(self, kind: type[yaml.Node], value: Any, implicit: Any) -> Any:
-        """Return the tag of a node that has none."""
-        if self._is_1_2 and kind is yaml.ScalarNode and implicit[0]:
-            return TAG_PREFIX + type_in_1_2(value)
-        return super().resolve(kind, value, implicit)  # type: ignore[no-untyped-call]
-
-    def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:
-        """Return the value of a node."""
-        try:
-            if self._is_1_2 and isinstance(node, yaml.ScalarNode) and node.tag == f"{TAG_PREFIX}int":
-                return int(node.value, 0 if node.value.startswith(("0o", "0x")) else 10)
-            return super().construct_object(node, deep)
-        except (LookupError, AttributeError, TypeError):  # PyYAML assumes that a value fits its explicit tag.
-            problem = f"the value does not fit its tag {node.tag.replace(TAG_PREFIX, '!!')}"
-            raise yaml.constructor.ConstructorError(None, None, problem, node.start_mark) from None
-
-    def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:
-        """Compose a mapping, and check it for duplicate keys."""
-        node = super().compose_mapping_node(anchor)
-        line_by_key: dict[str, int] = {}
-        for key, _ in node.value:
-            if isinstance(key, yaml.ScalarNode) and key.tag != "tag:yaml.org,2002:merge":
-                if key.value in line_by_key:
-                    problem = f"{key.value} is given twice, first in line {line_by_key[key.value]}"
-                    raise yaml.constructor.ConstructorError(None, None, problem, key.start_mark)
-                line_by_key[key.value] = key.start_mark.line + 1
-        return node
-
-
-def _read_yaml(text: str) -> tuple[Tree, Line]:
+def _read_yaml(
+    text: str, shape: inspect.Type | TypeLookup = FREE_FORM, ambiguities: list[Ambiguity] | None = None
+) -> tuple[Tree, Line]:
+    """Parse YAML text, and append its ambiguous values to ``ambiguities``."""
     try:
-        tree = parse_yaml(text)
+        document = load_yaml(text, shape)
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark
         line = f":{mark.line + 1}" if mark is not None else ""
@@ -243,8 +214,9 @@ def _read_yaml(text: str) -> tuple[Tree, Line]:
         raise ConfigError(f"{line}: {describe_yaml_error(error, text)}") from None
     except yaml.YAMLError as error:
         raise ConfigError(f": {' '.join(str(error).split())}") from None
-    composed = functools.cache(lambda: yaml.compose(text, _Loader))
-    return tree, lambda path: _yaml_line(composed(), path)
+    if ambiguities is not None:
+        ambiguities += document.ambiguities
+    return document.value, functools.partial(_yaml_line, document.root)
 
 
 def describe_yaml_error(error: yaml.MarkedYAMLError, text: str) -> str:
@@ -303,7 +275,8 @@ def _yaml_line(node: yaml.Node | None, path: Path) -> int | None:
     for step in path:
         entry = None
         if isinstance(node, yaml.MappingNode):
-            entry = next((pair for pair in node.value if getattr(pair[0], "value", None) == step), None)
+            # The pairs that a merge key has added come first, and the mapping's own replace them.
+            entry = next((pair for pair in reversed(node.value) if getattr(pair[0], "value", None) == step), None)
         elif isinstance(node, yaml.SequenceNode) and isinstance(step, int) and step < len(node.value):
             entry = (node.value[step], node.value[step])
         if entry is None:

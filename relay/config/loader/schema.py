@@ -19,6 +19,8 @@ from relay.config._markers import DIALED, has_marker
 from relay.config.types import WHOLE_MAX, SecretRef
 
 Path = tuple[str | int, ...]
+Tree = Any
+"""Parsed data that has not been validated yet."""
 
 SAMPLES: Final = ("x", "/", "/x", "0" * 64, f"sha256${'0' * 64}", f"{'A' * 43}=", "turn:localhost")
 """The strings from which ``sample`` chooses a valid placeholder.
@@ -102,6 +104,11 @@ def choices(shape: inspect.Type) -> list[inspect.Type]:
         if isinstance(type_info, inspect.UnionType)
         else [type_info]
     )
+
+
+def allows(shape: inspect.Type, *kinds: type[inspect.Type]) -> bool:
+    """Return whether ``shape`` is one of ``kinds``, or a union that contains one."""
+    return any(isinstance(choice, kinds) for choice in choices(shape))
 
 
 def section(shape: inspect.Type) -> inspect.StructType | None:

@@ -16,12 +16,12 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 import msgspec.inspect as inspect
-import yaml
 
 from relay.config.endpoints import endpoint_for
 from relay.config.loader import schema
 from relay.config.loader.redaction import masked
 from relay.config.loader.schema import Path
+from relay.config.loader.yaml_versions import dump_yaml
 
 LINE_CHARACTERS_MAX: Final = 80
 SECTIONS_MAX: Final = 3
@@ -42,7 +42,7 @@ ATTEMPT_LIMIT: Final = re.compile(
 
 def line_for(name: str, value: object) -> str:
     """Format ``name: value`` as one line of YAML. Return "" if it is too long for a hint."""
-    text = str(yaml.safe_dump(masked(value), allow_unicode=True, default_flow_style=True, width=1000))
+    text = dump_yaml(masked(value), default_flow_style=True, width=1000)
     text = text.removesuffix("...\n").strip()
     line = f"{name}: {text}"
     return "" if "\n" in line or len(line) > LINE_CHARACTERS_MAX else line

@@ -5,16 +5,13 @@ They are logged at start-up and printed by ``relay config check``.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator, Sequence
 
 from twisted.logger import Logger
 
 from relay.compat.registry import BUILTIN_INTEGRATIONS
 from relay.config import Config, Listener
-from relay.config.loader.file_notes import file_notes, setting_notes, variable_notes, yaml_file_notes
-from relay.config.loader.load import central_copy
-from relay.config.loader.schema import Path
+from relay.config.loader.file_notes import file_notes
 from relay.core.auth.chain import (
     anonymous_settings_for,
 )
@@ -42,33 +39,9 @@ def log_config_notes(config: Config, path: str | None = None) -> None:
             log.warn("{path}: {sentence}", path=path, sentence=text)
     except ConfigError as error:  # the file has changed since it was loaded
         log.warn("{error}", error=str(error))
-    log_yaml_warnings(config, None)
-    for text in variable_notes(os.environ):
-        log.warn("{sentence}", sentence=text)
     for text, is_warning in notes(config):
         emit = log.warn if is_warning else log.info
         emit("{sentence}", sentence=text)
-
-
-def log_yaml_warnings(config: Config, path: str | None) -> None:
-    """Log the ambiguous YAML in the file at ``path``, and in the registry's key from which ``config`` was read."""
-    file_by_label = {path: path} if path else {}
-    key = "" if config.registry is None else config.registry.config_key
-    if key and os.path.exists(central_copy(config.data, key)):
-        file_by_label[key] = central_copy(config.data, key)
-
-    for label, file in file_by_label.items():
-        try:
-            for text in yaml_file_notes(file):
-                log.warn("{path}: {sentence}", path=label, sentence=text)
-        except ConfigError as error:  # the file has changed since it was loaded
-            log.warn("{error}", error=str(error))
-
-
-def log_setting_warnings(subject: str, settings: object, root: Path) -> None:
-    """Log the ambiguous YAML in the settings of an admin request, if they are text. They belong at ``root``."""
-    for text in setting_notes(settings, root) if isinstance(settings, str) else ():
-        log.warn("{subject}: {sentence}", subject=subject, sentence=text)
 
 
 def log_guard_warnings(config: Config) -> None:

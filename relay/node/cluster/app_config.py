@@ -10,12 +10,14 @@ Procedures:
 Entries are stored under the key ``relay.config.REALM/NAME``. A client needs permission to call the procedure. It also
 needs the ``subscribe`` permission on ``config.NAME`` to read an entry, and the ``publish`` permission on that name to
 write it. ``relay.node.config_sources`` mirrors entries from outside.
+
+A text is parsed once, before it is stored, so every replica and every replay of the log has the same value. YAML is
+read as YAML 1.2. Releases up to 1.1.0 could store the value of YAML 1.1 instead, and such an entry keeps that value.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from functools import cached_property
 from typing import Annotated, Any, Final, Literal
 from urllib.parse import quote
 from xml.etree import ElementTree
@@ -24,15 +26,14 @@ import msgspec
 import yaml
 from msgspec import Meta
 from twisted.internet.defer import Deferred
-from twisted.logger import Logger
 
 from relay import app, errors
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.kv.commands import Compare, Delete, Event, Pair, Put, Result, Step, Txn
 from relay.config.config_sources import ConfigSource
 from relay.config.loader.parser_limits import TooComplex, check_xml
-from relay.config.loader.parsers import describe_yaml_error, parse_json, parse_toml, parse_yaml
-from relay.config.loader.yaml_versions import ambiguity_notes, find_ambiguities
+from relay.config.loader.parsers import describe_yaml_error, parse_json, parse_toml
+from relay.config.loader.yaml_versions import FREE_FORM, describe_ambiguities, load_yaml
 from relay.config.registry import Registry
 from relay.core.authorization import consult_authorizer, require
 from relay.core.sessions.session import Session
@@ -40,10 +41,7 @@ from relay.node.config_sources.capacity import Capacity
 from relay.node.config_sources.documents import Format as Format
 from relay.node.config_sources.records import MirroredEntries, decode_content, record_key
 from relay.node.workers.forwarded_caller import ForwardedCaller
-from relay.util.log_throttle import LogThrottle
 from relay.wire.names import check_name
-
-log = Logger(namespace="relay.config_sources")
 
 PREFIX: Final = "$config"
 KEYS: Final = "relay.config."
@@ -52,9 +50,6 @@ TEXT_LETTERS_MAX: Final = 65_536
 
 The text plus its parsed value must also fit within ``cluster.keys.value_bytes_max``.
 """
-WARNING_PERIOD_S: Final = 60.0
-WARNED_ENTRIES_MAX: Final = 10
-"""How many entries with ambiguous YAML are logged in a period. Clients choose the names, so this must be limited."""
 _PARSE_ERRORS: Final = (
     ValueError,
     TypeError,
@@ -85,16 +80,15 @@ def entry_key(realm: str, name: str) -> str:
     return f"{KEYS}{quote(realm, safe='')}/{name}"
 
 
-def encode_entry(text: str, text_format: Format, *, quotes_text: bool = True, assumes_yaml_1_2: bool = False) -> bytes:
+def encode_entry(text: str, text_format: Format, replaced: Pair | None = None, *, quotes_text: bool = True) -> bytes:
     """Parse ``text`` and encode the entry for storage. Raise ``BadBody`` if it is invalid.
 
-    Turn ``quotes_text`` off if the error is for the log, because the faulty line may hold a secret.
+    Args:
+        replaced: The entry that is stored under the same name.
+        quotes_text: Turn this off if the error is for the log, because the faulty line may hold a secret.
     """
     try:
-        if text_format == "yaml":
-            value = parse_yaml(text, allows_aliases=False, assumes_1_2=assumes_yaml_1_2)
-        else:
-            value = _PARSERS[text_format](text)
+        value = _parse_yaml(text, replaced) if text_format == "yaml" else _PARSERS[text_format](text)
         return msgspec.json.encode(StoredConfig(text_format, text, value))
     except TooComplex as error:
         raise errors.BadBody(f"text: {error}") from None
@@ -103,10 +97,37 @@ def encode_entry(text: str, text_format: Format, *, quotes_text: bool = True, as
         if not quotes_text and isinstance(error, yaml.MarkedYAMLError):
             line = "" if error.problem_mark is None else f" (line {error.problem_mark.line + 1})"
             problem = describe_yaml_error(error, text) + line
-        elif text_format == "yaml" and isinstance(error, TypeError) and not assumes_yaml_1_2:
-            # A key such as ``on`` has no form in JSON.
-            problem += next((f"; {found}" for found in find_ambiguities(text) if found.is_key), "")
         raise errors.BadBody(f"text: not {text_format}: {problem}") from None
+
+
+def _parse_yaml(text: str, replaced: Pair | None) -> object:
+    """Return the value in YAML 1.2. Raise ``BadBody`` if it is ambiguous, and its author may expect that of 1.1."""
+    document = load_yaml(text, FREE_FORM, allows_aliases=False)
+    if not document.ambiguities:
+        return document.value
+    if document.declares_1_1:
+        reason = "it declares YAML 1.1, but relay reads YAML 1.2"
+    elif replaced is not None and _has_value_of_yaml_1_1(replaced):
+        reason = "the stored version was read as YAML 1.1, but this one would be read as YAML 1.2"
+    else:
+        return document.value
+    raise errors.BadBody(f"text: {reason}; {describe_ambiguities(document.ambiguities)}")
+
+
+def _has_value_of_yaml_1_1(entry: Pair) -> bool:
+    """Return whether a stored value is not what YAML 1.2 makes of the stored text."""
+    try:
+        content = decode_content(entry)
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        return False  # Somebody has written the key directly, so it holds no document.
+    if content.format != "yaml":
+        return False
+    try:
+        value = load_yaml(content.text, FREE_FORM, allows_aliases=False).value
+        stored = msgspec.json.decode(entry.value, type=StoredConfig)
+        return bool(stored.value != msgspec.json.decode(msgspec.json.encode(value)))
+    except (*_PARSE_ERRORS, msgspec.MsgspecError):
+        return True  # The text had a value when it was stored, and has none in YAML 1.2.
 
 
 def _parse_xml(text: str) -> object:
@@ -153,7 +174,6 @@ class AppConfig:
             the reactor for longer than the Raft election timeout.
         sources: The sources that this node has configured.
         registry: The settings of the registry that holds some of those.
-        assumes_yaml_1_2: Whether a YAML text that names no version is read as YAML 1.2.
     """
 
     __relay_reports_unknown_arguments__ = True  # A misspelt ``revision`` would make a write unconditional.
@@ -164,12 +184,10 @@ class AppConfig:
         in_thread: Callable[..., Awaitable[Any]],
         sources: Sequence[ConfigSource] = (),
         registry: Registry | None = None,
-        assumes_yaml_1_2: bool = False,
     ) -> None:
         self._keys = keys
         self._mirrored = MirroredEntries(sources)
         self._registry = registry
-        self._assumes_yaml_1_2 = assumes_yaml_1_2
         self._in_thread = in_thread
         self._waiters: dict[str, set[Deferred[None]]] = {}
         self._is_listening = False
@@ -191,21 +209,15 @@ class AppConfig:
         compare = () if revision is None else (Compare(key, "mod", "=", revision),)
         realm = ctx.session.realm.name
         self._mirrored.check_name(self._keys.state, realm, name)
-        entry = await self._in_thread(encode_entry, text, format, assumes_yaml_1_2=self._assumes_yaml_1_2)
-        may_be_ambiguous = format == "yaml" and not self._assumes_yaml_1_2
-        notes = await self._in_thread(ambiguity_notes, text) if may_be_ambiguous else []
+        if format == "yaml":  # Whether the text is ambiguous depends on the stored entry, so that must be current.
+            await self._keys.wait_for_import()
+            await self._keys.read_barrier()
+        entry = await self._in_thread(encode_entry, text, format, self._keys.state.keys.get(key))
         self._check_capacity(realm, name, text)
         result = await self._change(realm, name, (Put(key, entry),), compare)
         if not result.succeeded:
             raise errors.Conflict(f"{name} is not at revision {revision}: get it again")
-        if notes and self._warning_throttle.allows(key):
-            for note in notes:
-                log.warn("the document {name!r} of the realm {realm!r}: {note}", name=name, realm=realm, note=note)
         return {"revision": result.revision}
-
-    @cached_property
-    def _warning_throttle(self) -> LogThrottle:
-        return LogThrottle(self._keys.clock, WARNING_PERIOD_S, WARNED_ENTRIES_MAX)
 
     def _check_capacity(self, realm: str, name: str, text: str) -> None:
         """Raise ``Full`` if the entry would be written to a source that has no room for it."""

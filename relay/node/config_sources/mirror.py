@@ -29,7 +29,6 @@ from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.kv.commands import Compare, Delete, Pair, Put, Step, Txn
 from relay.config.config_sources import ConfigSource
 from relay.config.loader.parsers import decode_text
-from relay.config.loader.yaml_versions import ambiguity_notes
 from relay.node.cluster.app_config import TEXT_LETTERS_MAX, encode_entry, entry_key
 from relay.node.config_sources.capacity import Capacity
 from relay.node.config_sources.documents import Document, DocumentError, Source, SourceError, SourceTooLarge, path_for
@@ -77,21 +76,17 @@ class Mirror:
         capacity: Capacity,
         keys: KeyValueClient,
         in_thread: Callable[..., Awaitable[Any]],
-        assumes_yaml_1_2: bool,
     ) -> None:
         self._section = section
         self._source = source
         self._capacity = capacity
         self._keys = keys
         self._in_thread = in_thread
-        self._assumes_yaml_1_2 = assumes_yaml_1_2
         self._previous_documents: dict[str, tuple[Document, ...]] | None = None
         self._finished: dict[str, _Item] = {}
         """The items for which nothing can be done until they change."""
         self._sizes: dict[str, int] = {}
         """The size of each document, including this round's writes."""
-        self._checked_digests: dict[str, str] = {}
-        """The version of each YAML document that was last checked for ambiguous values."""
         self.faults: dict[str, Fault] = {}
         self.excess = ""
 
@@ -133,7 +128,6 @@ class Mirror:
         names = {*documents, *entries, *records}
         self._finished = {name: item for name, item in self._finished.items() if name in names}
         self.faults = {name: fault for name, fault in self.faults.items() if name in names}
-        self._checked_digests = {name: digest for name, digest in self._checked_digests.items() if name in names}
         self._sizes = {name: sum(len(document.data) for document in group) for name, group in documents.items()}
         unlisted_directories = tuple(document.path for document in all_documents if document.path.endswith("/"))
         mirror_item = partial(self._mirror, unlisted_directories=unlisted_directories)
@@ -226,8 +220,6 @@ class Mirror:
         document_digest = "" if document is None else document.digest
         entry_digest = "" if entry is None else entry.digest
 
-        if document is not None and document.format == "yaml" and not self._assumes_yaml_1_2:
-            await self._warn_about_ambiguities(item, document)
         if document_digest == entry_digest:
             await self._finish(item, _agreed(record, item, entry_digest))
             return
@@ -265,15 +257,6 @@ class Mirror:
             raise errors.BadBody(f"it has more than {TEXT_LETTERS_MAX} characters; split it")
         return Content(document.format, text)
 
-    async def _warn_about_ambiguities(self, item: _Item, document: Content) -> None:
-        if self._checked_digests.get(item.name) == document.digest:
-            return
-        self._checked_digests[item.name] = document.digest
-        for note in await self._in_thread(ambiguity_notes, document.text):
-            log.warn(
-                "{path!r} of {prefix}: {note}", path=item.documents[0].path, prefix=self._section.prefix, note=note
-            )
-
     def _reject_emptied_file(self, document: Content, entry: Content | None) -> None:
         """Raise ``BadBody`` for a file that has become empty, as ``generate > prices.yaml`` leaves it for a while.
 
@@ -284,9 +267,7 @@ class Mirror:
             raise errors.BadBody("it has become empty; if that is intended, write a comment in it, or delete it")
 
     async def _import(self, item: _Item, record: Record, document: Content, has_entry_changed: bool) -> None:
-        value = await self._in_thread(
-            encode_entry, document.text, document.format, quotes_text=False, assumes_yaml_1_2=self._assumes_yaml_1_2
-        )
+        value = await self._in_thread(encode_entry, document.text, document.format, item.entry, quotes_text=False)
         record = replace(record, is_created=record.is_created or item.entry is None)
         is_stored = await self._store(item, _agreed(record, item, document.digest), Put(self._entry_key(item), value))
         if is_stored and has_entry_changed:

@@ -167,9 +167,7 @@ class _SourceTask:
         assert keys is not None, "the election is held in this store"
         in_thread = partial(PARSING.run, self._reactor)
         capacity = Capacity(self._section, self._node.config.registry)
-        self._mirror = Mirror(
-            self._section, self._source, capacity, keys, in_thread, self._node.config.yaml_1_2_documents
-        )
+        self._mirror = Mirror(self._section, self._source, capacity, keys, in_thread)
         log.info("this node now mirrors {source}", source=self._label)
         try:
             while self._running is not None:

@@ -51,11 +51,7 @@ class LocalKeyValueStore:
         core.provide(KeyValueProcedures(client))
         core.provide(ClusterProcedures(client, lambda: {"cluster": "", **self._log.status(), **client.statistics()}))
         in_thread = partial(PARSING.run, node.reactor)
-        core.provide(
-            AppConfig(
-                client, in_thread, node.config.config_sources, node.config.registry, node.config.yaml_1_2_documents
-            )
-        )
+        core.provide(AppConfig(client, in_thread, node.config.config_sources, node.config.registry))
         self.client = client
 
     def add_shared_space(self) -> None:

@@ -64,11 +64,7 @@ class RedisKeyValueStore:
         core.provide(KeyValueProcedures(self.client))
         core.provide(ClusterProcedures(self.client, self._describe))
         in_thread = partial(PARSING.run, reactor)
-        core.provide(
-            AppConfig(
-                self.client, in_thread, node.config.config_sources, node.config.registry, node.config.yaml_1_2_documents
-            )
-        )
+        core.provide(AppConfig(self.client, in_thread, node.config.config_sources, node.config.registry))
 
         self.logs = [self.log]
         self._groups = {group.name: self._open_group(node, roster, group) for group in node.config.key_groups}

@@ -18,7 +18,6 @@ from relay.config.loader.error_messages import suggest_closest
 from relay.config.loader.load import read_part
 from relay.config.proxy import Backend, Table
 from relay.nat.proxy.versions import describe_table
-from relay.node.checks.warnings import log_setting_warnings
 
 if TYPE_CHECKING:
     from relay.nat.proxy.versions import Version
@@ -82,7 +81,6 @@ class ProxyOperations:
             section = read_part(floats_to_ints(request.table), "table", "{routes: [...], pools: [...]}", "proxy").proxy
         except errors.BadBody as error:
             raise errors.Conflict(str(error)) from None
-        log_setting_warnings("the proxy's table", request.table, ("proxy",))
         new_table = Table(routes=section.routes, pools=section.pools)
         if section != type(section)(routes=section.routes, pools=section.pools):
             raise errors.Conflict("table: expected routes and pools only; other settings belong in the configuration")

@@ -91,9 +91,8 @@ class ValueTests(SynchronousTestCase):
 
     def test_default_permissions_allow_all_but_bind(self):
         allowed = {name for name in Permit.__struct_fields__ if getattr(EVERYTHING, name) == ("**",)}
-        optional = {"enqueue", "history", "user_channels", "as_subscriber", "deny", "unmetered"}
+        optional = {"history", "user_channels", "as_subscriber", "deny", "unmetered"}
         self.assertEqual(set(Permit.__struct_fields__) - allowed, {"bind", *optional})
-        self.assertIs(EVERYTHING.enqueue, msgspec.UNSET)  # so ``push`` decides
 
     def test_requested_heartbeat_is_clamped(self):
         timing = Timing(heartbeat_s=20.0, heartbeat_s_min=2.0)

@@ -6,7 +6,6 @@ import click
 
 from relay.cli.config_check import examine, find_conflicts
 from relay.cli.param_types import FiniteRange
-from relay.config.loader.file_notes import variable_notes, yaml_file_notes
 from relay.config.loader.load import read, read_listener
 from relay.config.quantities import parse_quantity
 from relay.test.support.fixtures.config import ConfigCase
@@ -130,39 +129,6 @@ class WarningTests(ConfigCase):
         ):
             (note,) = self.notes(text)
             self.assertIn(expected, note)
-
-    def test_leading_zero_produces_a_note(self):
-        self.assertEqual(
-            self.notes("timing:\n  drain_s: 030"), ["line 2: YAML reads 030 as the octal number 24; write 30 or 24"]
-        )
-
-    def test_number_in_base_60_produces_a_note(self):
-        (note,) = self.notes("timing:\n  drain_s: 1:30")
-        self.assertIn("line 2: the value in column 12 is read as a number in base 60", note)
-
-    def test_type_of_a_setting_settles_a_word(self):
-        self.assertEqual(
-            self.notes("limits: {connections_max: 1_000}\nnode_name: 12e4\nauth: {anonymous: {enabled: yes}}"), []
-        )
-
-    def test_word_in_free_form_settings_produces_a_note(self):
-        (note,) = yaml_file_notes(self.file("components:\n- extra: {countries: [SE, NO]}"))
-        self.assertIn("line 2: the value in column 27 is read as a Boolean", note)
-
-    def test_word_in_a_free_form_variable_produces_a_note(self):
-        (note,) = variable_notes({"RELAY_PLUGIN_SETTINGS__SHOP__COUNTRY": "NO", "RELAY_NODE_NAME": "17:30"})
-        self.assertIn("SHOP__COUNTRY: the value in column 1 is read as a Boolean", note)
-
-    def test_yaml_1_2_needs_no_note(self):
-        self.assertEqual(self.notes("%YAML 1.2\n---\ntiming: {drain_s: 030}"), [])
-
-    def test_harmless_leading_zero_is_quiet(self):
-        self.assertEqual(self.notes("timing: {drain_s: 07, heartbeat_s: '030'}"), [])
-
-    def test_leading_zero_in_a_variable_produces_a_note(self):
-        environ = {"RELAY_TIMING__DRAIN_S": "030", "RELAY_NODE_NAME": "030", "RELAY_PORT": "030"}
-        _, notes = examine(self.file("log: {level: info}"), environ)
-        self.assertEqual([note.partition(":")[0] for note in notes if "octal" in note], ["RELAY_TIMING__DRAIN_S"])
 
     def secret_notes(self, secret):
         file = self.file("redis: {address: 'db:1', password: {env: PASSWORD}}")

@@ -71,7 +71,7 @@ class EnvironmentTests(ConfigCase):
             None, {"RELAY_AUTH__ANONYMOUS__PERMISSIONS__PUBLISH": "[a]", "RELAY_LISTENERS__1__NAME": "x"}
         )
         permissions = loaded.auth.anonymous.permissions
-        self.assertEqual((permissions.publish, permissions.call), (("a",), ("**",)))
+        self.assertEqual((permissions.publish, permissions.call), (("a",), ()))
         self.assertEqual([listener.name for listener in loaded.listeners], ["web", "x"])
 
     def test_empty_section_in_the_file(self):

@@ -15,7 +15,6 @@ from relay.errors import ConfigError
 
 HASH = "sha256$" + "0" * 64
 SITE = {
-    ("defaults_version",): 1,
     ("auth", "jwt"): [{"algorithms": ["HS256"], "secret": "s" * 32}],
     ("auth", "anonymous", "permissions", "subscribe"): ["news"],
     ("auth", "pending_max"): 9,
@@ -78,7 +77,7 @@ class LayerTests(SynchronousTestCase):
     def test_variable_changes_only_its_own_setting(self, sources, data):
         variables = self.write(sources)
         before = dict(leaves(self.read(**variables)))
-        section = data.draw(st.sampled_from(sorted({path[0] for path in SITE} - {"defaults_version"})))
+        section = data.draw(st.sampled_from(sorted({path[0] for path in SITE})))
         path = data.draw(st.sampled_from([path for path in before if path[0] == section]))
         value = ["mqtt"] if path[-1] == "protocols" else schema.sample(schema.at(path))
         variables[variable_for(path)] = value if isinstance(value, str) else json.dumps(value)

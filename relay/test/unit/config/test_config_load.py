@@ -11,10 +11,11 @@ import yaml
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from relay.cli.config import dump_yaml, to_plain_data
+from relay.cli.config import to_plain_data
 from relay.config import Config, Limits, Listener, Log, Slow, Timing, Tls, WebSocket
-from relay.config.auth import Anonymous, Auth, Jwt, Permit, StaticUser
+from relay.config.auth import EVERYTHING, Anonymous, Auth, Jwt, Permit, StaticUser
 from relay.config.loader import load as config_load
+from relay.config.loader.yaml_versions import dump_yaml
 from relay.config.types import SecretRef
 from relay.core.permissions import ACTIONS
 from relay.dialects.registry import protocols
@@ -51,9 +52,7 @@ class FileTests(ConfigCase):
     def test_unreadable_file_gives_clear_error(self):
         missing = str(Path(self.mktemp()) / "relay.yaml")
         error = self.assertRaises(ConfigError, config_load.load, missing, {})
-        self.assertEqual(
-            str(error), f"{missing}: No such file or directory; create it with: relay init --defaults 2 {missing}"
-        )
+        self.assertEqual(str(error), f"{missing}: No such file or directory; create it with: relay init {missing}")
 
         directory = Path(self.mktemp() + ".yaml")
         directory.mkdir()
@@ -103,7 +102,9 @@ class FileTests(ConfigCase):
         self.assertEqual(loaded.listeners[0].slow, Slow(policy="disconnect", stalled_s_max=3))
 
     def test_unrepresentable_values_give_clear_errors(self):
-        self.assertRegex(self.load_error("data: 2020-99-99"), r"^FILE: month must be in 1\.\.12(, not 99)?$")
+        self.assertRegex(
+            self.load_error("data: !!timestamp 2020-99-99"), r"^FILE: month must be in 1\.\.12(, not 99)?$"
+        )
         self.assertIn("FILE: Exceeds the limit", self.load_error(f"data: {'9' * 5000}"))
         self.assertEqual(
             self.load_error("data: " + "[" * 5000), "FILE: nested too deeply (line 1); at most 100 levels are allowed"
@@ -161,7 +162,7 @@ class SentenceTests(ConfigCase):
             ),
             ("auth: {allow_anonymous: 2}", "auth.allow_anonymous: expected true or false, got 2"),
             ("data: 5", "data: expected text that is not empty, got 5; write `data: '5'`"),
-            ("data: 2020-01-01", 'data: expected text that is not empty, got "2020-01-01"'),
+            ("data: !!timestamp 2020-01-01", 'data: expected text that is not empty, got "2020-01-01"'),
             ("addresses: a, b", 'addresses: expected a list, got "a, b"; write `addresses: [a, b]`'),
             (
                 "due_cluster: {role: gate, address: a, peers: [{id: a, address: a, routes: [1, '60s', '61']}]}",
@@ -232,7 +233,7 @@ class SentenceTests(ConfigCase):
             "FILE:1: log.levels: the name of a setting must be text, got 1; put it in quotes",
         )
         self.assertEqual(
-            self.load_error("limits: {on: 1}"),
+            self.load_error("limits: {true: 1}"),
             "FILE:1: limits: the name of a setting must be text, got true; put it in quotes",
         )
 
@@ -346,8 +347,8 @@ class DifferenceTests(ConfigCase):
             slow=Slow(policy="latest"),
             auth=Auth(anonymous=Anonymous(permissions=Permit(publish=("a",)))),
         )
-        live, restart = self.changed(Config(), new)
-        permissions = [f"auth.anonymous.permissions.{name}" for name in ACTIONS if name != "bind"]
+        live, restart = self.changed(Config(auth=Auth(anonymous=Anonymous(permissions=EVERYTHING))), new)
+        permissions = [f"auth.anonymous.permissions.{name}" for name in {*ACTIONS, "enqueue"} - {"bind"}]
         self.assertEqual(
             sorted(set(live) - set(permissions)),
             ["limits.channels_max", "limits.frame_bytes_max", "log.level", "slow.policy", "timing.drain_s"],

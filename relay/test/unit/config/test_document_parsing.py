@@ -6,10 +6,10 @@ import tomllib
 import yaml
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.cluster.kv.commands import Pair
 from relay.config.loader import parser_limits
 from relay.config.loader.parser_limits import DEPTH_MAX, TooComplex
 from relay.config.loader.parsers import parse_yaml
-from relay.config.loader.yaml_versions import LISTED_MAX, ambiguity_notes, find_ambiguities
 from relay.errors import BadBody
 from relay.node.cluster.app_config import encode_entry
 
@@ -112,41 +112,52 @@ class YamlVersionTests(SynchronousTestCase):
     )
     AGREEMENTS = ("09:30", "'NO'", "!!str NO", "07", "0x1F", "-1.5", "true", "~", "", "y", "2026-01-02", "1.2.3")
 
-    def test_version_1_1_is_the_default(self):
-        for text, value, _ in self.DIFFERENCES:
+    def edit(self, text, stored_text="open: no", stored_value=None, text_format="yaml"):
+        """Return the value of ``text`` if it replaces a stored document, by default one with the value of YAML 1.1."""
+        stored = {"format": "yaml", "text": stored_text, "value": stored_value or {"open": False}}
+        entry = Pair("hours", json.dumps(stored, separators=(",", ":")).encode(), 1, 1, 1)
+        return json.loads(encode_entry(text, text_format, entry))["value"]
+
+    def test_new_document_is_read_as_1_2(self):
+        for text, _, value in self.DIFFERENCES:
             self.assertEqual(value_of(f"a: {text}", "yaml"), {"a": value})
 
-    def test_version_1_2_is_honoured(self):
-        for text, _, value in self.DIFFERENCES:
-            self.assertEqual(value_of(f"%YAML 1.2\n---\na: {text}", "yaml"), {"a": value})
+    def test_key_may_be_a_boolean_of_1_1(self):
+        self.assertEqual(value_of("on: push", "yaml"), {"on": "push"})
 
-    def test_difference_gets_a_note_that_does_not_quote_it(self):
-        for text, _, _ in self.DIFFERENCES:
-            (note,) = ambiguity_notes(f"a: b\nc: {text}")
-            self.assertRegex(note, "^line 2: the value in column 4 .*put it in quotes")
-            self.assertNotIn(f" {text}", note)
+    def test_merge_keys_apply(self):
+        self.assertEqual(value_of("<<: {a: 1}", "yaml"), {"a": 1})
 
-    def test_agreement_gets_no_note(self):
+    def test_ambiguous_document_that_declares_1_1_is_refused(self):
+        error = self.assertRaises(BadBody, encode_entry, "%YAML 1.1\n---\nopen: no", "yaml")
+        self.assertRegex(str(error), "declares YAML 1.1, but .* line 3: .* write true or false")
+
+    def test_unambiguous_document_may_declare_1_1(self):
+        self.assertEqual(value_of("%YAML 1.1\n---\nopen: false", "yaml"), {"open": False})
+
+    def test_edit_of_a_value_of_1_1_is_refused_without_quoting_it(self):
+        for text, old_value, _ in self.DIFFERENCES:
+            error = self.assertRaises(BadBody, self.edit, f"b: 1\na: {text}", f"a: {text}", {"a": old_value})
+            self.assertRegex(str(error), "line 2: the value in column 4 .*put it in quotes.*%YAML 1.2")
+            self.assertNotRegex(str(error), rf"\b{text}\b")
+
+    def test_refusal_lists_the_lines_of_further_values(self):
+        error = self.assertRaises(BadBody, self.edit, "- no\n" * 100)
+        self.assertRegex(str(error), "in lines 2, 3, .* 21, …")
+
+    def test_unambiguous_edit_is_accepted(self):
         for text in self.AGREEMENTS:
-            self.assertEqual(value_of(f"a: {text}", "yaml"), value_of(f"%YAML 1.2\n---\na: {text}", "yaml"))
-            self.assertEqual(ambiguity_notes(f"a: {text}"), [])
+            self.assertEqual(self.edit(f"a: {text}"), value_of(f"%YAML 1.2\n---\na: {text}", "yaml"))
 
-    def test_chosen_version_gets_no_note(self):
-        for version in ("1.1", "1.2"):
-            self.assertEqual(ambiguity_notes(f"%YAML {version}\n---\na: NO"), [])
+    def test_edit_that_declares_1_2_is_accepted(self):
+        self.assertEqual(self.edit("%YAML 1.2\n---\nopen: no"), {"open": "no"})
 
-    def test_version_1_2_keeps_merge_keys(self):
-        self.assertEqual(parse_yaml("%YAML 1.2\n---\n<<: {a: 1}"), {"a": 1})
+    def test_edit_in_another_format_is_accepted(self):
+        self.assertEqual(self.edit('{"open": 1e3}', text_format="json"), {"open": 1000.0})
 
-    def test_path_leads_to_the_value(self):
-        found = find_ambiguities("a: &x [{b: 1}, {c: no}]\nd: *x\ne: {off: 1}")
-        self.assertEqual([(each.path, each.is_key) for each in found], [(("a", 1, "c"), False), (("e",), True)])
+    def test_document_that_was_stored_as_1_2_may_stay_ambiguous(self):
+        for text, _, value in self.DIFFERENCES:
+            self.assertEqual(self.edit(f"a: {text}\nb: 1", f"a: {text}", {"a": value}), {"a": value, "b": 1})
 
-    def test_notes_are_limited(self):
-        notes = ambiguity_notes("- no\n" * 100)
-        self.assertEqual(len(notes), LISTED_MAX + 1)
-        self.assertIn("80 more values", notes[-1])
-
-    def test_refusal_of_a_boolean_key_gives_the_remedy(self):
-        error = self.assertRaises(BadBody, encode_entry, "a: 1\non: push", "yaml")
-        self.assertIn("line 2: the key in column 1 is read as a Boolean; put it in quotes", str(error))
+    def test_stored_text_that_cannot_be_parsed_counts_as_1_1(self):
+        self.assertRaises(BadBody, self.edit, "open: no", "a: &x no\nb: *x", {"a": False, "b": False})

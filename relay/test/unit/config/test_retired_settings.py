@@ -15,7 +15,7 @@ from relay.errors import BadBody, ConfigError
 
 SECTIONS = {
     "api.certificates.*": {"name": "ops", "role": "admin"},
-    "api.keys.*": {"name": "ops", "role": "admin", "hash": f"sha256:{'1' * 64}"},
+    "api.keys.*": {"name": "ops", "role": "admin", "hash": f"sha256${'1' * 64}"},
     "auth.http.*": {"url": "http://127.0.0.1:9/"},
     "auth.jwt.*": {"algorithms": ["HS256"], "secret": "s" * 32},
     "http_hooks.*": {"event": "publish", "url": "http://127.0.0.1:9/"},

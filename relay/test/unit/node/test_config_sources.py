@@ -5,14 +5,15 @@ import json
 import os
 from pathlib import Path
 
+import msgspec
 from twisted.internet.defer import CancelledError, Deferred, fail
 from twisted.logger import capturedLogs, formatEvent
 
 from relay.cluster.kv.commands import Put, Txn
 from relay.config import Config, Log
 from relay.config.loader.own_paths import private_paths
-from relay.errors import BadBody, BadName, Conflict, Denied, Full, NotFound
-from relay.node.cluster.app_config import encode_entry
+from relay.errors import BadBody, BadName, ConfigError, Conflict, Denied, Full, NotFound
+from relay.node.cluster.app_config import StoredConfig, encode_entry
 from relay.node.config_sources import capacity, directory, mirror
 from relay.node.config_sources.documents import SourceError
 from relay.test.support.fixtures.in_process import InProcessCase
@@ -385,53 +386,58 @@ class EmptiedSourceTests(SourceCase):
         self.wait_until(lambda: list(self.files()) == ["prices.json"])
 
 
-class AmbiguityTests(SourceCase):
-    def test_document_keeps_its_value_and_is_logged_once(self):
-        with capturedLogs() as events:
-            self.write("hours.yaml", "day: Monday\ncloses: 17:30")
-            self.wait_for("shop.hours", {"day": "Monday", "closes": 1050})
-            self.pass_rounds()
-        (line,) = [line for line in map(formatEvent, events) if "hours.yaml" in line]
-        self.assertRegex(line, "line 2: .* put it in quotes")
-        self.assertEqual(self.problems(), [])
+class YamlVersionTests(SourceCase):
+    HOURS = "day: Monday\nopen: no"
 
-    def test_configuration_is_checked_at_a_reload(self):
+    def store_as_yaml_1_1(self, name):
+        """Give an entry the value that release 1.1.0 stored for ``HOURS``."""
+        entry = msgspec.json.encode(StoredConfig("yaml", self.HOURS, {"day": "Monday", "open": False}))
+        self.wait(self.service.parts.key_store().execute(Txn((Put(f"relay.config.default/{name}", entry),))))
+
+    def mirror_as_yaml_1_1(self):
+        self.write("hours.yaml", self.HOURS)
+        self.wait_until(lambda: self.value("shop.hours"))
+        self.store_as_yaml_1_1("shop.hours")
+
+    def test_new_file_is_read_as_1_2(self):
+        self.write("hours.yaml", "closes: 17:30")
+        self.wait_for("shop.hours", {"closes": "17:30"})
+
+    def test_new_text_of_a_client_is_read_as_1_2(self):
+        self.put("country", "{code: NO, zip: 01234, on: true}", format="yaml")
+        self.assertEqual(self.value("country"), {"code": "NO", "zip": 1234, "on": True})
+
+    def test_clients_edit_cannot_change_the_meaning_of_a_stored_value(self):
+        self.store_as_yaml_1_1("hours")
+        with self.assertRaisesRegex(BadBody, "line 2: .* write true or false"):
+            self.put("hours", "day: Tuesday\nopen: no", format="yaml")
+        self.assertEqual(self.value("hours"), {"day": "Monday", "open": False})
+
+    def test_unchanged_file_keeps_its_stored_value(self):
+        self.mirror_as_yaml_1_1()
+        self.pass_rounds()
+        self.assertEqual((self.value("shop.hours"), self.problems()), ({"day": "Monday", "open": False}, []))
+
+    def test_edited_file_that_is_still_ambiguous_is_reported(self):
+        self.mirror_as_yaml_1_1()
+        with capturedLogs() as events:
+            self.write("hours.yaml", "day: Tuesday\nopen: no")
+            self.assertIn("hours.yaml", self.wait_for_problem())
+        self.assertRegex("".join(map(formatEvent, events)), "'hours.yaml' is not mirrored: .* line 2: ")
+        self.assertEqual(self.value("shop.hours"), {"day": "Monday", "open": False})
+
+    def test_edited_file_is_mirrored_once_it_is_unambiguous(self):
+        self.mirror_as_yaml_1_1()
+        self.write("hours.yaml", "day: Tuesday\nopen: false")
+        self.wait_for("shop.hours", {"day": "Tuesday", "open": False})
+
+    def test_reload_refuses_an_ambiguous_configuration(self):
         file = self.directory.with_name("relay.yaml")
         settings = {**self._settings, "timing": {**self._settings.get("timing", {}), "drain_s": "TIME"}}
         file.write_text(json.dumps(settings).replace('"TIME"', "1:30"))
         self.service.path = str(file)
-        with capturedLogs() as events:
+        with self.assertRaisesRegex(ConfigError, "relay.yaml:1: .* base 60"):
             self.service.reload()
-        (line,) = [line for line in map(formatEvent, events) if "base 60" in line]
-        self.assertIn("relay.yaml: line 1", line)
-
-    def test_repeated_put_is_logged_once(self):
-        with capturedLogs() as events:
-            for _ in range(2):
-                self.put("country", "code: NO", format="yaml")
-        (line,) = [line for line in map(formatEvent, events) if "'country'" in line]
-        self.assertRegex(line, "line 1: .* Boolean")
-
-
-class YamlVersionTests(SourceCase):
-    def start_with(self, **settings):
-        super().start_with(yaml_1_2_documents=True, **settings)
-
-    def test_file_is_read_as_1_2_without_a_warning(self):
-        with capturedLogs() as events:
-            self.write("hours.yaml", "closes: 17:30")
-            self.wait_for("shop.hours", {"closes": "17:30"})
-        self.assertNotIn("quotes", "".join(map(formatEvent, events)))
-
-    def test_text_of_a_client_is_read_as_1_2_without_a_warning(self):
-        with capturedLogs() as events:
-            self.put("country", "{code: NO, zip: 01234, on: true}", format="yaml")
-        self.assertEqual(self.value("country"), {"code": "NO", "zip": 1234, "on": True})
-        self.assertNotIn("quotes", "".join(map(formatEvent, events)))
-
-    def test_document_may_ask_for_1_1(self):
-        self.put("door", "%YAML 1.1\n---\nopen: no", format="yaml")
-        self.assertEqual(self.value("door"), {"open": False})
 
 
 class CapacityTests(SourceCase):
