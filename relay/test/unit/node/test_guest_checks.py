@@ -92,13 +92,13 @@ class PluginLoginTests(InProcessCase):
             self.start(handlers=PLUGINS, auth={}, listeners=[listener({"access": "local"})])
 
     def test_listener_is_not_started_at_run_time(self):
-        self.start(handlers=PLUGINS, auth={})
+        self.start(handlers=PLUGINS, auth={"anonymous": {"enabled": False}})
         control = self.service.parts[ListenersService].control
         with self.assertRaisesRegex(Conflict, "the plugin directory authenticates users"):
             control.start("web", listener({"access": "local"}))
 
     def test_reload_is_refused(self):
-        self.start(handlers=PLUGINS, auth={})
+        self.start(handlers=PLUGINS, auth={"anonymous": {"enabled": False}})
         with self.assertRaisesRegex(ConfigError, "the plugin directory authenticates users"):
             self.reload(auth={"allow_anonymous": True})
 
