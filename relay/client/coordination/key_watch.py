@@ -84,7 +84,7 @@ class KeyWatch(Watch[T]):
         return self._watch_from(self.next_revision)
 
     def _watch_from(self, revision: int) -> Replies:
-        arguments = {"prefix": self._prefix, "revision": revision, "require_leader": True}
+        arguments = {"prefix": self._prefix, "revision": revision}
         return self._open_stream(self._calls.key_procedure("watch"), arguments)
 
     async def _check_store_is_not_behind(self) -> None:
