@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 import msgspec
 
+from relay.backend import _options
 from relay.backend._http import is_text
 from relay.backend.results import CreatedRoom, Enqueued, LoggedOut, Published, Pushed, RoomList, RoomSummary, _Tracked
 from relay.errors import BadBody, DeadlineExceeded, RelayError
@@ -44,6 +45,7 @@ def _request(operation: str, /, **fields: Any) -> Request:
 
 
 def publish(channel: str, value: Any, options: dict[str, Any]) -> Operation[Published]:
+    _options.check_options("publish", options, _options.PUBLISH)
     reply = yield _request("publish", channel=channel, **body_field(value), **options)
     if reply.get("offset") or options.get("retained"):
         check_stored_value(value)
@@ -51,6 +53,7 @@ def publish(channel: str, value: Any, options: dict[str, Any]) -> Operation[Publ
 
 
 def push(name: str, value: Any, options: dict[str, Any]) -> Operation[Pushed]:
+    _options.check_options("push", options, _options.PUSH)
     reply = yield _request("push", name=name, **body_field(value), **options)
     if reply.get("offset"):
         check_stored_value(value)
@@ -68,6 +71,7 @@ def enqueue(
     handle_secret: str,
     options: dict[str, Any],
 ) -> Operation[Enqueued]:
+    _options.check_options("enqueue", options, _options.ENQUEUE | {"level", "count"})  # A push has these too.
     fields = enqueue_fields(queue, name, delay_s, deliver_at)
     operation = "push"  # Earlier versions of the server have no ``enqueue``.
     if cancel_key:

@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 import jwt
 
+from relay.backend._options import describe_unknown_option
 from relay.errors import ConfigError
 from relay.wire.names import check_name, check_pattern
 
 TOKEN_LIFETIME_S: Final = 600.0
 SECRET_BYTES_MIN: Final = 32
 """The minimum length of an HS256 secret that a node accepts."""
+_KNOWN_CLAIMS: Final = frozenset(
+    {"realm", "subscriptions", "device", "channel", "sub", "exp", "nbf", "iat", "aud", "iss", "jti"}
+)
+"""The claims that a node reads by default, which may be passed as keyword arguments."""
 
 
 class TokenSigner:
@@ -33,7 +38,8 @@ class TokenSigner:
         *,
         permissions: Mapping[str, Sequence[str] | Mapping[str, Sequence[str]]] | None = None,
         lifetime_s: float = TOKEN_LIFETIME_S,
-        **claims: Any,
+        claims: Mapping[str, Any] | None = None,
+        **known_claims: Any,
     ) -> str:
         """Sign a token with which a client connects as ``user``. This makes no request.
 
@@ -41,34 +47,55 @@ class TokenSigner:
             permissions: The name patterns that are allowed for each action, such as ``{"subscribe": ["team.42.**"]}``.
                 They replace the permissions in the node's configuration, and have the same form, including sections
                 such as ``{"deny": {"subscribe": ["team.42.staff"]}}``.
-            claims: Other claims, such as ``realm`` or ``subscriptions``.
+            claims: Your application's own claims, such as ``{"plan": "gold"}``.
+            known_claims: Other claims that relay reads: ``realm``, ``subscriptions``, ``device``, ``channel``, and the
+                registered ones, such as ``jti``. Any other name raises ``ConfigError``.
         """
+        _check_claim_names("token", known_claims, "permissions")
         if not self._secret:
             raise ConfigError("signing a token needs Backend(secret=...), with the secret of the node's auth.jwt entry")
         if not isinstance(user, str) or not user:
             raise ConfigError(f"user: expected a non-empty string, not {user!r}; convert a numeric ID with str()")
         if permissions is not None:
-            claims["permissions"] = _validate_permissions(permissions)
+            known_claims["permissions"] = _validate_permissions(permissions)
 
         now = time.time()
         # iat keeps its fraction, so that log_out can tell apart the tokens of one second.
         standard_claims = {"sub": user, "iat": now, "exp": int(now + lifetime_s), "jti": secrets.token_urlsafe(9)}
+        payload = {**standard_claims, **self._claims, **(claims or {}), **known_claims}
         try:
-            return jwt.encode(standard_claims | self._claims | claims, self._secret, self._algorithm)
+            return jwt.encode(payload, self._secret, self._algorithm)
         except (jwt.PyJWTError, NotImplementedError, ValueError) as error:
             raise ConfigError(f"cannot sign with this secret and the algorithm {self._algorithm}: {error}") from None
 
     def subscription_token(
-        self, user: str, channel: str, *, publish: bool = False, lifetime_s: float = TOKEN_LIFETIME_S, **claims: Any
+        self,
+        user: str,
+        channel: str,
+        *,
+        publish: bool = False,
+        lifetime_s: float = TOKEN_LIFETIME_S,
+        claims: Mapping[str, Any] | None = None,
+        **known_claims: Any,
     ) -> str:
         """Sign a token that admits ``user`` to one private channel, with its history and presence.
 
         Args:
             publish: Whether the user may also publish to the channel.
+            claims: Your application's own claims. These and ``known_claims`` are as for ``token``.
         """
+        _check_claim_names("subscription_token", known_claims, "publish")
         check_name(channel)
         permissions = {"publish": [channel]} if publish else None
-        return self.token(user, permissions=permissions, lifetime_s=lifetime_s, channel=channel, **claims)
+        return self.token(
+            user, permissions=permissions, lifetime_s=lifetime_s, claims=claims, channel=channel, **known_claims
+        )
+
+
+def _check_claim_names(method: str, names: Iterable[str], own_parameter: str) -> None:
+    problem = describe_unknown_option(method, names, _KNOWN_CLAIMS | {own_parameter, "lifetime_s", "claims"})
+    if problem:
+        raise ConfigError(f"{problem} Pass a claim of your own in the dictionary `claims`")
 
 
 def _validate_permissions(permissions: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:

@@ -7,6 +7,7 @@ from collections.abc import Awaitable
 from datetime import datetime
 from typing import Any, Final
 
+from relay.backend import _options
 from relay.backend._drivers import execute
 from relay.backend._http import encode_request
 from relay.backend._operations import body_field, enqueue_fields
@@ -75,11 +76,13 @@ class Outbox:
 
     def publish(self, channel: str, value: Any, *, partition: int = 0, **options: Any) -> Any:
         """Publish a message to a channel's subscribers."""
+        _options.check_options("publish", options, _options.PUBLISH | {"partition"})
         check_name(channel)
         return self._insert("publish", partition, channel=channel, **body_field(value), **options)
 
     def push(self, name: str, value: Any = b"", *, partition: int = 0, **options: Any) -> Any:
         """Send a direct message called ``name``, for example with ``user="ann"``."""
+        _options.check_options("push", options, _options.PUSH | {"partition"})
         check_name(name)
         return self._insert("push", partition, name=name, **body_field(value), **options)
 
@@ -95,6 +98,7 @@ class Outbox:
         **options: Any,
     ) -> Any:
         """Add a message to a queue. ``delay_s`` counts from now, not from the commit."""
+        _options.check_options("enqueue", options, _options.ENQUEUE | {"partition"})
         if options.pop("track", False):
             raise ConfigError("a job has no handle before it is stored; call Backend.enqueue after the commit instead")
         fields = enqueue_fields(queue, name, delay_s, deliver_at)

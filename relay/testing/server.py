@@ -121,7 +121,8 @@ class RelayServer:
     def token(self, user: str, **options: Any) -> str:
         """Sign a connection token for ``user``. The options are those of ``Backend.token``."""
         claims = {} if self._user_claim == "sub" else {self._user_claim: user}
-        return self.backend.token(user, **claims | options)
+        claims.update(options.pop("claims", None) or {})
+        return self.backend.token(user, claims=claims, **options)
 
     def migrate_room(self, room: str) -> list[str]:
         """Save a game room and restore it as a new instance, as a rolling restart does. Its players stay in it.
