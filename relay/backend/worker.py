@@ -12,7 +12,6 @@ import contextvars
 import inspect
 import logging
 import sys
-import warnings
 import weakref
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import ExitStack, nullcontext, suppress
@@ -31,13 +30,13 @@ from relay.util.decimal_context import call_with_own_decimal_context
 from relay.util.error_text import format_message
 from relay.util.retired_arguments import check_retired_argument
 from relay.wire.bodies import body_of, decode_body
-from relay.wire.job_tracking import TRACKING_LABEL, FailJob, JobInterrupted, RetryJob
+from relay.wire.job_tracking import FailJob, JobInterrupted, RetryJob
 from relay.wire.names import check_name
 
 if TYPE_CHECKING:
     from relay.client import Changed, Client, Consumption, Delivery
-    from relay.client.job_attempt import JobPolicy
-    from relay.wire.typed.results.converter import ResultConverter
+    from relay.client.job_attempt import JobAttempt, JobPolicy
+    from relay.client.job_results import JobResults
 
 _POLL_S: Final = 0.05
 _WARNING_INTERVAL_S: Final = 60.0
@@ -85,24 +84,20 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return value
 
     def progress(self, value: Any) -> None:
-        """Show a JSON value of up to 4 KiB to the job's followers. The handler needs ``track=True``."""
-        if TRACKING_LABEL in self.metadata:
-            warnings.warn("progress is not reported; register the handler with track=True", stacklevel=2)
+        """Show a JSON value of up to 4 KiB to the job's followers, who then get the handler's return value too."""
+        delivery: Delivery | None = getattr(self, "_delivery", None)
+        if delivery is not None:
+            delivery.progress(value)
 
     def check(self) -> None:
-        """Raise ``JobInterrupted`` after the handler's ``time_limit_s``, or a cancellation if it is ``cancellable``."""
+        """Raise ``JobInterrupted`` if the job was cancelled, is past its time limit, or is no longer this worker's.
 
-
-class _SupervisedJob(Job, frozen=True, kw_only=True):
-    """The job of a handler that has opted into something. A plain ``Job`` is only data, which can be pickled."""
-
-    _delivery: Delivery
-
-    def progress(self, value: Any) -> None:
-        self._delivery.progress(value)
-
-    def check(self) -> None:
-        self._delivery.check()
+        Call this between the steps of a job. It does not wait: the worker starts to watch for a cancellation at the
+        first call, or with ``cancellable`` at the start of the job.
+        """
+        delivery: Delivery | None = getattr(self, "_delivery", None)
+        if delivery is not None:
+            delivery.check()
 
 
 _Handler = TypeVar("_Handler", bound=Callable[[Job], object])
@@ -123,17 +118,16 @@ class _Runner(NamedTuple):
     """
 
     handler: Callable[[Job], object]
-    results: ResultConverter | None
+    results: JobResults
     threads: FreshThreads | PooledThreads
     turns: asyncio.Semaphore
     shares_loop: bool
     needs_thread: bool
 
     async def run(self, job: Job, delivery: Delivery) -> object:
-        """Return the handler's result, or raise its error."""
-        results = self.results if delivery.tracked else None
+        """Return what the job's followers get of the handler's result, or raise the handler's error."""
         if self.needs_thread:
-            result = await self._call_in_thread(job, results)
+            result = await self._call_in_thread(job, delivery)
         else:
             result = call_with_own_decimal_context(self.handler, job)
         if not inspect.iscoroutine(result):
@@ -142,21 +136,26 @@ class _Runner(NamedTuple):
         try:
             if delivery._attempt is not None:
                 delivery._attempt.is_in_thread = False
-            if self.needs_thread:
-                delivery.check()  # It may have been interrupted while a decorator ran in a thread.
+                delivery._attempt.check()  # It may have been interrupted while a decorator ran in a thread.
             value = await result
         except SystemExit as error:  # asyncio would end all other jobs too.
             raise _wrap(error) from error
         finally:
             result.close()
-        return value if results is None or value is None else results.convert(value)
+        return self.prepare_result(value, delivery)
 
-    async def _call_in_thread(self, job: Job, results: ResultConverter | None) -> object:
+    def prepare_result(self, value: object, delivery: Delivery) -> object:
+        """Return what the job's followers get of the handler's return value."""
+        if value is None or not delivery.tracked:
+            return None
+        return self.results.prepare(value, delivery._has_reported_progress())
+
+    async def _call_in_thread(self, job: Job, delivery: Delivery) -> object:
         outcome = asyncio.get_running_loop().create_future()
         context = contextvars.copy_context()
         # The future will hold the job's error, so no frame in that error's traceback may keep the future.
         complete = partial(_complete_from_thread, weakref.ref(outcome))
-        run_job = partial(_run_job, self.handler, job, complete, results, self.shares_loop)
+        run_job = partial(_run_job, self, job, delivery, complete)
         self.threads.submit(partial(context.run, call_with_own_decimal_context, run_job))
         try:
             result = await outcome
@@ -224,8 +223,10 @@ class Worker:
 
         Args:
             time_limit_s: How long each attempt may take. ``Job.check`` then raises, and the attempt fails.
-            track: Let the followers of a tracked job see the handler's progress and return value.
-            cancellable: Have ``Job.check`` raise when the job is cancelled, or is no longer this worker's.
+            track: Send the handler's return value to the followers of a tracked job. That needs no option if the
+                handler declares its return type, or has called ``Job.progress``.
+            cancellable: Cancel a coroutine when its job is cancelled, or is no longer this worker's. Without this, only
+                ``Job.check`` interrupts a handler.
             validate_results: Has no effect, because a result is always filtered by the handler's return annotation.
                 False is an error.
         """
@@ -320,8 +321,10 @@ class Worker:
         return None
 
     def _start_consumers(self, client: Client, shares_loop: bool, cleanup: ExitStack) -> None:
+        from relay.client.job_results import JobResults  # Imported lazily, like the rest of the client.
+
         for queue, (handler, policy) in self._registrations.items():
-            results = client._driver.callbacks.create_converter(handler) if policy.track else None
+            results = JobResults(handler, policy.track, client._driver.callbacks.warn)
             threads = PooledThreads(queue, policy.threads) if shares_loop else FreshThreads(queue)
             cleanup.callback(threads.close)
             needs_thread = not (shares_loop and inspect.iscoroutinefunction(handler))
@@ -349,16 +352,14 @@ class Worker:
 
     async def _handle(self, runner: _Runner, delivery: Delivery) -> object:
         attempt = delivery._attempt
-        create_job = Job if attempt is None else partial(_SupervisedJob, _delivery=delivery)
-        job = create_job(
+        job = Job(
             value=delivery.value,
             name=delivery.name,
             offset=delivery.offset,
             deliveries=delivery.deliveries,
             metadata=delivery.metadata,
         )
-        if attempt is None:
-            vars(job)["_delivery"] = delivery  # As a field, it would be pickled and compared.
+        vars(job)["_delivery"] = delivery  # As a field, it would be pickled and compared.
         async with runner.turns:
             if self._is_stopping:
                 await delivery.release()
@@ -401,30 +402,23 @@ class _ConnectionLog:
         self._was_connected = change.state == "ready"
 
 
-def _run_job(
-    handler: Callable[[Job], object],
-    job: Job,
-    complete: Callable[..., None],
-    results: ResultConverter | None = None,
-    shares_loop: bool = False,
-) -> None:
+def _run_job(runner: _Runner, job: Job, delivery: Delivery, complete: Callable[..., None]) -> None:
     try:
-        result = handler(job)
-        if shares_loop and inspect.iscoroutine(result):  # A decorator has hidden an ``async def`` handler.
+        result = runner.handler(job)
+        if runner.shares_loop and inspect.iscoroutine(result):  # A decorator has hidden an ``async def`` handler.
             complete(asyncio.Future.set_result, result)
             return
         if asyncio.iscoroutine(result):  # An ``async def`` handler has not done its work yet.
-            result = asyncio.run(_cancel_if_interrupted(result, job) if isinstance(job, _SupervisedJob) else result)
-        # This must happen in the job's thread, because reading the attributes of an ORM's row can run queries.
-        if results is not None and result is not None:
-            result = results.convert(result)
+            attempt = delivery._attempt
+            result = asyncio.run(result if attempt is None else _cancel_if_interrupted(result, attempt))
+        # This must happen in the job's thread, because reading the attributes of an ORM's row can run queries. A value
+        # that nobody gets also stays in this thread, where its finalizer may have to run, as a cursor's does.
+        reported = runner.prepare_result(result, delivery)
     except (JobInterrupted, FailJob, RetryJob) as ending:
         complete(asyncio.Future.set_exception, ending)
     except BaseException as error:  # noqa: BLE001 - the client logs it and returns the job to its queue
-        complete(asyncio.Future.set_exception, _wrap(error, has_own_loop=not shares_loop))
+        complete(asyncio.Future.set_exception, _wrap(error, has_own_loop=not runner.shares_loop))
     else:
-        # A plain handler's value stays in this thread, where its finalizer may have to run, as a cursor's does.
-        reported = result if isinstance(job, _SupervisedJob) else None
         complete(asyncio.Future.set_result, reported)
     finally:
         _close_django_connections()
@@ -466,11 +460,11 @@ def _complete_from_thread(
         future.get_loop().call_soon_threadsafe(complete)
 
 
-async def _cancel_if_interrupted(coroutine: Coroutine[Any, Any, object], job: Job) -> object:
+async def _cancel_if_interrupted(coroutine: Coroutine[Any, Any, object], attempt: JobAttempt) -> object:
     """Run an ``async def`` handler. If the check raises, ``asyncio.run`` cancels the handler and waits for it."""
     task = asyncio.create_task(coroutine)
     while not task.done():
-        job.check()
+        attempt.check()
         await asyncio.wait([task], timeout=_POLL_S)
     return task.result()
 

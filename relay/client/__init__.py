@@ -23,8 +23,9 @@ unhandled_events            finds the events that the application has not handle
 call_runner                 runs the application's procedure handlers
 consumption, queue_leases   queue consumers, and the leases of their messages
 queue_worker                runs the application's handler for queue messages
-supervised_worker           does that for a handler with a time limit, results or cancellation
-job_attempt                 supervises one run of such a handler
+supervised_worker           does that for a handler with options such as a time limit
+job_attempt                 supervises one run of a handler, and reports its progress
+job_results                 decides whether a job's followers get its result
 running_jobs                interrupts and releases the jobs that outlast a stop
 last_values_view            a mapping that follows the last values of a pattern
 job_following               follows and cancels tracked jobs

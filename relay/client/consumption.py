@@ -6,13 +6,13 @@ client ──deliver──▶ Consumption ─┬─▶ handler ─▶ ack, or na
 
 from __future__ import annotations
 
-import warnings
+import threading
 from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING, Any, Final, Self
 from weakref import ref
 
 from relay.client.events import Event
-from relay.client.job_attempt import LEASE_LOST, SHUTDOWN, JobAttempt, JobPolicy
+from relay.client.job_attempt import LEASE_LOST, SHUTDOWN, JobAttempt, JobPolicy, JobReporter, encode_report
 from relay.client.message_iterator import MessageIterator
 from relay.client.protocol.consumers import ConsumerState, build_ack, build_nack
 from relay.client.queue_leases import PROCESSING, UNATTENDED, WAITING, YIELDED, LeaseTracker
@@ -24,7 +24,15 @@ from relay.errors import BadBody, ConfigError, NotFound, RelayError
 from relay.util.cycles import weak_proxy
 from relay.util.error_text import encodable
 from relay.wire import kinds
-from relay.wire.job_tracking import MESSAGE_CHARS_MAX, TRACKING_LABEL, FailJob, RetryJob
+from relay.wire.job_tracking import (
+    MESSAGE_CHARS_MAX,
+    PROGRESS_BYTES_MAX,
+    TRACKING_LABEL,
+    FailJob,
+    JobInterrupted,
+    RetryJob,
+    check_progress_depth,
+)
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -33,6 +41,8 @@ if TYPE_CHECKING:
 REASON_CHARS_MAX: Final = 200
 _DELAY_MS_MAX: Final = 2**53
 """The largest integer that every encoding of a frame can carry."""
+_REPORTER_LOCK: Final = threading.Lock()
+"""Keeps two threads of one job from each creating a reporter."""
 
 
 class Delivery(Event):
@@ -49,6 +59,8 @@ class Delivery(Event):
         "_has_failed",
         "_interruption",
         "_is_overdue",
+        "_reporter",
+        "_was_stopped_by_check",
         "generation",
         "settled",
         "since",
@@ -60,7 +72,9 @@ class Delivery(Event):
         super().__init__(message)
         self._consumption = consumption
         self._attempt: JobAttempt | None = None
+        self._reporter: JobReporter | None = None
         self._interruption = ""
+        self._was_stopped_by_check = False
         self.settled = False
         # Used by relay.client.queue_leases to track the message's session, arrival time and lease expiry.
         self.generation = consumption.entry.generation
@@ -101,23 +115,42 @@ class Delivery(Event):
         return reason or self._interruption
 
     def progress(self, value: Any) -> None:
-        """Show a JSON value of up to 4 KiB to the job's followers. The consumer needs ``track=True``.
+        """Show a JSON value of up to 4 KiB to the job's followers, who then get the handler's return value too.
 
         This does not wait, so any thread may call it, and as often as it likes.
         """
-        if self._attempt is not None and self._attempt.policy.track:
-            self._attempt.set_progress(value)
-        else:
-            warnings.warn("progress is not reported; register the handler with track=True", stacklevel=2)
+        progress = encode_report(self._consumption._driver, "progress", value, PROGRESS_BYTES_MAX)
+        if self.tracked:
+            check_progress_depth(progress)
+            self._ensure_reporter().progress = progress
 
     def check(self) -> None:
-        """Raise ``JobInterrupted`` after the consumer's ``time_limit_s``, or a cancellation if it is ``cancellable``.
+        """Raise ``JobInterrupted`` if the job was cancelled, is past its time limit, or is no longer this consumer's.
 
-        Blocking code calls this between its steps, from any thread. A coroutine is cancelled without it, and can read
-        the reason from ``interruption``.
+        Call this between the steps of a job, from any thread. It does not wait: the client starts to watch for a
+        cancellation at the first call, or with ``cancellable`` at the start of the job.
         """
         if self._attempt is not None:
             self._attempt.check()
+        reporter = self._ensure_reporter()
+        reporter.is_watching = True
+        reason = self._interruption or reporter.interruption
+        if reason:
+            self._interruption = reason
+            self._was_stopped_by_check = True
+            raise JobInterrupted(reason)
+
+    def _ensure_reporter(self) -> JobReporter:
+        if self._reporter is None:
+            driver = self._consumption._driver
+            with _REPORTER_LOCK:
+                if self._reporter is None:
+                    self._reporter = JobReporter(driver, self)
+                    driver.schedule_cleanup(self._reporter.start)  # This may be another thread.
+        return self._reporter
+
+    def _has_reported_progress(self) -> bool:
+        return self._reporter is not None and bool(self._reporter.progress)
 
     async def ack(self, *, wait: bool = True) -> None:
         """Acknowledge the message, which removes it from the queue.
@@ -246,7 +279,7 @@ class Consumption(ConfirmableStream[Delivery]):
         if handler is not None and policy is not None and policy.needs_supervision:
             self._worker = SupervisedWorker(driver, self, handler, explicit, policy)
         elif handler is not None:
-            self._worker = QueueWorker(driver, self, handler, explicit)
+            self._worker = QueueWorker(driver, self, handler, explicit, None if policy is None else policy.results)
         self._on_end = on_end
         self._iterator_ref: ref[_LoopIterator] | None = None
 

@@ -1,5 +1,8 @@
 """Supervises one run of a queue's handler: enforces its time limit, sends its progress and passes on a cancellation.
 
+A ``JobAttempt`` interrupts a handler that has asked for that with an option. A ``JobReporter`` talks to the node, and
+needs no option: the handler's first call of ``progress`` or ``check`` creates it. Other jobs pay for neither.
+
     running ─┬─ the handler ends ──────────────────────────────────────▶ ack with its result, or nack
              └─ time limit or cancellation ─▶ interrupted ─┬─ it ends ─▶ nack with that reason
                                                            └─ it goes on for one lease beyond its limit ─▶ abandoned
@@ -25,18 +28,18 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from relay.client.launcher import FINISHED
-from relay.client.queue_leases import ExpiredLeases
+from relay.client.queue_leases import UNATTENDED, ExpiredLeases
 from relay.errors import BadBody, ConfigError, LimitExceeded, RelayError
 from relay.wire import handshake, kinds
 from relay.wire.bodies import encode_body
-from relay.wire.job_tracking import PROGRESS_BYTES_MAX, RESULT_BYTES_MAX, JobInterrupted, check_progress_depth
+from relay.wire.job_tracking import JobInterrupted
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.client.consumption import Delivery
     from relay.client.driver import Driver
+    from relay.client.job_results import JobResults
     from relay.client.runtime import Task
-    from relay.wire.typed.results.converter import ResultConverter
 
 PROGRESS_S: Final = 0.2
 """The shortest time between two reports. Only the latest progress is sent."""
@@ -57,14 +60,14 @@ class JobPolicy(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         threads: If not 0, the handler runs this many jobs at once, in threads unless it clears
             ``JobAttempt.is_in_thread``. It calls ``JobAttempt.start_clock`` itself when a job's turn has come.
-        results: Applies the handler's return annotation, unless the handler does that in its thread.
+        results: Prepares the results of tracked jobs, unless the handler does that in its thread.
     """
 
     time_limit_s: float | None = None
     track: bool = False
     cancellable: bool = False
     threads: int = 0
-    results: ResultConverter | None = None
+    results: JobResults | None = None
 
     def __post_init__(self) -> None:
         if self.time_limit_s is not None and not 0 < self.time_limit_s < math.inf:
@@ -76,8 +79,24 @@ class JobPolicy(msgspec.Struct, frozen=True, kw_only=True):
         return self.time_limit_s is not None or self.track or self.cancellable
 
 
+def encode_report(driver: Driver, what: str, value: Any, bytes_max: int) -> bytes:
+    """Return a job's progress or result as JSON. Raises ``BadBody`` or ``LimitExceeded``."""
+    try:
+        encoded = encode_body(value, kinds.JSON)
+    except BadBody as error:
+        raise BadBody(f"the job's {what} must be a JSON value: {error}") from None
+    frame_bytes_max = driver.core.outbound.frame_bytes_max
+    if frame_bytes_max:
+        bytes_max = min(bytes_max, frame_bytes_max - ENVELOPE_BYTES)
+    if len(encoded) > bytes_max:
+        raise LimitExceeded(
+            f"the job's {what} has {len(encoded)} bytes; at most {bytes_max} are allowed, so store it elsewhere"
+        )
+    return encoded
+
+
 class JobAttempt:
-    """One supervised run of a handler. Any thread may call ``check`` and ``set_progress``.
+    """One supervised run of a handler. Any thread may call ``check``.
 
     Args:
         abandon: Is called with the delivery if its handler ignores the time limit.
@@ -90,7 +109,6 @@ class JobAttempt:
     def __init__(
         self, driver: Driver, delivery: Delivery, policy: JobPolicy, abandon: Callable[[Delivery], None]
     ) -> None:
-        self._driver = driver
         self._runtime = driver.runtime
         self._delivery = delivery
         self._abandon = abandon
@@ -99,17 +117,13 @@ class JobAttempt:
         self.is_in_thread = bool(policy.threads)
         self._deadline = math.inf
         self._limit_timer: Task = FINISHED
-        self._report_timer: Task = FINISHED
-        self._has_ended = False
+        self.has_ended = False
         self._interruption = ""
         self._was_noticed = False
-        self._progress = self._reported_progress = b""
-        self._reported_at = self._runtime.now()
-        self._reported_generation = delivery.generation
 
-        self._is_tracked = policy.track and delivery.tracked
-        if self._is_tracked or policy.cancellable:
-            self._schedule_report()
+        if policy.cancellable:
+            delivery._reporter = JobReporter(driver, delivery, is_watching=True)
+            delivery._reporter.start()
         if not policy.threads:
             self.start_clock()
 
@@ -129,13 +143,6 @@ class JobAttempt:
         if reason:
             raise JobInterrupted(reason)
 
-    def set_progress(self, value: Any) -> None:
-        """Replace the progress that the next report sends. Raises ``BadBody`` or ``LimitExceeded``."""
-        progress = self._encode("progress", value, PROGRESS_BYTES_MAX)
-        if self._is_tracked:
-            check_progress_depth(progress)
-            self._progress = progress
-
     # --- for the consumer ---------------------------------------------------------------------------------------------
 
     def start_clock(self) -> None:
@@ -146,43 +153,17 @@ class JobAttempt:
 
     def end(self) -> str:
         """Stop supervising, and return why the attempt was interrupted, or "". Further calls return ""."""
-        if self._has_ended:
+        if self.has_ended:
             return ""
-        self._has_ended = True
+        self.has_ended = True
         self._limit_timer.cancel()
-        self._report_timer.cancel()
         # All of these lead back to this attempt, and would keep the job's body until a full collection.
-        self.task = self._limit_timer = self._report_timer = FINISHED
+        self.task = self._limit_timer = FINISHED
         del self._delivery
         if self._was_noticed and self._interruption:
             return self._interruption
         # A thread that never learned of a cancellation has done all of its work.
         return TIME_LIMIT if self._runtime.now() >= self._deadline else ""
-
-    def acknowledgement_body(self, result: Any) -> bytes:
-        """Return the body of the ack for a handler's return value. Raises ``BadBody`` or ``LimitExceeded``."""
-        if result is None or not self._is_tracked:
-            return b""
-        if self.policy.results is not None:
-            try:
-                result = self.policy.results.convert(result)
-            except Exception as error:
-                raise BadBody(f"the job's result must be a JSON value: {error}") from error
-        return b'{"result":%b}' % self._encode("result", result, RESULT_BYTES_MAX)
-
-    def _encode(self, what: str, value: Any, bytes_max: int) -> bytes:
-        try:
-            encoded = encode_body(value, kinds.JSON)
-        except BadBody as error:
-            raise BadBody(f"the job's {what} must be a JSON value: {error}") from None
-        frame_bytes_max = self._driver.core.outbound.frame_bytes_max
-        if frame_bytes_max:
-            bytes_max = min(bytes_max, frame_bytes_max - ENVELOPE_BYTES)
-        if len(encoded) > bytes_max:
-            raise LimitExceeded(
-                f"the job's {what} has {len(encoded)} bytes; at most {bytes_max} are allowed, so store it elsewhere"
-            )
-        return encoded
 
     # --- interruptions ------------------------------------------------------------------------------------------------
 
@@ -200,19 +181,62 @@ class JobAttempt:
             self._was_noticed = True
             self.task.cancel()
 
-    # --- reports ------------------------------------------------------------------------------------------------------
+
+class JobReporter:
+    """Sends a job's progress to the node, and learns whether it was cancelled, until the job is settled.
+
+    Any thread may create it and set its attributes. Its methods belong to the event loop.
+
+    Attributes:
+        progress: The JSON that the next report sends.
+        is_watching: Whether to report every ``REPORT_S`` even without progress, to learn of a cancellation.
+        interruption: Why the job is no longer wanted, or "". This alone interrupts nothing.
+    """
+
+    def __init__(self, driver: Driver, delivery: Delivery, is_watching: bool = False) -> None:
+        self._driver = driver
+        self._runtime = driver.runtime
+        self._delivery = delivery
+        self.progress = b""
+        self.is_watching = is_watching
+        self.interruption = ""
+        self._timer: Task = FINISHED
+        self._is_stopped = False
+        self._reported_progress = b""
+        self._reported_at = delivery.since
+        self._reported_generation = delivery.generation
+
+    def start(self) -> None:
+        """Begin to report, unless the job has ended meanwhile."""
+        if self._is_stopped or self._delivery.settled:
+            self.stop()
+        else:
+            self._schedule_report()
+
+    def stop(self) -> None:
+        """Send no further reports."""
+        if self._is_stopped:
+            return
+        self._is_stopped = True
+        self._timer.cancel()
+        # Both lead back to this reporter, and would keep the job's body until a full collection.
+        self._timer = FINISHED
+        del self._delivery
 
     def _schedule_report(self) -> None:
-        self._report_timer = self._runtime.call_at(self._runtime.now() + PROGRESS_S, self._report_if_due)
+        self._timer = self._runtime.call_at(self._runtime.now() + PROGRESS_S, self._report_if_due)
 
     def _report_if_due(self) -> None:
         core = self._driver.core
         now = self._runtime.now()
-        if self._delivery.settled or self._driver.closed is not None:
+        delivery = self._delivery
+        has_lapsed = delivery.stage == UNATTENDED and now >= delivery.until
+        if delivery.settled or has_lapsed or self._driver.closed is not None:
+            self.stop()
             return
 
-        needs_repeating = (self._progress or self.policy.cancellable) and now - self._reported_at >= REPORT_S
-        is_due = self._progress != self._reported_progress or needs_repeating
+        needs_repeating = (self.progress or self.is_watching) and now - self._reported_at >= REPORT_S
+        is_due = self.progress != self._reported_progress or needs_repeating
         # A node without the feature would take any report for a renewal.
         may_report = core.consumers.has_jobs_feature or self._may_renew(now)
         if is_due and may_report and core.consumers.renews and core.link.state == "ready":
@@ -221,13 +245,14 @@ class JobAttempt:
             self._schedule_report()
 
     def _may_renew(self, now: float) -> bool:
-        return self._delivery._consumption.holdings.may_renew(self._delivery, now)
+        delivery = self._delivery
+        return delivery.stage != UNATTENDED and delivery._consumption.holdings.may_renew(delivery, now)
 
     def _is_in_new_session(self) -> bool:
         return self._delivery.generation != self._delivery._consumption.entry.generation
 
     def _send_report(self, now: float) -> None:
-        progress = self._reported_progress = self._progress
+        progress = self._reported_progress = self.progress
         self._reported_at = now
         report: dict[str, Any] = {}
         # Until a new session has got this job again, the offset may be that of another job.
@@ -235,7 +260,7 @@ class JobAttempt:
             report["progress"] = msgspec.Raw(progress)
         if not self._may_renew(now) or self._is_in_new_session():
             report["extend"] = False
-        if self.policy.cancellable and self._is_in_new_session():
+        if self.is_watching and self._is_in_new_session():
             report["locate"] = True
 
         body = msgspec.json.encode(report)
@@ -246,13 +271,13 @@ class JobAttempt:
 
     def _report_answered(self, reply: Message | RelayError, now: float) -> None:
         # This is called inside the protocol's state machine, where the application's code must not run.
-        if not self._has_ended:
-            self._report_timer = self._runtime.call_at(now, lambda: self._handle_reply(reply))
+        if not self._is_stopped:
+            self._timer = self._runtime.call_at(now, lambda: self._handle_reply(reply))
 
     def _handle_reply(self, reply: Message | RelayError) -> None:
         self._schedule_report()  # It also makes up for this one if that has failed.
         delivery = self._delivery
-        if not isinstance(reply, Message) or not self.policy.cancellable or self._interruption or delivery.settled:
+        if not isinstance(reply, Message) or self.interruption or delivery._interruption or delivery.settled:
             return
 
         leases = handshake.read(reply, ExpiredLeases)
@@ -260,6 +285,12 @@ class JobAttempt:
         may_return = self._is_in_new_session() and not leases.lost and self._runtime.now() < delivery.until
         has_returned = delivery.generation != self._reported_generation
         if leases.cancelled:
-            self.interrupt(CANCELLED)
-        elif leases.missing and not may_return and not has_returned:
-            self.interrupt(LEASE_LOST)
+            self._interrupt(CANCELLED)
+        elif self.is_watching and leases.missing and not may_return and not has_returned:
+            self._interrupt(LEASE_LOST)
+
+    def _interrupt(self, reason: str) -> None:
+        self.interruption = reason
+        attempt = self._delivery._attempt
+        if attempt is not None and attempt.policy.cancellable and not attempt.has_ended:
+            attempt.interrupt(reason)

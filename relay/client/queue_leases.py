@@ -106,6 +106,8 @@ class LeaseTracker:
     def drop(self, delivery: Delivery, done: bool, ack_body: bytes = b"") -> None:
         """Stop tracking a delivery. ``done`` means that it was acknowledged, with ``ack_body``."""
         self._log_if_overdue(delivery, self._driver.runtime.now())
+        if delivery._reporter is not None:
+            delivery._reporter.stop()
         if delivery._consumption._current is delivery:
             delivery._consumption._current = None
         if self.deliveries.get(delivery.offset) is delivery:

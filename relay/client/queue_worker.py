@@ -20,13 +20,16 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeGuard
 
+from relay.client.job_attempt import CANCELLED, encode_report
 from relay.client.launcher import FINISHED
 from relay.client.queue_leases import PROCESSING, UNATTENDED
-from relay.wire.job_tracking import FailJob, JobInterrupted, RetryJob
+from relay.errors import BadBody, LimitExceeded
+from relay.wire.job_tracking import RESULT_BYTES_MAX, FailJob, JobInterrupted, RetryJob
 
 if TYPE_CHECKING:
     from relay.client.consumption import Consumption, Delivery
     from relay.client.driver import Driver
+    from relay.client.job_results import JobResults
     from relay.client.runtime import Task
 
 TURN_S: Final = 0.05
@@ -39,11 +42,15 @@ class QueueWorker:
     """Runs the handler of one consumer.
 
     ``behind`` holds the messages that are waiting while the worker yields to the event loop after a slow call.
+    ``results`` is None if the handler returns only what a job's followers are to get.
     """
 
-    def __init__(self, driver: Driver, consumption: Consumption, handler: Worker, explicit: bool) -> None:
+    def __init__(
+        self, driver: Driver, consumption: Consumption, handler: Worker, explicit: bool, results: JobResults | None
+    ) -> None:
         self._driver = driver
         self._handler = handler
+        self._results = results
         self._tasks = driver.running_jobs.tasks
         self._has_explicit_acks = explicit
         self._launcher = driver.callbacks.create_launcher("consumer", consumption.queue)
@@ -106,7 +113,7 @@ class QueueWorker:
         try:
             await result
         except self._driver.callbacks.failures as error:
-            if not delivery._is_blameless(error) and not is_verdict(error):
+            if not (delivery._is_blameless(error) or is_verdict(error) or _is_cancellation(delivery, error)):
                 delivery._has_failed = True
                 raise
             self._handle_failure(delivery, error)
@@ -135,10 +142,35 @@ class QueueWorker:
     def _handle_success(self, delivery: Delivery, result: Any) -> None:
         if self._has_explicit_acks:
             delivery.stage = UNATTENDED
-        elif delivery._interruption and delivery._attempt is None:
-            delivery._consumption._release(delivery)  # It has swallowed its cancellation, so work may be left.
+        elif delivery._interruption and (delivery._attempt is None or delivery._was_stopped_by_check):
+            # It has swallowed its interruption, so work may be left.
+            delivery._consumption.give_back(delivery, delivery._interruption)
+        elif result is not None and delivery.tracked and not delivery.settled:
+            self._acknowledge_with_result(delivery, result)
         else:
             delivery._consumption.acknowledge(delivery)
+
+    def _acknowledge_with_result(self, delivery: Delivery, result: object) -> None:
+        try:
+            body = self._encode_acknowledgement(delivery, result)
+        except (BadBody, LimitExceeded) as error:
+            # A retry would repeat the work, and fail in the same way.
+            reason = self._driver.callbacks.note_failed_job(delivery.queue, error)
+            self._driver.callbacks.log_error(f"{self._description} failed, so the job becomes a dead letter", error)
+            delivery._consumption._dead_letter(delivery, reason)
+        else:
+            delivery._consumption.acknowledge(delivery, body)
+
+    def _encode_acknowledgement(self, delivery: Delivery, result: object) -> bytes:
+        """Return the body of the ack for a handler's return value. Raises ``BadBody`` or ``LimitExceeded``."""
+        if self._results is not None:
+            try:
+                result = self._results.prepare(result, delivery._has_reported_progress())
+            except Exception as error:
+                raise BadBody(f"the job's result must be a JSON value: {error}") from error
+        if result is None:
+            return b""
+        return b'{"result":%b}' % encode_report(self._driver, "result", result, RESULT_BYTES_MAX)
 
     def _handle_failure(self, delivery: Delivery, error: BaseException) -> None:
         if delivery._is_blameless(error):
@@ -146,6 +178,9 @@ class QueueWorker:
             return
         if is_verdict(error):
             delivery._consumption._apply_verdict(delivery, error)
+            return
+        if _is_cancellation(delivery, error):
+            delivery._consumption.give_back(delivery, CANCELLED)
             return
 
         failed = f"{self._description} failed"
@@ -163,6 +198,11 @@ class QueueWorker:
             self._driver.callbacks.note_failed_job(delivery._consumption.queue, error)
             self._driver.callbacks.log_error(f"{self._description} failed after relay had cut it short", error)
         delivery._consumption._release(delivery)
+
+
+def _is_cancellation(delivery: Delivery, error: BaseException) -> bool:
+    """Return whether a handler has ended because ``check`` has told it that its job was cancelled."""
+    return delivery._interruption == CANCELLED and isinstance(error, JobInterrupted)
 
 
 def is_verdict(error: BaseException | None) -> TypeGuard[FailJob | RetryJob]:

@@ -19,6 +19,7 @@ from relay.client.consumption import REASON_CHARS_MAX, Consumption, Delivery
 from relay.client.events import Extras, compose
 from relay.client.job_attempt import JobPolicy
 from relay.client.job_following import JobCalls
+from relay.client.job_results import JobResults
 from relay.client.queue_worker import Worker
 from relay.client.timestamps import set_due
 from relay.errors import BadBody, ConfigError, RelayError
@@ -162,8 +163,10 @@ class QueueCalls(JobCalls):
                 raises. With ``explicit``, the handler must settle it.
             on_end: Called when the consumer ends. The argument is the error, or None if there was none.
             time_limit_s: How long each run of the handler may take. It is then cancelled, and the attempt fails.
-            track: Let the followers of a tracked job see the handler's progress and return value.
-            cancellable: Cancel the handler when its job is cancelled, or is no longer this consumer's.
+            track: Send the handler's return value to the followers of a tracked job. That needs no option if the
+                handler declares its return type, or has called ``Delivery.progress``.
+            cancellable: Cancel the handler when its job is cancelled, or is no longer this consumer's. Without
+                this, only ``Delivery.check`` interrupts it.
             validate_results: Has no effect, because a result is always filtered by the handler's return annotation.
                 False is an error.
 
@@ -174,9 +177,7 @@ class QueueCalls(JobCalls):
             ConfigError: If this client is already consuming ``queue``.
         """
         check_retired_argument("validate_results", validate_results)
-        results = None
-        if track and handler is not None:
-            results = self._driver.callbacks.create_converter(handler)
+        results = None if handler is None else JobResults(handler, track, self._driver.callbacks.warn)
         policy = JobPolicy(time_limit_s=time_limit_s, track=track, cancellable=cancellable, results=results)
         if policy.needs_supervision and handler is None:
             raise ConfigError("time_limit_s, track and cancellable need a handler: consume(queue, handler, ...)")

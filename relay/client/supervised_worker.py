@@ -1,4 +1,4 @@
-"""Runs a queue's handler that has a time limit, reports results or can be cancelled. See ``job_attempt``."""
+"""Runs a queue's handler that has ``time_limit_s``, ``track`` or ``cancellable``. See ``job_attempt``."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from relay.client.job_attempt import CANCELLED, TIME_LIMIT, JobAttempt, JobPolicy
 from relay.client.queue_worker import QueueWorker, Worker, is_interruption, is_verdict
-from relay.errors import BadBody, DeadlineExceeded, LimitExceeded
+from relay.errors import DeadlineExceeded
 from relay.wire.job_tracking import JobInterrupted
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ class SupervisedWorker(QueueWorker):
     def __init__(
         self, driver: Driver, consumption: Consumption, handler: Worker, explicit: bool, policy: JobPolicy
     ) -> None:
-        super().__init__(driver, consumption, handler, explicit)
+        super().__init__(driver, consumption, handler, explicit, policy.results)
         self._policy = policy
         self._abandoned: set[Delivery] = set()
 
@@ -54,20 +54,7 @@ class SupervisedWorker(QueueWorker):
 
     def _handle_success(self, delivery: Delivery, result: Any) -> None:
         self._end_attempt(delivery)
-        if delivery.settled or not self._policy.track:
-            super()._handle_success(delivery, result)
-            return
-
-        assert delivery._attempt is not None
-        try:
-            body = delivery._attempt.acknowledgement_body(result)
-        except (BadBody, LimitExceeded) as error:
-            # A retry would repeat the work, and fail in the same way.
-            reason = self._driver.callbacks.note_failed_job(delivery.queue, error)
-            self._driver.callbacks.log_error(f"{self._description} failed, so the job becomes a dead letter", error)
-            delivery._consumption._dead_letter(delivery, reason)
-        else:
-            delivery._consumption.acknowledge(delivery, body)
+        super()._handle_success(delivery, result)
 
     def _handle_failure(self, delivery: Delivery, error: BaseException) -> None:
         if not self._end_attempt(delivery, error):

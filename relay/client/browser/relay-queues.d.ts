@@ -25,11 +25,12 @@ export interface Job<T = Value> extends Delivery<T> {
   /** Whether the sender has a handle for this job. */
   readonly tracked: boolean;
   /**
-   * Is aborted after the consumer's `timeLimitMs`, or if the consumer is `cancellable` and should stop.
+   * Is aborted after the consumer's `timeLimitMs`, or when the job is cancelled or is no longer this consumer's.
+   * Unless the consumer is `cancellable`, the client starts to watch for that when this is first read.
    * Its `reason.message` is then "time limit", "cancelled", "lease lost" or "shutdown".
    */
   readonly signal: AbortSignal;
-  /** Shows a JSON value of up to 4 KiB to the job's followers. The consumer needs `track`. */
+  /** Shows a JSON value of up to 4 KiB to the job's followers, who then get the handler's return value too. */
   progress(value: unknown): void;
 }
 
@@ -56,9 +57,9 @@ export interface ConsumeOptions {
   explicit?: boolean;
   /** How long each run of the handler may take. Its `signal` is then aborted, and the attempt fails. */
   timeLimitMs?: number;
-  /** Lets the followers of a tracked job see the handler's progress and return value. */
+  /** Sends the handler's return value to the followers of a tracked job, even if it has not called `progress`. */
   track?: boolean;
-  /** Aborts the `signal` when the job is cancelled, or is no longer this consumer's. */
+  /** Watches for a cancellation from the start of each job, instead of from the first use of its `signal`. */
   cancellable?: boolean;
 }
 

@@ -95,6 +95,8 @@ function encodeReport(client, what, value, bytesMax) {
 /**
  * Supervises one run of a handler: enforces its time limit, sends its progress and passes on a cancellation.
  *
+ * Without an option, only a handler that calls `progress` or reads its `signal` gets one, so other jobs pay nothing.
+ *
  * Progress travels in a renewal of the lease, whose reply says whether the job was cancelled. The server keeps progress
  * only in memory, so every renewal repeats it. After an hour without a time limit, it no longer extends the lease.
  */
@@ -104,15 +106,25 @@ class Attempt {
     this.delivery = delivery;
     this.leaseMs = leaseMs;
     this.controller = new AbortController();
-    this.isTracked = consumer.options.track && delivery.tracked;
     this.progress = this.reportedProgress = undefined;
-    this.reportedAt = performance.now();
-    this.hasEnded = false;
+    this.reportedAt = delivery._since;
+    this.isCancellable = false;
+    this.reportTimer = undefined;
 
     const { timeLimitMs, cancellable } = consumer.options;
     this.deadline = performance.now() + (timeLimitMs ?? Infinity);
     if (timeLimitMs) this.limitTimer = setTimeout(() => this.limitReached(), timeLimitMs);
-    if (this.isTracked || cancellable) this.scheduleReport();
+    if (cancellable) this.watchForCancellation();
+  }
+
+  watchForCancellation() {
+    this.isCancellable = true;
+    this.startReports();
+  }
+
+  setProgress(text) {
+    this.progress = text;
+    this.startReports();
   }
 
   limitReached() {
@@ -124,27 +136,38 @@ class Attempt {
     this.controller.abort(new DOMException(reason, "AbortError"));
   }
 
-  /** Stops supervising, and returns the reason if the handler was interrupted. */
+  /** Ends the time limit, and returns the reason if the handler was interrupted. */
   end() {
     // A handler that blocks the event loop also blocks the timer.
     if (performance.now() >= this.deadline) this.controller.abort(new DOMException("time limit", "TimeoutError"));
-    this.hasEnded = true;
     clearTimeout(this.limitTimer);
-    clearTimeout(this.reportTimer);
     return this.controller.signal.reason;
   }
 
+  startReports() {
+    if (this.reportTimer === undefined) this.scheduleReport();
+  }
+
+  stopReports() {
+    clearTimeout(this.reportTimer);
+  }
+
   scheduleReport() {
-    this.reportTimer = setTimeout(() => this.reportIfDue(), PROGRESS_MS);
+    if (!this.delivery.settled) this.reportTimer = setTimeout(() => this.reportIfDue(), PROGRESS_MS);
+  }
+
+  mayRenew() {
+    return this.delivery._busy && this.consumer.mayRenew(this.delivery);
   }
 
   async reportIfDue() {
-    const { client, options, generation } = this.consumer;
-    if (this.delivery.settled || client.state === "closed") return;
-    const needsRepeating = (this.progress || options.cancellable) && performance.now() - this.reportedAt >= REPORT_MS;
+    const { client, generation } = this.consumer;
+    const hasLapsed = !this.delivery._busy && performance.now() >= this.delivery._until;
+    if (this.delivery.settled || hasLapsed || client.state === "closed") return;
+    const needsRepeating = (this.progress || this.isCancellable) && performance.now() - this.reportedAt >= REPORT_MS;
     const isDue = this.progress !== this.reportedProgress || needsRepeating;
     // A server without the feature "jobs" would take any report for a renewal.
-    const feature = this.consumer.mayRenew(this.delivery) ? "renew" : "jobs";
+    const feature = this.mayRenew() ? "renew" : "jobs";
     if (isDue && client.state === "open" && client.welcome.features?.includes(feature)) {
       try {
         await this.report();
@@ -154,7 +177,7 @@ class Attempt {
         if (!isOutage) client._complain({ kind: "renew", name: this.delivery.queue }, error);
       }
     }
-    if (!this.hasEnded) this.scheduleReport();
+    this.scheduleReport();
   }
 
   async report() {
@@ -165,10 +188,10 @@ class Attempt {
     // Until a new session has got this job again, the offset may be that of another job, or of another attempt.
     const isInNewSession = generation !== consumer.generation;
     const body = isInNewSession ? {} : { progress: this.progress && JSON.parse(this.progress) };
-    if (isInNewSession || !consumer.mayRenew(delivery)) body.extend = false;
-    if (isInNewSession && consumer.options.cancellable) body.locate = true;
+    if (isInNewSession || !this.mayRenew()) body.extend = false;
+    if (isInNewSession && this.isCancellable) body.locate = true;
     const reply = await consumer.client._request({ kind: "renew", name: delivery.queue, offset: delivery.offset, body });
-    if (!consumer.options.cancellable || delivery.settled || this.hasEnded) return;
+    if (!this.isCancellable || delivery.settled) return;
 
     // A new session usually gets the job again, and the attempt then simply goes on.
     const mayReturn = generation !== consumer.generation && !reply.body?.lost && performance.now() < delivery._until;
@@ -210,21 +233,25 @@ class Delivery {
     shadowGetter(this, "tracked", value);
   }
 
-  /** Is aborted after the consumer's `timeLimitMs`, or by a cancellation if the consumer is `cancellable`. */
+  /** Is aborted after the consumer's `timeLimitMs`, or by a cancellation once it has been read. */
   get signal() {
-    return (this._attempt?.controller ?? new AbortController()).signal;
+    const attempt = this._ensureAttempt();
+    attempt.watchForCancellation();
+    return attempt.controller.signal;
   }
 
   set signal(value) {
     shadowGetter(this, "signal", value);
   }
 
-  /** Shows a JSON value to the job's followers. */
+  /** Shows a JSON value to the job's followers, who then get the handler's return value too. */
   progress(value) {
-    const { client, options } = this._consumer;
-    if (!options.track) throw new RequestError("progress needs a consumer with track: true", 2, false, "not_done");
-    const text = encodeReport(client, "progress", value, PROGRESS_BYTES_MAX);
-    if (this._attempt.isTracked) this._attempt.progress = text;
+    const text = encodeReport(this._consumer.client, "progress", value, PROGRESS_BYTES_MAX);
+    if (this.tracked) this._ensureAttempt().setProgress(text);
+  }
+
+  _ensureAttempt() {
+    return (this._attempt ??= new Attempt(this._consumer, this, this._consumer.leaseMs));
   }
 
   ack() {
@@ -257,6 +284,7 @@ class Delivery {
   async _settle(message, wait) {
     if (this.settled) throw new RequestError("this message has already been acknowledged or returned", 2, false, "not_done");
     this.settled = true;
+    this._attempt?.stopReports();
     const { client } = this._consumer;
     const done = message.kind === "ack";
     // A nacked message may be redelivered before the response arrives.
@@ -291,6 +319,7 @@ const defineConsumer = (Interest) => class Consumer extends Interest {
     this.held = new Map(); // offset -> unsettled Delivery
     this.done = new Map(); // "offset/accepted_at" -> the body of an ack that the server may have missed.
     this.abandoned = new Set(); // The deliveries whose handlers ignore their time limit.
+    this.hasWarnedOfResult = false;
     this.leaseMs = Infinity;
     this.timer = undefined;
   }
@@ -417,10 +446,16 @@ const defineConsumer = (Interest) => class Consumer extends Interest {
     this.held.set(delivery.offset, delivery);
     this.leaseMs = message.lease_ms || Infinity;
     this.watch(message.lease_ms);
-    const { timeLimitMs, track, cancellable } = this.options;
     this.running.add(delivery);
+    if (this.options.timeLimitMs || this.options.cancellable) delivery._ensureAttempt();
+    let outcome;
     try {
-      await (timeLimitMs || track || cancellable ? this.supervise(delivery) : this.handler(delivery));
+      outcome = { status: "fulfilled", value: await this.handler(delivery) };
+    } catch (reason) {
+      outcome = { status: "rejected", reason };
+    }
+    try {
+      if (delivery._attempt || delivery.tracked || outcome.status === "rejected") await this.conclude(delivery, outcome);
       if (!delivery.settled && !this.options.explicit) await delivery._settle({ kind: "ack" }, false);
     } catch (error) {
       if (isVerdict(error)) {
@@ -460,13 +495,9 @@ const defineConsumer = (Interest) => class Consumer extends Interest {
     }
   }
 
-  /** Runs the handler under an `Attempt`. Settles the job if the handler was interrupted or has a result. */
-  async supervise(delivery) {
-    const attempt = new Attempt(this, delivery, this.leaseMs);
-    delivery._attempt = attempt;
-    const run = async () => this.handler(delivery);
-    const [outcome] = await Promise.allSettled([run()]);
-    const interruption = attempt.end();
+  /** Settles the job if its handler was interrupted or has a result to share. Otherwise throws the handler's error. */
+  async conclude(delivery, outcome) {
+    const interruption = delivery._attempt?.end();
     this.abandoned.delete(delivery);
 
     const isBlameless = ["lease lost", "shutdown"].includes(interruption?.message);
@@ -479,9 +510,19 @@ const defineConsumer = (Interest) => class Consumer extends Interest {
       if (!delivery.settled) await delivery._settle({ kind: "nack", body }, false);
     } else if (outcome.status === "rejected") {
       throw outcome.reason;
-    } else if (attempt.isTracked && !delivery.settled) {
-      await delivery._settle(this.settlementFor(delivery, outcome.value), false);
+    } else if (delivery.tracked && !delivery.settled && !this.options.explicit) {
+      // A handler can return something by accident, so its value is shared only if it has shown that it has followers.
+      const isShared = this.options.track || delivery._attempt?.progress !== undefined;
+      if (isShared) await delivery._settle(this.settlementFor(delivery, outcome.value), false);
+      else if (outcome.value !== undefined && outcome.value !== null) this.warnOfWithheldResult();
     }
+  }
+
+  warnOfWithheldResult() {
+    if (this.hasWarnedOfResult) return;
+    this.hasWarnedOfResult = true;
+    const problem = `the followers of a tracked job do not get what the handler of queue ${this.queue} has returned`;
+    console.warn(`relay: ${problem}; to share it, consume with track: true`);
   }
 
   settlementFor(delivery, result) {
@@ -513,7 +554,7 @@ export class Queues {
       if (isOrderly && !client._releasesJobs) return; // The program may go on, and expect its handlers to finish.
       const reason = isOrderly ? "shutdown" : "lease lost";
       for (const delivery of this._running) {
-        if (delivery._consumer.options.cancellable && !delivery.settled) delivery._attempt.interrupt(reason);
+        if (delivery._attempt?.isCancellable && !delivery.settled) delivery._attempt.interrupt(reason);
       }
     });
   }

@@ -115,7 +115,7 @@ class WorkerTests(WorkerCase):
             self.block(job)
             return {"url": "/export.csv"}
 
-        self.start_worker(export, policy={"track": True})
+        self.start_worker(export)
         for status in self.backend.follow_job(self.backend.enqueue(self.queue, track=True).handle, timeout_s=WAIT_S):
             if status.progress == {"percent": 40}:
                 self.may_finish.set()
@@ -132,10 +132,17 @@ class WorkerTests(WorkerCase):
         def export(job) -> Export:
             return Row()
 
-        self.start_worker(export, policy={"track": True, "validate_results": True})
+        self.start_worker(export)
         self.assertEqual(
             self.end_of(self.backend.enqueue(self.queue, track=True).handle).result, {"thread": self.queue}
         )
+
+    def test_undeclared_result_is_withheld(self):
+        with self.assertLogs("relay.client", "WARNING") as logs:
+            self.start_worker(lambda job: "private")
+            status = self.end_of(self.backend.enqueue(self.queue, track=True).handle)
+        self.assertEqual((status.state, status.result), ("done", None))
+        self.assertIn("track=True", logs.output[0])
 
     def test_repeated_job_has_the_same_handle(self):
         first, second = (self.backend.enqueue(self.queue, track=True, idempotency_key="7") for _ in range(2))
@@ -148,7 +155,7 @@ class WorkerTests(WorkerCase):
         self.assertRaises(errors.DeadlineExceeded, next, statuses)
 
     def test_thread_notices_a_cancellation(self):
-        self.start_worker(self.check_until_finished, policy={"cancellable": True})
+        self.start_worker(self.check_until_finished)
         job = self.backend.enqueue(self.queue, track=True, cancel_key="key")
         self.next_job()
         self.assertEqual(
@@ -162,6 +169,20 @@ class WorkerTests(WorkerCase):
         attempt = self.jobs.get(timeout=WAIT_S)._delivery._attempt
         self.backend.cancel_job(handle)
         wait_until(lambda: attempt._interruption, "the cancellation to reach the worker")
+        self.may_finish.set()
+        self.assertEqual(self.end_of(handle).state, "done")
+
+    def test_time_limit_does_not_make_a_coroutine_cancellable(self):
+        async def work(job):
+            job.progress("started")
+            await asyncio.to_thread(self.block, job)
+
+        self.start_worker(work, policy={"time_limit_s": 60})
+        handle = self.backend.enqueue(self.queue, track=True).handle
+        reporter = self.jobs.get(timeout=WAIT_S)._delivery._reporter
+        self.backend.cancel_job(handle)
+        wait_until(lambda: reporter.interruption, "the cancellation to reach the worker")
+        time.sleep(0.2)  # The job's own loop looks for an interruption several times.
         self.may_finish.set()
         self.assertEqual(self.end_of(handle).state, "done")
 

@@ -51,12 +51,13 @@ const exported = await runOneJob("quick.export", async (job) => {
   job.progress({ percent: 40 });
   await once(seen, "progress");
   return { url: "/export.csv" };
-}, { track: true }, ({ progress }) => progress?.percent === 40 && seen.dispatchEvent(new Event("progress")));
+}, {}, ({ progress }) => progress?.percent === 40 && seen.dispatchEvent(new Event("progress")));
 assert.deepEqual(exported, { state: "done", progress: null, result: { url: "/export.csv" }, deliveries: 1, ended: true });
 
 // A return value stays private unless the handler has opted in.
 const plain = await runOneJob("quick.plain", () => "private", { timeLimitMs: 60_000 });
 assert.deepEqual([plain.state, plain.result], ["done", null]);
+assert.match(warnings.splice(0).join(), /consume with track: true/);
 
 // A result that is too large fails the job at once.
 const large = await runOneJob("quick.large", () => "x".repeat(2_000_000), { track: true });
@@ -68,19 +69,31 @@ await runOneJob("quick.slow", (job) => once(job.signal, "abort"), { timeLimitMs:
 assert.equal(await reasonIn("quick.slow"), "time limit, delivery 2");
 
 // A handler that ignores its limit is logged, and its job is retried on the same client.
-const hangOnce = (job) => job.deliveries === 1 && new Promise(() => {});
+const hangOnce = (job) => (job.deliveries === 1 ? new Promise(() => {}) : undefined);
 assert.equal((await runOneJob("patient.hung", hangOnce, { credits: 1, leaseMs: 300, timeLimitMs: 50 })).state, "done");
 assert.match(warnings.splice(0).join(), /ignores its time limit/);
 
 // A handler that outlives its lease is logged.
-await runOneJob("patient.blocking", () => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 100), { leaseMs: 50 });
+await runOneJob("patient.blocking", () => void Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 100), { leaseMs: 50 });
 assert.match(warnings.join(), /outlived its lease/);
 
-// A cancellation aborts the signal.
-const cancelled = await runOneJob("quick.cancelled", (job) => once(job.signal, "abort"), { cancellable: true }, async ({ state }, handle) => {
+// A cancellation aborts the signal, without an option.
+const cancelled = await runOneJob("quick.cancelled", (job) => once(job.signal, "abort"), {}, async ({ state }, handle) => {
   if (state === "running") assert.deepEqual(await cancelJob(client, handle), { outcome: "stopping" });
 });
 assert.equal(cancelled.state, "cancelled");
+
+// A handler that never reads its signal finishes a cancelled job, although its reports have met the cancellation.
+const steady = await runOneJob("quick.steady", async (job) => {
+  await once(seen, "cancelled");
+  job.progress("late");
+  await new Promise((resolve) => setTimeout(resolve, 500));
+}, {}, async ({ state }, handle) => {
+  if (state !== "running") return;
+  await cancelJob(client, handle);
+  seen.dispatchEvent(new Event("cancelled"));
+});
+assert.equal(steady.state, "done");
 
 // Jobs keep their order, and the values that they had when they were enqueued.
 const value = { number: 0 };

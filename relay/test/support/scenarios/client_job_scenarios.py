@@ -46,7 +46,7 @@ async def follower_sees_progress_and_result_across_sessions(shell):
         await may_finish
         return {"attempt": job.deliveries}
 
-    await worker.consume("patient.jobs", export, track=True)
+    await worker.consume("patient.jobs", export)
     statuses = follower.follow_job((await follower.enqueue("patient.jobs", track=True)).handle)
     while (await anext(statuses)).progress != {"percent": 40}:
         pass

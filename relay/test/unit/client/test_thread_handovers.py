@@ -8,12 +8,13 @@ from types import SimpleNamespace
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.backend.worker import Job, _complete_from_thread, _run_job
+from relay.backend.worker import Job, _complete_from_thread, _run_job, _Runner
 from relay.client.aio import _StreamProtocol
 
 
 def run_job(handler, job, outcome):
-    _run_job(handler, job, partial(_complete_from_thread, weakref.ref(outcome)))
+    runner = _Runner(handler, results=None, threads=None, turns=None, shares_loop=False, needs_thread=True)
+    _run_job(runner, job, SimpleNamespace(tracked=False), partial(_complete_from_thread, weakref.ref(outcome)))
 
 
 class ReadBufferTests(SynchronousTestCase):

@@ -1,10 +1,14 @@
 """Tests what handlers and followers learn about a job, where the table of endings cannot arrange the case."""
 
+import contextlib
+from typing import Any
+
+import msgspec
 from twisted.internet.defer import Deferred
 from twisted.logger import LogLevel, capturedLogs, formatEvent
 from zope.interface import implementer
 
-from relay.client import ClientOptions, FailJob, RetryJob
+from relay.client import ClientOptions, FailJob, JobInterrupted, RetryJob
 from relay.core.queues import lost_jobs
 from relay.core.queues.tracking.messages import message_of, public_reason
 from relay.errors import Denied
@@ -167,6 +171,117 @@ class InterruptionTests(ReportCase):
         self.assertEqual(self.interruption_after(5), "")
         limit.restore()
         self.assertEqual(self.interruption_after(2), "lease lost")
+
+
+class Export(msgspec.Struct):
+    url: str
+
+
+class ResultTests(ReportCase):
+    """Handlers without ``track``."""
+
+    def result_of(self, handler):
+        self.wait(self.client.enqueue("jobs", track=True))
+        with capturedLogs() as events:
+            self.wait(self.client.consume("jobs", handler))
+            status = self.status()
+        self.warnings = [formatEvent(event) for event in events if "followers" in formatEvent(event)]
+        self.assertEqual(status.state, "done")
+        return status.result
+
+    def test_annotated_result_is_shared_as_declared(self):
+        def export(job) -> Export:
+            return {"url": "/7.pdf", "owner": "private"}
+
+        self.assertEqual((self.result_of(export), self.warnings), ({"url": "/7.pdf"}, []))
+
+    def test_result_is_shared_after_progress(self):
+        self.assertEqual((self.result_of(lambda job: job.progress(1) or "done"), self.warnings), ("done", []))
+
+    def test_other_result_is_withheld_with_one_warning(self):
+        self.assertIsNone(self.result_of(lambda job: "private"))
+        (warning,) = self.warnings
+        self.assertIn("annotate the handler's return type, or give it track=True", warning)
+
+    def test_annotation_that_declares_nothing_shares_nothing(self):
+        def wrapper(job) -> Any:
+            return "private"
+
+        self.assertIsNone(self.result_of(wrapper))
+
+    def test_annotation_that_cannot_be_applied_shares_nothing(self):
+        def export(job) -> "Missing":  # noqa: F821
+            job.progress(1)
+            return "private"
+
+        self.assertIsNone(self.result_of(export))
+        self.assertIn("cannot be resolved", self.warnings[0])
+
+    def test_handler_without_a_result_gets_no_warning(self):
+        self.assertEqual((self.result_of(lambda job: None), self.warnings), (None, []))
+
+    def test_untracked_job_gets_no_warning(self):
+        self.wait(self.client.enqueue("untracked"))
+        with capturedLogs() as events:
+            self.wait(self.client.consume("untracked", lambda job: "private"))
+            self.pass_time(0.2)
+        self.assertEqual([event for event in events if "followers" in formatEvent(event)], [])
+
+
+class CheckTests(ReportCase):
+    """Handlers without ``cancellable``, which do one step before a cancellation and one after it."""
+
+    def state_after_cancelling(self, step, **options):
+        may_continue = Deferred()
+
+        async def handle(job):
+            step(job)
+            await may_continue
+            step(job)
+
+        self.wait(self.client.consume("jobs", handle, **options))
+        self.pass_time(0.2)
+        self.wait(self.client.cancel_job(self.handle))
+        self.pass_time(2)
+        self.assertEqual(self.status().state, "stopping")
+        may_continue.callback(None)
+        return self.status().state
+
+    def swallow_interruption(self, job):
+        with contextlib.suppress(JobInterrupted):
+            job.check()
+
+    def test_check_ends_a_cancelled_job(self):
+        self.assertEqual(self.state_after_cancelling(lambda job: job.check()), "cancelled")
+
+    def test_check_ends_it_with_explicit_acks(self):
+        self.assertEqual(self.state_after_cancelling(lambda job: job.check(), ack="explicit"), "cancelled")
+
+    def test_swallowed_interruption_does_not_complete_the_job(self):
+        self.assertEqual(self.state_after_cancelling(self.swallow_interruption), "cancelled")
+
+    def test_swallowed_interruption_does_not_complete_a_job_with_a_time_limit(self):
+        self.assertEqual(self.state_after_cancelling(self.swallow_interruption, time_limit_s=60), "cancelled")
+
+    def test_handler_that_never_checks_finishes(self):
+        self.assertEqual(self.state_after_cancelling(lambda job: job.progress(1)), "done")
+
+    def test_job_from_an_iterator_reports_and_learns_of_a_cancellation(self):
+        jobs = self.client.consume("jobs")
+        job = self.wait(anext(jobs))
+        job.progress(40)
+        self.pass_time(0.5)
+        self.assertEqual(self.status().progress, 40)
+        self.wait(self.client.cancel_job(self.handle))
+        self.pass_time(2)
+        self.assertRaises(JobInterrupted, job.check)
+
+    def test_reports_do_not_keep_a_job_that_its_handler_has_left(self):
+        self.wait(self.client.consume("jobs", lambda job: job.progress(1), ack="explicit", credits=1))
+        self.pass_time(25)
+        self.wait(self.connect().consume("jobs", lambda job: None))
+        self.pass_time(5)
+        self.assertEqual(self.status().state, "done")
 
 
 class RefusalTests(ReportCase):
