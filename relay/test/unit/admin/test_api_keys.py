@@ -13,7 +13,7 @@ from relay.admin.dispatcher import Caller
 from relay.admin.rest.api import RestApi
 from relay.config.api import Api as ApiConfig
 from relay.config.api import ApiCertificate
-from relay.config.auth import Jwt
+from relay.config.auth import EVERYTHING, Jwt
 from relay.core.auth.jwt import JwtAuthenticator, jwt_authenticator
 from relay.core.auth.jwt_keys import KeysUnavailable
 from relay.core.identity import Identity
@@ -199,7 +199,9 @@ class WhoTests(ApiCase):
 
     def test_client_token_opens_api_if_issuer_allows(self):
         self.use(ApiConfig(), REMOTE_CLIENT)
-        config = Jwt(algorithms=("HS256",), secret="s" * 32, role_claim="relay")
+        config = Jwt(
+            algorithms=("HS256",), secret="s" * 32, role_claim="relay", require_expiry=False, permissions=EVERYTHING
+        )
         authenticator = jwt_authenticator(config, agent=None, clock=self.core.clock, unix_time=time.time)
         self.use_keys(
             ApiKeyAuthenticator(

@@ -136,7 +136,7 @@ class DocumentTests(DescriptionCase):
         self.assertFalse(self.fits(ARGUMENTS["shop.place"], schema_in(self.operation("shop.cancel")["requestBody"])))
 
     def test_field_with_a_default_is_always_in_a_result(self):
-        self.assertEqual(self.schemas["Receipt"]["required"], ["order", "cents"])
+        self.assertEqual(self.schemas["Receipt-Output"]["required"], ["order", "cents"])
 
     def test_stream_is_marked_with_the_type_of_its_values(self):
         self.assertEqual(self.operation("shop.watch")["x-relay-stream"], {"type": "integer"})

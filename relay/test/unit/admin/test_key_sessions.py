@@ -71,34 +71,23 @@ class KeySessionTests(SynchronousTestCase):
         self.assertEqual(self.allowed(kinds.PUBLISH, "news", b"x", ["narrow"]), [])
         self.assertEqual(self.allowed(kinds.PUBLISH, "room.1", b"x", ["narrow"]), ["narrow"])
 
-    def test_cluster_procedures_need_node_wide_admin_key(self):
-        for segment in ("$raft", "$backup", "$config"):
-            guard = SystemProcedureGuard(segment, False)
-            opened = [api_key.name for api_key in KEYS if guard.admits(self.identity(api_key.name), None)]
-            self.assertEqual(opened, ["admin", "everywhere"])
+    def test_documents_need_a_node_wide_admin_key(self):
+        guard = SystemProcedureGuard("$config", False)
+        opened = [api_key.name for api_key in KEYS if guard.admits(self.identity(api_key.name), None)]
+        self.assertEqual(opened, ["admin", "everywhere"])
 
-    def confine_keys(self):
-        self.keys.configure(Api(keys=tuple(msgspec.structs.replace(each, confined=True) for each in KEYS)))
-
-    def test_confined_key_needs_all_realms_for_backups_and_keys(self):
-        self.confine_keys()
+    def test_admin_key_needs_all_realms_for_backups_and_keys(self):
         for segment in ("$raft", "$keys", "$backup"):
             guard = SystemProcedureGuard(segment, False)
             opened = [api_key.name for api_key in KEYS if guard.admits(self.identity(api_key.name), None)]
             self.assertEqual(opened, ["everywhere"])
 
-    def test_confined_key_cannot_open_another_way_to_all_realms(self):
-        self.confine_keys()
+    def test_key_of_one_realm_cannot_open_another_way_to_all_realms(self):
         patterns = ("$admin.token.issue", "$backup.**", "$keys.*.get", "$raft.**")
         requests = [("token.issue", {"user": "ann", "permissions": {"call": [pattern]}}) for pattern in patterns]
         requests.append(("listener.start", {"settings": {}}))
         for operation, request in requests:
             self.assertIn(b'realm: ""', self.answer("admin", kinds.PULL, f"$admin.{operation}", request).body)
-
-    def test_confining_a_key_ends_its_sessions(self):
-        identity = self.identity("admin")
-        self.confine_keys()
-        self.assertRaises(errors.Unauthenticated, self.keys.review, identity)
 
     def test_key_is_limited_to_its_realm(self):
         self.core.connect(token="relay_read")
@@ -118,6 +107,24 @@ class KeySessionTests(SynchronousTestCase):
         permissions = self.identity("publish").permissions
         self.assertTrue(permissions.allows("unmetered", "room.a"))
         self.assertIs(permissions.permit.unmetered, msgspec.UNSET)
+
+    def test_role_and_names_limit_queues(self):
+        cases = (("read", "mails"), ("publish", "mails"), ("narrow", "mails"), ("narrow", "room.1"))
+        allowed = [(name, queue) for name, queue in cases if self.identity(name).permissions.allows("enqueue", queue)]
+        self.assertEqual(allowed, [("publish", "mails"), ("narrow", "room.1")])
+
+    def test_names_limit_the_queues_of_requests_without_a_session(self):
+        permissions = self.keys.caller_of(self.identity("narrow")).name_permissions
+        self.assertEqual([permissions.allows("enqueue", queue) for queue in ("mails", "room.1")], [False, True])
+
+    def test_identifier_of_a_key_is_the_one_in_stored_sessions(self):
+        sources = [self.identity(name).source for name in ("publish", "narrow", "admin")]
+        self.assertEqual(sources, ["api-session:19edc423bcfe", "api-session:3d6bdcd9385c", "api-session:d05979c17b8d"])
+
+    def test_session_that_was_stored_without_enqueue_gets_the_queues_of_its_key(self):
+        record = IdentityRecord.of(self.identity("publish"))
+        stored = IdentityRecord(msgspec.structs.replace(record.permit, enqueue=msgspec.UNSET), record.said)
+        self.assertTrue(self.keys.review(stored.identity()).permissions.allows("enqueue", "mails"))
 
     def test_key_cannot_claim_a_user(self):
         self.assertEqual(self.identity("admin", user="ann").user, "")

@@ -15,6 +15,7 @@ from relay.core.http_hooks.refresh import RENEWAL_S_MIN, RETRY_S
 from relay.node.checks.config import problems
 from relay.test.support.fixtures.configured_core import ConfiguredCore
 from relay.test.support.fixtures.core import FakeClient
+from relay.test.support.fixtures.logins import JWT
 from relay.test.support.fixtures.token import SECRET, sign
 from relay.wire import kinds
 from relay.wire.handshake import Resume
@@ -22,7 +23,7 @@ from relay.wire.handshake import Resume
 
 def config_with_hook(event, **options):
     settings = {
-        "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET, "leeway_s": 0}]},
+        "auth": {"jwt": [JWT | {"leeway_s": 0}]},
         "channels": [{"pattern": "room.*", "history": {}}],
         "http_hooks": [{"event": event, "url": "http://127.0.0.1:1/", "names": ["room.*"], **options}],
     }
@@ -248,7 +249,7 @@ class RefreshTests(HookCase):
         self.assertEqual(self.ann.goodbye().reason, kinds.EXPIRED)
 
     def test_new_token_can_be_extended_again(self):
-        self.node.respond()
+        self.node.respond(expires_in_s=100)
         self.core.sessions.tokens.expire(self.ann.connection.session, within_s=2)
         self.ann.send(kinds.REFRESH, "", {"token": sign({"sub": "ann", "exp": self.core.hub.unix_time() + 12})})
         self.core.pass_time(7)

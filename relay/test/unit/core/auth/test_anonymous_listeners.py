@@ -6,7 +6,7 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config, Listener
-from relay.config.auth import Anonymous, Auth, Jwt, ListenerAnonymous, Permit, Procedures
+from relay.config.auth import EVERYTHING, Anonymous, Auth, Jwt, ListenerAnonymous, Permit, Procedures
 from relay.core.auth.chain import AuthenticatorChain
 from relay.errors import Unauthenticated
 from relay.node.checks.auth import check_anonymous, check_authentication
@@ -17,7 +17,7 @@ from relay.wire.handshake import Hello
 TOKENS = (Jwt(name="shop", algorithms=("HS256",), secret="s" * 32),)
 ROUTES = Permit(call=("due.*",))
 PLUGIN = SimpleNamespace(name="directory", authenticate=lambda hello, peer: None)
-NOT_BESIDE_PLUGINS = Anonymous(beside_plugins=False)
+GUESTS = Anonymous(permissions=ROUTES)
 
 
 def listener(name, **anonymous):
@@ -36,10 +36,10 @@ def log_in(auth, listeners, on, user="", local=False, plugins=(), alone=True):
 class UserNameTests(SynchronousTestCase):
     def test_refused_beside_any_kind_of_credential(self):
         for auth, more in (
-            (Auth(jwt=TOKENS, allow_anonymous=True), {}),
-            (Auth(jwt=TOKENS, order=("anonymous", "jwt")), {"local": True}),
-            (Auth(allow_anonymous=True), {"plugins": (PLUGIN,)}),
-            (Auth(allow_anonymous=True), {"alone": False}),
+            (Auth(jwt=TOKENS, allow_anonymous=True, anonymous=GUESTS), {}),
+            (Auth(jwt=TOKENS, order=("anonymous", "jwt"), anonymous=GUESTS), {"local": True}),
+            (Auth(allow_anonymous=True, anonymous=GUESTS), {"plugins": (PLUGIN,)}),
+            (Auth(allow_anonymous=True, anonymous=GUESTS), {"alone": False}),
         ):
             error = self.assertRaises(Unauthenticated, log_in, auth, (), "web", "ann", **more)
             self.assertIn("needs a token or password", str(error))
@@ -49,11 +49,11 @@ class UserNameTests(SynchronousTestCase):
         self.assertEqual(log_in(Auth(allow_anonymous=True), (), "web", "ann").user, "ann")
 
     def test_accepted_if_configured(self):
-        auth = Auth(jwt=TOKENS, allow_anonymous=True, anonymous=Anonymous(names=True))
+        auth = Auth(jwt=TOKENS, allow_anonymous=True, anonymous=Anonymous(names=True, permissions=ROUTES))
         self.assertEqual(log_in(auth, (), "web", "ann").user, "ann")
 
     def test_accepted_on_one_listener_only(self):
-        auth = Auth(jwt=TOKENS, allow_anonymous=True)
+        auth = Auth(jwt=TOKENS, allow_anonymous=True, anonymous=GUESTS)
         listeners = (listener("chat", access="public", names=True), listener("game", access="public"), listener("web"))
         self.assertEqual(log_in(auth, listeners, "chat", "ann").user, "ann")
         for other in ("game", "web"):
@@ -61,11 +61,8 @@ class UserNameTests(SynchronousTestCase):
 
 
 class BesidePluginTests(SynchronousTestCase):
-    def visit(self, listeners=(), plugin=PLUGIN, anonymous=NOT_BESIDE_PLUGINS, **auth):
+    def visit(self, listeners=(), plugin=PLUGIN, anonymous=GUESTS, **auth):
         return log_in(Auth(anonymous=anonymous, **auth), listeners, "web", local=True, plugins=[plugin])
-
-    def test_guest_is_admitted_by_default(self):
-        self.assertEqual(self.visit(anonymous=Anonymous()).method, "anonymous")
 
     def test_guest_is_refused_with_the_remedy(self):
         self.assertIn("add anonymous to auth.order", str(self.assertRaises(Unauthenticated, self.visit)))
@@ -80,23 +77,25 @@ class BesidePluginTests(SynchronousTestCase):
 
 
 class SessionlessBesidePluginTests(WebCase):
-    def publish_status(self, anonymous):
-        self.use(auth=Auth(anonymous=anonymous), plugins=(PLUGIN,))
+    def publish_status(self, **auth):
+        self.use(auth=Auth(**auth), plugins=(PLUGIN,))
         status, _ = self.ask("/majula/pub", {"topic": "news", "msg": "hi"})
         return status
 
-    def test_request_without_a_key_follows_the_setting(self):
-        self.assertEqual(self.publish_status(Anonymous()), 200)
-        self.assertEqual(self.publish_status(NOT_BESIDE_PLUGINS), 401)
+    def test_request_without_a_key_is_refused(self):
+        self.assertEqual(self.publish_status(anonymous=Anonymous(permissions=EVERYTHING)), 401)
+
+    def test_guests_can_be_asked_for(self):
+        self.assertEqual(self.publish_status(order=("anonymous",), anonymous=Anonymous(permissions=EVERYTHING)), 200)
 
 
 class ListenerTests(SynchronousTestCase):
     def test_unrestricted_guest_gets_no_identity_beside_an_authenticator(self):
-        auth = Auth(procedures=Procedures(authenticator="app.decide", allow_unrestricted=False))
+        auth = Auth(procedures=Procedures(authenticator="app.decide"))
         self.assertRaises(Unauthenticated, log_in, auth, (listener("web", access="public"),), "web")
 
     def test_guest_cannot_continue_on_a_listener_that_refuses_unrestricted_guests(self):
-        auth = Auth(procedures=Procedures(authenticator="app.decide", allow_unrestricted=False))
+        auth = Auth(procedures=Procedures(authenticator="app.decide"))
         listeners = (listener("game", access="public", permissions=ROUTES), listener("web", access="public"))
         guest = log_in(auth, listeners, "game")
         chain = AuthenticatorChain(auth, Clock(), None, None, (), lambda: 0.0, listeners=listeners)
@@ -117,7 +116,7 @@ class ListenerTests(SynchronousTestCase):
         self.assertEqual(log_in(auth, listeners, "web").method, "anonymous")
 
     def test_local_access_admits_only_local_clients(self):
-        auth = Auth(jwt=TOKENS, allow_anonymous=True)
+        auth = Auth(jwt=TOKENS, allow_anonymous=True, anonymous=GUESTS)
         listeners = (listener("tools", access="local"),)
         self.assertEqual(log_in(auth, listeners, "tools", local=True).method, "anonymous")
         self.assertRaises(Unauthenticated, log_in, auth, listeners, "tools")

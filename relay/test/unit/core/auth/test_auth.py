@@ -126,8 +126,9 @@ class AnonymousTests(AuthTestCase):
     def test_static_users_are_not_believed(self):
         """A static user must give its password even if the anonymous authenticator comes first."""
         users = (StaticUser(name="root", password_scrypt=SECRET_HASH),)
+        guests = Anonymous(names=True, permissions=Permit())
         for order in [("static", "anonymous"), ("anonymous", "static"), ("anonymous",)]:
-            authentication = self.authentication(Auth(static=users, order=order, anonymous=Anonymous(names=True)))
+            authentication = self.authentication(Auth(static=users, order=order, anonymous=guests))
             self.assertRaises(Unauthenticated, authentication.identify, Hello(user="root"), self.peer)
             self.assertIsInstance(authentication.identify(Hello(user="ann"), self.peer), Identity)
 
@@ -304,7 +305,8 @@ class OrderTests(AuthTestCase):
             ScriptedAuthenticator("b", Declined("b does not know")),
             ScriptedAuthenticator("c", None),
         )
-        identity = self.authentication(None, *plugins).identify(Hello(), self.peer)
+        config = Auth(order=("anonymous",), anonymous=Anonymous(permissions=Permit()))
+        identity = self.authentication(config, *plugins).identify(Hello(), self.peer)
         assert isinstance(identity, Identity)
         self.assertEqual(identity.method, "anonymous")
         self.assertEqual([len(plugin.asked) for plugin in plugins], [1, 1, 1])

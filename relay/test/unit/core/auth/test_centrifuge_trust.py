@@ -20,8 +20,8 @@ def publications(client):
 
 
 class PublisherInfoTests(SynchronousTestCase):
-    def start(self, allow_publisher_info=False):
-        auth = {"jwt": [JWT], "allow_publisher_info": allow_publisher_info}
+    def start(self):
+        auth = {"jwt": [JWT]}
         self.node = ConfiguredCore(msgspec.convert({"auth": auth}, Config))
         self.reader = self.node.client(token=token("ann"))
         self.reader.ask(subscribe={"channel": "chat"})
@@ -48,15 +48,10 @@ class PublisherInfoTests(SynchronousTestCase):
         self.node.client(token=token("cy", info="Cy")).ask(publish={"channel": "chat", "data": 1})
         self.assertEqual(self.shown_info(), "Cy")
 
-    def test_setting_lets_other_protocols_choose_it(self):
-        self.start(allow_publisher_info=True)
-        self.native.send(kinds.PUBLISH, "chat", {}, metadata=CLAIMED)
-        self.assertEqual(self.shown_info(), "admin")
-
 
 class MemberInfoTests(SynchronousTestCase):
-    def start(self, allow_publisher_info=False, **settings):
-        auth = {"jwt": [JWT], "allow_publisher_info": allow_publisher_info}
+    def start(self, **settings):
+        auth = {"jwt": [JWT]}
         self.node = ConfiguredCore(msgspec.convert({"auth": auth, **settings}, Config))
         self.native = self.node.core.connect(token=token("bob"))
         self.native.send(kinds.SUBSCRIBE, "chat", {"info": "admin", "unverified": False})
@@ -80,10 +75,6 @@ class MemberInfoTests(SynchronousTestCase):
         reply = self.native.reply_to(self.native.send(kinds.PRESENCE, "chat"))
         (member,) = msgspec.json.decode(reply.body)["members"]
         self.assertEqual(member["info"], "admin")
-
-    def test_setting_lets_other_protocols_choose_it(self):
-        self.start(allow_publisher_info=True)
-        self.assertEqual(self.shown_info(), {"bob": "admin"})
 
 
 class ConnectResultTests(SynchronousTestCase):

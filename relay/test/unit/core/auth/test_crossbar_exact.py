@@ -23,15 +23,16 @@ from relay.test.support.samples.wamp_codes import (
     UNREGISTER,
     WELCOME,
 )
+from relay.test.support.settings import ALL_PERMISSIONS
 
 EXACT = "crossbar-exact"
 CLAIMS = {"is_vip": True}
 USERS = [
-    {"name": "ann", "ticket": "right", "authrole": "judged"},
+    {"name": "ann", "ticket": "right", "authrole": "judged", "permissions": ALL_PERMISSIONS},
     {"name": "monitor", "ticket": "right", "permissions": {"call": ["wamp.**"], "subscribe": ["wamp.**"]}},
     {"name": "friend", "ticket": "right", "permissions": {name: ["**"] for name in ("call", "subscribe", "presence")}},
     {"name": "stranger", "ticket": "right", "permissions": {"call": ["**"], "presence": []}},
-    {"name": "root", "ticket": "right", "authrole": "trusted"},
+    {"name": "root", "ticket": "right", "authrole": "trusted", "permissions": ALL_PERMISSIONS},
 ]
 
 

@@ -3,20 +3,14 @@
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config.auth import Permit
-from relay.config.loader.versioned_defaults import default_at
 from relay.test.support.fixtures.credentials import Credentials, issuer, token
 from relay.wire import kinds
 
-SETTING = ("auth", "allow_empty_bind")
-
 
 class EmptyBindTests(SynchronousTestCase):
-    def log_in(self, user="ann", version=2, **permissions):
+    def log_in(self, user="ann", **permissions):
         credentials = Credentials(self.mktemp())
-        credentials.reload(
-            jwt=issuer(permissions=permissions, guest_permissions=Permit()),
-            allow_empty_bind=default_at(SETTING, version),
-        )
+        credentials.reload(jwt=issuer(permissions=permissions, guest_permissions=Permit()))
         self.core = credentials.core
         self.client = self.core.connect("", token=token(user))
         self.session = self.client.connection.session
@@ -26,11 +20,7 @@ class EmptyBindTests(SynchronousTestCase):
         reply = self.client.reply_to(self.client.send(kinds.BIND, "", body))
         return reply.get(kinds.ERROR_NAME), self.session.user
 
-    def test_version_1_needs_no_permission(self):
-        self.log_in(version=1)
-        self.assertEqual(self.bind(), (None, ""))
-
-    def test_version_2_needs_a_permission(self):
+    def test_needs_a_permission(self):
         self.log_in()
         self.assertEqual(self.bind(), ("denied", "ann"))
 

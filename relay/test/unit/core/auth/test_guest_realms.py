@@ -4,7 +4,7 @@ import msgspec
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config
-from relay.config.auth import Anonymous
+from relay.config.auth import Anonymous, Permit
 from relay.test.support.fixtures.core import Core, FakeClient
 from relay.test.support.fixtures.credentials import Credentials, token
 from relay.test.support.fixtures.logins import JWT, identity_of, refusal_of
@@ -12,8 +12,9 @@ from relay.wire import kinds
 
 
 class GuestRealmTests(SynchronousTestCase):
-    def log_in(self, any_realm=False, **hello):
-        auth = {"jwt": [JWT], "allow_anonymous": True, "anonymous": {"any_realm": any_realm}}
+    def log_in(self, any_realm=None, **hello):
+        guests = {} if any_realm is None else {"any_realm": any_realm}
+        auth = {"jwt": [JWT], "allow_anonymous": True, "anonymous": {"permissions": {}, **guests}}
         config = msgspec.convert({"auth": auth, "listeners": [{"name": "test", "address": "127.0.0.1:0"}]}, Config)
         self.node = Credentials(self.mktemp(), Core(config))
         client = FakeClient(self.node.core)
@@ -33,5 +34,5 @@ class GuestRealmTests(SynchronousTestCase):
     def test_reload_closes_a_guest_of_another_realm(self):
         guest = self.log_in(any_realm=True, realm="acme")
         self.assertIsNone(guest.peer.closed)
-        self.node.reload(anonymous=Anonymous(any_realm=False))
+        self.node.reload(anonymous=Anonymous(permissions=Permit()))
         self.assertEqual(guest.peer.closed, kinds.REVOKED)

@@ -9,8 +9,10 @@ from relay.test.support.fixtures.credentials import token
 from relay.test.support.fixtures.logins import JWT, WEBHOOK
 from relay.test.support.fixtures.wamp_logins import WampLoginCase, service_in
 from relay.test.support.samples.wamp_codes import ERROR, GOODBYE, REGISTER, REGISTERED
+from relay.test.support.settings import ALL_PERMISSIONS
 
 COOKIES = {"cookie": {}}
+ROLES = [{"name": "staff", "permissions": ALL_PERMISSIONS}]
 
 
 class ChallengingPlugin:
@@ -69,7 +71,9 @@ class RememberedLoginTests(WampLoginCase):
         self.assertIsNone(self.come_back(self.log_in("wampcra", "ann", answer)))
 
     def test_token_that_a_procedure_checks(self):
-        self.start(COOKIES, wamp_users=service_in("default"), procedures={"authenticator": "app.decide"})
+        self.start(
+            COOKIES, wamp_users=service_in("default"), procedures={"authenticator": "app.decide", "roles": ROLES}
+        )
         self.provide("app.decide", lambda *_: "staff")
         self.assertIsNone(self.come_back(self.log_in("ticket", "ann", token("ann"))))
 
@@ -110,7 +114,7 @@ class CookieLimitTests(WampLoginCase):
 
 class AuthProcedureTests(WampLoginCase):
     def test_cookie_does_not_suffice_to_provide_the_authenticator(self):
-        users = [{"name": "ann", "ticket": "right"}]
+        users = [{"name": "ann", "ticket": "right", "permissions": ALL_PERMISSIONS}]
         self.start(COOKIES, wamp_users=users, procedures={"authenticator": "app.decide"})
         ann = self.log_in("ticket", "ann", "right")
 
@@ -134,7 +138,9 @@ class ListenerTests(WampLoginCase):
 class EndedLoginTests(WampLoginCase):
     def setUp(self):
         self.entries = [{"method": method, "procedure": "app.decide"} for method in ("ticket", "wampcra")]
-        self.start(COOKIES, wamp_users=service_in("default"), procedures={"authenticators": self.entries})
+        self.start(
+            COOKIES, wamp_users=service_in("default"), procedures={"authenticators": self.entries, "roles": ROLES}
+        )
         self.provide("app.decide", lambda *_: {"role": "staff", "secret": "right"})
         self.ann = self.log_in("ticket", "ann", "right")
         self.bob = self.log_in("wampcra", "bob", "right")
@@ -167,23 +173,23 @@ class EndedLoginTests(WampLoginCase):
         self.assertEqual(self.valid_cookies(), [True, True])
 
     def test_removed_authenticator(self):
-        self.node.reconfigure(procedures={"authenticators": self.entries[1:]})
+        self.node.reconfigure(procedures={"authenticators": self.entries[1:], "roles": ROLES})
         self.assertEqual(self.valid_cookies(), [False, True])
         self.assertEqual([self.is_open(self.ann), self.is_open(self.bob)], [False, True])
 
     def test_replaced_authenticator(self):
         self.entries[0]["procedure"] = "app.other"
-        self.node.reconfigure(procedures={"authenticators": self.entries})
+        self.node.reconfigure(procedures={"authenticators": self.entries, "roles": ROLES})
         self.assertEqual(self.valid_cookies(), [False, True])
         self.assertTrue(self.is_open(self.ann))
 
     def test_authenticator_moved_to_another_realm(self):
         self.entries[0]["realm"] = "tenant"
-        self.node.reconfigure(procedures={"authenticators": self.entries})
+        self.node.reconfigure(procedures={"authenticators": self.entries, "roles": ROLES})
         self.assertEqual(self.valid_cookies(), [False, True])
 
     def test_same_authenticator_in_the_short_form(self):
-        self.node.reconfigure(procedures={"authenticator": "app.decide"})
+        self.node.reconfigure(procedures={"authenticator": "app.decide", "roles": ROLES})
         self.assertEqual(self.valid_cookies(), [True, True])
 
     def test_method_that_the_listener_no_longer_accepts(self):

@@ -39,6 +39,7 @@ users = st.sampled_from(("ann", "bob"))
 slots = st.sampled_from((0, 1))
 permissions = st.fixed_dictionaries(
     {action: st.sampled_from((PATTERNS, PATTERNS, ("a",), ("b", "u.{user}"), ())) for action in ACTIONS}
+    | {"bind": st.just(("{user}",))}
 )
 contents = st.tuples(st.none() | permissions, st.booleans())
 """A token's own permissions, and whether it expires."""
@@ -77,7 +78,7 @@ class RightsMachine(RuleBasedStateMachine):
         super().__init__()
         self.directory = tempfile.mkdtemp()
         self.disk = FakeSessionStore()
-        self.defaults = dict.fromkeys(ACTIONS, PATTERNS)
+        self.defaults = dict.fromkeys(ACTIONS, PATTERNS) | {"bind": ("{user}",)}
         self.secret = "0" * 32
         self.tokens = []
         self.revoked = set()

@@ -21,7 +21,7 @@ ALLOWED_BY_STAFF = HELD[:2]  # No rule can allow consuming.
 
 
 def token_as(role):
-    return token("ann", ALL | {"consume": ["**"]}, authrole=role)
+    return token("ann", ALL | {"bind": ["{user}"]}, authrole=role)
 
 
 class RoleCase(RightsCase):

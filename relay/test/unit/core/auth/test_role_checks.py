@@ -14,8 +14,9 @@ from relay.test.support.fixtures.credentials import token
 from relay.test.support.fixtures.logins import JWT
 from relay.test.support.fixtures.wamp_logins import WampLoginCase, service_in
 from relay.test.support.samples.wamp_codes import PUBLISH, REGISTER, SUBSCRIBE
+from relay.test.support.settings import ALL_PERMISSIONS
 
-ANN = {"name": "ann", "ticket": "right", "authrole": "staff"}
+ANN = {"name": "ann", "ticket": "right", "authrole": "staff", "permissions": ALL_PERMISSIONS}
 
 
 class AuthorizerArgumentTests(WampLoginCase):
@@ -65,7 +66,11 @@ class InstallationTests(SynchronousTestCase):
 
 class GuestTests(WampLoginCase):
     def test_guest_that_a_procedure_admits_does_not_get_the_name_that_it_claims(self):
-        procedures = {"authenticator": "app.decide", "methods": ["anonymous"]}
+        procedures = {
+            "authenticator": "app.decide",
+            "methods": ["anonymous"],
+            "roles": [{"name": "guest", "permissions": {}}],
+        }
         self.start(wamp_users=service_in("default"), allow_anonymous=True, procedures=procedures)
         self.provide("app.decide", lambda *_: "guest")
         self.assertNotEqual(self.log_in("anonymous", "boss").welcome["authid"], "boss")

@@ -18,7 +18,7 @@ from relay import errors
 from relay.admin.dispatcher import AdminDispatcher
 from relay.app import Application
 from relay.config import ChannelRule
-from relay.config.auth import Anonymous, KeyUser, Permit, StaticUser
+from relay.config.auth import EVERYTHING, Anonymous, KeyUser, Permit, StaticUser
 from relay.config.direct import Direct, Turn
 from relay.core.collaborators import HubCollaborators
 from relay.core.permissions import Permissions
@@ -123,7 +123,7 @@ class IdentityChangeTests(RightsCase):
         self.assertEqual(self.ended(guest), {(kinds.UNREGISTER, "secret.c")})
 
     def test_unbinding_ends_what_depended_on_the_user_name(self):
-        guest = self.core.connect(token=token("ann", {"subscribe": ["inbox.{user}"]}))
+        guest = self.core.connect(token=token("ann", {"subscribe": ["inbox.{user}"], "bind": ["{user}"]}))
         self.succeeds(guest, kinds.SUBSCRIBE, "inbox.ann")
         self.succeeds(guest, kinds.BIND, body={})
         self.assertEqual(self.ended(guest), {(kinds.UNSUBSCRIBE, "inbox.ann")})
@@ -180,7 +180,7 @@ class IdentityChangeTests(RightsCase):
         self.assertEqual(guest.reply_to(seq).get(kinds.ERROR_CODE), errors.Denied.code)
 
     def test_wamp_subscriptions_registrations_and_meta_topics(self):
-        self.node.reload(allow_anonymous=True)
+        self.node.reload(allow_anonymous=True, anonymous=Anonymous(permissions=EVERYTHING))
         client = WampNode(self.core).client()
         session = next(iter(self.core.hub.sessions.values()))
         client.subscribe("secret", match="prefix")
@@ -195,7 +195,7 @@ class IdentityChangeTests(RightsCase):
 
 class RevocationTests(RightsCase):
     def test_unbound_session_keeps_its_user(self):
-        guest = self.core.connect(token=token("cy", WIDE))
+        guest = self.core.connect(token=token("cy", WIDE | {"bind": ["{user}"]}))
         self.succeeds(guest, kinds.BIND, body={})
         self.assertEqual(self.node.revoke(user="cy"), 1)
         self.assertEqual(guest.peer.closed, kinds.REVOKED)
@@ -316,7 +316,7 @@ class ReloadTests(RightsCase):
         self.assertEqual([self.ended(guest) for guest in guests], [{(kinds.UNSUBSCRIBE, "staff")}, set()])
 
     def test_anonymous_sessions(self):
-        self.node.reload(order=("jwt", "anonymous"))
+        self.node.reload(order=("jwt", "anonymous"), anonymous=Anonymous(permissions=EVERYTHING))
         guest = self.core.connect()
         self.succeeds(guest, kinds.SUBSCRIBE, "b.1")
         self.node.reload(anonymous=Anonymous(permissions=Permit(subscribe=("a.*",))))

@@ -6,19 +6,18 @@ import jwt
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.backend import Backend
-from relay.config.auth import EVERYTHING, Permit
-from relay.config.loader.schema import as_written
+from relay.config.auth import Permit
 from relay.core.auth.token_issuer import make_token
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
+from relay.core.sessions.identity_record import IdentityRecord
+from relay.core.sessions.in_process import in_process_identity
 from relay.errors import Unauthenticated
 from relay.test.support.fixtures.logins import JWT, WEBHOOK, LoginNode, identity_of, refusal_of, succeeds
 from relay.test.support.fixtures.token import SECRET
 from relay.wire import kinds
 
 PUSH = {"push": ["**"]}
-COPY_OF_DEFAULT = as_written(EVERYTHING)
-STRICT = {"full_permissions_imply_enqueue": False}
 YEAR_2100 = 4_102_444_800
 
 
@@ -33,13 +32,13 @@ def plugin_granting(**patterns):
 
 class ExpiryTests(SynchronousTestCase):
     def start(self, **issuer):
-        return LoginNode(self.mktemp(), jwt=[JWT | {"require_expiry": True, "permissions": {}} | issuer])
+        return LoginNode(self.mktemp(), jwt=[{"algorithms": ["HS256"], "secret": SECRET, **issuer}])
 
     def assert_admits(self, node, signed):
         self.assertEqual(identity_of(node.start_login(token=signed)).user, "ann")
 
-    def test_token_needs_no_expiry_by_default(self):
-        self.assert_admits(LoginNode(self.mktemp(), jwt=[JWT]), token())
+    def test_setting_admits_a_token_without_expiry(self):
+        self.assert_admits(self.start(require_expiry=False), token())
 
     def test_token_without_expiry_is_refused_with_the_remedy(self):
         for claims in ({}, {"exp": None}, {"expire_at": YEAR_2100}):
@@ -72,17 +71,13 @@ class ExpiryTests(SynchronousTestCase):
             self.assert_admits(self.start(), backend.token("ann", lifetime_s=YEAR_2100))
 
 
-class ImpliedEnqueueTests(SynchronousTestCase):
-    def log_in(self, signed="", push_implies_enqueue=False, **settings):
-        self.node = LoginNode(self.mktemp(), push_implies_enqueue=push_implies_enqueue, **settings)
+class EnqueueTests(SynchronousTestCase):
+    def log_in(self, signed="", **settings):
+        self.node = LoginNode(self.mktemp(), **settings)
         return self.node.start_login(token=signed)
 
     def may_enqueue(self, client):
         return identity_of(client).permissions.allows("enqueue", "mails")
-
-    def test_push_decides_by_default(self):
-        node = LoginNode(self.mktemp(), jwt=[JWT])
-        self.assertTrue(self.may_enqueue(node.start_login(token=token(permissions=PUSH))))
 
     def test_job_of_a_token_with_push_is_refused_with_the_remedy(self):
         client = self.log_in(token(permissions=PUSH), jwt=[JWT])
@@ -106,49 +101,20 @@ class ImpliedEnqueueTests(SynchronousTestCase):
     def test_push_from_a_plugin_allows_no_queue(self):
         self.assertFalse(self.may_enqueue(self.log_in("t", plugins=[plugin_granting(push=("**",))])))
 
-    def test_reload_narrows_a_session_that_a_plugin_admitted(self):
-        client = self.log_in("t", push_implies_enqueue=True, plugins=[plugin_granting(push=("**",))])
-        self.assertTrue(self.may_enqueue(client))
-        self.node.reconfigure(push_implies_enqueue=False)
-        self.assertFalse(self.may_enqueue(client))
+    def test_restored_session_with_push_may_use_no_queue(self):
+        identity = identity_of(self.log_in(token(permissions=PUSH), jwt=[JWT]))
+        stored = IdentityRecord(Permit(push=("**",)), IdentityRecord.of(identity).said)
+        self.assertFalse(stored.identity().permissions.allows("enqueue", "mails"))
 
-    def test_reload_keeps_the_queues_that_a_plugin_has_listed(self):
-        client = self.log_in("t", push_implies_enqueue=True, plugins=[plugin_granting(enqueue=("mails",))])
-        identity = identity_of(client)
-        self.node.reconfigure(push_implies_enqueue=False)
-        self.assertIs(identity_of(client), identity)
+    def test_in_process_client_with_push_may_use_no_queue(self):
+        identity = in_process_identity("default", permit=Permit(push=("**",)))
+        self.assertFalse(identity.permissions.allows("enqueue", "mails"))
 
-    def test_identity_without_a_login_keeps_its_queues(self):
-        node = LoginNode(self.mktemp(), push_implies_enqueue=False)
-        identity = Identity("", "default", permissions_for(Permit(push=("**",)), ""), "bridge")
-        self.assertIs(node.chain.revalidate(identity), identity)
+    def test_in_process_client_without_permissions_of_its_own_may_use_every_queue(self):
+        self.assertTrue(in_process_identity("default").permissions.allows("enqueue", "mails"))
 
     def test_guest_with_the_default_permissions_keeps_every_queue(self):
         self.assertTrue(self.may_enqueue(self.log_in(allow_anonymous=True)))
-
-    def test_copy_of_the_default_in_a_token_allows_no_queue(self):
-        self.assertFalse(self.may_enqueue(self.log_in(token(permissions=COPY_OF_DEFAULT), jwt=[JWT], **STRICT)))
-
-    def test_copy_of_the_default_for_guests_allows_no_queue(self):
-        client = self.log_in(allow_anonymous=True, anonymous={"permissions": COPY_OF_DEFAULT}, **STRICT)
-        self.assertFalse(self.may_enqueue(client))
-
-    def test_default_itself_is_not_taken_for_a_copy(self):
-        client = self.log_in(allow_anonymous=True, **STRICT)
-        self.assertTrue(self.may_enqueue(client))
-        self.node.reconfigure(pending_max=7)
-        self.assertTrue(self.may_enqueue(client))
-
-    def test_copy_of_the_default_does_not_count_as_restricted(self):
-        procedures = {"authenticator": "app.check", "allow_unrestricted": False}
-        guests = {"permissions": COPY_OF_DEFAULT}
-        client = self.log_in(allow_anonymous=True, anonymous=guests, procedures=procedures, **STRICT)
-        self.assertIn("allow_unrestricted", refusal_of(client))
-
-    def test_reload_narrows_an_open_session(self):
-        client = self.log_in(token(permissions=PUSH), push_implies_enqueue=True, jwt=[JWT])
-        self.node.reconfigure(push_implies_enqueue=False)
-        self.assertFalse(self.may_enqueue(client))
 
     def test_unrelated_reload_keeps_the_identity(self):
         client = self.log_in(token(), jwt=[JWT | {"permissions": PUSH}])

@@ -256,7 +256,7 @@ class EmptyBindTests(SynchronousTestCase):
         )
 
     def unbound(self, user):
-        client = self.node.core.connect(token=token(user))
+        client = self.node.core.connect(token=token(user, {"publish": ["**"], "bind": ["{user}"]}))
         for _ in range(2):
             self.assertTrue(succeeds(client, kinds.BIND))
         return client
@@ -275,7 +275,8 @@ class EmptyBindTests(SynchronousTestCase):
 
     def test_cannot_escape_a_denial_that_names_the_user(self):
         for action in ("publish", "subscribe"):
-            client = self.node.core.connect(token=token("ann", {action: ["**"], "deny": {action: ["votes.{user}"]}}))
+            permissions = {action: ["**"], "deny": {action: ["votes.{user}"]}, "bind": ["{user}"]}
+            client = self.node.core.connect(token=token("ann", permissions))
             self.assertFalse(succeeds(client, kinds.BIND))
 
     def test_does_not_restore_a_name_that_a_plugin_removed(self):

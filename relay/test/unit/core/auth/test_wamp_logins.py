@@ -71,7 +71,9 @@ class TicketTests(WampLoginCase):
 
 class ResultWithoutRoleTests(WampLoginCase):
     def is_accepted(self, result):
-        self.start(wamp_users=service_in("default"), procedures={"authenticator": "app.decide"})
+        procedures = {"authenticator": "app.decide", "authorizer": "app.may", "authorized_roles": ["user"]}
+        (service,) = service_in("default")
+        self.start(wamp_users=[service | {"authrole": "service"}], procedures=procedures)
         self.provide("app.decide", lambda *_: result)
         return self.log_in("ticket", "ann", "her ticket") is not None
 
@@ -107,7 +109,9 @@ class OtherProtocolTests(WampLoginCase):
         return self.node.start_login(realm=realm).connection.session is not None
 
     def test_crossbar_listener_keeps_all_guests_in_its_realms(self):
-        self.start({"realms": ["public"], "conventions": "crossbar"}, allow_anonymous=True)
+        self.start(
+            {"realms": ["public"], "conventions": "crossbar"}, allow_anonymous=True, anonymous={"any_realm": True}
+        )
         self.assertEqual([self.joins(realm) for realm in ("public", "staff", "")], [True, False, False])
 
     def test_listed_protocol_also_has_the_listeners_own_realm(self):
@@ -121,13 +125,15 @@ class OtherProtocolTests(WampLoginCase):
         self.assertIsNone(self.log_in("ticket", realm="default"))
 
     def test_standard_listener_restricts_only_wamp(self):
-        self.start({"realms": ["public"]}, allow_anonymous=True)
+        self.start({"realms": ["public"]}, allow_anonymous=True, anonymous={"any_realm": True})
         self.assertTrue(self.joins("staff"))
 
 
 class ReloadTests(WampLoginCase):
     def setUp(self):
-        self.start({"realms": ["public", "staff"]}, wamp_users=[ANN], allow_anonymous=True)
+        self.start(
+            {"realms": ["public", "staff"]}, wamp_users=[ANN], allow_anonymous=True, anonymous={"permissions": {}}
+        )
 
     def test_guest_of_a_removed_realm_is_closed(self):
         guest = self.log_in("anonymous", realm="staff")

@@ -9,11 +9,18 @@ from relay.core.auth.grant import KeyReplaced
 from relay.test.support.fakes_app import FakeAgent
 from relay.test.support.fixtures.logins import LoginNode, identity_of
 from relay.test.support.fixtures.token import URL, jwk, key_set, sign
+from relay.test.support.settings import ALL_PERMISSIONS
 from relay.wire import kinds
 
 CACHE_S = 10
 WARNING_S = 2
-ISSUER = {"algorithms": ["EdDSA", "ES256"], "jwks_url": URL, "jwks_cache_s": CACHE_S}
+ISSUER = {
+    "algorithms": ["EdDSA", "ES256"],
+    "jwks_url": URL,
+    "jwks_cache_s": CACHE_S,
+    "require_expiry": False,
+    "permissions": ALL_PERMISSIONS,
+}
 OLD, NEW = "EdDSA", "ES256"
 
 
@@ -27,14 +34,14 @@ def publish_keys(node, *kinds_of_key):
 
 
 class WithdrawnKeyTests(SynchronousTestCase):
-    def new_node(self, rechecks=True):
-        node = LoginNode(self.mktemp(), jwt=[ISSUER | {"jwks_recheck_sessions": rechecks}], expiry_warning_s=WARNING_S)
+    def new_node(self):
+        node = LoginNode(self.mktemp(), jwt=[ISSUER], expiry_warning_s=WARNING_S)
         # A request for the key set has no JSON body to record.
         node.application.request = partial(FakeAgent.request, node.application)
         return node
 
-    def start(self, rechecks=True):
-        self.node = self.new_node(rechecks)
+    def start(self):
+        self.node = self.new_node()
         self.ann = self.node.start_login(token=token(OLD))
         publish_keys(self.node, OLD, NEW)
 
@@ -56,12 +63,6 @@ class WithdrawnKeyTests(SynchronousTestCase):
         self.rotate_to(NEW)
         self.assertEqual(len(self.ann.receive(kinds.REFRESH)), 1)
         self.ann.send(kinds.REFRESH, "", {"token": token(NEW)})
-        self.assertIsNone(self.reason_after_the_warning(self.ann))
-
-    def test_session_continues_without_the_setting(self):
-        self.start(rechecks=False)
-        self.rotate_to(NEW)
-        self.node.core.sessions.rights.review_all()
         self.assertIsNone(self.reason_after_the_warning(self.ann))
 
     def test_other_key_may_be_withdrawn(self):
