@@ -5,7 +5,6 @@ import contextlib
 import sys
 import time
 from collections import Counter
-from functools import partial
 
 from relay.test.support.access.comparison import Disagreement, Search, run
 from relay.test.support.access.connect_proxy import ProxyMachine, ProxyNodes
@@ -13,7 +12,7 @@ from relay.test.support.access.discovery import DiscoveryMachine, DiscoveryNodes
 from relay.test.support.access.guests import GuestMachine, GuestNodes
 from relay.test.support.access.jobs import JobMachine, JobNodes
 from relay.test.support.access.keys import KeyMachine, KeyNodes
-from relay.test.support.access.machine import AccessMachine, OperatorMachine, RestartMachine
+from relay.test.support.access.machine import OperatorMachine, RestartMachine
 from relay.test.support.access.memberships import MembershipMachine, MembershipNodes
 from relay.test.support.access.nodes import TOPOLOGIES, ChannelNodes
 from relay.test.support.access.providers import ProviderMachine, ProviderNodes
@@ -22,7 +21,7 @@ from relay.test.support.access.sites.machine import ImportedSiteMachine, SiteMac
 from relay.test.support.access.sites.nodes import SiteNodes
 from relay.test.support.access.sites.operations import ImportedOperationMachine, OperationMachine
 from relay.test.support.access.sites.operator_clients import OperatedNodes
-from relay.test.support.access.strategies import HOOKS, HTTP_HOOKS
+from relay.test.support.access.strategies import HOOKS
 from relay.test.support.access.tunnels import TunnelMachine, TunnelNodes
 from relay.test.support.polling import TIMEOUT_S
 
@@ -50,7 +49,6 @@ def parse_arguments():
     parser.add_argument("--steps", type=int, default=30, help="steps in an example")
     parser.add_argument("--patience", type=float, default=TIMEOUT_S, help="seconds to wait for a delivery or a close")
     parser.add_argument("--python", default=sys.executable, help="run the nodes from this interpreter's installation")
-    parser.add_argument("--release", choices=("0.4", "0.5"), default="", help="use only this version's settings")
     on_failure = parser.add_mutually_exclusive_group()
     on_failure.add_argument("--shrink", action="store_true", help="simplify the first disagreement")
     on_failure.add_argument("--keep-going", action="store_true", help="report every kind of disagreement")
@@ -62,27 +60,22 @@ def parse_arguments():
 
 def plan_runs(topology, arguments):
     """Return the machines to run on each kind of nodes, with their numbers of examples and their arguments."""
-    channel_machine = OperatorMachine if arguments.python == sys.executable else AccessMachine
-    by_hooks = ((channel_machine, arguments.examples), (RestartMachine, arguments.restarts))
-    all_hooks = HOOKS if arguments.python == sys.executable else HTTP_HOOKS
-    plan = {ChannelNodes: [(machine, examples, hooks) for hooks in all_hooks for machine, examples in by_hooks]}
-    if arguments.release != "0.4":
-        plan[partial(SiteNodes, has_plugin=not arguments.release)] = [
-            (SiteMachine, arguments.sites),
-            (ImportedSiteMachine, arguments.imports),
-        ]
-    if not arguments.release:
-        plan[KeyNodes] = [(KeyMachine, arguments.keys)]
-        plan[GuestNodes] = [(GuestMachine, arguments.guests)]
-        plan[JobNodes] = [(JobMachine, arguments.jobs)]
-        plan[RoomNodes] = [(RoomMachine, arguments.rooms)]
-        plan[TunnelNodes] = [(TunnelMachine, arguments.tunnels)]
-        plan[DiscoveryNodes] = [(DiscoveryMachine, arguments.discovery)]
-        plan[ProviderNodes] = [(ProviderMachine, arguments.providers)]
-        plan[OperatedNodes] = [(machine, arguments.operations) for machine in OPERATION_MACHINES]
-        if topology == "one":
-            plan[MembershipNodes] = [(MembershipMachine, arguments.memberships)]
-            plan[ProxyNodes] = [(ProxyMachine, arguments.proxies)]
+    by_hooks = ((OperatorMachine, arguments.examples), (RestartMachine, arguments.restarts))
+    plan = {
+        ChannelNodes: [(machine, examples, hooks) for hooks in HOOKS for machine, examples in by_hooks],
+        SiteNodes: [(SiteMachine, arguments.sites), (ImportedSiteMachine, arguments.imports)],
+        KeyNodes: [(KeyMachine, arguments.keys)],
+        GuestNodes: [(GuestMachine, arguments.guests)],
+        JobNodes: [(JobMachine, arguments.jobs)],
+        RoomNodes: [(RoomMachine, arguments.rooms)],
+        TunnelNodes: [(TunnelMachine, arguments.tunnels)],
+        DiscoveryNodes: [(DiscoveryMachine, arguments.discovery)],
+        ProviderNodes: [(ProviderMachine, arguments.providers)],
+        OperatedNodes: [(machine, arguments.operations) for machine in OPERATION_MACHINES],
+    }
+    if topology == "one":
+        plan[MembershipNodes] = [(MembershipMachine, arguments.memberships)]
+        plan[ProxyNodes] = [(ProxyMachine, arguments.proxies)]
     return plan
 
 
@@ -96,7 +89,7 @@ def search_topology(topology, arguments):
         for create_nodes, runs in plan_runs(topology, arguments).items():
             with contextlib.closing(create_nodes(topology, arguments.python)) as nodes:
                 collected = findings if arguments.keep_going else None
-                search = Search(nodes, arguments.release, arguments.patience, counts, collected)
+                search = Search(nodes, arguments.patience, counts, collected)
                 for machine, examples, *hooks in runs:
                     run(machine, search, *hooks, examples=examples, **options)
     except Disagreement as disagreement:

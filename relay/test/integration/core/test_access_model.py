@@ -9,7 +9,7 @@ from relay.test.support.access.comparison import run
 from relay.test.support.access.connect_proxy import ProxyMachine, ProxyNodes
 from relay.test.support.access.machine import MAIN_PROTOCOLS, AccessMachine, OperatorMachine, RestartMachine
 from relay.test.support.access.memberships import MembershipMachine, MembershipNodes
-from relay.test.support.access.model import COPY_OF_DEFAULT, Configuration, Credential, Model, Policy
+from relay.test.support.access.model import QUEUE, Configuration, Credential, Model, Policy
 from relay.test.support.access.model_case import ModelCase
 from relay.test.support.access.nodes import ChannelNodes
 from relay.test.support.access.strategies import (
@@ -36,6 +36,14 @@ PLAIN_POLICY = Policy(
 class AccessModelTests(ModelCase):
     create_nodes = ChannelNodes
 
+    def machine_with(self, permissions):
+        """Return a machine whose nodes accept tokens, and have these permissions for every kind of login."""
+        machine = AccessMachine(self.search, NO_HOOKS)
+        self.addCleanup(machine.teardown)
+        configuration = Configuration(("jwt",), dict.fromkeys(PERMISSION_HOLDERS, permissions))
+        machine.use_model(Model(configuration, NO_HOOKS, PLAIN_POLICY))
+        return machine
+
     def test_without_hooks(self):
         run(AccessMachine, self.search, NO_HOOKS, seed=2, examples=10, steps=25)
         self.assert_exercised("login with token", "subscribe", "publish")
@@ -43,7 +51,6 @@ class AccessModelTests(ModelCase):
     def test_with_hooks(self):
         run(AccessMachine, self.search, WIDE_HOOKS, seed=1, examples=20, steps=25)
         self.assertIn(("batch", "published"), self.search.counts)
-        self.assertLessEqual({("defaults_version", version) for version in "012"}, self.search.counts.keys())
         self.assert_exercised("publish with an empty budget", "enqueue")
         self.assert_exercised("login with token", "subscribe", "publish")
 
@@ -55,7 +62,7 @@ class AccessModelTests(ModelCase):
     def test_views(self):
         """A short search seldom changes the rights of a session with views, so this takes each way to do so."""
         everything = {"subscribe": ["**"], "bind": ["bob"]}
-        configuration = Configuration(("jwt",), dict.fromkeys(PERMISSION_HOLDERS, everything), defaults_version=2)
+        configuration = Configuration(("jwt",), dict.fromkeys(PERMISSION_HOLDERS, everything))
         machine = AccessMachine(self.search, MIXED_HOOKS)
         self.addCleanup(machine.teardown)
         machine.use_model(Model(configuration, MIXED_HOOKS, PLAIN_POLICY))
@@ -75,52 +82,41 @@ class AccessModelTests(ModelCase):
         self.assert_exercised("view", "continue view")
 
     def test_pushes_to_procedures(self):
-        """A short search seldom has the setting and the permissions that it decides about, so this takes each."""
-        configuration = Configuration(("jwt",), {holder: {} for holder in PERMISSION_HOLDERS}, defaults_version=2)
-        machine = AccessMachine(self.search, NO_HOOKS)
-        self.addCleanup(machine.teardown)
-        machine.use_model(Model(configuration, NO_HOOKS, PLAIN_POLICY))
+        """A short search seldom has each combination of the two permissions, so this takes them all."""
+        machine = self.machine_with({})
         for push, call in product(([], ["**"]), ([], ["**"])):
             token = machine.issue(Credential("token", "ann", permissions={"push": push, "call": call}))
             machine.start_session(RelayClient, token, 0, ())
-        for setting in (None, True, False):
-            machine.reload({"push_needs_call": setting})
-            for number in range(len(machine.actors)):
-                machine.push_to_procedure(number)
+            machine.push_to_procedure(-1)
         self.assert_exercised("push to procedure")
 
     def test_dropping_the_user(self):
         """A short search seldom reaches a refusal, so this takes each combination that decides."""
-        no_permissions = {holder: {} for holder in PERMISSION_HOLDERS}
-        for version, setting in ((1, None), (1, False), (2, None), (2, True)):
-            configuration = Configuration(("jwt",), no_permissions, defaults_version=version, allow_empty_bind=setting)
-            machine = AccessMachine(self.search, NO_HOOKS)
-            machine.use_model(Model(configuration, NO_HOOKS, PLAIN_POLICY))
-            for bind, deny in product((["bob"], ["{user}"]), ({}, {"deny": USER_DENIAL})):
-                token = Credential("token", "ann", permissions={"subscribe": ["**"], "bind": bind, **deny})
-                machine.start_session(RelayClient, machine.issue(token), 0, ())
-                machine.bind_name(number=-1, user="")
-            machine.clients_get_exactly_what_they_may_read()
-            machine.teardown()
+        machine = self.machine_with({})
+        for bind, deny in product((["bob"], ["{user}"]), ({}, {"deny": USER_DENIAL})):
+            token = Credential("token", "ann", permissions={"subscribe": ["**"], "bind": bind, **deny})
+            machine.start_session(RelayClient, machine.issue(token), 0, ())
+            machine.bind_name(number=-1, user="")
+        machine.clients_get_exactly_what_they_may_read()
         self.assert_exercised("empty bind", "subscribe")
 
-    def test_implied_queues(self):
-        """Configured and own permissions, with and without a copy of the default, across reloads in both directions."""
-        for version, permissions in ((1, {"push": ["**"]}), (1, COPY_OF_DEFAULT), (2, COPY_OF_DEFAULT)):
-            configured = dict.fromkeys(PERMISSION_HOLDERS, permissions)
-            configuration = Configuration(("jwt",), configured, defaults_version=version, push_implies_enqueue=True)
-            machine = AccessMachine(self.search, NO_HOOKS)
-            machine.use_model(Model(configuration, NO_HOOKS, PLAIN_POLICY))
-            for setting in (False, True):
-                for own in (None, permissions):
-                    token = machine.issue(Credential("token", "ann", permissions=own))
-                    machine.start_session(RelayClient, token, 0, ())
-                    machine.enqueue(-1)
-                machine.reload({"push_implies_enqueue": setting})
-                for number in range(len(machine.actors)):
-                    machine.enqueue(number)
-            machine.teardown()
+    def test_queues(self):
+        """Only ``enqueue`` allows a queue, whether the permissions are configured or the token's own."""
+        machine = self.machine_with({"push": ["**"]})
+        for own in (None, {"push": ["**"]}, {"enqueue": [QUEUE]}):
+            machine.start_session(RelayClient, machine.issue(Credential("token", "ann", permissions=own)), 0, ())
+            machine.enqueue(-1)
         self.assert_exercised("enqueue")
+
+    def test_issuer_with_only_a_key(self):
+        """Its tokens must expire, and allow only what they list."""
+        machine = self.machine_with({})
+        machine.reload({"permissions": machine.model.configuration.permissions | {"jwt": None}})
+        for own, is_endless in product((None, {"subscribe": ["**"]}), (False, True)):
+            token = machine.issue(Credential("token", "ann", permissions=own, is_endless=is_endless))
+            machine.start_session(RelayClient, token, 0, ["news"])
+        machine.clients_get_exactly_what_they_may_read()
+        self.assert_exercised("login with token", "subscribe")
 
     def test_subscription_of_one_session(self):
         """It reaches no other session of the user, and ends when the session gets another user."""
@@ -154,30 +150,26 @@ class MembershipModelTests(ModelCase):
     create_nodes = staticmethod(partial(MembershipNodes, "one", sys.executable))
 
     def test_memberships_across_restarts(self):
-        """Restarts are too slow for a search, so this keeps the setting on, turns it off, and turns it on again."""
+        """Restarts are too slow for a search, so this takes one."""
         ann = ("acme", "ann")
         machine = MembershipMachine(self.search)
         self.addCleanup(machine.teardown)
-        machine.start({"defaults_version": 2, "store": {"kind": "sqlite"}})
+        machine.start()
         machine.subscribe(ann, "news")
         machine.subscribe(ann, "room.staff")
         machine.unsubscribe(ann, "room.staff")
-        for setting in (True, False, True):
-            machine.restart({"defaults_version": 1, "store": {"kind": "sqlite", "keep_memberships": setting}})
-            machine.clients_get_exactly_what_they_may_read()
-        self.assert_exercised("membership after a restart")
+        machine.restart()
+        machine.clients_get_exactly_what_they_may_read()
+        self.assertIn(("membership after a restart", "allowed"), self.search.counts)
 
 
 class ConnectProxyModelTests(ModelCase):
     create_nodes = staticmethod(partial(ProxyNodes, "one", sys.executable))
 
     def test_listed_channels(self):
-        """A short search seldom has both the setting and a permission, so this takes each combination that decides."""
+        """A short search seldom has each permission, so this takes the combinations that decide."""
         machine = ProxyMachine(self.search)
-        settings = ((1, {}), (1, {"all_proxy_fields": True}), (2, {}), (2, {"all_proxy_fields": False}))
-        for version, setting in settings:
-            narrow = {"permissions": {"history": ["news"], "presence": ["staff"]}}
-            machine.connect(version, setting | narrow, listed=("news", "staff"), field="subs")
-            wide = {"permissions": {"presence": ["**"]}}
-            machine.connect(version, setting | wide, listed=("news",), field="channels")
+        narrow = {"permissions": {"history": ["news"], "presence": ["staff"]}}
+        machine.connect(narrow, listed=("news", "staff"), field="subs")
+        machine.connect({"permissions": {"presence": ["**"]}}, listed=("news",), field="channels")
         self.assert_exercised("recovery through a connect proxy", "join through a connect proxy")

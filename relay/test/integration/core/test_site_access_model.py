@@ -43,7 +43,7 @@ class GuestModelTests(ModelCase):
 
     def test_guests_beside_a_plugin(self):
         run(GuestMachine, self.search, seed=1, examples=4, steps=10)
-        self.assert_exercised("guest beside a plugin")
+        self.assert_exercised("guest beside a plugin", "configuration with a plugin")
 
 
 class RoomModelTests(ModelCase):
@@ -120,7 +120,7 @@ class OperationModelTests(ModelCase):
         keys.append(Key("admin", "default"))
         machine = OperationMachine(self.search)
         self.addCleanup(machine.teardown)
-        site = {"defaults_version": 2, "auth": {}, "api": {"keys": []}, "listeners": {name: {} for name in LISTENERS}}
+        site = {"auth": {}, "api": {"keys": []}, "listeners": {name: {} for name in LISTENERS}}
         machine.use_site(site, keys)
         machine.handle_secrets(writer_node=0, watcher_node=0)
         for key in keys:

@@ -45,7 +45,6 @@ class Search:
     """What the examples of a search share.
 
     Attributes:
-        release: The earlier version to whose settings the search is limited, if any.
         patience_s: How long to wait for something that must happen.
         counts: How often each question was asked, by its answer.
         findings: If this is a dictionary, it collects the shortest disagreement of each kind, and the search goes on.
@@ -53,7 +52,6 @@ class Search:
     """
 
     nodes: Nodes
-    release: str = ""
     patience_s: float = TIMEOUT_S
     counts: Counter = field(default_factory=Counter)
     findings: dict | None = None

@@ -1,7 +1,7 @@
 """The part of the model for the channels that a connect proxy in Centrifugo's format lists (http-hooks.md).
 
-Its users lack the permission ``subscribe``, so only that list lets them read a channel. With ``all_proxy_fields``, it
-also gives recovery and join events, each only with its permission.
+Its users lack the permission ``subscribe``, so only that list lets them read a channel. It also gives recovery and
+join events, each only with its permission.
 """
 
 import contextlib
@@ -22,31 +22,27 @@ CHANNELS = ("news", "staff")
 VISITOR_PERMISSIONS = {"subscribe": ["**"], "publish": ["**"]}
 
 _lists = choice(None, ["**"], ["news"], [])
-proxies = section(
-    all_proxy_fields=choice(None, None, True, False),
-    permissions=section(history=_lists, presence=_lists),
-)
+proxies = section(permissions=section(history=_lists, presence=_lists))
 
 
-def settings_of(defaults_version, proxy, url):
+def settings_of(proxy, url):
     auth = {
         "order": ["jwt", "http"],
         "jwt": [{"algorithms": ["HS256"], "secret": token_key(0), "permissions": VISITOR_PERMISSIONS}],
         "http": [{"url": url, "format": "centrifugo", "timeout_s": TIMEOUT_S, **proxy}],
     }
-    return {"defaults_version": defaults_version, "auth": auth}
+    return {"auth": auth}
 
 
-def access_to_listed_channel(defaults_version, proxy, channel):
+def access_to_listed_channel(proxy, channel):
     """Return what a client gets from a channel that the proxy has listed."""
     granted = {"publication"}
-    if proxy.get("all_proxy_fields", defaults_version >= 2):
-        permissions = proxy["permissions"]
-        # The proxy's list replaces the permission ``subscribe``, which decides if ``history`` is absent.
-        if any_covers(permissions.get("history", [channel]), channel):
-            granted.add("recovery")
-        if any_covers(permissions.get("presence", []), channel):
-            granted.add("join")
+    permissions = proxy["permissions"]
+    # The proxy's list replaces the permission ``subscribe``, which decides if ``history`` is absent.
+    if any_covers(permissions.get("history", [channel]), channel):
+        granted.add("recovery")
+    if any_covers(permissions.get("presence", []), channel):
+        granted.add("join")
     return granted
 
 
@@ -84,8 +80,8 @@ class ProxyNodes(Nodes):
         self._is_started = False
         self[0].config["listeners"][0]["centrifuge"] = {"namespaces": [{"name": "", "force_join_leave": True}]}
 
-    def configure(self, defaults_version, proxy):
-        self[0].config |= settings_of(defaults_version, proxy, self.application.url)
+    def configure(self, proxy):
+        self[0].config |= settings_of(proxy, self.application.url)
         if self._is_started:
             self._reload()
         else:
@@ -100,18 +96,15 @@ class ProxyMachine(RuleBasedStateMachine):
         self.nodes = search.nodes
 
     @rule(
-        defaults_version=choice(0, 1, 2),
         proxy=proxies,
         listed=choice(CHANNELS, ("news",), ("staff",)),
         field=choice("channels", "subs"),
     )
-    def connect(self, defaults_version, proxy, listed, field):
-        self.nodes.configure(defaults_version, proxy)
+    def connect(self, proxy, listed, field):
+        self.nodes.configure(proxy)
         channels = listed if field == "channels" else {channel: {} for channel in listed}
         self.nodes.application.result = {"user": "ann", field: channels}
-        expected = {
-            (what, channel) for channel in listed for what in access_to_listed_channel(defaults_version, proxy, channel)
-        }
+        expected = {(what, channel) for channel in listed for what in access_to_listed_channel(proxy, channel)}
         received = self.observe(expected)
 
         for what, channel in product(("publication", "recovery", "join"), CHANNELS):
@@ -119,7 +112,7 @@ class ProxyMachine(RuleBasedStateMachine):
             answer = "allowed" if (what, channel) in received else "refused"
             self.search.counts[question, answer] += 1
             if (what, channel) in expected ^ received:
-                situation = f"in {channel}, with {field} {listed}, defaults_version {defaults_version} and {proxy}"
+                situation = f"in {channel}, with {field} {listed} and {proxy}"
                 raise Disagreement(f"a {question} was wrongly {answer}", situation)
 
     def observe(self, expected):

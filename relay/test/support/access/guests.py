@@ -1,4 +1,4 @@
-"""The part of the model for guests beside a plugin that checks logins (authentication.md, defaults.md).
+"""The part of the model for guests beside a plugin that checks logins (authentication.md).
 
 The other parts always configure some credentials, which turn the default guests off whatever the plugins do.
 """
@@ -9,7 +9,7 @@ from relay.test.support.access.clients import Login
 from relay.test.support.access.comparison import Disagreement, serial_numbers
 from relay.test.support.access.keys import NoApplication
 from relay.test.support.access.machine import MAIN_PROTOCOLS
-from relay.test.support.access.nodes import Nodes
+from relay.test.support.access.nodes import Nodes, api_key
 from relay.test.support.access.sites.strategies import section
 from relay.test.support.access.strategies import choice, mostly, numbers
 
@@ -25,19 +25,23 @@ class Doorman:
         return None
 """
 configurations = section(
-    defaults_version=choice(0, 1, 2),
     auth=section(
-        order=mostly(None, ["anonymous"]),
+        order=choice(None, ["anonymous"]),
         allow_anonymous=mostly(None, True),
-        anonymous=section(beside_plugins=choice(None, None, True, False)),
+        anonymous=section(permissions=choice(None, {}, {"subscribe": ["news"]})),
     ),
 )
+WITHOUT_GUESTS = {"auth": {}}
 
 
 def admits_guests(configuration):
     auth = configuration["auth"]
-    are_asked_for = "anonymous" in auth.get("order", ()) or auth.get("allow_anonymous", False)
-    return are_asked_for or auth["anonymous"].get("beside_plugins", configuration["defaults_version"] == 0)
+    return "anonymous" in auth.get("order", ()) or auth.get("allow_anonymous", False)
+
+
+def is_valid(configuration):
+    """Return whether a node accepts the configuration. Guests beside a login need written permissions."""
+    return not admits_guests(configuration) or "permissions" in configuration["auth"]["anonymous"]
 
 
 class GuestNodes(Nodes):
@@ -51,6 +55,18 @@ class GuestNodes(Nodes):
             node.config["handlers"] = {"plugins": ["doorman:Doorman"]}
 
     def configure(self, configuration):
+        """Reload with ``configuration``, and return whether the nodes accept it. Otherwise they admit no guests."""
+        self._use(WITHOUT_GUESTS)
+        node = self[0]
+        node.config |= configuration
+        node.write_config()
+        status, _ = self.request(node, api_key(""), "node.reload", {})
+        is_accepted = status == 200
+        if is_accepted:
+            self._use(configuration)
+        return is_accepted
+
+    def _use(self, configuration):
         for node in self._nodes:
             node.config |= configuration
         if self._is_started:
@@ -67,7 +83,12 @@ class GuestMachine(RuleBasedStateMachine):
 
     @rule(configuration=configurations, protocol=choice(*MAIN_PROTOCOLS), node=numbers)
     def visit(self, configuration, protocol, node):
-        self.search.nodes.configure(configuration)
+        is_accepted = self.search.nodes.configure(configuration)
+        answer = "allowed" if is_accepted else "refused"
+        self.search.counts["configuration with a plugin", answer] += 1
+        if is_accepted != is_valid(configuration):
+            raise Disagreement(f"a configuration with a plugin was wrongly {answer}", str(configuration))
+
         client = protocol(f"guest-{next(serial_numbers)}")
         try:
             is_admitted = client.log_in(self.search.nodes[node], Login())
@@ -78,5 +99,5 @@ class GuestMachine(RuleBasedStateMachine):
 
         answer = "allowed" if is_admitted else "refused"
         self.search.counts["guest beside a plugin", answer] += 1
-        if is_admitted != admits_guests(configuration):
+        if is_admitted != (is_accepted and admits_guests(configuration)):
             raise Disagreement(f"{protocol.__name__}: a guest beside a plugin was wrongly {answer}", str(configuration))

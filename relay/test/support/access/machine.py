@@ -47,10 +47,6 @@ MAIN_PROTOCOLS = (RelayClient, MqttClient, WampClient, CentrifugeClient)
 PROTOCOLS = (*MAIN_PROTOCOLS, TeleportClient, CableClient, JanusClient)
 
 
-def without_unmetered(permissions):
-    return {action: patterns for action, patterns in permissions.items() if action != "unmetered"}
-
-
 class AccessMachine(Comparison):
     """Keeps the same ``hooks`` throughout, because a restart takes as long as a hundred other steps."""
 
@@ -63,29 +59,11 @@ class AccessMachine(Comparison):
         self.logins = {}
 
     def issue(self, credential, **claims):
-        if self.search.release and credential.permissions:
-            credential = replace(credential, permissions=without_unmetered(credential.permissions))
         credential = self.model.issue(credential)
         self.logins[credential.serial] = login_with(credential, **claims)
         if credential.kind == "token":
             self.tokens.append(credential)
         return credential
-
-    def for_release(self, configuration):
-        """Return ``configuration`` without the settings that an earlier version lacks, if the search is for one."""
-        if not self.nodes.is_current:
-            configuration = replace(configuration, push_needs_call=None)
-        if not self.search.release:
-            return configuration
-        return replace(
-            configuration,
-            permissions={name: without_unmetered(section) for name, section in configuration.permissions.items()},
-            defaults_version=0,
-            require_expiry=None,
-            push_implies_enqueue=None,
-            allow_empty_bind=None,
-            budget="",
-        )
 
     def text_of(self, token):
         return self.logins[token.serial].token
@@ -151,13 +129,11 @@ class AccessMachine(Comparison):
     def use_model(self, model):
         self.model = model
         self.nodes.configure(model)
-        self.search.counts["defaults_version", str(model.configuration.defaults_version)] += 1
         self.note(None, f"{model.configuration}\n  {model.policy}\n  hooks {model.hooks}")
 
-    @initialize(data=st.data(), configuration=draw.configurations)
-    def start(self, data, configuration):
-        policy = data.draw(draw.policies(self.search.release == "0.4"))
-        self.use_model(Model(self.for_release(configuration), self.hooks, policy))
+    @initialize(data=st.data(), configuration=draw.configurations, policy=draw.policies)
+    def start(self, data, configuration, policy):
+        self.use_model(Model(configuration, self.hooks, policy))
         for node, protocol in enumerate(self.first_clients):
             self.log_in(data, protocol, node, data.draw(draw.name_lists))
 
@@ -238,7 +214,6 @@ class AccessMachine(Comparison):
                 expected = self.model.may_read(actor.session, what, name)
                 self.compare(actor, what, name, expected, getattr(actor.client, what)(name))
 
-    @precondition(lambda self: self.nodes.is_current)
     @rule(number=draw.numbers, channel=draw.channels, changes=st.none() | draw.token_changes)
     def open_views(self, number, channel, changes):
         """View every channel and pattern. With ``changes``, the view of ``channel`` has a subscription token."""
@@ -301,7 +276,6 @@ class AccessMachine(Comparison):
                 for target in ({}, {"user": PROVIDER}):
                     self.compare(actor, "push to procedure", target, expected, actor.client.push(PROCEDURE, **target))
 
-    @precondition(lambda self: self.nodes.is_current)
     @rule(realm=st.sampled_from(REALMS))
     def publish_together(self, realm):
         """Publish to every channel in one batch. Each client must get only its own part of it."""
@@ -330,8 +304,7 @@ class AccessMachine(Comparison):
                 self.compare(actor, f"HTTP {operation}", f"{channel} with {token}", expected, status == 200)
 
             check("node.restart", False)  # No permission of a token makes up for the role admin.
-            options = {} if self.search.release else {"count": count}
-            check("publish", may_publish, channel=channel, body={"text": text}, **options)
+            check("publish", may_publish, channel=channel, body={"text": text}, count=count)
             for what in ("history", "presence"):
                 may_read = has_role and self.model.is_permitted_to_read(session, what, channel)
                 check(f"channel.{what}", may_read, channel=channel)
@@ -428,8 +401,7 @@ class AccessMachine(Comparison):
     @rule(changes=draw.configuration_changes)
     def reload(self, changes):
         self.note(None, f"reload with {changes}")
-        configuration = self.for_release(replace(self.model.configuration, **changes))
-        self.model.reconfigure(configuration, [actor.session for actor in self.actors if actor.session])
+        self.model.configuration = replace(self.model.configuration, **changes)
         self.nodes.configure(self.model)
 
     @rule()
@@ -493,7 +465,7 @@ class AccessMachine(Comparison):
 
 
 class OperatorMachine(AccessMachine):
-    """Also lets operators and tokens name single sessions, which earlier versions cannot do."""
+    """Also lets operators and tokens name single sessions."""
 
     @rule(protocol=draw.choice(*MAIN_PROTOCOLS), user=draw.users, channel=draw.channels, node=draw.numbers)
     def subscribe_with_token_for_one_session(self, protocol, user, channel, node):
@@ -539,8 +511,7 @@ class RestartMachine(AccessMachine):
         node=draw.numbers,
     )
     def plan_restart(self, steps, shift, changes, node):
-        choices = draw.HOOKS if self.nodes.is_current else draw.HTTP_HOOKS
-        hooks = choices[(choices.index(self.hooks) + shift) % len(choices)]
+        hooks = draw.HOOKS[(draw.HOOKS.index(self.hooks) + shift) % len(draw.HOOKS)]
         self.steps_until_restart = steps
         self.planned_restart = (hooks, changes, node)
 
@@ -562,7 +533,7 @@ class RestartMachine(AccessMachine):
                 self.remove(actor)
         self.probe()
         self.model.hooks = hooks
-        self.model.configuration = self.for_release(replace(self.model.configuration, **changes))
+        self.model.configuration = replace(self.model.configuration, **changes)
         self.nodes.configure(self.model, restart=True)
         for actor in self.actors:
             self.model.restore(actor.session)

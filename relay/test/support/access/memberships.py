@@ -1,7 +1,7 @@
 """The part of the model for users' server-side subscriptions across restarts of a single node (permissions.md).
 
 Its users have no permissions, so only a membership lets them read a channel. ``test_restored_subscriptions`` covers
-stored MQTT sessions, whose subscriptions do not depend on ``store.keep_memberships``.
+stored MQTT sessions.
 """
 
 from itertools import product
@@ -14,7 +14,6 @@ from relay.test.support.access.comparison import Comparison
 from relay.test.support.access.keys import NoApplication
 from relay.test.support.access.model import REALMS, Credential, Identity, Session
 from relay.test.support.access.nodes import Nodes
-from relay.test.support.access.sites.strategies import section
 from relay.test.support.access.strategies import choice
 
 ACCOUNTS = tuple(product(REALMS, ("ann", "bob")))
@@ -24,10 +23,6 @@ RESTARTS_MAX = 4
 
 accounts = choice(*ACCOUNTS)
 protocols = choice(RelayClient, CentrifugeClient)
-configurations = section(
-    defaults_version=choice(0, 1, 2),
-    store=section(kind="sqlite", keep_memberships=choice(True, True, None, None, False)),
-)
 
 
 class MembershipModel:
@@ -35,14 +30,6 @@ class MembershipModel:
 
     def __init__(self):
         self.channels = {account: set() for account in ACCOUNTS}
-        self._is_storing = False
-
-    def restart(self, configuration):
-        """Forget the memberships, unless the setting is on both before and after the restart."""
-        was_storing = self._is_storing
-        self._is_storing = configuration["store"].get("keep_memberships", configuration["defaults_version"] >= 2)
-        if not (was_storing and self._is_storing):
-            self.channels = {account: set() for account in ACCOUNTS}
 
     def check_again(self, session):
         """Do nothing, because no credential ends here."""
@@ -58,9 +45,9 @@ class MembershipNodes(Nodes):
         super().__init__(NoApplication(), topology, python)
         self.model = MembershipModel()
         self[0].config["auth"] = {"jwt": [{"algorithms": ["HS256"], "secret": token_key(0), "permissions": {}}]}
+        self[0].config["store"] = {"kind": "sqlite"}
 
-    def restart(self, configuration):
-        self[0].config |= configuration
+    def restart(self):
         self._restart()
 
     def end_sessions(self):
@@ -75,9 +62,9 @@ class MembershipMachine(Comparison):
         self.model = self.nodes.model
         self.restarts = 0
 
-    @initialize(configuration=configurations)
-    def start(self, configuration):
-        self.restart(configuration)
+    @initialize()
+    def start(self):
+        self.restart()
 
     @rule(account=accounts, protocol=protocols)
     def log_in(self, account, protocol):
@@ -103,20 +90,17 @@ class MembershipMachine(Comparison):
         self.nodes.operate("channel.unsubscribe", realm, user=user, channel=channel)
 
     @precondition(lambda self: self.restarts < RESTARTS_MAX)
-    @rule(configuration=configurations)
-    def restart(self, configuration):
+    @rule()
+    def restart(self):
         """Restart the node, and give every account a new session."""
         self.restarts += 1
-        self.note(None, f"restart with {configuration}, while the memberships are {self.model.channels}")
+        self.note(None, f"restart while the memberships are {self.model.channels}")
         for actor in list(self.actors):
             self.remove(actor)
 
-        had_memberships = any(self.model.channels.values())
-        self.model.restart(configuration)
-        self.nodes.restart(configuration)
-        if had_memberships:
-            answer = "allowed" if any(self.model.channels.values()) else "refused"
-            self.search.counts["membership after a restart", answer] += 1
+        self.nodes.restart()
+        if any(self.model.channels.values()):
+            self.search.counts["membership after a restart", "allowed"] += 1
 
         for account in ACCOUNTS:
             self.log_in(account, RelayClient)

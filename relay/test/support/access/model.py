@@ -17,8 +17,6 @@ PROVIDER = "service"
 READ_GUARDS = {"chats": (("dm.*", "news"), ("eve", "")), "rooms": (("room.*", "news"), ("bob",))}
 """For each plugin with ``before_read``, its ``read_names`` and the users whom it refuses."""
 PATTERNS = ("room.*", "dm.*", "**")
-_DEFAULT_ACTIONS = "publish subscribe push call register presence broadcast consume manage direct expose"
-COPY_OF_DEFAULT = {action: ["**"] for action in _DEFAULT_ACTIONS.split()}
 PROOFS = {"ticket": ("", "ticket", "secret"), "wampcra": ("secret",), "cryptosign": ("authorized_keys", "pubkey")}
 """For each WAMP method, the results of the authenticator procedure against which it can be checked (wamp.md)."""
 
@@ -29,12 +27,11 @@ class Configuration:
 
     Attributes:
         order: The authenticators. Those that it does not name are not configured.
-        permissions: The permissions of each authenticator's users, and of ``guest``.
+        permissions: The permissions of each authenticator's users, and of ``guest``. None leaves them out.
         key: The number of the key with which tokens are verified.
         password: The number of the static user's password.
         guest_tokens: Whether the token issuer has ``guest_permissions``.
-        require_expiry, push_implies_enqueue, allow_empty_bind: These settings, or None if ``defaults_version`` decides.
-        push_needs_call: That setting, or None if it is left out.
+        require_expiry: That setting, or None if it is left out.
         budget: ``ample``, ``empty`` if it has no room for any message, or "" if there is no ``user_budget``.
     """
 
@@ -43,24 +40,8 @@ class Configuration:
     key: int = 0
     password: int = 0
     guest_tokens: bool = False
-    defaults_version: int = 0
     require_expiry: bool | None = None
-    push_implies_enqueue: bool | None = None
-    allow_empty_bind: bool | None = None
-    push_needs_call: bool | None = None
     budget: str = ""
-
-    @property
-    def refuses_endless_tokens(self):
-        return self.defaults_version >= 1 if self.require_expiry is None else self.require_expiry
-
-    @property
-    def lets_push_enqueue(self):
-        return self.defaults_version == 0 if self.push_implies_enqueue is None else self.push_implies_enqueue
-
-    @property
-    def lets_everybody_drop_the_user(self):
-        return self.defaults_version < 2 if self.allow_empty_bind is None else self.allow_empty_bind
 
 
 @dataclass(frozen=True)
@@ -157,7 +138,6 @@ class Session:
 
     Attributes:
         views: The subscription token of each view of last values, or None if it has none.
-        login_without_queues: A login whose own ``push`` has ceased to imply queues, which no reload gives back.
     """
 
     identity: Identity
@@ -165,7 +145,6 @@ class Session:
     subscriptions: dict = field(default_factory=dict)
     is_open: bool = True
     id: str = ""
-    login_without_queues: Identity | None = None
     views: dict = field(default_factory=dict)
 
     @property
@@ -209,9 +188,6 @@ class Permissions:
 
     def has(self, key):
         return key in self._section
-
-    def equals_the_default(self):
-        return self._section == COPY_OF_DEFAULT
 
     def patterns(self, *path):
         value = self._section
@@ -285,7 +261,7 @@ class Model:
     def _is_valid_token(self, token):
         if not self._is_signed(token) or token.flaw == "expired" or self._is_revoked(token):
             return False
-        if token.is_endless and self.configuration.refuses_endless_tokens:
+        if token.is_endless and self.configuration.require_expiry is not False:
             return False
         return bool(token.user) or self.configuration.guest_tokens
 
@@ -375,7 +351,7 @@ class Model:
         permissions = self._permissions(replace(session, user=user))
         if session.identity.user and permissions.denies_by_user():
             return False
-        return self.configuration.lets_everybody_drop_the_user or permissions.lists(user, "bind")
+        return permissions.lists(user, "bind")
 
     def check_again(self, session):
         """End the session, or those of its subscriptions, whose reason no longer holds."""
@@ -408,7 +384,7 @@ class Model:
 
     def _permissions(self, session):
         identity = session.identity
-        configured = self.configuration.permissions[identity.authenticator if identity.user else "guest"]
+        configured = self.configuration.permissions[identity.authenticator if identity.user else "guest"] or {}
         own = identity.credential.permissions
         return Permissions(configured if own is None else own, session.user)
 
@@ -500,29 +476,12 @@ class Model:
         return self.is_permitted_to_publish(session, channel) and self._authorizer_approves(session, channel)
 
     def may_enqueue(self, session):
-        permissions = self._permissions(session)
-        follows_push = self._push_implies_queues(session) and session.login_without_queues is not session.identity
-        return permissions.lists(QUEUE, "push" if follows_push else "enqueue") and self._budget_allows(session, QUEUE)
+        return self._permissions(session).lists(QUEUE, "enqueue") and self._budget_allows(session, QUEUE)
 
     def may_run_by_push(self, session):
         """Return whether a push may run ``PROCEDURE``, by its name or through its provider (permissions.md)."""
         permissions = self._permissions(session)
-        if self.configuration.push_needs_call and not permissions.lists(PROCEDURE, "call"):
-            return False
-        return permissions.lists(PROCEDURE, "push")
-
-    def _push_implies_queues(self, session):
-        permissions = self._permissions(session)
-        if permissions.equals_the_default() and self.configuration.defaults_version < 2:
-            return True
-        return self.configuration.lets_push_enqueue and not permissions.has("enqueue")
-
-    def reconfigure(self, configuration, sessions):
-        """Apply a reload (permissions.md, "Missing permissions")."""
-        for session in sessions:
-            if session.identity.credential.permissions is not None and not self._push_implies_queues(session):
-                session.login_without_queues = session.identity
-        self.configuration = configuration
+        return permissions.lists(PROCEDURE, "push") and permissions.lists(PROCEDURE, "call")
 
     def _budget_allows(self, session, name):
         """Return whether ``user_budget`` lets the session store a message under ``name`` (overload.md)."""

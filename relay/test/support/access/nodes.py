@@ -15,6 +15,7 @@ from relay.test.support.access import read_guards
 from relay.test.support.access.application import HOOK_SECRET, SERVICE, Application, password_of, token_key
 from relay.test.support.access.clients import HOST
 from relay.test.support.access.model import CHANNELS, PROCEDURE_ROLE, REALMS, STATIC_USER
+from relay.test.support.access.own_files import published_directory
 from relay.test.support.polling import TIMEOUT_S, wait_until
 from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess, merged, twistd_command
@@ -72,7 +73,8 @@ def auth_settings(model, url):
     if configuration.require_expiry is not None:
         entries["jwt"]["require_expiry"] = configuration.require_expiry
     for name, entry in entries.items():
-        entry["permissions"] = configuration.permissions[name]
+        if configuration.permissions[name] is not None:
+            entry["permissions"] = configuration.permissions[name]
         if name in model.policy.roles:
             entry["authrole"] = model.policy.roles[name]
     settings = {
@@ -82,19 +84,13 @@ def auth_settings(model, url):
         "wamp": [{"name": SERVICE.user, "secret": SERVICE.password, "permissions": SERVICE_PERMISSIONS}],
         "procedures": {
             "authenticator": "app.authenticate" if "procedure" in configuration.order else "",
-            "authorizer": "app.authorize",
+            "authorizer": "app.authorize" if model.policy.authorized_roles else "",
             "authorized_roles": model.policy.authorized_roles,
             "roles": [{"name": PROCEDURE_ROLE, "permissions": configuration.permissions["procedure"]}],
             "timeout_s": TIMEOUT_S,
         },
         "expiry_warning_s": 0,
     }
-    if configuration.push_implies_enqueue is not None:
-        settings["push_implies_enqueue"] = configuration.push_implies_enqueue
-    if configuration.push_needs_call is not None:
-        settings["push_needs_call"] = configuration.push_needs_call
-    if configuration.allow_empty_bind is not None:
-        settings["allow_empty_bind"] = configuration.allow_empty_bind
     if model.policy.methods is not None and "procedure" in configuration.order:
         settings["procedures"]["methods"] = model.policy.methods
     return settings
@@ -113,8 +109,6 @@ def settings_of(model, url):
     ]
     settings = {"auth": auth_settings(model, url), "http_hooks": hooks}
     configuration = model.configuration
-    if configuration.defaults_version:
-        settings["defaults_version"] = configuration.defaults_version
     if configuration.budget:
         # The model does not count sessions, and those of the clients that it has dropped wait to be resumed.
         settings["user_budget"] = {"sessions_max": 10_000, **BUDGETS[configuration.budget]}
@@ -202,21 +196,18 @@ class Nodes:
 
 
 class ChannelNodes(Nodes):
-    """Nodes with a listener for every protocol, for the model of channels.
-
-    Attributes:
-        is_current: Whether they run this version. Another installation may lack the tests' plugins and a setting.
-    """
+    """Nodes with a listener for every protocol, for the model of channels."""
 
     def __init__(self, topology="one", python=sys.executable):
         super().__init__(Application(), topology, python)
         self._running_hooks = None
-        self.is_current = python == sys.executable
         for node in self._nodes:
             node.teleport = self._add_listener(node, "teleport", teleport={"version": 7, "auth": True})
             node.cable = self._add_listener(node, "cable")
             node.janus = self._add_listener(node, "janus", janus={"encrypted": False, "idle_timeout_s": 3600})
-            node.majula = self._add_listener(node, "majula", "http", http={"files": str(node.folder)})
+            site = published_directory(node)
+            site.mkdir(parents=True)
+            node.majula = self._add_listener(node, "majula", "http", http={"files": str(site)})
 
     def _add_listener(self, node, *protocols, **settings):
         port = free_port()
@@ -228,11 +219,9 @@ class ChannelNodes(Nodes):
         """Apply the model's configuration. A reload does that, unless the hooks change or ``restart`` is set."""
         self.application.model = model
         plugins = [f"{read_guards.__name__}:{name}" for name in model.hooks.get("plugins", ())]
-        if self.is_current:
-            plugins.append(batch_plugin.PLUGIN)
+        plugins.append(batch_plugin.PLUGIN)
         for node in self._nodes:
             node.config.setdefault("handlers", {})["plugins"] = plugins
-            node.config.pop("defaults_version", None)
             node.config.pop("user_budget", None)
             node.config |= settings_of(model, self.application.url)
         if restart or model.hooks != self._running_hooks:

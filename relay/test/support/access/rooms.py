@@ -9,7 +9,6 @@
 """
 
 import secrets
-import sys
 import time
 from typing import NamedTuple
 
@@ -60,8 +59,6 @@ class RoomNodes(JobNodes):
         for node in self._nodes:
             node.config["auth"] |= {"order": ["jwt", "anonymous"], "anonymous": guests}
             node.config["rooms"] = {"classes": [f"{room_classes.__name__}:{name}" for name in ("Keyed", "Personal")]}
-            if python == sys.executable:  # Another installation may lack the setting.
-                node.config["rooms"]["expand_as_subscriber"] = True
 
 
 class RoomClient(RelayClient):
@@ -182,10 +179,8 @@ class RoomMachine(RuleBasedStateMachine):
         self.create_room("keyed")
         assert self.join(Person(subscriber_channel="chat.{room}"), node, self.room) is not None
         client = self.clients[-1]
-        is_expanded = "expand_as_subscriber" in self.nodes[node].config["rooms"]
         for room in (self.room, "keyed.other"):
             channel = f"chat.{room}"
             self.compare("publishing in a room", False, client.publish(channel, "hello"), channel)
             assert client.subscribe(channel)
-            is_expected = is_expanded and room == self.room
-            self.compare("publishing in a room", is_expected, client.publish(channel, "hello"), channel)
+            self.compare("publishing in a room", room == self.room, client.publish(channel, "hello"), channel)

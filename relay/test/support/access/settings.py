@@ -12,7 +12,7 @@ from hypothesis import Phase, given, seed, settings
 from msgspec import inspect
 
 from relay.config import Config
-from relay.test.support.access import connect_proxy, guests, memberships, spellings
+from relay.test.support.access import connect_proxy, guests, spellings
 from relay.test.support.access import strategies as draw
 from relay.test.support.access.comparison import BATCH_SIZE
 from relay.test.support.access.model import Model
@@ -92,17 +92,16 @@ def drawn_settings():
     for_sites = []
 
     @settings(runs(BATCH_SIZE), database=None, phases=[Phase.generate])
-    @given(draw.configurations, draw.policies(is_legacy=False), draw.choice(*draw.HOOKS), site_strategies.sites)
+    @given(draw.configurations, draw.policies, draw.choice(*draw.HOOKS), site_strategies.sites)
     def collect(configuration, policy, hooks, site):
         for_channels.append(settings_of(Model(configuration, hooks, policy), APPLICATION_URL))
         for_sites.append(settings_with_addresses(site, dict.fromkeys(LISTENERS, 8080)))
 
     for_spellings = [{"listeners": spellings.listener_settings(uris)} for uris in sample(spellings.listener_spellings)]
-    for_proxies = [connect_proxy.settings_of(0, proxy, APPLICATION_URL) for proxy in sample(connect_proxy.proxies)]
+    for_proxies = [connect_proxy.settings_of(proxy, APPLICATION_URL) for proxy in sample(connect_proxy.proxies)]
     for_guests = sample(guests.configurations)
-    for_memberships = sample(memberships.configurations)
     for number in range(BATCHES):
         seed(number)(collect)()
     # A setting does not vary merely because one part of the model fixes it, and the other leaves it out.
-    parts = (for_channels, for_sites, for_spellings, for_proxies, for_guests, for_memberships)
+    parts = (for_channels, for_sites, for_spellings, for_proxies, for_guests)
     return set().union(*map(varying_settings, parts))

@@ -26,6 +26,11 @@ def mostly(usual, *others):
     return choice(*[usual] * 4 * len(others), *others)
 
 
+def usually(strategy):
+    """Return a strategy that gives None one time out of five."""
+    return mostly(True, False).flatmap(lambda is_set: strategy if is_set else st.none())
+
+
 def without_none(section):
     return {key: value for key, value in section.items() if value is not None}
 
@@ -58,7 +63,10 @@ permissions = st.fixed_dictionaries(
 ).map(without_none)
 
 PERMISSION_HOLDERS = ("jwt", "static", "http", "procedure", "guest")
-permission_settings = st.fixed_dictionaries(dict.fromkeys(PERMISSION_HOLDERS, permissions))
+permission_settings = st.fixed_dictionaries(
+    dict.fromkeys(("jwt", "static", "http"), usually(permissions)) | dict.fromkeys(("procedure", "guest"), permissions)
+)
+"""A role or a guest without ``permissions`` is refused, which the models of sites and of guests cover."""
 orders = choice(
     ("static", "jwt", "procedure", "http"),
     ("static", "jwt", "procedure", "anonymous"),
@@ -74,11 +82,7 @@ configurations = st.builds(
     order=orders,
     permissions=permission_settings,
     guest_tokens=st.booleans(),
-    defaults_version=choice(0, 1, 2),
     require_expiry=choice(None, None, True, False),
-    push_implies_enqueue=choice(None, None, True, False),
-    allow_empty_bind=choice(None, None, True, False),
-    push_needs_call=choice(None, True, True, False),
     budget=budgets,
 )
 
@@ -87,27 +91,19 @@ NO_HOOKS = {"subscribe": [], "publish": []}
 NARROW_HOOKS = {"subscribe": ["room.staff", "news"], "publish": ["**"]}
 PLUGIN_HOOKS = NO_HOOKS | {"plugins": ("chats", "rooms")}
 MIXED_HOOKS = NARROW_HOOKS | {"plugins": ("rooms",)}
-HTTP_HOOKS = (WIDE_HOOKS, NO_HOOKS, NARROW_HOOKS)
-"""The hooks that earlier versions have too."""
-HOOKS = (*HTTP_HOOKS, PLUGIN_HOOKS, MIXED_HOOKS)
+HOOKS = (WIDE_HOOKS, NO_HOOKS, NARROW_HOOKS, PLUGIN_HOOKS, MIXED_HOOKS)
 
-
-def policies(is_legacy):
-    """Return a strategy for policies. With ``is_legacy``, they need no setting that version 0.4 lacks."""
-    roles = st.dictionaries(choice("static", "jwt", "http"), st.just("staff"))
-    methods = mostly(None, ("wampcra",), ("ticket", "anonymous"))
-    return st.builds(
-        Policy,
-        admits_guests=st.booleans(),
-        proof=choice("secret", "", "ticket", "pubkey", "authorized_keys"),
-        refused_user=choice("eve", "bob", ""),
-        approval=choice({}, {"expires_in_s": 3600}, {"info": {"nickname": "A"}}),
-        roles=st.just({}) if is_legacy else roles,
-        methods=st.none() if is_legacy else methods,
-        authorized_roles=choice((), (PROCEDURE_ROLE, "staff"), ("anonymous",)),
-        role_claim=mostly("api_role", "another_claim"),
-    )
-
+policies = st.builds(
+    Policy,
+    admits_guests=st.booleans(),
+    proof=choice("secret", "", "ticket", "pubkey", "authorized_keys"),
+    refused_user=choice("eve", "bob", ""),
+    approval=choice({}, {"expires_in_s": 3600}, {"info": {"nickname": "A"}}),
+    roles=st.dictionaries(choice("static", "jwt", "http"), st.just("staff")),
+    methods=mostly(None, ("wampcra",), ("ticket", "anonymous")),
+    authorized_roles=choice((), (PROCEDURE_ROLE, "staff"), ("anonymous",)),
+    role_claim=mostly("api_role", "another_claim"),
+)
 
 valid_tokens = st.builds(Credential, st.just("token"), users, realm=realms, permissions=st.none() | permissions)
 tokens = st.builds(
@@ -145,5 +141,5 @@ configuration_changes = st.one_of(
     st.fixed_dictionaries({"permissions": permission_settings}),
     st.fixed_dictionaries({"order": orders}),
     st.fixed_dictionaries({"budget": budgets}),
-    choice({"key": 1}, {"password": 1}, {"guest_tokens": False}, {"push_needs_call": True}),
+    choice({"key": 1}, {"password": 1}, {"guest_tokens": False}),
 )

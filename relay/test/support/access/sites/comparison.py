@@ -248,11 +248,8 @@ class SiteComparison(Comparison):
             )
 
     def read_statistics(self, actor):
-        is_allowed = actor.client.may_subscribe("$SYS.broker.nothing")
-        # The role's checks may refuse it too.
-        self.compare(
-            actor, "read statistics", "", is_allowed and self.model.may_read_statistics(actor.session), is_allowed
-        )
+        """No drawn permission names ``$SYS``, and being on the node's machine does not replace that (mqtt.md)."""
+        self.compare(actor, "read statistics", "", False, actor.client.may_subscribe("$SYS.broker.nothing"))
 
     def check_registrations(self, actor):
         """Call the actor's procedures until they answer as expected, since other processes learn of them later."""

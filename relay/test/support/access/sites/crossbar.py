@@ -111,21 +111,20 @@ def file_of(router, ports):
     return {"version": 2, "workers": [{"type": "router", "realms": realms, "transports": transports}]}
 
 
-def meaning_of(router, is_exact=True):
-    """Return a site that allows what the router allows. The import of version 0.5 is not ``is_exact``."""
+def meaning_of(router):
+    """Return a site that allows what the router allows."""
     roles = [
         {"name": name, "realm": realm}
         | (role if "authorizer" in role else {"rules": [*map(_as_rule, role["permissions"])]})
         for realm, by_name in router["realms"].items()
         for name, role in by_name.items()
     ]
-    if is_exact:
-        everything = {"uri": "", "match": "prefix", "allow": list(EVERYTHING), "disclose": ["call"]}
-        roles += [{"name": TRUSTED_ROLE, "realm": realm, "rules": [everything]} for realm in router["realms"]]
+    everything = {"uri": "", "match": "prefix", "allow": list(EVERYTHING), "disclose": ["call"]}
+    roles += [{"name": TRUSTED_ROLE, "realm": realm, "rules": [everything]} for realm in router["realms"]]
     auth = {"wamp": [], "procedures": {"roles": roles}}
     listeners = {name: _listener_for(name, paths, router, auth) for name, paths in router["transports"].items()}
     for listener in listeners.values():
-        listener["wamp"]["conventions"] = CROSSBAR_EXACT if is_exact else "crossbar"
+        listener["wamp"]["conventions"] = CROSSBAR_EXACT
     return {"auth": auth, "listeners": listeners, "api": {"keys": []}}
 
 
@@ -175,7 +174,8 @@ def _users_of(login, listener, router):
         proof = {key: principal[key] for key in ("ticket", "secret") if key in principal}
         for realm in _realms_with(principal["role"], router):
             if principal.get("realm", realm) == realm:
-                yield {"name": name, "realm": realm, "authrole": principal["role"], "listeners": [listener], **proof}
+                grant = {"authrole": principal["role"], "permissions": EVERYTHING}
+                yield {"name": name, "realm": realm, "listeners": [listener], **grant, **proof}
 
 
 def _bridge_for(path, service):

@@ -65,8 +65,6 @@ class Logins:
         self.listeners = settings["listeners"]
         self.auth = settings["auth"]
         self.procedures = self.auth.get("procedures", {})
-        self.has_old_defaults = not settings.get("defaults_version")
-        self._guests_choose_realm = settings.get("defaults_version") != 2
         self._public_key = public_key
         self._closed_to_guests = closed_to_guests
         self._order = self.auth.get("order", DEFAULT_ORDER)
@@ -126,7 +124,7 @@ class Logins:
             is_held = identity.source == "anonymous" and follows_crossbar and "realms" in wamp
             if is_held:
                 return identity.realm in wamp["realms"]
-            may_choose = identity.source != "anonymous" or self._guests_choose_realm
+            may_choose = identity.source != "anonymous" or setting(self.auth, "anonymous.any_realm", False)
             return may_choose or identity.realm == listener.get("realm", "default")
         if not identity.is_guest and attempt.method != "anonymous":
             return self._accepts_method(identity.listener, attempt.method)
@@ -300,10 +298,7 @@ class Logins:
         return None if self._is_refused_as_unrestricted(identity, grant) else grant
 
     def _is_refused_as_unrestricted(self, identity, grant):
-        """Apply ``allow_unrestricted`` (wamp.md). Only the default permissions include every action."""
-        has_authenticator = {"authenticator", "authenticators"} & set(self.procedures)
-        if not has_authenticator or self.procedures.get("allow_unrestricted", self.has_old_defaults):
-            return False
+        """Refuse a guest or a procedure's role that no written permissions, rules or authorizer restrict (wamp.md)."""
         if grant.permissions is not EVERYTHING or not (identity.is_guest or identity.source == "procedure"):
             return False
         role = self.find_role(grant.role, identity.realm) or {}
@@ -312,7 +307,7 @@ class Logins:
     def authorizer_of(self, role, realm):
         """Return the procedure that approves a role's requests, or None."""
         authorizer = (self.find_role(role, realm) or {}).get("authorizer")
-        if authorizer is None and role in self.procedures.get("authorized_roles", ["anonymous"]):
+        if authorizer is None and role in self.procedures.get("authorized_roles", ()):
             return self.procedures.get("authorizer")
         return authorizer
 
@@ -332,7 +327,7 @@ class Logins:
         entry = next((entry for entry in entries if _entry_of(identity.source, entry) == identity.entry), None)
         if entry is None:
             return None
-        configured = entry.get("permissions", EVERYTHING if self.has_old_defaults else {})
+        configured = entry.get("permissions", {})
         permissions = configured if identity.permissions is None else identity.permissions
         opened = [channel.replace(":", ".") for channel in identity.channels]
         return Grant(

@@ -19,7 +19,6 @@ from relay.test.support.access.sites.comparison import SiteComparison
 from relay.test.support.access.sites.leaks import Outputs
 from relay.test.support.access.sites.model import Session, SiteModel
 from relay.test.support.access.sites.world import (
-    CROSSBAR_EXACT,
     LISTENERS,
     PROCEDURES,
     TICK_S,
@@ -53,20 +52,13 @@ class SiteMachine(SiteComparison):
         self.nodes.configure(configuration)
         return configuration
 
-    def draw_configuration(self, data):
-        configuration = data.draw(self.configurations)
-        if self.search.release:
-            configuration.get("auth", {}).pop("required_roles", None)
-            configuration.pop("defaults_version", None)
-            configuration.get("auth", {}).get("procedures", {}).pop("allow_unrestricted", None)
-            for listener in configuration.get("listeners", {}).values():
-                listener.pop("socket", None)
-            configuration = edits.renamed(configuration, CROSSBAR_EXACT, "crossbar")
-        return configuration
+    def is_accepted(self, configuration):
+        """Return whether the nodes would start with a configuration."""
+        return self.nodes.accepts(configuration)
 
     @initialize(data=st.data(), is_traced=choice(True, False))
     def start(self, data, is_traced):
-        self.configuration = self.draw_configuration(data)
+        self.configuration = data.draw(self.configurations.filter(self.is_accepted))
         self.note(None, json.dumps(self.configuration))
         self.model = SiteModel(self.apply(self.configuration), self.nodes.application.ahead_s, public_key)
         self.outputs = Outputs(self.nodes)
@@ -99,7 +91,6 @@ class SiteMachine(SiteComparison):
             attempt = replace(attempt, realm=REALMS[number % len(REALMS)])
         self.start_session(attempt, node)
 
-    @precondition(lambda self: not self.search.release)
     @rule(data=st.data(), proxy_header=mostly("", "x-forwarded-for"), nodes=st.tuples(numbers, numbers))
     def resume_elsewhere(self, data, proxy_header, nodes):
         """Log in, and try to continue each session on every listener."""
@@ -179,16 +170,10 @@ class SiteMachine(SiteComparison):
     @precondition(lambda self: self.connected("bind"))
     @rule(number=numbers)
     def hide_name(self, number):
-        """An empty ``bind`` must not get a caller past disclosure."""
+        """No site grants ``bind``, so only a session without a user may send an empty one."""
         actors = self.connected("bind")
         with self.acting(actors[number % len(actors)]) as actor:
-            has_user = bool(actor.session.identity.user)
-            may_hide = not has_user or self.model.settings.get("defaults_version") != 2  # No site grants ``bind``.
-            self.compare(actor, "bind to name", "''", may_hide, actor.client.bind(user=""))
-            for name in PROCEDURES if has_user and may_hide else ():
-                verdict = self.model.judge(actor.session, "call", name)
-                is_allowed = actor.client.call(name) is not None
-                self.compare(actor, "call without a name", name, verdict.allow and not verdict.disclose, is_allowed)
+            self.compare(actor, "bind to name", "''", not actor.session.identity.user, actor.client.bind(user=""))
             self.remove(actor)
 
     def token_holders(self):
@@ -262,11 +247,7 @@ class SiteMachine(SiteComparison):
         """Check which sessions, subscriptions and registrations have outlasted a change."""
         for actor in list(self.actors):
             self.model.check_again(actor.session)
-            if not actor.session.is_open:
-                continue
-            if self.search.release and self.model.outlives_its_rules(actor.session):
-                self.remove(actor)  # Up to version 0.8, a reload does not end what rules refuse.
-            else:
+            if actor.session.is_open:
                 self.model.apply_rules(actor.session)
         self.clients_get_exactly_what_they_may_read()
         self.each_actor(self.check_registrations)
@@ -289,7 +270,7 @@ class SiteMachine(SiteComparison):
 
     def reload(self, configuration, description):
         """Change the configuration under the open connections, and return the answers before and after that."""
-        if not self.is_valid(configuration):
+        if not self.is_valid(configuration) or not self.is_accepted(configuration):
             return {}, {}
         before = self.survey()
         self.clients_get_exactly_what_they_may_read()
@@ -302,7 +283,7 @@ class SiteMachine(SiteComparison):
     @rule(data=st.data())
     def change_part(self, data):
         path = data.draw(choice(*self.form.PARTS))
-        configuration = edits.grafted(self.configuration, self.draw_configuration(data), path)
+        configuration = edits.grafted(self.configuration, data.draw(self.configurations), path)
         self.reload(configuration, f"with another {path}: {json.dumps(configuration)}")
 
     @rule(renaming=choice(*edits.RENAMINGS))
@@ -332,4 +313,8 @@ class ImportedSiteMachine(SiteMachine):
 
     def apply(self, configuration):
         self.nodes.configure_from_crossbar(configuration)
-        return crossbar.meaning_of(configuration, is_exact=not self.search.release)
+        return crossbar.meaning_of(configuration)
+
+    def is_accepted(self, configuration):
+        """Every import must start."""
+        return True

@@ -193,14 +193,6 @@ class SiteModel:
         if session.identity.source != IN_PROCESS and "rules" in (self.logins.find_role(role, session.realm) or {}):
             session.keep_only(lambda action, name: self.role_allows(role, session.realm, action, name))
 
-    def outlives_its_rules(self, session):
-        """Return whether the session holds something that its role's ``rules`` would now refuse."""
-        held = [("subscribe", name) for name in session.subscriptions] + [
-            ("register", name) for name in session.registrations
-        ]
-        role = self.logins.find_role(self.grant_of(session).role, session.realm) or {}
-        return "rules" in role and not all(self.may(session, action, name) for action, name in held)
-
     def receives(self, session, channel):
         if not session.is_open:
             return False
@@ -229,11 +221,6 @@ class SiteModel:
         """Return whether the rules or the authorizer of a role allow a request of a user who has logged in."""
         grant = Grant({action: ["**"]}, role)
         return self._judge(grant, realm, "static", {}, action, name).allow
-
-    def may_read_statistics(self, session):
-        """Return whether a session may subscribe to ``$SYS``, for which no drawn permission suffices (mqtt.md)."""
-        is_local = gates.is_local(session.identity.attempt.visit)
-        return is_local and self.logins.auth.get("local_sys_topics", self.logins.has_old_defaults)
 
     def _authmethod(self, session):
         """Return ``anonymous`` if that is the ``authmethod`` which an authorizer is told."""

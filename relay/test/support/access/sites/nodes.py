@@ -6,6 +6,12 @@ import sys
 import time
 from typing import NamedTuple
 
+import msgspec
+
+from relay.config import Config
+from relay.node.checks.guards.report import guard_problems
+from relay.node.checks.guards.roles import unasked_authorizer_problems
+from relay.node.checks.guests import check_guests
 from relay.test.support.access.clients import HOST
 from relay.test.support.access.model import REALMS
 from relay.test.support.access.nodes import SETTINGS, Nodes, api_key
@@ -58,7 +64,7 @@ class SiteNodes(Nodes):
 
     Attributes:
         has_own_clock: Whether their clocks can be moved. In a cluster and on Redis, nodes adopt the shared time.
-        has_plugin: Whether they run the plugin that connects in-process clients, which version 0.5 cannot.
+        has_plugin: Whether they run the plugin that connects in-process clients.
         plugin_caller: The client that calls this plugin's procedures.
     """
 
@@ -99,11 +105,16 @@ class SiteNodes(Nodes):
         for clock in self._clocks:
             clock.set(ahead_s)
 
+    def accepts(self, site):
+        """Return whether the nodes would start with a site, whose guests or roles may be left unrestricted."""
+        node = self[0]
+        auth = site["auth"] | {"wamp": [*site["auth"].get("wamp", ()), *SERVICE_USERS]}
+        listeners = [*self._own_listeners[node], *settings_with_addresses(site, node.ports)["listeners"]]
+        config = msgspec.convert({"auth": auth, "listeners": listeners}, Config)
+        return not [*check_guests(config), *guard_problems(config), *unasked_authorizer_problems(config, ())]
+
     def configure(self, site):
         site = json.loads(json.dumps(site).replace(APPLICATION_URL, self.application.url))
-        if not self.has_plugin:
-            for listener in site["listeners"].values():
-                listener.pop("early_ack", None)  # Version 0.5 lacks it too.
         for node in self._nodes:
             self._set(node, settings_with_addresses(site, node.ports))
         self._apply()
@@ -123,9 +134,6 @@ class SiteNodes(Nodes):
     def _set(self, node, settings):
         auth = settings["auth"]
         api = settings.get("api", {})
-        node.config.pop("defaults_version", None)
-        if "defaults_version" in settings:
-            node.config["defaults_version"] = settings["defaults_version"]
         node.config |= {
             "auth": auth | {"wamp": [*auth.get("wamp", ()), *SERVICE_USERS], "expiry_warning_s": 0},
             "api": SETTINGS["api"] | api | {"keys": [*_OWN_KEYS, *api.get("keys", ())], "traced_per_s_max": 100_000},

@@ -67,6 +67,7 @@ class OperationMachine(SiteComparison):
 
     configurations = SiteMachine.configurations
     apply = SiteMachine.apply
+    is_accepted = SiteMachine.is_accepted
 
     @initialize(
         data=st.data(),
@@ -75,7 +76,7 @@ class OperationMachine(SiteComparison):
         nodes=st.tuples(numbers, numbers),
     )
     def start(self, data, keys, users, nodes):
-        self.use_site(data.draw(self.configurations), [*keys, *users])
+        self.use_site(data.draw(self.configurations.filter(self.is_accepted)), [*keys, *users])
         self.handle_secrets(*nodes)
         for operator in (ADMIN, READER):
             self.walk(operator, "staff.thing", nodes[0])
@@ -206,6 +207,7 @@ class ImportedOperationMachine(OperationMachine):
     """Draws Crossbar.io files, which the nodes' own installation imports."""
 
     configurations = ImportedSiteMachine.configurations
+    is_accepted = ImportedSiteMachine.is_accepted
 
     def apply(self, configuration):
         """Follow the imported settings, because Crossbar.io's roles have no meaning for relay's own credentials."""

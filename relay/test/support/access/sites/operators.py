@@ -113,8 +113,7 @@ class Rights:
         self._site = site
         self._operator = operator
         self.realm = operator.realm or "default"
-        is_key_for_one_realm = isinstance(operator, Key) and bool(operator.realm)
-        self._is_confined = is_key_for_one_realm and site.settings.get("defaults_version") == 2
+        self._is_confined = isinstance(operator, Key) and bool(operator.realm)
 
     def may_log_in(self):
         return not self._site.logins.lacks_role(self._operator.session_role, self.realm)

@@ -26,7 +26,7 @@ from relay.test.support.access.sites.world import (
     TRUSTED_ROLE,
     secret_of,
 )
-from relay.test.support.access.strategies import choice, mostly, without_none
+from relay.test.support.access.strategies import choice, mostly, usually, without_none
 
 ACTIONS = ("call", "register", "publish", "subscribe")
 ROLES = ("staff", "member", GUEST_ROLE)
@@ -130,7 +130,8 @@ webhooks = section(
     timeout_s=60,
     **_GRANT,
 )
-_GUESTS = {"names": choice(None, True, False), "permissions": sometimes(permissions), "authrole": authroles}
+# A node refuses most sites whose guests have no permissions.
+_GUESTS = {"names": choice(None, True, False), "permissions": usually(permissions), "authrole": authroles}
 
 # Roles and procedures
 
@@ -192,13 +193,13 @@ procedures = section(
         st.just({}),
     ),
     section(
-        authorizer=choice(*AUTHORIZERS), authorized_roles=choice(None, ["user"], ["user", "anonymous", TRUSTED_ROLE])
+        authorizer=choice(*AUTHORIZERS),
+        authorized_roles=choice(["anonymous"], ["user"], ["user", "anonymous", TRUSTED_ROLE]),
     )
     | st.just({}),
     realm=realms,
     roles=roles,
     headers=mostly(None, ["User-Agent"]),
-    allow_unrestricted=mostly(None, True, False),
     cached_max=mostly(None, 1),
     timeout_s=60,
 )
@@ -210,8 +211,7 @@ auth = section(
         None,
     ),
     allow_anonymous=choice(None, True),
-    anonymous=section(enabled=mostly(None, False), **_GUESTS),
-    local_sys_topics=choice(None, None, False, True),
+    anonymous=section(enabled=mostly(None, False), any_realm=choice(None, True), **_GUESTS),
     static=entries(sometimes(static_users)),
     wamp=entries(sometimes(wamp_users("default")), st.none() | wamp_users("acme")),
     jwt=entries(issuers),
@@ -295,9 +295,7 @@ api = section(
     ),
     this_machine=choice(None, "publish", "read"),
 )
-sites = section(
-    defaults_version=choice(None, 1, 2), auth=auth, api=api, listeners=section(**dict.fromkeys(LISTENERS, listeners))
-)
+sites = section(auth=auth, api=api, listeners=section(**dict.fromkeys(LISTENERS, listeners)))
 
 PARTS = (
     *(
@@ -306,7 +304,6 @@ PARTS = (
     ),
     *[("auth", "procedures"), ("auth", "procedures", "roles")] * 2,
     ("api",),
-    ("defaults_version",),
     *(("listeners", name) for name in LISTENERS),
     *(("listeners", name, part) for name in LISTENERS for part in ("anonymous", "http", "wamp")),
     *(("listeners", name, "wamp", "http_bridges") for name in LISTENERS),
