@@ -141,7 +141,7 @@ class Application:
 
     def _add_route(self, spec: RouteSpec, built_in: bool = False, plugin: Any = None) -> None:
         method = Method(spec, built_in)
-        if spec.reports_unknown_arguments:
+        if spec.refuses_unknown_arguments:
             method.arguments.refuse_unknown_keys(method.label)
         method.limit = self._create_limit(method) if method.label.startswith("$") else self._handlers
         method.start_gate = self.host.start_gate_of(plugin)

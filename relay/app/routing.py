@@ -21,7 +21,7 @@ from relay.wire.names import check_name, refuse_own
 
 MARKS: Final = "__relay_marks__"
 CLASS_ROUTE: Final = "__relay_route__"
-REPORTS_UNKNOWN_ARGUMENTS: Final = "__relay_reports_unknown_arguments__"
+REFUSES_UNKNOWN_ARGUMENTS: Final = "__relay_refuses_unknown_arguments__"
 """The attribute with which one of relay's own classes asks for the checks of ``relay.app.unknown_arguments``."""
 
 _WORD_BOUNDARY: Final = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
@@ -56,7 +56,7 @@ class RouteSpec:
     unknown: bool
     stream: bool
     where: str
-    reports_unknown_arguments: bool = False
+    refuses_unknown_arguments: bool = False
 
 
 def marks_of(function: Any) -> RouteMarks:
@@ -123,7 +123,7 @@ def _build_spec(
         unknown=marks.unknown,
         stream=stream,
         where=qualified_name,
-        reports_unknown_arguments=getattr(class_, REPORTS_UNKNOWN_ARGUMENTS, False),
+        refuses_unknown_arguments=getattr(class_, REFUSES_UNKNOWN_ARGUMENTS, False),
     )
 
 

@@ -166,7 +166,7 @@ class TransferRequest(msgspec.Struct, forbid_unknown_fields=True):
 class KeyValueProcedures:
     """The procedures for keys, leases, sessions and elections."""
 
-    __relay_reports_unknown_arguments__ = True  # A misspelt condition would make a write unconditional.
+    __relay_refuses_unknown_arguments__ = True  # A misspelt condition would make a write unconditional.
 
     def __init__(self, keys: KeyValueClient, level: FeatureLevel | None = None) -> None:
         self._keys = keys

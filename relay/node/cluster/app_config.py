@@ -176,7 +176,7 @@ class AppConfig:
         registry: The settings of the registry that holds some of those.
     """
 
-    __relay_reports_unknown_arguments__ = True  # A misspelt ``revision`` would make a write unconditional.
+    __relay_refuses_unknown_arguments__ = True  # A misspelt ``revision`` would make a write unconditional.
 
     def __init__(
         self,

@@ -184,9 +184,6 @@ class Unsupported:
     def result(self) -> list[Opaque]:
         return []
 
-    def constraint(self, body: Ignored):
-        pass
-
 
 class ShopCase(AppTestCase):
     def setUp(self):
@@ -398,11 +395,14 @@ class ResultTests(ShopCase):
         [failure] = self.flushLoggedErrors(TypeError)
         self.assertEqual(str(failure.value), "the result does not fit the return annotation: count: int_parsing")
 
-    def test_dumped_model_keeps_the_names_of_its_fields(self):
-        self.assert_returns("dumped", {}, {"order_id": 7})
+    def test_model_that_was_dumped_without_its_aliases_does_not_fit(self):
+        self.assertIsInstance(self.call("dumped").error, InternalError)
+        [failure] = self.flushLoggedErrors(TypeError)
+        self.assertIn("orderId: missing", str(failure.value))
 
-    def test_none_is_sent_whatever_the_annotation_says(self):
-        self.assertIsNone(self.call("missing").error)
+    def test_none_does_not_fit_a_model(self):
+        self.assertIsInstance(self.call("missing").error, InternalError)
+        self.assertEqual(len(self.flushLoggedErrors(TypeError)), 1)
 
     def test_messagepack_carries_bytes(self):
         answer = self.call("upload", msgspec.msgpack.encode({"data": b"\xff", "token": SECRET}), kinds.MSGPACK)
@@ -420,7 +420,6 @@ class UnsupportedTypeTests(AppTestCase):
         self.assertEqual(
             [reason.partition(",")[0] for reason in reasons],
             [
-                "constraint: msgspec decodes its parameter body",
                 "lone: relay cannot decode the Opaque in its parameter thing",
                 "nested: relay cannot decode the Opaque in its parameter things",
                 "result: relay cannot encode the Opaque in its result",

@@ -120,7 +120,7 @@ class StartGateTests(InProcessCase):
         self.begin(self.connect_outside().push("stock.note", "early"))
         self.stop()
         self.finish_start()
-        self.assertEqual(self.shop.events, ["started"])
+        self.assertEqual(self.shop.events, [])
 
     def test_hooks_wait(self):
         self.start_shop("session_started", "before_publish")

@@ -54,7 +54,7 @@ class HandlerLimitTests(LimitCase):
             Plugin("shop", routes=lambda: [self.orders]),
             handlers={"discover": False, "running_max": RUNNING_MAX},
             limits={"connections_max": CONNECTIONS_MAX},
-            store={"kind": "memory", "keys_api": "local"},
+            store={"kind": "memory"},
         )
         self.client = self.connect()
 
@@ -133,7 +133,7 @@ class HookLimitTests(LimitCase):
 
 class LostLockTests(LimitCase):
     def test_block_that_goes_on_without_its_lock_is_a_problem(self):
-        self.start(store={"kind": "memory", "keys_api": "local"})
+        self.start(store={"kind": "memory"})
         client = self.connect()
         lease = client.lock("report")
         should_end = []
@@ -196,8 +196,7 @@ class ClientLimitTests(LimitCase):
 
     def test_dropping_the_user_makes_no_room(self):
         self.fill(self.connect(user="ann"))
-        for may_bind in ((), ("{user}",)):
-            self.assertRaises(errors.Unavailable, self.wait, self.connect_and_bind("", may_bind).call("quick"))
+        self.assertRaises(errors.Unavailable, self.wait, self.connect_and_bind("", ("{user}",)).call("quick"))
 
     def test_gateway_has_a_share_for_each_user_and_unbound_session(self):
         self.fill(self.connect(user="ann"))

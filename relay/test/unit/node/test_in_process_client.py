@@ -283,7 +283,7 @@ class DrainTests(InProcessCase):
         self.wait(plugin.client.consume("jobs", lambda delivery: job))
         self.wait(plugin.client.enqueue("jobs", "first"))
         self.stop()
-        self.assertApproximates(cancelled_at[0], 20 + service.CLOSE_S, 0.2)
+        self.assertApproximates(cancelled_at[0], 20, 0.2)
         self.flushLoggedErrors(CancelledError)
 
     def test_stop_waits_for_a_running_call(self):

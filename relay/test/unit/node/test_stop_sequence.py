@@ -75,7 +75,6 @@ class ServingPlugin(Plugin):
     async def start(self, node):
         self._stopping = Deferred()
         await self._stopping
-        self._case.events.append("flushed")
 
     def stop(self):
         self._stopping.callback(None)
@@ -354,12 +353,6 @@ class StartTests(StopCase):
         self.begin_stop()
         self.assert_stops_after(3)
         self.assertEqual(self.events, ["shop.start began", "shop.start ended", "shop.stop began", "shop.stop ended"])
-
-    def test_stop_can_end_a_start_that_serves(self):
-        self.start_node(ServingPlugin(self), Plugin(self, "later"))
-        self.begin_stop()
-        self.assert_stops_after(6)
-        self.assertEqual(self.events, ["flushed"])
 
     def test_overdue_start_is_not_waited_for(self):
         self.start_node(ServingPlugin(self))

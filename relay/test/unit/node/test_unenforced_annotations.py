@@ -208,8 +208,11 @@ class CheckTests(CommandCase):
     def check(self, **settings):
         return json.loads(self.run_command("check", "--json", self.file(json.dumps(settings))).stdout)
 
-    def test_each_gap_is_an_error(self):
-        assert_each_once(self, PLUGIN_GAPS + ROOM_GAPS, self.check(**PLUGIN, **ROOM)["problems"])
+    def test_each_gap_of_a_plugin_is_an_error(self):
+        assert_each_once(self, PLUGIN_GAPS, self.check(**PLUGIN)["problems"])
+
+    def test_each_gap_of_a_room_is_an_error(self):
+        assert_each_once(self, ROOM_GAPS, self.check(**ROOM)["problems"])
 
     def test_handler_that_stops_the_start_is_an_error(self):
         handlers = {"discover": False, "plugins": [f"{__name__}:Bank"]}

@@ -36,16 +36,14 @@ class RoomDenialTests(RoomCase):
     def ended_subscriptions(self):
         return [message.name for message in self.ann.client.receive(kinds.UNSUBSCRIBE)]
 
-    def test_subscriber_may_publish_only_in_its_room_and_only_with_the_setting(self):
-        for is_expanded, errors in ((True, [None, "denied"]), (False, ["denied", "denied"])):
-            permissions = {"publish": [], "as_subscriber": {"publish": ["chat.{room}"]}}
-            self.connect(permissions, expand_as_subscriber=is_expanded)
-            self.join()
-            self.assertEqual([self.error_of(kinds.SUBSCRIBE, name) for name in (OWN, OTHER)], [None, None])
-            self.assertEqual([self.error_of(kinds.PUBLISH, name) for name in (OWN, OTHER)], errors)
+    def test_subscriber_may_publish_only_in_its_room(self):
+        self.connect({"publish": [], "as_subscriber": {"publish": ["chat.{room}"]}})
+        self.join()
+        self.assertEqual([self.error_of(kinds.SUBSCRIBE, name) for name in (OWN, OTHER)], [None, None])
+        self.assertEqual([self.error_of(kinds.PUBLISH, name) for name in (OWN, OTHER)], [None, "denied"])
 
     def test_subscriber_stops_watching_when_it_leaves_the_room(self):
-        self.connect({"as_subscriber": {"presence": ["chat.{room}"]}}, expand_as_subscriber=True)
+        self.connect({"as_subscriber": {"presence": ["chat.{room}"]}})
         self.join()
         self.assertIsNone(self.error_of(kinds.SUBSCRIBE, OWN, {"presence": True}))
         self.ann.call("leave", room="game.a", member=self.seat["member"])

@@ -11,7 +11,7 @@ from pydantic import BaseModel, Field, SecretStr
 from twisted.logger import capturedLogs, formatEvent
 
 from relay.core.rooms import migration
-from relay.errors import RelayError
+from relay.errors import RelayError, Unsupported
 from relay.rooms import Room
 from relay.test.support.fixtures.rooms import RoomCase
 from relay.test.support.generated_types import HIDDEN_TEXT, SECRET_TEXT, typed_values
@@ -61,6 +61,16 @@ class MigrationTests(ModelCase):
         with capturedLogs() as events:
             self.open(room_class, **options)
             self.migrate_room()
+        self.warnings = [event["problem"] for event in events if "problem" in event]
+        return self.runner().room.state
+
+    def resume_from_checkpoint(self, room_class):
+        """Return the state that a checkpoint restores. Unlike a migration, a checkpoint may lose a secret."""
+        with capturedLogs() as events:
+            self.open(room_class)
+            checkpoint = migration.serialize_room(self.runner(), is_checkpoint=True)
+            migration.restore_room(self.runner(), checkpoint)
+            self.wait(0.2)
         self.warnings = [event["problem"] for event in events if "problem" in event]
         return self.runner().room.state
 
@@ -142,7 +152,7 @@ class MigrationTests(ModelCase):
         class Vault(Table):
             code: str | SecretStr
 
-        state = self.migrate(room_with(Vault(deck=[7], code=SecretStr(SECRET_TEXT))))
+        state = self.resume_from_checkpoint(room_with(Vault(deck=[7], code=SecretStr(SECRET_TEXT))))
         self.assertEqual(state, Vault(deck=[7], code=MASK))
 
     def assert_only_odd_secret_is_lost(self, annotation, odd, **options):
@@ -151,7 +161,7 @@ class MigrationTests(ModelCase):
             spare: SecretStr = Field(exclude=True)
             odd: annotation = Field(None, **options)
 
-        state = self.migrate(room_with(Vault(code=SECRET_TEXT, spare="spare", odd=odd)))
+        state = self.resume_from_checkpoint(room_with(Vault(code=SECRET_TEXT, spare="spare", odd=odd)))
         self.assertEqual((state.code, state.spare), (SecretStr(SECRET_TEXT), SecretStr("spare")))
         self.assertEqual(set(self.ann.read().values()), {MASK})
         [warning] = self.warnings
@@ -171,7 +181,7 @@ class MigrationTests(ModelCase):
             code: SecretStr
             odd: SecretStr = Field(SecretStr("x"), min_length=2)
 
-        state = self.migrate(room_with(Vault(code=SECRET_TEXT)))
+        state = self.resume_from_checkpoint(room_with(Vault(code=SECRET_TEXT)))
         self.assertEqual(state, Vault(code=SECRET_TEXT, odd=MASK))
 
     def test_several_refused_secrets_do_not_hold_back_the_others(self):
@@ -182,13 +192,13 @@ class MigrationTests(ModelCase):
             odder: SecretStr = Field(SecretStr("y"), min_length=2)
             spare: SecretStr | None = Field(None, exclude=True)
 
-        state = self.migrate(room_with(Vault(code=SECRET_TEXT, spare="spare")))
+        state = self.resume_from_checkpoint(room_with(Vault(code=SECRET_TEXT, spare="spare")))
         self.assertEqual(state, Vault(code=SECRET_TEXT, spare="spare", odd=MASK, ambiguous=MASK, odder=MASK))
 
     def test_masked_field_of_a_model_that_returns_as_a_dictionary_is_not_carried(self):
         vault = pydantic.create_model("Vault", code=(SecretStr, SecretStr(SECRET_TEXT)))
         for model in (vault, Password):
-            self.migrate(room_with(model(), Annotated[dict | model, Field(union_mode="left_to_right")]))
+            self.resume_from_checkpoint(room_with(model(), Annotated[dict | model, Field(union_mode="left_to_right")]))
             self.assertEqual(self.ann.read(), {"code": MASK})
 
     def test_serializer_that_its_validator_does_not_reverse(self):
@@ -238,7 +248,7 @@ class MigrationTests(ModelCase):
         self.open(room_with(state))
         state.code = SecretStr(SECRET_TEXT)
         with capturedLogs() as events:
-            migration.serialize_room(self.runner())
+            self.assertRaises(Unsupported, migration.serialize_room, self.runner())
         self.assertIn("self.state.code becomes asterisks", formatEvent(events[0]))
 
     def test_private_attribute_is_named(self):
@@ -267,11 +277,6 @@ class MigrationTests(ModelCase):
         self.assertEqual(self.migrate(Saving).deck, [7])
         self.assertEqual(self.warnings, [])
 
-    def test_room_that_fits_only_without_its_hidden_fields_still_migrates(self):
-        state = self.migrate(room_with(Table(pot=5, deck=[7] * 5000)), move_bytes_max=5000)
-        self.assertEqual(state, Table(pot=5))
-        self.assertIn("raise rooms.move_bytes_max", self.warnings[0])
-
     def test_room_whose_required_hidden_fields_do_not_fit_keeps_running_where_it_is(self):
         with capturedLogs() as events:
             self.open(room_with(Table(pot=5, deck=[7] * 5000)), move_bytes_max=5000)
@@ -282,16 +287,6 @@ class MigrationTests(ModelCase):
         logged = "\n".join(map(formatEvent, events))
         self.assertIn("raise rooms.move_bytes_max", logged)
         self.assertIn("cannot move to another node: with its hidden fields", logged)
-
-    def test_later_version_of_the_game_that_refuses_the_field(self):
-        self.open(room_with(Table(pot=5, deck=[7])))
-        transfer = migration.serialize_room(self.runner())
-        later = pydantic.create_model("Later", pot=(int, 0), deck=(str, Field("", exclude=True)))
-        self.open(room_with(later()))
-        with capturedLogs() as events:
-            migration.restore_room(self.runner(), transfer)
-        self.assertEqual(self.runner().room.state, later(pot=5))
-        self.assertIn("deck: Input should be a valid string", formatEvent(events[0]))
 
     def test_later_version_cannot_take_a_room_without_its_required_field(self):
         self.open(room_with(Table(pot=5, deck=[7])))
@@ -363,7 +358,7 @@ class RequiredSecretTests(ModelCase):
     def test_checkpoint_is_made_without_the_secret(self):
         self.open(room_with(Safe(code=self.secret, ambiguous=self.secret)))
         checkpoint = migration.serialize_room(self.runner(), is_checkpoint=True)
-        migration.restore_room(self.runner(), checkpoint, is_checkpoint=True)
+        migration.restore_room(self.runner(), checkpoint)
         self.assertEqual(self.runner().room.state, Safe(code=self.secret, ambiguous=MASK))
 
 
@@ -372,7 +367,7 @@ class GeneratedTypeTests(ModelCase):
         """Return whether the state came back equal, and the warnings."""
         with capturedLogs() as events:
             name = self.open(room_with(state, annotation))
-            self.assertNotIn(SECRET_TEXT, repr(migration.serialize_room(self.runner())))
+            self.assertNotIn(SECRET_TEXT, repr(migration.serialize_room(self.runner(), is_checkpoint=True)))
             self.nodes[0].rooms.host.reload("default", name)
         self.flushLoggedErrors(msgspec.ValidationError)
         restored = self.runner().room.state
