@@ -128,7 +128,7 @@ class AuthProcedureTests(SynchronousTestCase):
 
     def test_provider_loses_the_procedure_when_it_is_no_longer_a_configured_user(self):
         password, password_hash = generate_password()
-        user = {"name": "ann", "password_scrypt": password_hash.line()}
+        user = {"name": "ann", "password_scrypt": password_hash.line(), "permissions": {"register": ["login"]}}
         node = LoginNode(self.mktemp(), static=[user], jwt=[JWT], procedures={"authenticator": "login"})
         ann = node.core.connect("ann", password=password)
         self.assertTrue(succeeds(ann, kinds.REGISTER, "login"))

@@ -61,14 +61,14 @@ class ProcedureNameTests(SynchronousTestCase):
 
     def test_procedure_field_does_not_authorize_the_name(self):
         for kind, action in SENDS:
-            eve = guest(self.core, "eve", Permit(**{action: ("shop.price",)}))
+            eve = guest(self.core, "eve", Permit(**{"call": ("shop.price",), action: ("shop.price",)}))
             self.assertIn("procedure shop.refund", denial(eve, eve.send(kind, "shop.refund", procedure="shop.price")))
             self.assertIn("procedure shop.refund", denial(eve, eve.send(kind, "shop.price", procedure="shop.refund")))
             self.assertEqual(self.shop.receive(), [])
 
     def test_permission_for_a_user_does_not_cover_its_procedures(self):
         for kind, action in SENDS:
-            eve = guest(self.core, "eve", Permit(**{action: ("shop", "shop.price")}))
+            eve = guest(self.core, "eve", Permit(**{"call": ("shop.price",), action: ("shop", "shop.price")}))
             for address in self.addresses:
                 for name in ("shop.refund", "bank.pay"):
                     self.assertIn(f"`{action}` for procedure {name}", denial(eve, eve.send(kind, name, **address)))

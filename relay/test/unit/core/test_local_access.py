@@ -3,6 +3,7 @@
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config
+from relay.config.auth import EVERYTHING, Anonymous
 from relay.core.rpc.local_access import create_guard
 from relay.errors import Denied
 from relay.test.support.fixtures.core import Core
@@ -36,7 +37,7 @@ class LocalAccessTests(SynchronousTestCase):
         self.assertFalse(self.may_put(token=token("ann", {"call": ["**"]})))
 
     def test_anonymous_client_is_refused_once_there_are_credentials(self):
-        self.node.reload(jwt=(ISSUER,), order=("jwt", "anonymous"))
+        self.node.reload(jwt=(ISSUER,), order=("jwt", "anonymous"), anonymous=Anonymous(permissions=EVERYTHING))
         self.assertFalse(self.may_put())
 
     def test_user_of_a_plugin_is_refused(self):
@@ -46,11 +47,6 @@ class LocalAccessTests(SynchronousTestCase):
     def test_permission_that_names_the_procedures_suffices(self):
         self.node.reload(jwt=(ISSUER,))
         self.assertTrue(self.may_put(token=token("ops", {"call": ["$raft.**"]})))
-
-    def test_local_admits_users(self):
-        self.guard = create_guard(self.core.hub, "$raft", "local")
-        self.node.reload(jwt=(ISSUER,))
-        self.assertTrue(self.may_put(token=token("ann")))
 
     def test_permitted_refuses_even_without_credentials(self):
         self.guard = create_guard(self.core.hub, "$raft", "permitted")

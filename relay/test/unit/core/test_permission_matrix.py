@@ -91,22 +91,34 @@ BOB = "s-1"
 """The ID of bob's session, which is the first."""
 
 
+LISTED_ACTIONS = (*ACTIONS, "enqueue")
+
+
+def permissions_needed(requests):
+    """Return the action and the name of each permission that these requests need."""
+    needed = []
+    for request in requests:
+        name = "bob" if request.kind == "session" else request.name
+        if request.action == "push" and request.kind == "queue":
+            needed.append(("enqueue", name))
+        elif request.action == "push" and request.kind == "procedure":
+            needed += [("push", name), ("call", name)]
+        else:
+            needed.append((request.action, name))
+    return needed
+
+
 def only(*requests):
     """Return the permissions for exactly these requests."""
-    return Permit(
-        **{
-            action: tuple(
-                "bob" if request.kind == "session" else request.name for request in requests if request.action == action
-            )
-            for action in ACTIONS
-        }
-    )
+    needed = permissions_needed(requests)
+    return Permit(**{action: tuple(name for each, name in needed if each == action) for action in LISTED_ACTIONS})
 
 
-def all_but(missing, requests=()):
-    """Return permissions for every other action, and for other names of the same action, but not for ``missing``."""
-    others = getattr(only(*(request for request in requests if request != missing)), missing.action)
-    return Permit(**dict.fromkeys(ACTIONS, ("**",)) | {missing.action: ("other", *others)})
+def all_but_one(*requests):
+    """Yield, for each permission that these requests need, a ``Permit`` that lacks only that name of that action."""
+    for action, missing in permissions_needed(requests):
+        others = [name for name in getattr(only(*requests), action) if name != missing]
+        yield Permit(**dict.fromkeys(LISTED_ACTIONS, ("**",)) | {action: ("other", *others)})
 
 
 class World:
@@ -504,8 +516,8 @@ class ProtocolTests(SynchronousTestCase):
 
     def check(self, row):
         self.assertTrue(self.succeeds(row, only(*row.needs)), "denied although it has the permissions")
-        for missing in row.needs:
-            self.assertFalse(self.succeeds(row, all_but(missing, row.needs)), f"allowed without {missing}")
+        for permit in all_but_one(*row.needs):
+            self.assertFalse(self.succeeds(row, permit), f"allowed with only {permit}")
         self.assertEqual(self.succeeds(row, only(*row.needs), True), row.has_session, "the authorizer approved")
         self.assertFalse(self.succeeds(row, only(*row.needs), False), "allowed although the authorizer refused")
         self.assertFalse(self.succeeds(row, Permit(), True), "the authorizer's approval replaced the permissions")
@@ -539,7 +551,8 @@ class FastPathTests(SynchronousTestCase):
         twins = Twins()
         bob = twins.client("tcp", "bob")
         bob.send(frame(kinds.SUBSCRIBE, "news"), frame(kinds.REGISTER, "sum"))
-        for permit, allowed in ((EVERYTHING, True), (all_but(needs[-1], needs), False), (only(*needs), True)):
+        lacking = [(permit, False) for permit in all_but_one(*needs)]
+        for permit, allowed in ((EVERYTHING, True), *lacking, (only(*needs), True)):
             twins.both(lambda side, permit=permit: setattr(side.core, "permit", permit))
             client = twins.client("tcp", "eve")
             bob.take()
@@ -681,7 +694,8 @@ class ApiKeyNameTests(SynchronousTestCase):
 
     def check(self, name, fields, needs):
         self.assertTrue(self.succeeds(name, fields, only(needs)))
-        self.assertFalse(self.succeeds(name, fields, all_but(needs)))
+        for permit in all_but_one(needs):
+            self.assertFalse(self.succeeds(name, fields, permit), f"allowed with only {permit}")
 
 
 generate(ApiKeyNameTests, {name: (name, *row) for name, row in NAMED.items()})

@@ -1,7 +1,7 @@
-"""Tests for ``auth.push_needs_call``, on the provider's node and on another one."""
+"""Tests that a push to a procedure needs the permission ``call``, on the provider's node and on another one."""
 
 from relay.config import Config, PushRule
-from relay.config.auth import Auth, Permit
+from relay.config.auth import Permit
 from relay.core.fastpath.route_cache import FastPath
 from relay.core.permissions import permissions_for
 from relay.test.support.clusters.message_cases import MessageTestCase
@@ -13,8 +13,8 @@ SENDER = Permit(push=("**",), broadcast=("**",), call=("shop.price",))
 class PushCase(MessageTestCase):
     sender_node = 1
 
-    def start(self, push_needs_call=True, **settings):
-        self.cluster(2, Config(auth=Auth(push_needs_call=push_needs_call), **settings))
+    def start(self, **settings):
+        self.cluster(2, Config(**settings))
         self.shop = self.all.connect(1, "shop")
         for name in ("shop.price", "shop.refund", "bank.*"):
             self.ask(self.shop, kinds.REGISTER, name)
@@ -41,11 +41,6 @@ class SameNodeTests(PushCase):
         for target in self.targets:
             self.assertEqual(self.push("shop.price", **target), ("ok", ["shop.price"]))
 
-    def test_push_runs_any_procedure_without_the_setting(self):
-        self.start(push_needs_call=False)
-        for target in (*self.targets, {"all": True}):
-            self.assertEqual(self.push("shop.refund", **target), ("ok", ["shop.refund"]))
-
     def test_direct_messages_need_no_call(self):
         self.start()
         self.assertEqual(self.push("hello", user="shop"), ("ok", ["hello"]))
@@ -70,10 +65,10 @@ class SameNodeTests(PushCase):
         self.assertEqual([message.name for message in self.bystander.receive(kinds.PUSH)], ["shop.refund"])
         self.assertEqual(self.push("shop.price", all=True), ("ok", ["shop.price"]))
 
-    def test_error_names_the_permission_and_the_setting(self):
+    def test_error_names_the_permission(self):
         self.start()
         error = self.ask(self.eve, kinds.PUSH, "shop.refund", user="shop")
-        self.assertRegex(error.body.decode(), r"`call` for procedure shop\.refund.*auth\.push_needs_call")
+        self.assertRegex(error.body.decode(), r"`call` for procedure shop\.refund")
 
 
 class OtherNodeTests(SameNodeTests):
@@ -89,7 +84,3 @@ class FastPathTests(PushCase):
     def test_push_that_may_need_call_is_left_to_python(self):
         self.start()
         self.assertEqual([self.permits(name) for name in ("shop.refund", "shop.price")], [False, True])
-
-    def test_no_push_is_left_to_python_without_the_setting(self):
-        self.start(push_needs_call=False)
-        self.assertTrue(self.permits("shop.refund"))

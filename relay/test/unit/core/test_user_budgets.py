@@ -158,7 +158,7 @@ class NameTests(BudgetCase):
 
     def test_bind_keeps_the_budget(self):
         for user in ("", "bob"):
-            eve = self.connect("eve", bind=("bob",))
+            eve = self.connect("eve", bind=("eve", "bob"))
             self.assertEqual(self.request(eve, kinds.BIND, "", {"user": user}), "")
             self.assertIn(NAMES, self.push(eve))
 

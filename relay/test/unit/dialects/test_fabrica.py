@@ -17,7 +17,7 @@ from relay.compat.fabrica.protocol import packets
 from relay.compat.fabrica.protocol.keys import decrypt, load_keys
 from relay.compat.fabrica.protocol.packets import Packet
 from relay.config import Config, Listener
-from relay.config.auth import Auth, JanusTokens, Permit
+from relay.config.auth import EVERYTHING, Auth, JanusTokens, Permit
 from relay.config.fabrica import Fabrica, Janus
 from relay.core.auth.chain import AuthenticatorChain
 from relay.core.identity import Identity
@@ -121,7 +121,7 @@ class JanusTests(FramedCase):
         super().use(*more, config=config, **options)
         self.core.wall_offset_s = NOW - self.core.hub.unix_time()
         self.patch(ListenerContext, "random_bytes", lambda _, size: b"\x02" * size)
-        tokens = JanusAuthenticator(JanusTokens(key=TOKEN_KEY), self.core.hub.unix_time)
+        tokens = JanusAuthenticator(JanusTokens(key=TOKEN_KEY, permissions=EVERYTHING), self.core.hub.unix_time)
 
         def identify(hello: Hello, peer: Any) -> Identity:
             identity = tokens.authenticate(hello, peer)

@@ -1,4 +1,4 @@
-"""Tests for the permission ``enqueue``, which falls back to ``push``."""
+"""Tests for the permission ``enqueue``."""
 
 import msgspec
 from twisted.trial.unittest import SynchronousTestCase
@@ -16,11 +16,10 @@ def may_enqueue(permit, queue):
 
 
 class EnqueuePermissionTests(SynchronousTestCase):
-    def test_push_decides_if_there_is_no_list(self):
-        self.assertTrue(may_enqueue(Permit(push=("jobs",)), "jobs"))
-        self.assertFalse(may_enqueue(Permit(push=("jobs",)), "mail"))
+    def test_push_allows_no_queue(self):
+        self.assertFalse(may_enqueue(Permit(push=("jobs",)), "jobs"))
 
-    def test_empty_list_overrides_push(self):
+    def test_empty_list_allows_no_queue(self):
         self.assertFalse(may_enqueue(Permit(push=("**",), enqueue=()), "jobs"))
 
     def test_list_can_name_the_user_and_needs_no_push(self):

@@ -234,7 +234,7 @@ class TargetTests(SynchronousTestCase):
         self.assertTrue(stored("call.1"))
 
     def test_each_operation_needs_its_permission(self):
-        permit = Permit(push=("jobs.*", "{user}"), consume=("jobs.a",), manage=("jobs.{user}",))
+        permit = Permit(push=("{user}",), enqueue=("jobs.*",), consume=("jobs.a",), manage=("jobs.{user}",))
         core = QueueCore(permit=permit)
         bob = core.connect("bob")
         denied = errors.Denied.code

@@ -11,10 +11,21 @@ from relay.test.support.fixtures.configured_core import ConfiguredCore
 from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.fixtures.token import SECRET, sign
 from relay.test.support.samples.centrifuge_codes import CLOSE_EXPIRED, CLOSE_INVALID_TOKEN, PERMISSION_DENIED
+from relay.test.support.settings import ALL_PERMISSIONS
 from relay.wire import kinds
 
 TOKEN_EXPIRED = 109
-JWT = {"jwt": [{"algorithms": ["HS256"], "secret": SECRET, "leeway_s": 0}]}
+JWT = {
+    "jwt": [
+        {
+            "algorithms": ["HS256"],
+            "secret": SECRET,
+            "leeway_s": 0,
+            "require_expiry": False,
+            "permissions": ALL_PERMISSIONS,
+        }
+    ]
+}
 PROXY = {"url": "http://127.0.0.1:1/", "format": "centrifugo"}
 FILTER = {"server_tags_filter": {"key": "team", "cmp": "eq", "val": "red"}}
 

@@ -1,4 +1,4 @@
-"""Tests the parts of Centrifugo's proxy format that ``all_proxy_fields`` turns on."""
+"""Tests the optional fields in the results of Centrifugo's proxy format."""
 
 import attrs
 import msgspec
@@ -13,7 +13,7 @@ from relay.test.support.fixtures.configured_core import ConfiguredCore
 from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
 
-PROXY = {"url": "http://127.0.0.1:1/", "format": "centrifugo", "all_proxy_fields": True}
+PROXY = {"url": "http://127.0.0.1:1/", "format": "centrifugo"}
 CHANNELS = [{"pattern": "**", "history": {}}]
 
 
@@ -22,8 +22,8 @@ def pushes(messages, kind):
 
 
 class PublishResultTests(SynchronousTestCase):
-    def start(self, **settings):
-        hooks = [PROXY | {"event": "publish"} | settings]
+    def start(self):
+        hooks = [PROXY | {"event": "publish"}]
         config = {"auth": {"allow_anonymous": True}, "http_hooks": hooks, "channels": CHANNELS}
         self.node = ConfiguredCore(msgspec.convert(config, Config))
         self.client = self.node.client()
@@ -50,20 +50,13 @@ class PublishResultTests(SynchronousTestCase):
             self.publish(version=2)
         self.assertEqual([event["field"] for event in events if "field" in event], ["version"])
 
-    def test_without_the_setting_even_invalid_tags_are_only_reported(self):
-        self.start(all_proxy_fields=False)
-        with capturedLogs() as events:
-            (publication,) = self.publish(tags=7)
-        self.assertNotIn("tags", publication)
-        self.assertEqual([event["field"] for event in events if "field" in event], ["tags"])
-
 
 class SubscribeResultTests(SynchronousTestCase):
-    def publisher_info(self, result, **settings):
+    def publisher_info(self, result):
         """Return the infos in a client's publication, after the proxy has approved its subscription with ``result``."""
         config = {
             "auth": {"http": [PROXY | {"permissions": {"subscribe": ["**"], "publish": ["**"]}}]},
-            "http_hooks": [PROXY | {"event": "subscribe"} | settings],
+            "http_hooks": [PROXY | {"event": "subscribe"}],
         }
         node = ConfiguredCore(msgspec.convert(config, Config))
         client = CentrifugeClient(node)
@@ -81,15 +74,12 @@ class SubscribeResultTests(SynchronousTestCase):
     def test_result_without_info_leaves_that_of_the_connection(self):
         self.assertEqual(self.publisher_info({}), ("Ann", None))
 
-    def test_info_stays_out_of_publications_without_the_setting(self):
-        self.assertEqual(self.publisher_info({"info": "editor"}, all_proxy_fields=False), ("Ann", None))
-
 
 class ConnectResultTests(SynchronousTestCase):
-    def start(self, all_proxy_fields=True, **permissions):
+    def start(self, **permissions):
         namespaces = [{"name": "", "force_join_leave": True}]
         settings = {
-            "auth": {"http": [PROXY | {"permissions": permissions, "all_proxy_fields": all_proxy_fields}]},
+            "auth": {"http": [PROXY | {"permissions": permissions}]},
             "listeners": [{"address": "127.0.0.1:1", "centrifuge": {"namespaces": namespaces}}],
             "channels": CHANNELS,
         }
@@ -170,7 +160,3 @@ class ConnectResultTests(SynchronousTestCase):
         self.core.pass_time(3)
         self.assertEqual(len(pushes(client.receive(), "unsubscribe")), 1)
         self.assertIn("error", client.ask(subscribe={"channel": "news"}))
-
-    def test_subscription_is_plain_without_the_setting(self):
-        self.start(all_proxy_fields=False)
-        self.assertEqual(self.connect({"news": {"data": 7}}).welcome["subs"], {"news": {}})

@@ -162,7 +162,7 @@ class AuthenticatingTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = MqttNode()
         secret = "pbkdf2$1000$32$pepper$" + challenge_auth.salted_key("pencil", "pepper", 1000, 32)
-        users = (WampUser(name="ann", secret=secret),)
+        users = (WampUser(name="ann", secret=secret, permissions=EVERYTHING),)
         authenticator = WampAuthenticator(users, self.node.core.hub.unix_time)
         self.tokens = {"good": "ann", "later": "ann", "other": "bob"}
 

@@ -234,7 +234,7 @@ class MapKeyTests(SynchronousTestCase):
         return [message[-1][0] for message in client.receive()]
 
     def test_only_the_call_with_such_a_key_fails(self):
-        self.start(strict_map_keys=True)
+        self.start()
         self.back_end.register("com.name")
         self.send_both(CALL)
         self.assertEqual(self.received_by(self.back_end), [NAMED])
@@ -242,7 +242,7 @@ class MapKeyTests(SynchronousTestCase):
         self.assertIn("strict_map_keys", reason)
 
     def test_event_reaches_only_other_libraries(self):
-        self.start(strict_map_keys=True)
+        self.start()
         other = MsgPackClient(self.node, {})
         for subscriber in (other, self.back_end):
             subscriber.subscribe("com.name")
@@ -251,7 +251,7 @@ class MapKeyTests(SynchronousTestCase):
         self.assertEqual(self.received_by(other), [NUMBERED, NAMED])
 
     def test_error_loses_its_arguments(self):
-        self.start(strict_map_keys=True)
+        self.start()
         self.user.register("com.name")
         self.back_end.send(CALL, 1, {}, "com.name")
         ((_, invocation, *_),) = self.user.receive()
@@ -259,8 +259,8 @@ class MapKeyTests(SynchronousTestCase):
         (reason,) = self.received_by(self.back_end)
         self.assertIn("strict_map_keys", reason)
 
-    def test_such_keys_are_delivered_without_the_setting(self):
-        self.start()
+    def test_such_keys_are_delivered_if_the_setting_is_off(self):
+        self.start(strict_map_keys=False)
         self.back_end.register("com.name")
         self.send_both(CALL)
         self.assertEqual(self.received_by(self.back_end), [NUMBERED, NAMED])

@@ -245,10 +245,13 @@ class EventTests(SynchronousTestCase):
         self.one.send(PUBLISH, 1, {}, "a b")
         self.assertEqual(self.one.receive(), [])
 
+    def test_escaped_uris_may_contain_special_characters(self) -> None:
+        node = WampNode(wamp=Wamp(uris="escaped"))
+        subscriber, publisher = node.client(), node.client()
         for uri in ("a%b", "$x", "a.*", "**", "é.%2A"):
-            self.one.subscribe(uri)
-            self.two.send(PUBLISH, 1, {}, uri)
-            self.assertEqual(len(self.one.receive()), 1, uri)
+            subscriber.subscribe(uri)
+            publisher.send(PUBLISH, 1, {}, uri)
+            self.assertEqual(len(subscriber.receive()), 1, uri)
 
     def test_native_publications_reach_wamp_clients(self) -> None:
         self.one.subscribe("x")

@@ -24,7 +24,7 @@ LOOKALIKE = "kept.a%252Eb"
 
 class VerbatimTests(SynchronousTestCase):
     def setUp(self):
-        self.node = WampNode(wamp=Wamp(uris="verbatim"))
+        self.node = WampNode()
         self.client = self.node.client()
         self.native = self.node.core.connect("ann")
 
@@ -111,7 +111,7 @@ class VerbatimTests(SynchronousTestCase):
 
 class EscapedTests(SynchronousTestCase):
     def setUp(self):
-        self.node = WampNode()
+        self.node = WampNode(wamp=Wamp(uris="escaped"))
         self.client = self.node.client()
         self.native = self.node.core.connect("ann")
 
@@ -143,7 +143,7 @@ class AccessTests(WampLoginCase):
             for user in model.SEGMENTS
         ]
         procedures = {"authorizer": "app.may", "authorized_roles": ["judged"]}
-        self.start(wamp_users=[*users, *service_in("default")], procedures=procedures)
+        self.start({"uris": "escaped"}, wamp_users=[*users, *service_in("default")], procedures=procedures)
         add_procedures(self.node.core.hub, self.node.core.router)
         self.provide("app.may", lambda *_: True)
         self.service_door = self.node.door
