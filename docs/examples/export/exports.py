@@ -46,4 +46,4 @@ class Exports:
 
     async def start(self, node: IConnectableNode) -> None:
         client = self.procedures.client = await node.connect()
-        await client.consume("exports", write_table, track=True, cancellable=True, time_limit_s=300)
+        await client.consume("exports", write_table, cancellable=True, time_limit_s=300)
