@@ -22,12 +22,13 @@ from relay.test.support.paths import JS
 from relay.test.support.requirements import missing, require
 from relay.test.support.servers import npm
 from relay.test.support.servers.node_process import NodeProcess
+from relay.test.support.settings import ALL_PERMISSIONS
 from relay.test.tools.check_vectors import BROWSER_MODULE
 
 AUTH: Final = {
-    "jwt": [{"algorithms": ["HS256"], "secret": SECRET}],
+    "jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": ALL_PERMISSIONS}],
     "order": ["static", "jwt", "anonymous"],
-    "anonymous": {"names": True},
+    "anonymous": {"names": True, "permissions": ALL_PERMISSIONS},
 }
 PROGRAM_S: Final = 120
 LINES_SHOWN: Final = 12

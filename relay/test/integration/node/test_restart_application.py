@@ -22,6 +22,7 @@ from relay.test.support.polling import until, wait_until
 from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import NodeProcess, inherited
 from relay.test.support.servers.redis_process import RedisProcess
+from relay.test.support.settings import ALL_PERMISSIONS
 from relay.testing import RelayServer
 from relay.testing._process import responds_ok
 from relay.util.ports import free_port
@@ -391,7 +392,8 @@ class DirectoryTests(ApplicationCase):
     def test_working_directory_moves_only_the_application(self):
         handlers = {"plugins": ["home:Plugin"], "working_directory": "app"}
         node = self.create(data="data", log={"file": "relay.log"}, handlers=handlers, workers=2)
-        node.config["auth"] = {"allow_anonymous": True, "jwt": [{"algorithms": ["HS256"], "secret": {"file": "key"}}]}
+        issuer = {"algorithms": ["HS256"], "secret": {"file": "key"}}
+        node.config["auth"] = {"allow_anonymous": True, "anonymous": {"permissions": ALL_PERMISSIONS}, "jwt": [issuer]}
         (node.folder / "key").write_text("a secret that is long enough for HS256")
         (node.folder / "app").mkdir()
         (node.folder / "app" / "users.txt").write_text("ann")

@@ -38,6 +38,7 @@ from relay.test.support.fixtures.token import SECRET
 from relay.test.support.requirements import require
 from relay.test.support.servers.front_proxy import FrontProxy
 from relay.test.support.servers.node_process import NodeProcess
+from relay.test.support.settings import ALL_PERMISSIONS
 from relay.test.tools.console_world import Talker
 from relay.test.tools.make_proto import PROTO
 from relay.util.ports import free_port
@@ -54,8 +55,8 @@ CONFIG = {
     "auth": {
         "allow_anonymous": True,
         "order": ["jwt", "anonymous"],
-        "jwt": [{"algorithms": ["HS256"], "secret": SECRET}],
-        "anonymous": {"names": True},
+        "jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": ALL_PERMISSIONS}],
+        "anonymous": {"names": True, "permissions": ALL_PERMISSIONS},
     },
     "slow": {"queue_bytes_max": 200_000, "stalled_s_max": 2},
 }

@@ -20,10 +20,15 @@ from relay.test.support.scenarios.workers import Values
 from relay.test.support.servers import forking
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.redis_process import linked, sharing
+from relay.test.support.settings import ALL_PERMISSIONS
 
 SETTINGS = {
     "store": {"kind": "redis"},
-    "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}], "allow_anonymous": True},
+    "auth": {
+        "jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": ALL_PERMISSIONS}],
+        "allow_anonymous": True,
+        "anonymous": {"permissions": ALL_PERMISSIONS},
+    },
     "channels": [{"pattern": "kept.*", "history": {"kind": "redis"}}],
     "stored_sessions": {"journal_bytes_max": 1_000_000},
     "pushes": [{"pattern": "mail", "inbox": "away"}],

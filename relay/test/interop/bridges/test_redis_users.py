@@ -24,12 +24,14 @@ from relay.test.support.polling import until_response
 from relay.test.support.scenarios.redis_links import LinksTestCase
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.redis_process import RedisProcess, sharing
+from relay.test.support.settings import ALL_PERMISSIONS
 
 
 class UserTests(SynchronousTestCase):
     def test_back_end_controls_logins_and_channels(self):
-        users = {"auth_prefix": "cable-user-auth:", "follow_s": 0.1}
-        config = {"redis": {"users": users, "silent_s": 3.0}, "auth": {"order": ["anonymous"]}}
+        users = {"auth_prefix": "cable-user-auth:", "follow_s": 0.1, "permissions": ALL_PERMISSIONS}
+        auth = {"order": ["anonymous"], "anonymous": {"permissions": ALL_PERMISSIONS}}
+        config = {"redis": {"users": users, "silent_s": 3.0}, "auth": auth}
         with sharing(1, config) as (self.redis, (self.node,)):
             asyncio.run(self.scenario())
 

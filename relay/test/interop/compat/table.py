@@ -33,6 +33,7 @@ from relay.test.interop.compat.stage import API_KEY, LONG_TIMEOUT_S, SCENARIO_S,
 from relay.test.interop.run import build, go, go_version
 from relay.test.support.fixtures.token import SECRET
 from relay.test.support.servers.node_process import NodeProcess
+from relay.test.support.settings import ALL_PERMISSIONS
 from relay.util.ports import free_port
 
 ROWS: Final = [
@@ -56,10 +57,10 @@ def serving(second: bool = False) -> Iterator[NodeProcess]:
     user, password = with_teleport.PASSWORD
     auth = {
         "order": ["static", "jwt", "anonymous"],
-        "anonymous": {"names": True},
+        "anonymous": {"names": True, "permissions": ALL_PERMISSIONS},
         "allow_anonymous": True,  # a gate's clients count as remote
         "static": [{"name": user, "password_scrypt": hash_password(password, os.urandom(16), n=1024).line()}],
-        "jwt": [{"algorithms": ["HS256"], "secret": SECRET}],
+        "jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": ALL_PERMISSIONS}],
         "janus": {"key": with_fabrica.ACCOUNT_KEY.decode()},
     }
     key = {"name": "back end", "hash": f"sha256${hashlib.sha256(API_KEY.encode()).hexdigest()}", "role": "operate"}

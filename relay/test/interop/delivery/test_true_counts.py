@@ -37,12 +37,13 @@ from relay.test.support.polling import TIMEOUT_S
 from relay.test.support.servers.cluster_processes import ClusterProcesses
 from relay.test.support.servers.node_process import NodeProcess, merged
 from relay.test.support.servers.redis_process import RedisProcess
+from relay.test.support.settings import ALL_PERMISSIONS
 
 SETTINGS = {
     "auth": {
         "order": ["jwt", "anonymous"],
-        "anonymous": {"names": True},
-        "jwt": [{"algorithms": ["HS256"], "secret": SECRET}],
+        "anonymous": {"names": True, "permissions": ALL_PERMISSIONS},
+        "jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": ALL_PERMISSIONS}],
         "janus": {"key": ACCOUNT_KEY.decode()},
     },
     "api": {

@@ -17,11 +17,12 @@ from relay.test.support.paths import JS
 from relay.test.support.requirements import require
 from relay.test.support.servers import npm
 from relay.test.support.servers.node_process import NodeProcess
+from relay.test.support.settings import ALL_PERMISSIONS
 
 CONFIG = {
     "auth": {
         "jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": {"subscribe": ["room.**"]}}],
-        "anonymous": {"names": True},
+        "anonymous": {"names": True, "permissions": ALL_PERMISSIONS},
         "order": ["jwt", "anonymous"],
     },
     "api": {"this_machine": "operate"},

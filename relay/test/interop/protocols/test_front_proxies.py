@@ -25,6 +25,7 @@ from relay.test.support.fixtures.listener import request_head
 from relay.test.support.servers.front_proxy import FrontProxy, start_balancer
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.redis_process import RedisProcess
+from relay.test.support.settings import ALL_PERMISSIONS
 from relay.testing._process import responds_ok
 from relay.util.ports import free_port
 from relay.wire import kinds
@@ -65,9 +66,9 @@ class ProxyTests(ProxyTestCase):
     def setUp(self) -> None:
         self.proxy_protocol_port = free_port()
         auth = {
-            "jwt": [{"name": "shop", "algorithms": ["HS256"], "secret": SECRET}],
+            "jwt": [{"name": "shop", "algorithms": ["HS256"], "secret": SECRET, "permissions": ALL_PERMISSIONS}],
             "order": ["jwt", "anonymous"],
-            "anonymous": {"names": True},
+            "anonymous": {"names": True, "permissions": ALL_PERMISSIONS},
         }
         self.node = NodeProcess({"auth": auth, "tunnels": {}})
         self.addCleanup(self.node.close)

@@ -41,6 +41,7 @@ from relay.test.support.servers.recording_server import (
     server_context,
     unanswered_ports,
 )
+from relay.test.support.settings import ALL_PERMISSIONS
 from relay.util.ports import free_port
 
 PASSWORD = "marmot@walrus:/?#[]%&=+$gazelle"
@@ -413,7 +414,7 @@ class DialingNode(NodeProcess):
             listeners.append({"name": "proxy", "address": f"127.0.0.1:{self._proxy_port}", "protocols": ["proxy"]})
         if self._due_port:
             listeners.append({"name": "due", "address": f"127.0.0.1:{self._due_port}", "protocols": ["due"]})
-            self.config["auth"]["order"] = ["jwt", "anonymous"]
+            self.config["auth"] |= {"order": ["jwt", "anonymous"], "anonymous": {"permissions": ALL_PERMISSIONS}}
         self.config = merge(merge(self.config, config), {"listeners": listeners})
 
     def ready(self):
