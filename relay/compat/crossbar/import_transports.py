@@ -258,7 +258,7 @@ class TransportImporter:
             return
 
         if self._directory.is_relative_to(directory):
-            service.note(f"anybody can read the files in {directory}, except relay's own, so keep your code elsewhere")
+            service.note(f"anybody can read the files in {directory}, so keep your code and relay's files elsewhere")
         if path == "/":
             self._http["files"] = directory
         else:

@@ -168,6 +168,8 @@ class ReadingTests(SourceCase):
 
 class DeletionTests(SourceCase):
     def test_entry_goes_with_its_document(self):
+        self.stop()
+        self.start_with(config_sources=[self.source(allow_empty=True)])
         (self.directory / "prices.yaml").unlink()
         self.wait_for("shop.prices", None)
         self.assertEqual(self.service.parts.key_store().range("relay.config.", "", None, 9, 999)[0], [])
@@ -344,9 +346,6 @@ class EmptiedFileTests(SourceCase):
 
 class EmptiedSourceTests(SourceCase):
     writable = True
-
-    def start_with(self, **settings):
-        super().start_with(defaults_version=2, **settings)
 
     def empty_source(self):
         (self.directory / "prices.yaml").unlink()
@@ -573,7 +572,7 @@ class RestartTests(SourceCase):
 
     def test_document_deleted_meanwhile_is_noticed(self):
         self.stop()
-        (self.directory / "prices.yaml").unlink()
+        (self.directory / "prices.yaml").rename(self.directory / "costs.yaml")
         self.start(config_sources=[self.source()])
         self.client = self.connect()
         self.wait_for("shop.prices", None)
@@ -649,6 +648,7 @@ class WritingTests(SourceCase):
     def test_deleting_the_entry_deletes_the_file(self):
         self.wait(self.client.config.delete("shop.prices"))
         self.wait_for_files({})
+        self.write("tax.json", "19")  # Passing rounds removes a file, which must not be the last.
         self.pass_rounds()
         self.assertIsNone(self.value("shop.prices"))
 
@@ -713,9 +713,9 @@ class WritingTests(SourceCase):
         away = self.directory.rename(self.directory.with_name("away"))
         self.wait_for_problem()
         self.put("shop.prices", 3)
-        (away / "prices.yaml").unlink()
+        (away / "prices.yaml").rename(away / "costs.yaml")
         away.rename(self.directory)
-        self.wait_for_files({"prices.json": "3"})
+        self.wait_for_files({"costs.yaml": "tea: 2", "prices.json": "3"})
 
     def test_write_that_seemed_to_fail_does_not_undo_a_later_change(self):
         write = directory.DirectorySource.write
