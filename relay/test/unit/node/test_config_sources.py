@@ -412,6 +412,12 @@ class YamlVersionTests(SourceCase):
             self.put("hours", "day: Tuesday\nopen: no", format="yaml")
         self.assertEqual(self.value("hours"), {"day": "Monday", "open": False})
 
+    def test_edit_is_compared_with_an_entry_that_the_node_has_yet_to_apply(self):
+        keys = self.service.parts.key_store()
+        entry = msgspec.json.encode(StoredConfig("yaml", "open: no", {"open": False}))
+        self.patch(keys, "read_barrier", lambda: keys.execute(Txn((Put("relay.config.default/hours", entry),))))
+        self.assertRaises(BadBody, self.put, "hours", "open: no", format="yaml")
+
     def test_unchanged_file_keeps_its_stored_value(self):
         self.mirror_as_yaml_1_1()
         self.pass_rounds()
