@@ -18,7 +18,6 @@ from relay.core.auth.chain import (
 )
 from relay.core.auth.grant import check_configured_patterns
 from relay.core.http_hooks.endpoint import check_endpoint
-from relay.core.permissions import OWN_NAME, OWN_ROOM
 from relay.dialects.registry import ADMIN, PROXY
 from relay.errors import ConfigError
 from relay.http.origin import matches_any_site
@@ -124,8 +123,6 @@ def _check_http_hooks(config: Config) -> Iterator[str]:
     for index, hook in enumerate(config.http_hooks):
         yield from errors_from("", check_endpoint, hook, f"http_hooks[{index}]")
         yield from errors_from("", check_configured_patterns, hook.names, f"http_hooks[{index}].names")
-        if any(OWN_NAME in pattern or OWN_ROOM in pattern for pattern in hook.names):
-            yield f"http_hooks[{index}].names: placeholders work only in permissions; use * instead"
     if sum(hook.event == "refresh" for hook in config.http_hooks) > 1:
         yield "http_hooks: only one hook can have the event `refresh`"
 

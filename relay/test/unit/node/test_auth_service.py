@@ -27,6 +27,7 @@ from relay.test.support.fixtures.core import Core, FakePeer
 from relay.test.support.fixtures.credentials import ISSUER, token
 from relay.test.support.fixtures.logins import JWT
 from relay.test.support.fixtures.wamp_logins import WampLoginCase
+from relay.test.support.settings import ALL_PERMISSIONS
 from relay.wire import kinds
 from relay.wire.handshake import Hello
 
@@ -152,7 +153,9 @@ class TokenLifetimeTests(AssembledNodeCase):
 
 class OutdatedRevocationTests(AssembledNodeCase):
     def setUp(self):
-        self.service = self.build(jwt=[JWT], order=["jwt", "anonymous"])[AuthService]
+        self.service = self.build(jwt=[JWT], order=["jwt", "anonymous"], anonymous={"permissions": ALL_PERMISSIONS})[
+            AuthService
+        ]
         self.read = Deferred()
         self.service.await_revocations = lambda: self.read
 
@@ -252,7 +255,7 @@ class LocalAdminTests(AssembledNodeCase):
     """A client connects over plain TCP from the host of a node that has both tokens and anonymous access."""
 
     def may_issue_tokens(self, **hello):
-        node = self.build(jwt=[JWT], order=["jwt", "anonymous"])
+        node = self.build(jwt=[JWT], order=["jwt", "anonymous"], anonymous={"permissions": ALL_PERMISSIONS})
         peer = FakePeer()
         peer.transport = "tcp"
         session = SimpleNamespace(identity=node[AuthService].identify(Hello(**hello), peer), peer=peer)

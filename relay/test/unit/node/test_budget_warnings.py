@@ -21,8 +21,8 @@ def guests(**permissions):
 
 
 class SettingTests(SynchronousTestCase):
-    def test_no_version_of_the_defaults_has_a_budget(self):
-        self.assertIsNone(load_settings({"defaults_version": 1}, {}).user_budget)
+    def test_there_is_no_budget_by_default(self):
+        self.assertIsNone(load_settings({}, {}).user_budget)
 
     def test_variable_turns_it_on(self):
         config = load(None, {"RELAY_USER_BUDGET__CALLS_MAX": "7"})
@@ -57,8 +57,7 @@ class WarningTests(SynchronousTestCase):
         self.assertIn("16900 names", warnings_for(queue_limits={"queues_max": 20_000}))
 
     def test_queues_of_the_users_choice(self):
-        for permissions in ({"enqueue": ["jobs.*"]}, {"push": ["**"]}):
-            self.assertIn("jobs never expire", warnings_for(auth=guests(**permissions)))
+        self.assertIn("jobs never expire", warnings_for(auth=guests(enqueue=["jobs.*"])))
 
-    def test_push_that_does_not_imply_enqueue(self):
-        self.assertEqual(warnings_for(auth={"push_implies_enqueue": False, **guests(push=["**"])}), "")
+    def test_push_allows_no_queues(self):
+        self.assertEqual(warnings_for(auth=guests(push=["**"])), "")

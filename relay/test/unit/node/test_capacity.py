@@ -105,7 +105,7 @@ class DocumentTests(InProcessCase):
         self.wait(client.call("$config.put", {"name": f"a{number}", "text": "x" * 65_000, "format": "text"}))
 
     def test_readiness_check_does_not_name_the_realm(self):
-        self.start()
+        self.start(limits={"realm_documents_percent": 100})
         client = self.connect(realm="acme")
         for number in range(480):
             self.put(client, number)

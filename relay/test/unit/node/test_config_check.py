@@ -65,14 +65,10 @@ class SafeTests(SynchronousTestCase):
                     f"listeners[0].address: other machines can reach {address}, and anonymous sessions are allowed. "
                     "Listen on 127.0.0.1, set auth.anonymous.enabled: false, or confirm it with "
                     "auth.allow_anonymous: true, or for this listener alone with "
-                    "anonymous.access: public"
+                    "anonymous.access: public. If a plugin checks your logins, choose auth.anonymous.enabled: false, "
+                    "which keeps guests out even if the plugin is missing"
                 ],
             )
-
-    def test_refusal_names_the_remedy_for_a_plugins_logins(self):
-        auth = Auth(anonymous=Anonymous(beside_plugins=False))
-        (problem,) = problems(with_listeners(Listener(address="tcp:8000"), auth=auth))
-        self.assertIn("If a plugin checks your logins, choose auth.anonymous.enabled: false", problem)
 
     def test_loopback_and_unix_sockets_are_local(self):
         for address in (LOCAL, "tcp:1:interface=127.3.2.1", "tcp:1:localhost", "tcp6:1:interface=\\:\\:1", "unix:a"):

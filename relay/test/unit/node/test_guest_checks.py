@@ -9,11 +9,9 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cli.config_check import examine
 from relay.config import Config
-from relay.config.auth import EVERYTHING
 from relay.errors import ConfigError, Conflict
 from relay.node.checks.config import problems
 from relay.node.listeners import ListenersService
-from relay.node.workers.control_channel import config_from_fd, config_to_fd
 from relay.test.support.fixtures.in_process import InProcessCase
 from relay.test.support.fixtures.logins import JWT, LoginNode, identity_of, refusal_of
 from relay.test.support.settings import ALL_PERMISSIONS
@@ -124,17 +122,3 @@ class LoginTimeTests(SynchronousTestCase):
 
     def test_guest_who_escapes_the_rules_is_refused(self):
         self.assertIn("give them `permissions`", refusal_of(self.node.start_login(user="eve")))
-
-
-class WorkerTests(SynchronousTestCase):
-    def auth_of_worker(self, **auth):
-        return config_from_fd(config_to_fd(msgspec.convert({"auth": auth}, Config))).auth
-
-    def test_omitted_permissions_remain_the_default(self):
-        auth = self.auth_of_worker(procedures={"roles": [{"name": "staff"}]})
-        self.assertIs(auth.anonymous.permissions, EVERYTHING)
-        self.assertIs(auth.procedures.roles[0].permissions, EVERYTHING)
-
-    def test_written_permissions_remain_a_copy(self):
-        auth = self.auth_of_worker(anonymous={"permissions": ALL_PERMISSIONS})
-        self.assertIsNot(auth.anonymous.permissions, EVERYTHING)

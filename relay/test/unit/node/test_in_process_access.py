@@ -59,7 +59,7 @@ class PermissionTests(InProcessCase):
             self.assertRaises(errors.Denied, self.wait, self.connect(permissions=permissions).publish("news", ""))
 
     def test_narrower_identity_is_no_local_client(self):
-        self.start(auth={**GUESTS, "local_sys_topics": True}, store={"kind": "memory", "keys_api": "local"})
+        self.start(auth=GUESTS)
         client = self.connect(permissions={"call": ["**"], "subscribe": ["**"]})
         self.assertRaises(errors.Denied, self.wait, client.call("$raft.get", {"key": "a"}))
         self.assertRaises(errors.Denied, self.wait, client.subscribe("$SYS"))
@@ -74,12 +74,13 @@ class PermissionTests(InProcessCase):
         self.assertRaises(errors.Unsupported, self.wait, self.connect().refresh("token"))
 
     def test_may_be_the_authenticator(self):
-        self.start(auth={"procedures": {"authenticator": "app.login"}})
+        self.start(auth={"procedures": {"authenticator": "app.login", "roles": [{"name": "user", "permissions": {}}]}})
         self.wait(self.connect().register("app.login", lambda call: "user"))
         self.assertEqual(self.connect_outside(user="ann", password="secret").welcome.user, "ann")
 
     def test_authorizer_of_its_role_name_is_not_asked(self):
-        self.start(auth={**GUESTS, "procedures": {"authorizer": "app.allow", "authorized_roles": ["trusted"]}})
+        procedures = {"authorizer": "app.allow", "authorized_roles": ["trusted", "anonymous"]}
+        self.start(auth={**GUESTS, "procedures": procedures})
         self.wait(self.connect().publish("news", "hello"))
 
     def test_needs_no_entry_for_a_required_role(self):

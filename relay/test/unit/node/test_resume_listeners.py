@@ -13,11 +13,13 @@ from relay.test.support.fixtures.credentials import token
 from relay.test.support.fixtures.listener import ListenerHarness
 from relay.test.support.fixtures.logins import JWT
 from relay.test.support.fixtures.wamp_logins import WampLoginCase, service_in
+from relay.test.support.settings import ALL_PERMISSIONS
 from relay.wire import kinds
 
 API_KEY = "relay_" + "k" * 43
 PUBLIC_KEY = "A" * 43 + "="
-OPEN = {"anonymous": {"access": "public"}}
+OPEN = {"anonymous": {"access": "public", "permissions": ALL_PERMISSIONS}}
+ROLES = [{"name": name, "permissions": ALL_PERMISSIONS} for name in ("member", "staff")]
 
 
 class TwoListenersCase(WampLoginCase):
@@ -104,7 +106,7 @@ class NativeTests(TwoListenersCase):
         self.assertFalse(self.resumes_on("internal", local=False))
 
     def test_guest_moves_to_another_listener_with_guests_and_keeps_its_realm(self):
-        self.start({**OPEN, "realm": "staff"}, OPEN)
+        self.start({**OPEN, "realm": "staff"}, OPEN, anonymous={"any_realm": True})
         self.begin()
         self.assertTrue(self.resumes_on("public", local=False))
 
@@ -157,7 +159,7 @@ class WampTests(TwoListenersCase):
     def start_with_procedures(self, method, **procedures):
         """Start a node whose listeners have the given authenticator procedures for ``method``."""
         entries = [{"method": method, "procedure": name, "listeners": [label]} for label, name in procedures.items()]
-        self.start(OPEN, OPEN, wamp=service_in("default"), procedures={"authenticators": entries})
+        self.start(OPEN, OPEN, wamp=service_in("default"), procedures={"authenticators": entries, "roles": ROLES})
         for name in set(procedures.values()):
             self.provide(name, lambda *arguments: "member" if self.is_first_login() else None)
 
@@ -179,7 +181,7 @@ class WampTests(TwoListenersCase):
     def test_procedure_is_the_same_whether_or_not_its_realm_is_fixed(self):
         entry = {"method": "ticket", "procedure": "app.staff"}
         entries = [{**entry, "listeners": ["internal"]}, {**entry, "listeners": ["public"], "realm": "default"}]
-        self.start(wamp=service_in("default"), procedures={"authenticators": entries})
+        self.start(wamp=service_in("default"), procedures={"authenticators": entries, "roles": ROLES})
         self.provide("app.staff", lambda *arguments: "staff" if self.is_first_login() else None)
         self.assertTrue(self.resumes_in_public("ticket", "ann", "her ticket"))
 
@@ -187,7 +189,7 @@ class WampTests(TwoListenersCase):
         """Return whether a login moves to a listener with the same procedure, but without its ``default_role``."""
         entry = {"method": "ticket", "procedure": "app.staff"}
         entries = [{**entry, "listeners": ["internal"], "default_role": "staff"}, {**entry, "listeners": ["public"]}]
-        self.start(wamp=service_in("default"), procedures={"authenticators": entries})
+        self.start(wamp=service_in("default"), procedures={"authenticators": entries, "roles": ROLES})
         self.provide("app.staff", lambda *arguments: {"role": assigned_role} if self.is_first_login() else None)
         return self.resumes_in_public("ticket", "ann", "her ticket")
 

@@ -88,7 +88,7 @@ class WarningCase(InProcessCase):
 class PlaceTests(WarningCase):
     def setUp(self):
         super().setUp()
-        self.start(CardPlugin(), defaults_version=2, rooms={"classes": [f"{__name__}:CardRoom"]})
+        self.start(CardPlugin(), rooms={"classes": [f"{__name__}:CardRoom"]})
         self.client = self.wait(self.node.connect(user="ann"))
 
     def test_publication_is_sent_whole_with_one_warning(self):

@@ -201,12 +201,12 @@ class OwnSetUpTests(BridgeCase):
 
 class ExtraFieldTests(BridgeCase):
     def fields_of(self, **extra):
-        self.levels.configure(Log(extra_fields=True))
         self.log.warning("paid", extra=extra)
         added_by_trial = ("format", "isError", "message", "system", "time")
         return {name: value for name, value in self.entries[-1]["fields"].items() if name not in added_by_trial}
 
-    def test_fields_are_left_out_by_default(self):
+    def test_fields_can_be_left_out(self):
+        self.levels.configure(Log(extra_fields=False))
         self.log.warning("paid", extra={"order": 7})
         self.assertNotIn("order", self.entries[0].get("fields", {}))
 

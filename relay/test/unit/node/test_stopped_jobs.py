@@ -1,5 +1,7 @@
 """Tests that an orderly stop is not charged to the jobs that it cuts short."""
 
+from contextlib import suppress
+
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import deferLater
 from zope.interface import implementer
@@ -48,14 +50,7 @@ class PluginTests(StoppedJobCase):
     def close_pool(self):
         self.pool.errback(OSError("the pool is closed"))
 
-    def test_job_runs_until_the_plugin_has_stopped_by_default(self):
-        self.start_node()
-        self.begin_job(self.connect(), self.work, cancellable=True)
-        self.stop()
-        self.assertEqual(self.events, ["stop", "shutdown"])
-        self.assert_released()
-
-    def test_job_cleans_up_before_the_plugin_stops_in_version_1(self):
+    def test_job_cleans_up_before_the_plugin_stops(self):
         async def work(job):
             try:
                 await self.work(job)
@@ -63,15 +58,20 @@ class PluginTests(StoppedJobCase):
                 await deferLater(self.clock, 1)
                 self.events.append("cleaned up")
 
-        self.start_node(defaults_version=1)
+        self.start_node()
         self.begin_job(self.connect(), work)
         self.stop()
         self.assertEqual(self.events, ["shutdown", "cleaned up", "stop"])
         self.assert_released()
 
     def test_error_after_stop_has_begun_is_logged_but_not_counted(self):
+        async def outlast_the_cancellation(job):
+            with suppress(CancelledError):
+                await Deferred()
+            await self.pool
+
         self.start_node(self.close_pool)
-        self.begin_job(self.connect(), self.work)
+        self.begin_job(self.connect(), outlast_the_cancellation)
         self.stop()
         self.assertEqual(len(self.flushLoggedErrors(OSError)), 1)
         self.assert_released()

@@ -2,10 +2,12 @@
 
 from types import SimpleNamespace
 
+from msgspec.structs import replace
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import ChannelRule, Config
 from relay.config.history import ChannelHistory
+from relay.config.sessions import StoredSessions
 from relay.node.redis.missed_channels import MissedChannels
 from relay.test.support.clusters.stored_session_case import StoredSessionCase
 from relay.test.support.fixtures.mqtt import CONNACK
@@ -19,6 +21,8 @@ NEW_SESSION = (CONNACK, 0, 0)
 class TrimmedChannelTests(StoredSessionCase):
     def connack_after_trimming(self, channel):
         self.begin()
+        for core in self.all.cores.values():
+            core.hub.reconfigure(replace(core.hub.config, stored_sessions=StoredSessions(discard_after_gap=True)))
         self.subscribe_and_disconnect("ann", node=1)
         MissedChannels(self.all.cores[1].hub, catalog=None, subscriber=None).report_trimmed(("default", channel))
         return self.connected(1, "ann", clean=False).welcome

@@ -1,4 +1,4 @@
-"""Tests the logins of a whole node with ``defaults_version: 1``, and what it tells those whom it refuses."""
+"""Tests the logins of a whole node, and what it tells those whom it refuses."""
 
 from pathlib import Path
 
@@ -26,39 +26,40 @@ class Directory:
         return None
 
 
-class NewestLoginTests(InProcessCase):
+class DefaultLoginTests(InProcessCase):
     def log_in(self, **claims):
         token = jwt.encode(claims, self.service.config.auth.jwt[0].secret) if claims else ""
         return self.service.parts[AuthService].identify(Hello(token=token), FakePeer())
 
     def test_credential_without_permissions_is_told_the_remedy(self):
-        self.start(defaults_version=1, auth={"jwt": [JWT]})
+        self.start(auth={"jwt": [JWT]})
         permissions = self.log_in(sub="ann", exp=YEAR_2100).permissions
         error = self.assertRaises(Denied, require, permissions, "publish", "channel", "news")
         self.assertIn("List it under `publish` in the `permissions`", str(error))
 
     def test_token_must_expire(self):
-        self.start(defaults_version=1, auth={"jwt": [JWT]})
+        self.start(auth={"jwt": [JWT]})
         self.assertRaises(Unauthenticated, self.log_in, sub="ann")
 
     def test_push_allows_no_queue(self):
-        self.start(defaults_version=1, auth={"jwt": [JWT]})
+        self.start(auth={"jwt": [JWT]})
         identity = self.log_in(sub="ann", exp=YEAR_2100, permissions={"push": ["**"]})
         self.assertFalse(identity.permissions.allows("enqueue", "mails"))
 
     def test_issuer_of_a_test_allows_queues(self):
-        settings = for_test({"defaults_version": 1}, {}, Path("data"), (0, 0), "key")
-        self.start(defaults_version=1, auth=settings["auth"])
+        settings = for_test({}, {}, Path("data"), (0, 0), "key")
+        self.start(auth=settings["auth"])
         self.assertTrue(self.log_in(sub="ann", exp=YEAR_2100).permissions.allows("enqueue", "mails"))
 
     def test_plugin_keeps_guests_out(self):
-        self.start(Directory(), defaults_version=1, auth={}, listeners=[{"address": "127.0.0.1:0"}])
+        self.start(Directory(), auth={}, listeners=[{"address": "127.0.0.1:0"}])
         self.assertRaises(Unauthenticated, self.log_in)
 
-    def test_authenticator_keeps_unrestricted_guests_out(self):
-        self.start(defaults_version=1, auth={"allow_anonymous": True, "procedures": {"authenticator": "app.decide"}})
-        self.assertRaises(Unauthenticated, self.log_in)
+    def test_guests_of_a_test_keep_their_default_in_a_project_without_logins(self):
+        settings = for_test({"auth": {"allow_anonymous": True}}, {}, Path("data"), (0, 0), "key")
+        self.start(auth=settings["auth"])
+        self.assertTrue(self.log_in().permissions.allows("publish", "news"))
 
     def test_client_in_the_node_may_enqueue(self):
-        self.start(defaults_version=1)
+        self.start()
         self.assertEqual(self.wait(self.connect().enqueue("mails", 1)).offset, 1)
