@@ -11,10 +11,11 @@ from relay.interfaces import IRelayPlugin
 from relay.node.auth import AuthService
 from relay.test.support.fixtures.core import FakePeer
 from relay.test.support.fixtures.in_process import InProcessCase
-from relay.test.support.fixtures.logins import JWT
+from relay.test.support.fixtures.token import SECRET
 from relay.testing.settings import for_test
 from relay.wire.handshake import Hello
 
+ISSUER = {"algorithms": ["HS256"], "secret": SECRET}
 YEAR_2100 = 4_102_444_800
 
 
@@ -32,17 +33,17 @@ class DefaultLoginTests(InProcessCase):
         return self.service.parts[AuthService].identify(Hello(token=token), FakePeer())
 
     def test_credential_without_permissions_is_told_the_remedy(self):
-        self.start(auth={"jwt": [JWT]})
+        self.start(auth={"jwt": [ISSUER]})
         permissions = self.log_in(sub="ann", exp=YEAR_2100).permissions
         error = self.assertRaises(Denied, require, permissions, "publish", "channel", "news")
         self.assertIn("List it under `publish` in the `permissions`", str(error))
 
     def test_token_must_expire(self):
-        self.start(auth={"jwt": [JWT]})
+        self.start(auth={"jwt": [ISSUER]})
         self.assertRaises(Unauthenticated, self.log_in, sub="ann")
 
     def test_push_allows_no_queue(self):
-        self.start(auth={"jwt": [JWT]})
+        self.start(auth={"jwt": [ISSUER]})
         identity = self.log_in(sub="ann", exp=YEAR_2100, permissions={"push": ["**"]})
         self.assertFalse(identity.permissions.allows("enqueue", "mails"))
 
@@ -52,7 +53,7 @@ class DefaultLoginTests(InProcessCase):
         self.assertTrue(self.log_in(sub="ann", exp=YEAR_2100).permissions.allows("enqueue", "mails"))
 
     def test_plugin_keeps_guests_out(self):
-        self.start(Directory(), auth={}, listeners=[{"address": "127.0.0.1:0"}])
+        self.start(Directory(), auth={}, listeners=[{"address": "tcp:0:interface=127.0.0.1"}])
         self.assertRaises(Unauthenticated, self.log_in)
 
     def test_guests_of_a_test_keep_their_default_in_a_project_without_logins(self):

@@ -10,8 +10,9 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.cli.config_check import examine
 from relay.config import Config
 from relay.node.checks.warnings import notes
-from relay.test.support.fixtures.logins import JWT
+from relay.test.support.fixtures.token import SECRET
 
+ISSUER = {"algorithms": ["HS256"], "secret": SECRET}
 STRICT = {"authenticator": "app.decide"}
 STAFF = {"name": "staff", "permissions": {"subscribe": ["news"]}}
 
@@ -31,18 +32,18 @@ class OmittedPermissionTests(SynchronousTestCase):
         return [note for note in found if "may do nothing" in note]
 
     def test_omitted_permissions(self):
-        (note,) = self.check(JWT)
+        (note,) = self.check(ISSUER)
         self.assertIn("auth.jwt[0]: without `permissions`", note)
 
     def test_written_permissions_may_be_empty(self):
-        self.assertEqual(self.check(JWT | {"permissions": {}}), [])
+        self.assertEqual(self.check(ISSUER | {"permissions": {}}), [])
 
     def test_many_users_make_one_warning(self):
         (note,) = notes_on_permissions(static=[{"name": "ann", "password_scrypt": "hash"}] * 100)
         self.assertIn("auth.static[2] and 97 more", note)
 
     def test_sections_that_admit_no_users(self):
-        self.assertEqual(self.check(JWT | {"token_kind": "subscription"}, redis={"users": {}}), [])
+        self.assertEqual(self.check(ISSUER | {"token_kind": "subscription"}, redis={"users": {}}), [])
 
 
 class RefusedLoginTests(SynchronousTestCase):

@@ -1,6 +1,6 @@
 """Tests that an orderly stop is not charged to the jobs that it cuts short."""
 
-from contextlib import suppress
+import contextlib
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import deferLater
@@ -66,7 +66,7 @@ class PluginTests(StoppedJobCase):
 
     def test_error_after_stop_has_begun_is_logged_but_not_counted(self):
         async def outlast_the_cancellation(job):
-            with suppress(CancelledError):
+            with contextlib.suppress(CancelledError):
                 await Deferred()
             await self.pool
 
