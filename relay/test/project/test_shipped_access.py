@@ -7,7 +7,9 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config
 from relay.config.loader.load import review
-from relay.node.checks.guards.report import guard_warnings
+from relay.node.checks.guards.report import guard_problems, guard_warnings
+from relay.node.checks.guests import check_guests
+from relay.node.checks.published_directories import check_published_directories
 from relay.test.support.doc_samples import pages, samples
 from relay.test.support.paths import DEPLOY, EXAMPLES, ROOT
 
@@ -42,7 +44,8 @@ class ShippedAccessTests(SynchronousTestCase):
                 key["hash"] = f"sha256${index:064}"  # The real ones are filled in at installation.
             path.write_text(yaml.safe_dump(settings))
             config, *_ = review(str(path), {})
-            warnings += [f"{place}: {text}" for text in guard_warnings(config)]
+            checks = (guard_warnings, guard_problems, check_guests, check_published_directories)
+            warnings += [f"{place}: {text}" for check in checks for text in check(config)]
         self.assertEqual(warnings, [])
 
     def test_every_order_reaches_passwords(self):
