@@ -10,6 +10,7 @@ auth:
   jwt:
     - algorithms: [HS256]
       secret: {env: TOKEN_KEY}
+      permissions: {}             # each token brings its own
 
 api:
   keys:

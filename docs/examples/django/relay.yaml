@@ -12,6 +12,7 @@ auth:
   jwt:                                        # the worker, whose tokens carry their own permissions
     - algorithms: [HS256]
       secret: {env: TOKEN_KEY}
+      permissions: {}
   http:                                       # browsers
     - url: http://127.0.0.1:8000/relay/login
       cookies: [sessionid]
