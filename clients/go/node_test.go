@@ -121,6 +121,11 @@ type node struct {
 
 func newNode(dir string, settings object) *node {
 	n := &node{dir: dir, stream: freeAddress(), web: freeAddress()}
+	everything := object{}
+	for _, action := range strings.Fields("publish subscribe presence call register push enqueue consume manage") {
+		everything[action] = []string{"**"}
+	}
+	issuer := object{"algorithms": []string{"HS256"}, "secret": jwtSecret, "leeway_s": 0, "permissions": everything}
 	n.config = object{
 		"data": filepath.Join(dir, "data"),
 		"listeners": []object{
@@ -129,8 +134,8 @@ func newNode(dir string, settings object) *node {
 		},
 		"auth": object{
 			"allow_anonymous": true,
-			"anonymous":       object{"names": true},
-			"jwt":             []object{{"algorithms": []string{"HS256"}, "secret": jwtSecret, "leeway_s": 0}},
+			"anonymous":       object{"names": true, "permissions": everything},
+			"jwt":             []object{issuer},
 		},
 		"timing": object{"drain_s": 0, "unready_s": 0, "heartbeat_s_min": 0.1},
 		"channels": []object{

@@ -8,6 +8,7 @@ import time
 from typing import Any
 
 import attrs
+import msgspec
 from twisted.internet.defer import Deferred
 
 from relay.admin.metrics import MetricsEndpoint
@@ -77,7 +78,7 @@ class ClientNode:
     def _identify(self, hello: Hello, peer: IPeer) -> Identity:
         if isinstance(hello, Decoy) or (hello.user == "tokened" and hello.token != self.token):
             raise Unauthenticated("the token is not good")
-        permit = self.permit if hello.user == "limited" else EVERYTHING
+        permit = self.permit if hello.user == "limited" else msgspec.structs.replace(EVERYTHING, bind=("{user}",))
         return Identity(hello.user, hello.realm or "default", permissions_for(permit, hello.user), "test")
 
     async def start(self, tls: bool = False) -> None:
