@@ -19,8 +19,6 @@ from urllib.parse import urlencode
 import jwt
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.config.imports.versions import with_defaults_version
-from relay.config.loader.versioned_defaults import NEWEST_VERSION
 from relay.test.support.fixtures.crossbar import ACTIONS, WebSocketClient, endpoint, import_router, role, rule
 from relay.test.support.samples.wamp_codes import (
     ABORT,
@@ -91,11 +89,13 @@ def bridge(kind, **options):
 
 def import_shop(node, dynamic_port, guest_port):
     """Give ``node`` the imported configuration, and return the notes."""
-    (node.folder / "index.html").write_text("the page")
+    public = node.folder / "public"
+    public.mkdir()
+    (public / "index.html").write_text("the page")
     (node.folder / "backend.py").write_text(BACKEND)
     paths = {
-        "/": {"type": "static", "directory": "."},
-        "assets": {"type": "static", "directory": "."},
+        "/": {"type": "static", "directory": "public"},
+        "assets": {"type": "static", "directory": "public"},
         "ws": {"type": "websocket", "auth": STATIC, "cookie": {}},
         "publish": bridge("publisher"),
         "call": bridge("caller"),
@@ -113,11 +113,10 @@ def import_shop(node, dynamic_port, guest_port):
     settings, notes = import_router(
         node.folder, realms=REALMS, transports=transports, components=[backend], options={"pythonpath": ["."]}
     )
-    settings, _ = with_defaults_version(settings, NEWEST_VERSION)
     settings["listeners"][0]["http"]["api"] = True
     settings["listeners"][0]["wamp"]["http_bridges"][-1]["origins"] = []
     settings["listeners"][2]["protocols"].append("http")
-    settings["listeners"][2]["http"] = {"files": str(node.folder)}
+    settings["listeners"][2]["http"] = {"files": str(public)}
     settings["listeners"][3]["address"] = f"tcp:{node.stream}:interface=127.0.0.1"
     node.config |= settings | {"api": {"this_machine": "admin"}}
     node.environment["COMPONENT_1_SECRET"] = "the component's"

@@ -16,7 +16,7 @@ from relay.test.support.servers.node_process import NodeProcess
 
 SECRET = "backend's"
 AUTH: dict[str, Any] = {
-    "wamp": [{"name": "backend", "secret": SECRET}],
+    "wamp": [{"name": "backend", "secret": SECRET, "permissions": {"register": ["com.example.**"]}}],
     "procedures": {
         "authenticator": "com.example.authenticate",
         "authorizer": "com.example.authorize",

@@ -50,7 +50,8 @@ class RegistryCase(SourceNodesCase):
         self.server = server
         sources = [
             {"registry_prefix": "/shop", "prefix": "shop", "writable": True},
-            {"registry_prefix": "/fixed/", "prefix": "fixed"},
+            # Its only key gets hidden, and the guard against empty sources must not be what keeps that entry.
+            {"registry_prefix": "/fixed/", "prefix": "fixed", "allow_empty": True},
         ]
         registry = {
             "kind": server.kind,

@@ -16,11 +16,13 @@ from relay.test.support.polling import until, when_available
 from relay.test.support.servers.node_process import NodeProcess, merged
 from relay.test.support.servers.redis_cluster import RedisClusterProcesses
 from relay.test.support.servers.redis_process import RedisProcess
+from relay.test.support.settings import ALL_PERMISSIONS
 
 SETTINGS = {
     "store": {"kind": "redis"},
     "redis": {"password": "PASSWORD", "silent_s": 3, "unready_after_s": 2},
-    "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}]},
+    "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": ALL_PERMISSIONS}]},
+    "stored_sessions": {"discard_after_gap": True},
     "channels": [
         {"pattern": "*.kept.*", "history": {"kind": "redis", "messages_max": 3}},
         {"pattern": "*.small.*", "history": {"kind": "redis", "bytes_max": 2000}},

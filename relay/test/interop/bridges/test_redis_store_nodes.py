@@ -32,9 +32,11 @@ from relay.test.support.servers import forking
 from relay.test.support.servers.node_process import NodeProcess, inherited, mark_as_upgraded
 from relay.test.support.servers.redis_process import RedisProcess, linked
 from relay.test.support.servers.server_process import ServerProcess, is_listening
+from relay.test.support.settings import ALL_PERMISSIONS
 from relay.util.ports import free_port
 
 SECRET = "only-for-this-test-" + "x" * 32
+PERMISSIONS = ALL_PERMISSIONS | {"call": ["**", "$raft.**"]}
 QUEUES = [f"jobs.{number}" for number in range(12)]
 """Enough queues that every node runs some."""
 
@@ -109,7 +111,7 @@ class NodeTests(SynchronousTestCase):
         config = {
             "store": {"kind": store, "realm_bytes_max": realm_bytes_max},
             "redis": {"address": self.redis.address, "username": "relay", "password": "PASSWORD", "silent_s": 3},
-            "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}]},
+            "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": PERMISSIONS}]},
             "api": {"this_machine": "admin"},
             "channels": [{"pattern": "kept.*", "history": {"kind": "durable"}}],
             "schedules": [{"name": "once", "cron": self.cron, "queue": "cron", "missed_s": 1800}],

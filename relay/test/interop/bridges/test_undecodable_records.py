@@ -23,6 +23,7 @@ from relay.test.support.fixtures.mqtt_socket import MqttSocket
 from relay.test.support.polling import until
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.servers.redis_process import RedisProcess
+from relay.test.support.settings import ALL_PERMISSIONS
 from relay.wire.job_tracking import TRACKING_LABEL
 
 MARK = "tobedamaged"
@@ -31,7 +32,7 @@ GARBAGE = b"\xc1"
 SECRET = "s" * 32
 API_KEY = "relay_" + "k" * 43
 SETTINGS = {
-    "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}]},
+    "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": ALL_PERMISSIONS}]},
     "api": {"keys": [{"name": "operator", "role": "admin", "hash": hash_of(API_KEY)}]},
     "channels": [{"pattern": "news", "history": {"kind": "durable"}}],
     "schedules": [{"name": name, "cron": "@yearly", "queue": "yearly"} for name in (MARK, "intact")],

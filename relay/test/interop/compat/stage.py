@@ -7,6 +7,7 @@ import contextlib
 import itertools
 import json
 import ssl
+import time
 import urllib.error
 import urllib.request
 from collections.abc import Awaitable, Callable, Iterable
@@ -103,7 +104,7 @@ async def failure(action: Awaitable[object]) -> BaseException:
 
 def token(user: str, *channels: str) -> str:
     """Return a token that logs ``user`` in and subscribes to ``channels``."""
-    return jwt.encode({"sub": user, "subscriptions": list(channels)}, SECRET, "HS256")
+    return jwt.encode({"sub": user, "subscriptions": list(channels), "exp": time.time() + 3600}, SECRET, "HS256")
 
 
 class Stage(contextlib.AsyncExitStack):

@@ -40,7 +40,6 @@ ROUNDS = 12
 EVENTS_PER_ROUND = 3
 PAUSE_S = 0.002
 SETTINGS = {
-    "defaults_version": 2,
     "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}]},
     "majula": {"node": "relay"},
     "channels": [{"pattern": "kept.*", "history": {"kind": "durable"}}],
@@ -157,7 +156,9 @@ class RepliesTestsMixin:
         for node in self.nodes:
             self.stack.callback(node.close)
             node.teleport = self.add_listener(node, "teleport", teleport={"version": 7, "auth": True})
-            node.majula = self.add_listener(node, "majula", "http", http={"files": str(node.folder)})
+            public = node.folder / "public"
+            public.mkdir()
+            node.majula = self.add_listener(node, "majula", "http", http={"files": str(public)})
             node.start()
         self.node = self.nodes[0]
 

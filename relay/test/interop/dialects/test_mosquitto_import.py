@@ -9,8 +9,6 @@ from contextlib import ExitStack
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config.imports import mosquitto
-from relay.config.imports.versions import with_defaults_version
-from relay.config.loader.versioned_defaults import NEWEST_VERSION
 from relay.test.support.fixtures.mqtt import V5, connect, publish, subscribe
 from relay.test.support.fixtures.mqtt_socket import CONNACK, PUBACK, SUBACK, TIMEOUT_S, MqttSocket
 from relay.test.support.servers.broker_process import MosquittoProcess
@@ -87,7 +85,6 @@ class DifferentialTests(SynchronousTestCase):
         original = {filters: allowed(broker.port, filters) for filters in FILTER_SETS}
         broker.end()
         config, _ = mosquitto.convert(str(broker.folder / "mosquitto.conf"))
-        config, _ = with_defaults_version(config, NEWEST_VERSION)
         node = NodeProcess()
         self.addCleanup(node.close)
         config["listeners"][0]["address"] = f"tcp:{broker.secure_port}:interface=127.0.0.1"
