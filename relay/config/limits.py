@@ -144,7 +144,8 @@ class Limits(Section, frozen=True, kw_only=True):
         Meta(
             ge=1,
             le=100,
-            description="share of the keys, by number and by size, that one realm's `$config` documents may take",
+            description="share of the keys, by number and by size, that one realm's `$config` documents may take; "
+            "100 suits a node with one realm",
         ),
     ] = 10
     detached_sessions_max: Annotated[

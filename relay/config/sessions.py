@@ -33,9 +33,9 @@ class StoredSessions(Section, frozen=True, kw_only=True):
     discard_after_gap: Annotated[
         bool,
         Meta(
-            description="in a cluster or with the Redis store, a session that has missed messages is discarded with "
-            "its remaining ones at its next login, which tells its client; false: it continues, and the node logs "
-            "a warning"
+            description="in a cluster or with the Redis store, discard a session that has missed messages at its next "
+            "login, with its remaining ones, which tells its client to start afresh; false: it continues, and the "
+            "node logs a warning"
         ),
     ] = False
     require_replication: Annotated[

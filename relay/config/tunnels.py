@@ -74,7 +74,7 @@ class Tunnels(Section, frozen=True, kw_only=True):
         Seconds,
         Meta(
             description="for this long after the node starts, or another one with tunnels stops or is lost, a host "
-            "whose tunnel may reopen gets 503 instead of 404"
+            "whose tunnel may reopen gets 503 instead of 404; 0: always 404"
         ),
     ] = 15.0
     clients_max: Annotated[Positive, Meta(description="clients with tunnels, on the node")] = 1000

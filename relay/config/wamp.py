@@ -84,15 +84,16 @@ class Wamp(Section, frozen=True, kw_only=True):
     uris: Annotated[
         Literal["escaped", "verbatim"],
         Meta(
-            description="how URIs map to names. `escaped`: `%`, `*` and a leading `$` become `%25`, `%2A` and `%24`, "
-            "so clients cannot use a name with `%2E`. `verbatim`: the URI is the name, as in permissions"
+            description="how URIs map to names. `verbatim`: the URI is the name, as in permissions. `escaped`, for "
+            "Crossbar's URIs: `%`, `*` and a leading `$` become `%25`, `%2A` and `%24`, so clients cannot use a name "
+            "with `%2E`. Authorizers, rules and components use `escaped` only if every listener has it"
         ),
     ] = "verbatim"
     strict_map_keys: Annotated[
         bool,
         Meta(
             description="do not send autobahn-python a MessagePack map whose keys are neither strings nor bytes, which "
-            "disconnects it unless it uses u-msgpack"
+            "would disconnect it; false: send such maps, which it can read if it uses u-msgpack"
         ),
     ] = True
     cookie: Annotated[LoginCookie | None, Meta(description="remember logins by cookie; null: no")] = None
