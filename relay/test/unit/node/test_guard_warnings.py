@@ -6,9 +6,11 @@ import msgspec
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config
+from relay.errors import ConfigError
 from relay.node.checks.config import problems, problems_with_plugins
 from relay.node.checks.guards.report import guard_problems, guard_warnings
 from relay.node.checks.warnings import notes
+from relay.test.support.fixtures.in_process import InProcessCase
 
 ANN = {"name": "ann", "password_scrypt": "hash"}
 KEY_USER = {"name": "ann", "key": "A" * 43 + "="}
@@ -425,6 +427,19 @@ class UnaskedAuthorizerTests(SynchronousTestCase):
     def test_token_may_bring_the_role(self):
         issuer = {**ISSUER, "authrole_claim": "group"}
         self.assertEqual(self.problems(jwt=[issuer], procedures=authorizing("guest")), [])
+
+
+class ReloadTests(InProcessCase):
+    def assert_reload_is_refused(self, text, **auth):
+        self.start()
+        with self.assertRaisesRegex(ConfigError, text):
+            self.reload(auth={"allow_anonymous": True, **auth})
+
+    def test_mistaken_exception(self):
+        self.assert_reload_is_refused("staff.>", **permitting(publish=["**"], deny={"publish": ["staff.>"]}))
+
+    def test_authorizer_that_checks_nobody(self):
+        self.assert_reload_is_refused("no authorizer or rule is ever asked", procedures=authorizing("staff"))
 
 
 class MissingRoleTests(GuardCase):
