@@ -55,13 +55,14 @@ GO_MIN: Final = (1, 25)
 def serving(second: bool = False) -> Iterator[NodeProcess]:
     """Run the node for ``ROWS``, or the one for ``SECOND_ROWS``."""
     user, password = with_teleport.PASSWORD
+    password_hash = hash_password(password, os.urandom(16), n=1024).line()
     auth = {
         "order": ["static", "jwt", "anonymous"],
         "anonymous": {"names": True, "permissions": ALL_PERMISSIONS},
         "allow_anonymous": True,  # a gate's clients count as remote
-        "static": [{"name": user, "password_scrypt": hash_password(password, os.urandom(16), n=1024).line()}],
+        "static": [{"name": user, "password_scrypt": password_hash, "permissions": ALL_PERMISSIONS}],
         "jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": ALL_PERMISSIONS}],
-        "janus": {"key": with_fabrica.ACCOUNT_KEY.decode()},
+        "janus": {"key": with_fabrica.ACCOUNT_KEY.decode(), "permissions": ALL_PERMISSIONS},
     }
     key = {"name": "back end", "hash": f"sha256${hashlib.sha256(API_KEY.encode()).hexdigest()}", "role": "operate"}
     node = NodeProcess(

@@ -44,7 +44,7 @@ SETTINGS = {
         "order": ["jwt", "anonymous"],
         "anonymous": {"names": True, "permissions": ALL_PERMISSIONS},
         "jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": ALL_PERMISSIONS}],
-        "janus": {"key": ACCOUNT_KEY.decode()},
+        "janus": {"key": ACCOUNT_KEY.decode(), "permissions": ALL_PERMISSIONS},
     },
     "api": {
         "keys": [{"name": "tests", "hash": f"sha256${hashlib.sha256(API_KEY.encode()).hexdigest()}", "role": "admin"}]

@@ -7,6 +7,7 @@ import functools
 import os
 import subprocess
 import sys
+import time
 
 import jwt
 from twisted.trial.unittest import SynchronousTestCase
@@ -24,7 +25,7 @@ from relay.util.ports import free_port
 AUTH = {
     "jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": ALL_PERMISSIONS}],
     "order": ["static", "jwt", "anonymous"],
-    "anonymous": {"names": True, "permissions": ALL_PERMISSIONS},
+    "anonymous": {"names": True, "permissions": ALL_PERMISSIONS | {"subscribe": ["**", "$SYS.**"]}},
 }
 PROGRAM_S = 90
 
@@ -45,7 +46,7 @@ def node() -> NodeProcess:
 
 
 def ticket() -> str:
-    return jwt.encode({"sub": "joe"}, SECRET, "HS256")
+    return jwt.encode({"sub": "joe", "exp": time.time() + 3600}, SECRET, "HS256")
 
 
 class MqttClientTests(SynchronousTestCase):

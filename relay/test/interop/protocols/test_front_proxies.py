@@ -8,6 +8,7 @@ import os
 import re
 import socket
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
 from functools import partial
@@ -92,7 +93,7 @@ class ProxyTests(ProxyTestCase):
         self.assertIn(b'"goodbye"', stranger)
         self.assertIn(b"only clients on its own machine", stranger)
         user = f"user{port}"
-        token = jwt.encode({"sub": user}, SECRET, "HS256")
+        token = jwt.encode({"sub": user, "exp": time.time() + 3600}, SECRET, "HS256")
         for forged in ({}, {"X-Forwarded-For": "203.0.113.7"}):
             self.assertIn(b'"welcome"', self.welcome(port, f'{{"token":"{token}"}}', **forged))
         begun = re.findall(f"of '{user}' in default begins: shop over ws .* from (.*)", self.node.log)
@@ -166,7 +167,7 @@ class RollingRestartTests(ProxyTestCase):
         config = {
             "store": {"kind": "redis"},
             "redis": {"address": redis.address},
-            "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}]},
+            "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": ALL_PERMISSIONS}]},
             "api": {"keys": [{"name": "backend", "role": "publish", "hash": f"sha256${key_hash}"}]},
             "channels": [{"pattern": "lobby", "history": {}}],
             # These clients never resume, so a long wait for their sessions to migrate would only slow the test.
@@ -189,7 +190,7 @@ class RollingRestartTests(ProxyTestCase):
         """Log in repeatedly, and return the answers. The WebSockets stay open, as those of pages do."""
         answers = []
         while wait([restart], timeout=0.2).not_done:
-            token = jwt.encode({"sub": f"user{len(answers)}"}, SECRET, "HS256")
+            token = jwt.encode({"sub": f"user{len(answers)}", "exp": time.time() + 3600}, SECRET, "HS256")
             answers.append(self.welcome(self.port, f'{{"token":"{token}"}}'))
         return answers
 

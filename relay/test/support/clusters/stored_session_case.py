@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
+from msgspec.structs import replace
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config._permit_sections import DeniedChannels
 from relay.config.auth import Permit
+from relay.config.sessions import StoredSessions
 from relay.test.support.clusters.whole_cluster import WholeCluster
 from relay.test.support.fixtures.mqtt import CONFIG, PUBACK, MqttClient, MqttNode, Published, ack, publish, subscribe
 
@@ -17,10 +19,11 @@ PUBCOMP = 0x70
 
 
 class StoredSessionCase(SynchronousTestCase):
-    """Three nodes; ``bob`` is a client of node 2."""
+    """Three nodes; ``bob`` is a client of node 2. They discard a session that has a gap, so its CONNACK shows that."""
 
     def begin(self, **more: Any) -> None:
-        self.all = WholeCluster(self.mktemp(), CONFIG, **more)
+        config = replace(CONFIG, stored_sessions=StoredSessions(discard_after_gap=True))
+        self.all = WholeCluster(self.mktemp(), config, **more)
         self.addCleanup(self.all.close)
         self.bob = self.connected(2, "bob")
 

@@ -30,7 +30,8 @@ class JournalCase(Qos2Case):
 
     def configure(self, **settings):
         for core in self.all.cores.values():
-            core.hub.reconfigure(structs.replace(core.hub.config, stored_sessions=StoredSessions(**settings)))
+            section = structs.replace(core.hub.config.stored_sessions, **settings)
+            core.hub.reconfigure(structs.replace(core.hub.config, stored_sessions=section))
 
     def read_journal(self):
         pages = []
@@ -422,8 +423,8 @@ class SessionPresentTests(JournalCase):
         self.assertEqual(self.delivered, [b"1", b"2"])
         self.assertIn("session of 'ann' may have missed publications", "".join(map(formatEvent, events)))
 
-    def test_session_can_keep_its_messages_after_the_journal_was_lost(self):
-        self.configure(discard_after_gap=False)
+    def test_session_keeps_its_messages_by_default_after_the_journal_was_lost(self):
+        self.configure(discard_after_gap=StoredSessions().discard_after_gap)
         self.assert_continues_after(lambda: self.all.slots.nodes[2].history.purge(*JOURNAL, self.assertIsNone))
 
     def test_damaged_entry_costs_a_session_no_other_message(self):

@@ -9,7 +9,6 @@ from msgspec import structs
 from relay.cluster.feature_level import FeatureLevel
 from relay.cluster.slots.manager import SlotGroup
 from relay.cluster.slots.sessions import LINKING_S, SlotSessions
-from relay.config.sessions import StoredSessions
 from relay.core.sessions.migration.incoming import IncomingMigration
 from relay.core.sessions.will_confirmations import WAIT_S_MAX
 from relay.dialects.mqtt.codec import SESSION_EXPIRY
@@ -30,8 +29,8 @@ PUBREL = 0x62
 WILL = ("status", b"gone", 1, False)
 
 
-def require_replication(core):
-    settings = StoredSessions(require_replication=True)
+def waive_replication(core):
+    settings = structs.replace(core.hub.config.stored_sessions, require_replication=False)
     core.hub.reconfigure(structs.replace(core.hub.config, stored_sessions=settings))
 
 
@@ -298,7 +297,6 @@ class JoiningTests(StoredSessionCase):
     def test_required_replication_refuses_a_session_until_every_node_was_seen(self):
         self.stay_at_level_0()
         self.restart_without_node_3()
-        require_replication(self.all.cores[1])
         ann = MqttNode(core=self.all.cores[1]).client("ann", clean=False)
         self.all.run(LINKING_S + 1)
         self.assertNotIn((CONNACK, 0, 0), ann.receive())
@@ -310,6 +308,7 @@ class JoiningTests(StoredSessionCase):
         """The absent node might run an earlier release, which could not apply the session's log entry."""
         self.stay_at_level_0()
         self.restart_without_node_3()
+        waive_replication(self.all.cores[1])
         self.subscribe_and_disconnect()
         self.all.run(3)
         self.assertFalse(self.all.orphans[2].any_stored)
@@ -377,6 +376,7 @@ class WillTests(StoredSessionCase):
         self.assertEqual(self.all.until(client.receive, 0.5)[0][0], RESULT)
 
     def test_ping_does_not_overtake_the_events_that_wait_behind_a_testament(self):
+        waive_replication(self.all.cores[1])
         client = WampNode(self.all.cores[1]).client(resumable=True)
         client.send(SUBSCRIBE, 1, {}, "news")
         self.all.until(client.pong)
@@ -388,11 +388,9 @@ class WillTests(StoredSessionCase):
         self.assertEqual(([message[0] for message in messages], client.pings), ([RESULT, EVENT], 1))
 
     def test_required_replication_confirms_a_stored_will(self):
-        require_replication(self.all.cores[1])
         self.assertEqual(self.all.until(self.start_connecting().receive), [(CONNACK, 0, 0)])
 
     def test_required_replication_refuses_a_will_without_a_majority(self):
-        require_replication(self.all.cores[1])
         watcher = self.connected(1, "watcher")
         self.exchange(watcher, subscribe(1, "status"))
         self.all.kill(2)
@@ -403,7 +401,6 @@ class WillTests(StoredSessionCase):
         self.assertFalse(watcher.ended)
 
     def test_required_replication_confirms_no_will_whose_write_stalls(self):
-        require_replication(self.all.cores[1])
         eve = self.native_client()
         eve.receive()
         self.stall_writes()
@@ -412,7 +409,6 @@ class WillTests(StoredSessionCase):
         self.assertNotIn(kinds.REPLY, [message.kind for message in eve.receive()])
 
     def test_required_replication_confirms_no_testament_whose_write_stalls(self):
-        require_replication(self.all.cores[1])
         self.stall_writes()
         client = self.add_testament(resumable=True)
         self.all.until(lambda: not self.all.cores[1].hub.sessions)
@@ -420,7 +416,6 @@ class WillTests(StoredSessionCase):
 
     def test_required_replication_refuses_only_new_sessions_while_the_store_is_full(self):
         core = self.all.cores[1]
-        require_replication(core)
         bob = self.connected(1, "bob", clean=False)
         self.patch(SlotSessions, "change", lambda self, batch, done: core.clock.callLater(0, done, Full("no room")))
         ann = MqttNode(core=core).client("ann", clean=False)
@@ -430,11 +425,13 @@ class WillTests(StoredSessionCase):
         self.assertEqual((bool(ann.ended), bool(bob.ended)), (True, False))
 
     def test_client_with_a_will_is_accepted_without_a_majority(self):
+        waive_replication(self.all.cores[1])
         self.all.kill(2)
         self.all.kill(3)
         self.assertEqual(self.connected(1, "ann", will=WILL).welcome, (CONNACK, 0, 0))
 
     def test_stalled_write_delays_all_output_for_a_second(self):
+        waive_replication(self.all.cores[1])
         self.stall_writes()
         ann = self.start_connecting()
         self.assertEqual(self.exchange(ann, subscribe(1, "t")), [])
@@ -465,6 +462,7 @@ class WillTests(StoredSessionCase):
         self.assertEqual(ann.receive(), [(CONNACK, 0, 0)])
 
     def test_migration_waits_for_the_reply_to_a_will(self):
+        waive_replication(self.all.cores[1])
         eve = FakeClient(self.all.cores[1])
         eve.send(kinds.HELLO, "", {"user": "eve", "features": ["resume"]}, seq=0)
         [frame] = self.all.until(lambda: eve.receive(kinds.WELCOME))
