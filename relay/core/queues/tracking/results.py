@@ -94,7 +94,7 @@ def _settle_job(entry: WindowEntry, done: Done | None, error: errors.RelayError 
     if isinstance(error, errors.Full):
         # A retry would repeat the work, and most likely fail in the same way.
         settlement.action = DEAD
-        settlement.reason = f"its result cannot be stored beside those of the last result_ttl_s: {error}"
+        settlement.reason = f"its result cannot be stored: {error}"
     elif error is not None:
         _run_again(entry, done, error)
         return
