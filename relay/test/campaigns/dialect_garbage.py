@@ -29,8 +29,9 @@ from relay.dialects.mqtt import packets
 from relay.dialects.mqtt.codec import Reader
 from relay.dialects.mqtt.codes import PROTOCOL, MqttProtocolError
 from relay.dialects.mqtt.framing import PacketFramer
+from relay.dialects.mqtt.topics import name_of
 from relay.dialects.wamp import messages
-from relay.errors import RelayError
+from relay.errors import Denied, RelayError
 from relay.test.campaigns import mqtt_garbage, wamp_garbage
 from relay.test.campaigns.garbage_inputs import mutated
 from relay.test.support.fixtures.listener import MASK, request_head
@@ -129,7 +130,10 @@ class Mqtt:
             frame = frames.next(10_000)
             if frame is None or frame[2] != len(data):
                 raise MqttProtocolError(PROTOCOL, "more, or less, than a packet")
-            packets.read(frame[0], Reader(frames.data, frame[1], frame[2]), level)
+            packet = packets.read(frame[0], Reader(frames.data, frame[1], frame[2]), level)
+            if isinstance(packet, packets.Publish) and packet.topic and (level != packets.V5 or not packet.qos):
+                with suppress(Denied):
+                    name_of(packet.topic)  # An invalid topic closes the connection, unless a reason code reports it.
 
         self.units = _injured(lambda: rng.choice(seeds), parse, rng)
 
