@@ -48,7 +48,10 @@ class KeyTests(SynchronousTestCase):
                     {"name": "web", "address": "tcp:0:interface=127.0.0.1", "protocols": ["http"]},
                     {"name": "secure", "address": f"tcp:{port}:interface=127.0.0.1", "secure": {}},
                 ],
-                "auth": {"keys": [{"name": "ann", "key": public}], "anonymous": {"enabled": False}},
+                "auth": {
+                    "keys": [{"name": "ann", "key": public, "permissions": {"publish": ["room.*"]}}],
+                    "anonymous": {"enabled": False},
+                },
             }
         )
         self.addCleanup(node.close)

@@ -17,6 +17,7 @@ from relay.cli.admin_run import format_table
 from relay.cli.main import cli
 from relay.core.auth.passwords import hash_password
 from relay.test.support.servers.node_process import NodeProcess
+from relay.test.support.settings import ALL_PERMISSIONS
 
 SECRET = "s" * 32
 OTHER = "o" * 32
@@ -71,7 +72,7 @@ class NodeCase(SynchronousTestCase):
     def setUp(self) -> None:
         password = hash_password("secret", bytes(16), 16, 1, 1).line()
         operator = {"name": "ops", "password_scrypt": password, "permissions": {"call": ["$admin.**"]}}
-        issuer = {"name": "shop", "algorithms": ["HS256"], "secret": SECRET}
+        issuer = {"name": "shop", "algorithms": ["HS256"], "secret": SECRET, "permissions": ALL_PERMISSIONS}
         self.node = NodeProcess({"auth": {"static": [operator], "jwt": [issuer]}})
         self.addCleanup(self.node.close)
         self.node.start()
@@ -99,7 +100,7 @@ class NodeCase(SynchronousTestCase):
 class MakeTests(SynchronousTestCase):
     def make_token(self, *options: str, **issuer: object) -> Result:
         file = Path(self.mktemp() + ".json")
-        entry = {"name": "shop", "algorithms": ["HS256"], "secret": SECRET}
+        entry = {"name": "shop", "algorithms": ["HS256"], "secret": SECRET, "permissions": ALL_PERMISSIONS}
         file.write_text(json.dumps({"auth": {"jwt": [entry | issuer, {**entry, "name": "other", "secret": OTHER}]}}))
         return CliRunner().invoke(cli, ["token", "make", "ann", "--config", str(file), *options])
 
@@ -141,7 +142,7 @@ class ThiefTests(NodeCase):
         self.assertIn("no session matched; a key for one realm", result.stderr)
 
     def test_stolen_token_stays_revoked_after_restart(self):
-        stolen, own = (jwt.encode({"sub": "ann", "jti": name}, SECRET, "HS256") for name in ("t1", "t2"))
+        stolen, own = (jwt.encode({"sub": "ann", "jti": name, "exp": 2**32}, SECRET, "HS256") for name in ("t1", "t2"))
         thief = self.start_subscriber(stolen)
         listed = json.loads(self.run_as_operator("session", "list", "--of-user", "ann", "--json"))["sessions"]
         self.assertEqual([(row["token"], row["method"]) for row in listed], [("t1", "shop")])
@@ -165,7 +166,7 @@ class LostSecretTests(NodeCase):
     """Follows ``docs/deployment/security.md``: honest clients keep their sessions, and the thief does not."""
 
     def test_replacing_secret_ends_old_sessions(self):
-        tokens = [jwt.encode({"sub": "ann"}, secret, "HS256") for secret in (SECRET, OTHER)]
+        tokens = [jwt.encode({"sub": "ann", "exp": 2**32}, secret, "HS256") for secret in (SECRET, OTHER)]
         command = [sys.executable, "-c", HONEST, self.node.tcp, *tokens]
         honest = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
         self.addCleanup(honest.communicate)
@@ -173,7 +174,7 @@ class LostSecretTests(NodeCase):
         assert honest.stdout is not None
         session = honest.stdout.readline().strip()
         thief = self.start_subscriber(tokens[0])
-        self.node.config["auth"]["jwt"] = [{"name": "shop-2", "algorithms": ["HS256"], "secret": OTHER}]
+        self.node.config["auth"]["jwt"][0] |= {"name": "shop-2", "secret": OTHER}
         self.node.config["auth"]["expiry_warning_s"] = 5
         self.node.write_config()
         self.node.signal(signal.SIGHUP)
