@@ -115,6 +115,7 @@ class SessionManager:
             if pending_approvals(existing, identity):  # The session arrived on this node during the login.
                 raise errors.Unavailable("the session's subscriptions need the application's approval; reconnect")
             self.persistence.check_room(connection.peer, existing)
+            self.rights.check_keeps_subscriptions(existing, identity)
             self.replace_identity(existing, identity)
             self.rights.end_removed_memberships(existing)
             self.rights.discard_undelivered(existing)

@@ -20,8 +20,7 @@ from typing import TYPE_CHECKING, Final
 import attrs
 
 from relay import errors
-from relay.config.auth import NOTHING
-from relay.core.auth.grant import KeyReplaced
+from relay.core.auth.grant import KeyReplaced, pattern_lists
 from relay.core.auth.wamp_logins import check_wamp_login
 from relay.core.authorization import allows_everything, session_may, subscription_request
 from relay.core.channel_access import (
@@ -30,6 +29,7 @@ from relay.core.channel_access import (
     SubscriptionGrant,
     check_subscription,
     grant_of,
+    login_allows,
     may_receive_buffered,
     may_watch_members,
     needs_approval,
@@ -192,6 +192,23 @@ class SessionRights:
         for name in channels.names_of(session):
             grant = restore_grant(session, name, grant_of(session, name), reasons, is_configured=name in configured)
             channels.grants.set(session, name, grant)
+
+    def check_keeps_subscriptions(self, session: Session, identity: Identity) -> None:
+        """Raise ``Denied`` if a session that awaits permissions would lose subscriptions to a login without any.
+
+        Devices reconnect within seconds of a start, long before anybody could correct the configuration.
+        """
+        if not _awaits_permissions(session, session.identity) or not _has_no_permissions(identity):
+            return
+        configured = self._sessions.server_subscriptions(session)
+        for name in self._router.channels.names_of(session):
+            grant = grant_of(session, name)
+            needs_permission = grant is None or grant.reason in (Reason.HOOK, Reason.PENDING)
+            if needs_permission and name not in configured and not login_allows(identity, name):
+                raise errors.Denied(
+                    "the login has no permissions, so its stored session would lose its subscriptions and messages; "
+                    "give it `permissions`, or connect with a clean session"
+                )
 
     def recheck(self, session: Session, before: Identity) -> None:
         """End the subscriptions, registrations, consumers and calls that the session's new identity does not allow."""
@@ -381,7 +398,11 @@ def _awaits_permissions(session: Session, identity: Identity) -> bool:
     that, and correcting the file would not bring them back. The device gets nothing until it logs in, which rechecks
     the subscriptions and the buffered events.
     """
-    return session.peer is None and session.persistent is not None and identity.permissions.permit == NOTHING
+    return session.peer is None and session.persistent is not None and _has_no_permissions(identity)
+
+
+def _has_no_permissions(identity: Identity) -> bool:
+    return not any(patterns for _, patterns in pattern_lists(identity.permissions.permit))
 
 
 def _matches_any(patterns: list[str], channel: str) -> bool:

@@ -448,10 +448,29 @@ class StoredSessionTests(SynchronousTestCase):
         self.publish()
         self.assertEqual(len(client.receive()), 1)
 
-    def test_device_that_returns_without_permissions_gets_nothing(self):
+    def test_device_that_returns_without_permissions_is_refused_and_loses_nothing(self):
+        self.start_without_permissions()
+        client = self.mqtt.client("d", clean=False, user="dev", password=token("dev").encode())
+        self.assertEqual(len(client.receive()), 1)
+        self.assertTrue(client.ended)
+        self.node.reload(jwt=issuer())
+        self.assertEqual(len(self.device(token("dev")).inbox), 1)
+
+    def test_device_without_permissions_may_start_a_clean_session(self):
+        self.start_without_permissions()
+        client = self.mqtt.client("d", clean=True, user="dev", password=token("dev").encode())
+        self.assertFalse(client.ended)
+
+    def test_device_without_permissions_continues_with_the_channels_of_its_token(self):
+        credential = token("dev", {}, subscriptions=["secret.m"])
+        self.device(credential).lose()
+        self.start()
+        self.assertFalse(self.device(credential).ended)
+
+    def test_device_that_returns_with_other_permissions_gets_nothing(self):
         self.start_without_permissions()
         self.publish()
-        client = self.device(token("dev"))
+        client = self.device(token("dev", {"subscribe": ["news"]}))
         self.publish()
         self.assertEqual(client.inbox + client.receive(), [])
 
