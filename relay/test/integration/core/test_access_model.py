@@ -4,7 +4,7 @@ import sys
 from functools import partial
 from itertools import product
 
-from relay.test.support.access.clients import RelayClient
+from relay.test.support.access.clients import MqttClient, RelayClient
 from relay.test.support.access.comparison import run
 from relay.test.support.access.connect_proxy import ProxyMachine, ProxyNodes
 from relay.test.support.access.machine import MAIN_PROTOCOLS, AccessMachine, OperatorMachine, RestartMachine
@@ -140,6 +140,16 @@ class AccessModelTests(ModelCase):
             machine.clients_get_exactly_what_they_may_read()
         for answer in ("allowed", "refused"):
             self.assertEqual(self.search.counts["subscribe with token", answer], len(MAIN_PROTOCOLS))
+
+    def test_restart_without_permissions(self):
+        """A device cannot continue its stored session until its user has permissions again."""
+        machine = RestartMachine(self.search, NO_HOOKS)
+        self.addCleanup(machine.teardown)
+        permissions = {holder: {"subscribe": ["**"]} for holder in PERMISSION_HOLDERS}
+        machine.use_model(Model(Configuration(("jwt",), permissions), NO_HOOKS, PLAIN_POLICY))
+        machine.start_session(MqttClient, machine.issue(Credential("token", "ann")), 0, ["news"])
+        machine.restart(NO_HOOKS, {"permissions": permissions | {"jwt": None}}, node=0)
+        self.assert_exercised("login with token")
 
     def test_restarts(self):
         run(RestartMachine, self.search, NO_HOOKS, seed=1, examples=3, steps=10)

@@ -12,6 +12,7 @@ from websockets.sync.client import connect as connect_websocket
 
 from relay.client.aio import connect
 from relay.errors import Denied
+from relay.test.support.settings import ALL_PERMISSIONS
 from relay.testing import RelayServer
 
 WAMP_HELLO = 1
@@ -48,7 +49,7 @@ class ApplicationEndpointTests(SynchronousTestCase):
         url = f"http://127.0.0.1:{application.server_port}"
         settings = {
             "listeners": [{"address": "tcp:0:interface=127.0.0.1", "protocols": ["http", "websocket", "wamp"]}],
-            "auth": {"http": [{"url": f"{url}/login", "cookies": ["session"]}]},
+            "auth": {"http": [{"url": f"{url}/login", "cookies": ["session"], "permissions": ALL_PERMISSIONS}]},
             "http_hooks": [{"event": event, "url": url} for event in ("subscribe", "publish", "call")],
         }
         self.server = self.enterContext(RelayServer(settings))

@@ -265,7 +265,9 @@ class RealServerTests(TestCase):
         return chain
 
     async def test_keys_are_fetched_once(self) -> None:
-        authentication = self.authentication(jwt=(Jwt(algorithms=("ES256",), jwks_url=self.url("/keys")),))
+        authentication = self.authentication(
+            jwt=(Jwt(algorithms=("ES256",), jwks_url=self.url("/keys"), require_expiry=False),)
+        )
         login: Any = authentication.identify(Hello(token=sign({"sub": "ann"}, "ES256", kid="k")), FakePeer())
         identity = await login
         self.assertEqual((identity.user, identity.realm), ("ann", "default"))

@@ -131,7 +131,7 @@ class PrivateChannelCase(SynchronousTestCase):
     def setUp(self):
         self.nodes = ChannelNodes(self.topology)
         self.addCleanup(self.nodes.close)
-        configuration = Configuration(("jwt",), {holder: {} for holder in PERMISSION_HOLDERS}, defaults_version=2)
+        configuration = Configuration(("jwt",), {holder: {} for holder in PERMISSION_HOLDERS})
         self.nodes.configure(Model(configuration, HOOKS, POLICY))
 
     def login_of(self, user):

@@ -101,7 +101,9 @@ class ApiKey(NamedTuple):
     def may_operate(self, operation, group, realm):
         if self.role != "admin" or self.realm not in ("", "default"):
             return False
-        return operation not in DOCUMENT_OPERATIONS or self.realm in ("", realm)
+        if operation in DOCUMENT_OPERATIONS:
+            return self.realm in ("", realm)
+        return self.realm == ""  # The key-value store covers all realms.
 
 
 API_KEYS = [ApiKey(role, realm) for role in ROLES for realm in ("", *REALMS)]

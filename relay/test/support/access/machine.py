@@ -78,6 +78,8 @@ class AccessMachine(Comparison):
         identity = self.model.authenticate(credential)
         if credential.channel and isinstance(actor.client, CentrifugeClient):
             identity = None  # Not even as a guest (authentication.md, "Tokens that your application verifies").
+        if identity is not None and actor.session is not None and not self.model.may_continue(actor.session, identity):
+            identity = None
         question = f"login with {credential.kind} {credential.flaw}".strip()
         self.compare(actor, question, credential, identity is not None, is_accepted)
         if identity is None:

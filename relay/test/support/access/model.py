@@ -138,6 +138,7 @@ class Session:
 
     Attributes:
         views: The subscription token of each view of last values, or None if it has none.
+        awaits_permissions: Whether it was restored with subscriptions, but without any permission.
     """
 
     identity: Identity
@@ -146,6 +147,7 @@ class Session:
     is_open: bool = True
     id: str = ""
     views: dict = field(default_factory=dict)
+    awaits_permissions: bool = False
 
     @property
     def realm(self):
@@ -188,6 +190,9 @@ class Permissions:
 
     def has(self, key):
         return key in self._section
+
+    def is_empty(self):
+        return not any(self._section.values())
 
     def patterns(self, *path):
         value = self._section
@@ -362,10 +367,17 @@ class Model:
 
     def restore(self, session):
         """Ask a new hook about a stored session's subscriptions (http-hooks.md, "How long an approval lasts")."""
+        session.awaits_permissions = bool(session.subscriptions) and self._permissions(session).is_empty()
         for name, subscription in session.subscriptions.items():
             if self._needs_approval(session, name) and self._hook_approves(session, name):
                 subscription.approved_for = session.user
         self.check_again(session)
+
+    def may_continue(self, session, identity):
+        """Return whether a login may continue a stored session. None may end one that only lacks its permissions."""
+        if not (session.is_open and session.awaits_permissions and identity.user == session.user):
+            return True
+        return not self._permissions(Session(identity, identity.user)).is_empty()
 
     def _still_holds(self, session, name, subscription):
         if subscription.made_for is not None:

@@ -82,7 +82,10 @@ class SiteNodes(Nodes):
             node.ports = {name: free_port() for name in LISTENERS}
             node.config |= {"limits": {"provider_grace_s": 0}, "log": {"level": "debug"}}
             if has_plugin:
-                node.config["handlers"] = {"plugins": ["relay.test.support.access.sites.plugin:Puppeteer"]}
+                node.config["handlers"] = {
+                    "plugins": ["relay.test.support.access.sites.plugin:Puppeteer"],
+                    "export_metrics": False,
+                }
             (node.folder / PUBLIC_KEY_FILE).write_text(issuer_pem("public_key_file"))
 
     def __iter__(self):

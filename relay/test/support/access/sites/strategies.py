@@ -279,6 +279,7 @@ listeners = section(
         realms=choice(list(REALMS), None, ["default"], ["acme"]),
         methods=choice(None, None, None, ["ticket", "anonymous"], ["ticket", "wampcra", "cryptosign"], ["anonymous"]),
         conventions=choice(None, *CROSSBAR_CONVENTIONS),
+        uris="verbatim",
         cookie=sometimes(cookies),
         http_bridges=entries(sometimes(bridges("/publish", "publisher")), st.none() | bridges("/call", "caller")),
     ),
