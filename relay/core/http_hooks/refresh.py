@@ -60,12 +60,15 @@ class SessionRefresher:
 
 
 def _previous_lifetime_s(session: Session) -> float:
-    """Return the time for which the session was last extended, or else the lifetime of its credential."""
+    """Return the time for which the session was last extended, or else the time that its login gave it.
+
+    A token's whole lifetime is not used, because an old token would then postpone the next check by its age.
+    """
     identity = session.identity
     if identity.extended_for_s is not None:
         return identity.extended_for_s
     assert identity.expires_at is not None  # The hook is asked only about sessions that expire.
-    valid_since = identity.issued_at or identity.authenticated_at or session.started_at
+    valid_since = identity.authenticated_at or session.started_at
     return max(identity.expires_at - valid_since, RENEWAL_S_MIN)
 
 

@@ -268,15 +268,11 @@ class EmptyRefreshApprovalTests(SynchronousTestCase):
     def remaining_s(self):
         return self.client.connection.session.identity.expires_at - self.node.core.hub.unix_time()
 
-    def test_renews_the_lifetime_of_the_token(self):
-        self.log_in(age_s=588)
-        self.node.respond()
-        self.assertAlmostEqual(self.remaining_s(), 600, delta=0.5)
-
-    def test_lifetime_of_a_token_without_iat_counts_from_the_login(self):
-        self.log_in()
-        self.node.respond()
-        self.assertAlmostEqual(self.remaining_s(), 12, delta=0.5)
+    def test_renews_the_time_that_the_login_gave(self):
+        for age_s in (None, 588):
+            self.log_in(age_s=age_s)
+            self.node.respond()
+            self.assertAlmostEqual(self.remaining_s(), 12, delta=0.5)
 
     def test_login_just_before_the_expiry_gets_the_shortest_renewal(self):
         self.log_in(remaining_s=1)
