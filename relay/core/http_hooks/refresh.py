@@ -69,7 +69,7 @@ def _previous_lifetime_s(session: Session) -> float:
         return identity.extended_for_s
     assert identity.expires_at is not None  # The hook is asked only about sessions that expire.
     valid_since = identity.authenticated_at or session.started_at
-    return max(identity.expires_at - logged_in_at, RENEWAL_S_MIN)
+    return max(identity.expires_at - valid_since, RENEWAL_S_MIN)
 
 
 def _may_extend(session: Session, expires_at: float | None) -> bool:
