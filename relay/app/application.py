@@ -200,7 +200,7 @@ class Application:
         return {name: method for name, method in methods.items() if method is not None}
 
     def type_warnings(self) -> list[str]:
-        """Return a warning for each annotation of the application's handlers that relay cannot honour."""
+        """Return a warning for each annotation of the application's handlers that is probably a mistake."""
         return sorted({text for method in self._plugin_methods() for text in method.type_warnings()})
 
     def parameter_types(self) -> list[tuple[str, Any]]:

@@ -141,7 +141,7 @@ class Handlers(Section, frozen=True, kw_only=True):
         Positive | None,
         Meta(
             description="largest value that is validated with a pydantic model whose refusal can exhaust the memory; "
-            "it also limits the depth. See docs/reference/typed-values.md"
+            "it also limits the depth; null: no limit. See docs/reference/typed-values.md"
         ),
     ] = 16_384
     working_directory: Annotated[

@@ -244,7 +244,7 @@ class Properties:
         self.check(observe, (True, [], "called again"))
 
     def test_full_pool_is_a_problem_and_does_not_hold_up_the_node(self):
-        self.settings = {"store": {"kind": "sqlite", "keys_api": "local"}}
+        self.settings = {"store": {"kind": "sqlite"}}
 
         def observe(name):
             release = threading.Event()

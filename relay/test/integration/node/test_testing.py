@@ -1,9 +1,11 @@
 """Tests ``relay.testing`` and the pytest plugin as an application would use them."""
 
 import asyncio
+import json
 import os
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -137,6 +139,31 @@ class RelayServerTests(ServerCase):
             asyncio.run(subscribe(server))
         self.assertEqual(os.listdir(self.directory), ["relay.yaml"])
         self.assertEqual((server.pid, server.directory.exists()), (None, False))
+
+    def test_node_does_not_reach_the_servers_in_the_file(self):
+        production = self.enterContext(socket.create_server(("127.0.0.1", 0)))
+        production.setblocking(False)
+        address = f"127.0.0.1:{production.getsockname()[1]}"
+        file = {
+            "redis": {"address": f"redis://{address}"},
+            "store": {"kind": "redis"},
+            "channels": [{"pattern": "news", "history": {"kind": "redis"}}],
+            "bridges": [{"kind": "postgres", "dsn": {"env": "UNSET_IN_TESTS"}}],
+            "log": {"syslog": {"address": f"tcp://{address}"}},
+        }
+        self.config.write_text(json.dumps(file))
+        with RelayServer(config=self.config) as server:
+            self.assertEqual(server.backend.publish("news", 1).offset, 1)
+        self.assertRaises(BlockingIOError, production.accept)
+
+    def test_guests_of_a_site_without_logins_keep_their_permissions(self):
+        async def publish(server):
+            async with await connect(server.url) as guest:
+                await guest.publish("news", 1)
+
+        self.config.write_text("auth: {allow_anonymous: true}")
+        with RelayServer(config=self.config) as server:
+            asyncio.run(publish(server))
 
     def test_restart_and_log_on_failure(self):
         server = RelayServer({"channels": [{"pattern": "a", "history": {"kind": "durable"}}]})
