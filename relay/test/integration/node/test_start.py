@@ -164,7 +164,7 @@ class BannerTests(SynchronousTestCase):
             ApiKey(name=name, role=role, hash="sha256$" + "0" * 64)
             for name, role in (("shop", "publish"), ("ops", "admin"))
         )
-        self.assertIn("init --defaults 2 writes a file with one", banner(Config()))
+        self.assertIn("init writes a file with one", banner(Config()))
         self.assertIn("key api operator --role admin", banner(Config(api=Api(keys=(backend,))), "", "relay.yaml"))
         self.assertIn("with the API key of ops\n", banner(Config(api=Api(keys=(backend, operator))), "", "relay.yaml"))
         self.assertNotIn("API key", banner(Config(), "#ticket"))
