@@ -55,7 +55,11 @@ SETTINGS = {
         {"name": "kcp", "address": "udp:127.0.0.1:0", "transport": "kcp", "kcp": {"key": SECRET}},
         {"name": "stun", "address": "udp:127.0.0.1:0", "transport": "stun"},
     ],
-    "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET}], "http": [{"url": UNUSED_URL}]},
+    "auth": {
+        "jwt": [{"algorithms": ["HS256"], "secret": SECRET}],
+        "http": [{"url": UNUSED_URL}],
+        "anonymous": {"permissions": {"subscribe": ["news"]}},
+    },
     "api": {"keys": [{"name": "key", "role": "admin", "hash": f"sha256${'0' * 64}"}]},
     "store": {"kind": "memory"},
     "handlers": {"discover": False},

@@ -9,6 +9,7 @@ from relay.client import Answer
 from relay.errors import ConfigError, RelayError
 from relay.interfaces import IRelayPlugin
 from relay.rooms import Room
+from relay.test.support.fixtures.links import capture_log_lines
 from relay.test.support.typed_replies import TypedApplication, TypedNodeCase
 
 ANN = {"name": "ann"}
@@ -169,7 +170,9 @@ class OutsideClientTests(ResultCase):
         def wrap(request) -> Card:
             return Answer(b"body", codec=200)
 
+        lines = capture_log_lines(self)
         self.assertEqual(self.call(wrap).body, b"body")
+        self.assertNotIn("differs from its return annotation", "".join(lines))
 
     def test_annotation_that_cannot_be_resolved_is_refused(self):
         def show_unknown(request) -> "Unknown": ...  # noqa: F821
