@@ -13,6 +13,7 @@ It needs no Twisted. ``Backend`` blocks, and ``AsyncBackend`` is for asyncio. ``
     api, async_api              the two back ends, which send messages and create game rooms
     _tokens                     signs tokens for both
     _operations                 builds their requests and reads the replies
+    _options                    refuses misspelt options
     results                     the values that they return
     transport, async_transport  send HTTP requests and reuse connections
     _http                       URLs, bodies and error conversion for both transports

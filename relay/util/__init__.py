@@ -42,5 +42,6 @@ The host:
 Text for operators:
     log_text, log_throttle             format log events, and limit their rate
     error_text                         formats the application's exceptions safely
+    retired_arguments                  the upgrade steps for arguments that can only be true
     escaping, redaction                escape control characters, and mask credentials
 """

@@ -49,6 +49,7 @@ LAYERS = {
     "relay.util.bounded_table": 1,
     "relay.util.cycles": 1,
     "relay.util.node_ids": 1,
+    "relay.util.retired_arguments": 1,
     "relay.util": 2,
     "relay.hosting": 2,
     "relay.core": 3,
