@@ -132,13 +132,13 @@ class ReadinessTests(ApplicationCase):
         handlers = {"plugins": ["home:Plugin"], "working_directory": str(folder), "start_wait_s": 5}
         return RelayServer({"handlers": handlers}, env={"PYTHONPATH": str(folder)}, **options)
 
-    def test_relay_server_does_not_wait_by_default(self):
-        with self.relay_server() as server:
+    def test_relay_server_need_not_wait(self):
+        with self.relay_server(wait_for_plugins=False) as server:
             self.assertTrue(server.backend.request("node.show")["starting"])
             self.remove("starting")
 
-    def test_relay_server_can_wait(self):
-        with self.relay_server(wait_for_plugins=True) as server:
+    def test_relay_server_waits_by_default(self):
+        with self.relay_server() as server:
             self.assertFalse(server.backend.request("node.show")["starting"])
             self.remove("starting")
 

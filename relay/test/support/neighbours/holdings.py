@@ -227,13 +227,7 @@ HOLDINGS = (
         problem="last_values.bytes_max",
     ),
     Holding(leases, "ClusterKeys.leases_max", GRANT_LEASE, problem="keys.leases_max"),
-    Holding(
-        documents,
-        "ClusterKeys.bytes_max Limits.realm_documents_percent",
-        PUT_DOCUMENT,
-        problem="the documents of realm 'documents'",
-        has_share=True,
-    ),
+    Holding(documents, "ClusterKeys.bytes_max Limits.realm_documents_percent", PUT_DOCUMENT, has_share=True),
     Holding(
         jobs,
         "Store.file_bytes_max Store.realm_bytes_max",
@@ -243,9 +237,7 @@ HOLDINGS = (
         share_problem="the realm is 'jobs'",
         not_in=("redis",),
     ),
-    Holding(calls_to_a_plugin, "Handlers.running_max", GREET, problem="handlers.running_max", has_share=True),
-    Holding(
-        pushes_to_a_plugin, "Handlers.running_per_client_max", GREET, problem="handlers.running_max", has_share=True
-    ),
+    Holding(calls_to_a_plugin, "Handlers.running_max", GREET, has_share=True),
+    Holding(pushes_to_a_plugin, "Handlers.running_per_client_max", GREET, has_share=True),
 )
 """What is stored stays on the node, so the holdings that use something up come last."""

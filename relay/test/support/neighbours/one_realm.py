@@ -27,6 +27,15 @@ LOWERED_LIMITS = {
 }
 """The shared limits are lowered, so that one user could fill them quickly. The budget's amounts stay as they are."""
 DURABLE_ROOMS = {"pattern": "room.kept.*", "history": {"kind": "durable"}}
+FURTHER_PERMISSIONS = {
+    "publish": ["room.**"],
+    "subscribe": ["room.**"],
+    "presence": ["room.**"],
+    "push": ["**"],
+    "call": ["**"],
+    "register": ["hello.{user}"],
+}
+"""What a project grants its users as it grows. A new one allows only what its demonstration needs."""
 DAY_MS = 86_400_000
 
 
@@ -125,7 +134,7 @@ USER_HOLDINGS = (
 def generate_settings(directory, ports=()):
     """Run ``relay new``, and return its settings, apart from the paths and keys that the test's nodes have.
 
-    The listeners are included only if there are ``ports`` for them.
+    Its users get ``FURTHER_PERMISSIONS``. The listeners are included only if there are ``ports`` for them.
     """
     result = CliRunner().invoke(new, [str(directory)], catch_exceptions=False)
     assert result.exit_code == 0, result.output
@@ -136,6 +145,9 @@ def generate_settings(directory, ports=()):
         addresses = [{"address": f"tcp:{port}:interface=127.0.0.1"} for port in ports]
         settings["listeners"] = [listener | address for listener, address in zip(listeners, addresses, strict=True)]
     settings["auth"]["jwt"][0]["secret"] = SECRET
+    permissions = settings["auth"]["jwt"][0]["permissions"]
+    for action, names in FURTHER_PERMISSIONS.items():
+        permissions[action] = [*permissions.get(action, ()), *names]
     return settings
 
 

@@ -117,9 +117,7 @@ class Site(Nodes):
         with self._taken(holding):
             wait_until(lambda: holding.problem in str(self.problems()), f"a problem with {holding.problem}")
             refusals = self.refusals_of_neighbour()
-            # The neighbour's call needs a handler too. All other requests succeed regardless.
-            unexpected = [error for error in refusals if holding.problem not in str(error)]
-            assert not unexpected, (holding.name, unexpected)
+            assert not refusals, (holding.name, refusals)
 
     @contextlib.contextmanager
     def _taken(self, holding):
