@@ -406,7 +406,8 @@ class DialingNode(NodeProcess):
     """A node whose clients keep giving it reasons to dial."""
 
     def __init__(self, config):
-        super().__init__({"auth": {"jwt": [{"name": "own", "algorithms": ["HS256"], "secret": SECRET}]}})
+        issuer = {"name": "own", "algorithms": ["HS256"], "secret": SECRET, "permissions": ALL_PERMISSIONS}
+        super().__init__({"auth": {"jwt": [issuer]}})
         self._proxy_port = free_port() if "proxy" in config else None
         self._due_port = free_port() if "due_cluster" in config else None
         listeners = []
