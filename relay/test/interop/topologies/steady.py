@@ -131,8 +131,18 @@ async def restarted_service_replaces_its_disconnected_session(fleet):
     assert_equal((await caller.call(procedure)).value, "new")
 
     balancer.is_down = False
-    await assert_becomes(lambda: [type(error) for error in endings], [Conflict])
-    assert old.welcome.resumed
+    await assert_becomes(lambda: old.welcome.resumed, True)
+    assert (await caller.call(procedure)).value == "new"
+
+    await new.close()
+    await until(lambda: _is_answered_by(caller, procedure, "old"))
+    assert not endings
+
+
+async def _is_answered_by(caller, procedure, provider):
+    with contextlib.suppress(NoProvider, ProviderLost):
+        return (await caller.call(procedure)).value == provider
+    return False
 
 
 async def _call_despite_loss(caller, procedure):
