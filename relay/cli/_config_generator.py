@@ -64,7 +64,7 @@ _PROJECT_PERMISSIONS: Final = """\
         publish: [lobby, "user.{user}.**"]
         subscribe: [chat, lobby, "user.{user}.**"]
         presence: [chat, lobby]
-        call: ["chat.*"]
+        call: ["chat.*", wamp.session.get, wamp.subscription.list_subscribers]    # Autobahn's page asks who is online
 """
 
 _AUTH_ORDER: Final = "  order: [key, static, jwt, http, procedure]    # every way to log in except anonymous\n"

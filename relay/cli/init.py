@@ -171,7 +171,7 @@ def _print_next_steps(file: str, peers: list[Node], keys: ApiKeys) -> None:
         echo(f"  start the node   relay run --config={quoted}")
     echo(
         f"  create a token   relay token create ann --config={quoted}\n"
-        "  sign in with it  http://127.0.0.1:8080/, under “Token and realm”",
+        "  sign in with it  http://127.0.0.1:8080/, under “More ways to sign in”",
         multiline=True,
     )
     print_api_keys(keys)

@@ -388,7 +388,7 @@ async function enter() {
   }
   lists();
   if (!refused) {
-    note("You are in the lobby. Select a user in the list to send a direct message.");
+    note("You are in the lobby. Select a user in the list to send a direct message, which needs the permission push.");
     return;
   }
   if (current) {

@@ -162,7 +162,7 @@ def _example_commands(config: Config, path: str) -> list[str]:
         token = f"$({command} token create ann --config {shlex.quote(path or 'relay.yaml')})"
         lines.append(assignment.format("RELAY_TOKEN", token))
     in_background = "&" if IS_POSIX else "  # in another terminal"
-    lines += [f"{command} subscribe 'room.*' {in_background}", f"{command} publish room.1 hello"]
+    lines += [f"{command} subscribe lobby {in_background}", f"{command} publish lobby hello"]
     return [f"  {'' if number else 'try':<12} {line}" for number, line in enumerate(lines)]
 
 

@@ -252,7 +252,8 @@ class QuickStartTests(TerminalCase):
         self.save(r"Save this as `(\S+)` beside")
         file = self.directory / "relay.yaml"
         settings = file.read_text().replace('["chat:ChatPlugin"]', self.quoted(r"`handlers.plugins` to `(.*?)`"))
-        file.write_text(settings.replace('["chat.*"]', self.quoted(r"the permission `call` to `(.*?)`")))
+        procedure = self.quoted(r"add `(\S+)` to the permission `call`")
+        file.write_text(settings.replace("call: [", f"call: [{procedure}, "))
         wait_until(lambda: terminal.text.count("relay runs") > 1, lambda: terminal.text, timeout_s=TIMEOUT_S)
         wait_until(lambda: self.shell("relay presence lobby --count").strip() != "0", "the page to reconnect")
         self.assertEqual(self.shell(self.next_step()).strip(), self.quoted(r"It answers `(.*?)`"))

@@ -67,9 +67,9 @@ class RunTests(SynchronousTestCase):
     def test_module_runs_with_defaults(self):
         """``python -m relay start`` runs with the defaults, and the command that its banner suggests works."""
         self.start(*MODULE, "start", "--port", str(self.web), f"--port=stream={self.stream}")
-        self.wait_for(" publish room.1 hello")
+        self.wait_for(" publish lobby hello")
         self.assertIn(f"http://127.0.0.1:{self.web}/", self.node.log)
-        (line,) = (line for line in self.node.log.splitlines() if line.endswith(" publish room.1 hello"))
+        (line,) = (line for line in self.node.log.splitlines() if line.endswith(" publish lobby hello"))
         result = self.run_to_completion(*shlex.split(line), "--url", f"tcp://127.0.0.1:{self.stream}")
         self.assertEqual(result.returncode, 0, result.stderr)
         self.stop(signal.SIGINT)
@@ -83,7 +83,7 @@ class RunTests(SynchronousTestCase):
         (worker,) = self.node.child_pids()
         self.stop()
         self.assertRaises(ProcessLookupError, os.kill, worker, 0)
-        self.assertNotIn(" publish room.1 hello", self.node.log)
+        self.assertNotIn(" publish lobby hello", self.node.log)
 
     def metrics(self):
         with urllib.request.urlopen(f"http://127.0.0.1:{self.web}/metrics", timeout=WAIT_S) as response:

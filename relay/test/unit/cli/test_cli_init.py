@@ -84,7 +84,7 @@ class NewProjectTests(InitCase):
             publish=("lobby", "user.{user}.**"),
             subscribe=("chat", "lobby", "user.{user}.**"),
             presence=("chat", "lobby"),
-            call=("chat.*",),
+            call=("chat.*", "wamp.session.get", "wamp.subscription.list_subscribers"),
             enqueue=(),
         )
         self.assertEqual(load(str(self.file), {}).auth.jwt[0].permissions, expected)
