@@ -52,7 +52,9 @@ SETTINGS: Final[dict[str, Any]] = {
     "auth": {
         "order": ["jwt", "anonymous"],
         "allow_anonymous": True,
-        "anonymous": {"permissions": {**{action: ["**"] for action in ACTIONS}, "call": ["**", "$admin.**"]}},
+        "anonymous": {
+            "permissions": {**{action: ["**"] for action in ACTIONS}, "call": ["$admin.**", "$raft.**", "$backup.**"]}
+        },
         "jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": ALL_PERMISSIONS}],
     },
 }

@@ -30,7 +30,7 @@ RELAY = [sys.executable, "-m", "relay"]
 TIMEOUT_S = 120
 BEATS_COMPARED = 15
 WAMP_CALL = 48
-PERMISSIONS = {name: ["**"] for name in ("publish", "subscribe", "push", "consume", "register", "manage")}
+PERMISSIONS = {name: ["**"] for name in ("publish", "subscribe", "push", "enqueue", "consume", "register", "manage")}
 PERMISSIONS["call"] = ["**", "$raft.**", "$config.**", "$admin.**"]
 SETTINGS = {
     "handlers": {"plugins": [f"{MODULE}:Plugin"]},

@@ -24,6 +24,7 @@ from relay.test.support.paths import TESTS
 from relay.test.support.polling import wait_until
 from relay.test.support.servers.node_process import WAIT_S, NodeProcess
 from relay.test.support.servers.server_process import is_listening
+from relay.test.support.settings import ALL_PERMISSIONS
 from relay.util.ports import free_port
 
 KEY = "the-key-of-the-shop"
@@ -58,7 +59,7 @@ class Deployment:
             {
                 "handlers": {"plugins": ["shop:OnTwisted", "shop:OnAsyncio"]},
                 "plugin_settings": {"twisted": {"key": KEY}, "asyncio": {"key": KEY, "port": self.port}},
-                "auth": {"allow_anonymous": True, "anonymous": {"enabled": True}},
+                "auth": {"allow_anonymous": True, "anonymous": {"enabled": True, "permissions": ALL_PERMISSIONS}},
                 "channels": [{"pattern": "orders", "history": {"kind": "durable"}}],
                 "api": {"this_machine": "publish"},
                 "tracing": {"url": self.collector.url, "one_in": 0},

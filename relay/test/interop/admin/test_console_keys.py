@@ -16,7 +16,7 @@ MARKUP = "<img src=x onerror=alert(1)>"
 PRICES = "# in cents\r\ntea: 200\r\n"
 SETTINGS = {
     "key_groups": [{"name": "orders"}],
-    "store": {"keys_api": "local"},
+    "auth": CONFIG["auth"] | {"anonymous": {"names": True, "permissions": {"call": ["$raft.**", "$keys.orders.**"]}}},
     "timing": {"heartbeat_s": 600},  # The client does not answer pings.
 }
 

@@ -33,11 +33,12 @@ from relay.test.support.fixtures import mqtt
 from relay.test.support.fixtures.mqtt_socket import MqttSocket
 from relay.test.support.fixtures.wamp_socket import WampSocket
 from relay.test.support.polling import until
+from relay.test.support.settings import ALL_PERMISSIONS
 
 CHECKS = 3
 """How often a site is checked. A check that uses something up has its own copy of it."""
 SECRET = "the secret of the moved site's tokens"
-ACTIONS = ("publish", "subscribe", "push", "consume", "manage")
+ACTIONS = ("publish", "subscribe", "push", "enqueue", "consume", "manage")
 CALLS = ["**", "$admin.**", "$raft.**", "$keys.**", "$config.**", "$backup.**"]
 
 TO_CLUSTER = "a move to a cluster"
@@ -55,7 +56,7 @@ def site_settings(webhook_port):
             "order": ["jwt", "anonymous"],
             "allow_anonymous": True,
             "anonymous": {"permissions": {**{action: ["**"] for action in ACTIONS}, "call": CALLS}},
-            "jwt": [{"algorithms": ["HS256"], "secret": SECRET}],
+            "jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": ALL_PERMISSIONS}],
         },
         "channels": [{"pattern": "kept.*", "history": {"kind": "durable"}}],
         "queues": [{"pattern": "**", "idempotency_s": 3600, "result_ttl_s": 3600}],

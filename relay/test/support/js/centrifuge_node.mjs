@@ -17,7 +17,7 @@ const common = { minReconnectDelay: 10, maxReconnectDelay: 50, eventsource: Even
 
 const encoded = (value) => Buffer.from(value).toString("base64url");
 const token = (claims) => {
-  const text = `${encoded('{"alg":"HS256"}')}.${encoded(JSON.stringify(claims))}`;
+  const text = `${encoded('{"alg":"HS256"}')}.${encoded(JSON.stringify({ exp: Math.floor(Date.now() / 1000) + 3600, ...claims }))}`;
   return `${text}.${createHmac("sha256", secret).update(text).digest("base64url")}`;
 };
 const inSeconds = (seconds) => Math.floor(Date.now() / 1000) + seconds;

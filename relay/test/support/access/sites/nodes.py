@@ -81,11 +81,9 @@ class SiteNodes(Nodes):
         for node in self._nodes:
             node.ports = {name: free_port() for name in LISTENERS}
             node.config |= {"limits": {"provider_grace_s": 0}, "log": {"level": "debug"}}
+            node.config["handlers"] = {"export_metrics": False}  # Public metrics beside an application require this.
             if has_plugin:
-                node.config["handlers"] = {
-                    "plugins": ["relay.test.support.access.sites.plugin:Puppeteer"],
-                    "export_metrics": False,
-                }
+                node.config["handlers"]["plugins"] = ["relay.test.support.access.sites.plugin:Puppeteer"]
             (node.folder / PUBLIC_KEY_FILE).write_text(issuer_pem("public_key_file"))
 
     def __iter__(self):
