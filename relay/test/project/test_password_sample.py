@@ -7,7 +7,7 @@ from contextlib import closing
 from twisted.internet.defer import ensureDeferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.config.auth import Auth
+from relay.config.auth import Anonymous, Auth, Permit
 from relay.core.auth.chain import AuthenticatorChain
 from relay.errors import Unauthenticated
 from relay.test.support.doc_samples import samples
@@ -36,7 +36,8 @@ class PasswordSampleTests(SynchronousTestCase):
             database.execute("INSERT INTO users VALUES ('ann', ?, ?)", (b"salt", digest))
 
         reactor = self.reactor = ReactorWithPool()
-        self.chain = AuthenticatorChain(Auth(), reactor, None, reactor, [module["Accounts"]()], reactor.seconds)
+        auth = Auth(order=("anonymous",), anonymous=Anonymous(permissions=Permit()))
+        self.chain = AuthenticatorChain(auth, reactor, None, reactor, [module["Accounts"]()], reactor.seconds)
 
     def log_in(self, user, password):
         login = ensureDeferred(self.chain.identify(Hello(user=user, password=password), FakePeer()))

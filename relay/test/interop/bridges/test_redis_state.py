@@ -275,6 +275,7 @@ class CommandLogTests(StateTestCase):
             await witness.execute(Txn((Put("lost", b""),)))
         former = await self.elect(witness, "former")
         watch = witness.watch("", 0)
+        self.addCleanup(watch.close)
         witness.group.poller.stop()
         await self.crash(self.redis, self.client)
 

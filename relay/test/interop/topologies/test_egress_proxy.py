@@ -153,7 +153,7 @@ class AgentTests(ProxyCase):
 
 class NodeTests(ProxyCase):
     def start_node(self, url, **config):
-        own_issuer = {"name": "own", "algorithms": ["HS256"], "secret": SECRET}
+        own_issuer = {"name": "own", "algorithms": ["HS256"], "secret": SECRET, "permissions": {"call": ["a.b"]}}
         node = NodeProcess(
             {
                 "auth": {
