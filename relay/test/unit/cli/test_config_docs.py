@@ -22,5 +22,5 @@ class DefaultTests(SynchronousTestCase):
     def test_credential_has_no_permissions(self):
         self.assertEqual(self.default_cell("`auth.keys[]`", "permissions"), "none")
 
-    def test_full_permissions_are_summarized(self):
-        self.assertIn("everything but `bind`", self.default_cell("`auth.anonymous`", "permissions"))
+    def test_permissions_of_guests_are_not_set(self):
+        self.assertEqual(self.default_cell("`auth.anonymous`", "permissions"), "not set")
