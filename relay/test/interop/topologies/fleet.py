@@ -53,7 +53,7 @@ def settings_of(topology):
     plugins = ["ShopPlugin", "BrakePlugin"] if "workers" in TOPOLOGIES[topology] else ["ShopPlugin"]
     return {
         "auth": {"jwt": [{"algorithms": ["HS256"], "secret": SECRET, "permissions": PERMISSIONS}]},
-        "api": {"keys": [{"name": "test", "role": "admin", "hash": hash_of(SECRET)}]},
+        "api": {"keys": [{"name": "test", "role": "admin", "realm": "", "hash": hash_of(SECRET)}]},
         "channels": [
             *({"pattern": f"{kind}.**", "history": {"kind": kind}} for kind in ("memory", "durable")),
             {"pattern": "lobby.**", "presence_grace_s": 600},
