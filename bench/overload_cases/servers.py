@@ -218,7 +218,7 @@ class Relay(Server):
         config = {
             "data": "data",
             "handlers": {"plugins": ["relay_plugins:StallRecorder"]},
-            "api": {"keys": [{"name": "bench", "role": "admin", "hash": key_hash}]},
+            "api": {"keys": [{"name": "bench", "role": "admin", "realm": "", "hash": key_hash}]},
             "listeners": [
                 {"address": _endpoint(self.ports["tcp"]), "protocols": ["relay", "mqtt"]},
                 {"address": _endpoint(self.ports["ws"]), "protocols": ["http", "websocket"]},
