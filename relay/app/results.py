@@ -12,7 +12,7 @@ from relay.interfaces import IResponder
 from relay.wire import kinds
 from relay.wire.typed.results.converter import ResultConverter
 
-log = Logger(namespace="relay.app")
+log = Logger()
 
 
 def choose_sender(result_type: Any, where: str) -> ReplySender:

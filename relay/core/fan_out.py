@@ -19,7 +19,7 @@ from relay.core.sessions.flush_backlog import FLUSHES_AT_ONCE_MAX, FlushBacklog
 if TYPE_CHECKING:
     from relay.core.metrics import Metrics
 
-log = Logger(namespace="relay.core.fan_out")
+log = Logger()
 
 DELIVERIES_PER_SLICE: Final = 50_000
 """After this many deliveries, further work waits for a later reactor iteration."""

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
     FrameHandler = Callable[[Session, Message], None]
 
-log = Logger(namespace="relay.core.behind")
+log = Logger()
 
 PAUSE_REASON: Final = "store"
 HISTORY: Final = "history"

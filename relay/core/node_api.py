@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.manager import SessionManager
     from relay.core.sessions.session import Session
 
-log = Logger(namespace="relay.app")
+log = Logger()
 
 Operate = Callable[[str, Mapping[str, Any], str], Coroutine[Any, Any, Any]]
 """Executes an admin operation, given its name, its request and a realm."""

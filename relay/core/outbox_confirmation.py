@@ -21,7 +21,7 @@ from relay.util.coroutines import unwrap_first_error
 from relay.util.timer_wheel import TimerWheel
 from relay.wire.message import Message
 
-log = Logger(namespace="relay.bridges")
+log = Logger()
 
 WAIT_S_MAX: Final = 10.0
 ID_BYTES: Final = 12

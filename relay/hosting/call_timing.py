@@ -28,7 +28,7 @@ from relay.util.log_throttle import LogThrottle
 
 WATCH_S_MIN: Final = 0.01
 
-log = Logger(namespace="relay.core.operations")
+log = Logger()
 
 
 @attrs.define(eq=False, slots=True)

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 ASYNCIO_ADVICE: Final = "; to await asyncio code, decorate the plugin's class with @relay.app.use_asyncio"
 
-_log = Logger(namespace="relay.core.operations")
+_log = Logger()
 
 
 def is_answer(error: BaseException) -> bool:

@@ -35,7 +35,7 @@ TRACEBACK_CHARS_MAX: Final = 8000
 REFRESH_S: Final = 1.0
 """Formatting is slow, so repeats within this time are only counted."""
 
-log = Logger(namespace="relay.core.operations")
+log = Logger()
 
 
 class ErrorKind(StrEnum):

@@ -32,7 +32,7 @@ CLEANUP_S_MAX: Final = 5.0
 OVERRUN_S: Final = 30.0
 """Cancelled work is a problem if it, or one of its threads, is still running after this long."""
 
-log = Logger(namespace="relay.util.plugin_runner")
+log = Logger()
 
 
 class Host:

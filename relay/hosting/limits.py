@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 REPORT_S: Final = 30.0
 """How long a refusal counts as a problem. A limit that is reached in bursts must not go unnoticed between them."""
 
-log = Logger(namespace="relay.core.operations")
+log = Logger()
 
 
 class RunningLimit:

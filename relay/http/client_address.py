@@ -32,7 +32,7 @@ from relay.config import Proxies
 from relay.http.origin import allows, gets_fetch_site, is_cross_origin, matches_any_site, names_this_machine, same_host
 from relay.util.addresses import NetworkFilter, is_loopback
 
-log = Logger(namespace="relay.proxies")
+log = Logger()
 
 Headers = Sequence[tuple[bytes, bytes]]
 """A request's headers in order, as pairs of a lower-case name and a value."""

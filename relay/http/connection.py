@@ -33,7 +33,7 @@ from relay.http.response_writer import ResponseWriter, encode_response_head
 from relay.http.site import RouteFinder, render_plain_error
 from relay.util.timer_wheel import TimerEntry, TimerWheel
 
-log = Logger(namespace="relay.protocols.http")
+log = Logger()
 
 HEAD_END: Final = b"\r\n\r\n"
 AHEAD_BYTES_MAX: Final = 65_536

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from relay.http.connection import HttpConnection
     from relay.http.head import ParsedHead
 
-log = Logger(namespace="relay.protocols.http")
+log = Logger()
 
 FAILED: Final = HttpError(HTTPStatus.INTERNAL_SERVER_ERROR, "the node failed to answer; its log has the error")
 LATE: Final = HttpError(HTTPStatus.SERVICE_UNAVAILABLE, "the answer took too long")

@@ -24,7 +24,7 @@ from relay.http.response_writer import ResponseWriter, in_pieces, is_bodiless
 from relay.http.site import Route, RouteFinder
 from relay.util.coroutines import start_coroutine
 
-log = Logger(namespace="relay.protocols.http")
+log = Logger()
 
 STALL_S: Final = 60.0
 """How long the send buffer may stay full before the connection is aborted.

@@ -21,7 +21,7 @@ from zope.interface import implementer
 
 from relay.http.message import JSON, NO_STORE, Headers, Response
 
-log = Logger(namespace="relay.protocols.http")
+log = Logger()
 
 PIECE_BYTES_MAX: Final = 65_536
 """Larger bodies are written in pieces of this size, so that a slow client's progress can be observed."""

@@ -37,7 +37,7 @@ from relay.http2.h2_tuning import WINDOW_BYTES, FrameSizeGuard, Http2Options, cr
 from relay.http2.methods import BODY_S
 from relay.util.timer_wheel import TimerEntry, TimerWheel
 
-log = Logger(namespace="relay.protocols.http2")
+log = Logger()
 
 PIECE_BYTES: Final = 16_384
 CHECK_INTERVAL_S: Final = 10.0

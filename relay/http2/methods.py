@@ -23,7 +23,7 @@ from relay.http2.call import GrpcCall
 from relay.util.coroutines import run_eagerly
 from relay.wire.grpc_lengths import add_length_prefix, pop_messages
 
-log = Logger(namespace="relay.protocols.http2")
+log = Logger()
 
 BODY_S: Final = 60.0
 """The time allowed for a whole request, enough for 2 MiB over a slow link."""

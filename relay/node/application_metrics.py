@@ -33,7 +33,7 @@ from relay.util.log_throttle import LogThrottle
 from relay.util.reactor_interface import IReactor
 from relay.util.threads import COLLECTORS
 
-log = Logger(namespace="relay.metrics")
+log = Logger()
 
 COLLECT_S_MAX: Final = 2.0
 BYTES_MAX: Final = 1 << 20

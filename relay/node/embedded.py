@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from relay.node.workers.identity import WorkerIdentity
     from relay.protocols.listener import ListenerService
 
-log = Logger(namespace="relay.tap")
+log = Logger()
 
 NOT_RUNNING: Final = rejecting_route(HTTPStatus.SERVICE_UNAVAILABLE, "the relay service is not running")
 

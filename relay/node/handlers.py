@@ -24,7 +24,7 @@ from relay.node.service import NodeService, NodeServices
 from relay.node.start_errors import StartErrorFile
 from relay.node.stop_deadline import GRACE_S, POLL_S, StopStep
 
-log = Logger(namespace="relay.parts")
+log = Logger()
 
 
 class HandlerService(NodeService):

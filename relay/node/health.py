@@ -38,7 +38,7 @@ from relay.node.storage import disk_space
 from relay.util.process_limits import resident_bytes
 from relay.util.version import installed_version
 
-log = Logger(namespace="relay.health")
+log = Logger()
 
 READY: Final = "ready"
 NAME_ID_DIGITS: Final = 6

@@ -51,7 +51,7 @@ from relay.util.fork_descriptors import mark_listener
 from relay.util.header_filter import HeaderFilter
 from relay.util.reactor_interface import IReactor
 
-log = Logger(namespace="relay.tap")
+log = Logger()
 
 HANDSHAKES_S_MAX: Final = 2.0
 """How long a restarting node waits for the clients that it has accepted to log in."""

@@ -40,7 +40,7 @@ TICK_S_MAX: Final = 86_400
 # Attributes with these prefixes must be hooks, so plugins cannot use the prefixes for anything else.
 HOOK_PREFIXES: Final = ("before_", "after_", "session_")
 
-log = Logger(namespace="relay.plugin_load")
+log = Logger()
 
 
 def load_plugins(handlers: Handlers, host_plugins: Iterable[object] = ()) -> list[Any]:

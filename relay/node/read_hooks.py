@@ -11,7 +11,7 @@ from relay.node.checks.read_hooks import read_hook_warnings
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
 
-log = Logger(namespace="relay.plugin_load")
+log = Logger()
 
 
 class ReadHookService(NodeService):

@@ -25,7 +25,7 @@ from relay.node.nat.tunnels.service import TunnelService
 from relay.node.service import POLL_S, NodeService, NodeServices
 from relay.node.stop_deadline import ANNOUNCE_AFTER_S, work_time_s
 
-log = Logger(namespace="relay.parts")
+log = Logger()
 
 BEGIN_QUESTION: Final = "note the work that has begun"
 BUSY_QUESTION: Final = "has begun work"

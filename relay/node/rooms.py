@@ -30,7 +30,7 @@ from relay.node.data_layout import has_other_nodes
 from relay.node.plugins import import_attribute
 from relay.node.service import POLL_S, NodeService, NodeServices
 
-log = Logger(namespace="relay.rooms")
+log = Logger()
 
 MATCHES_QUESTION: Final = "has running matches"
 RESULTS_S: Final = 5.0

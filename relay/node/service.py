@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from relay.node.deployment import Deployment
     from relay.protocols.open_connections import OpenConnections
 
-log = Logger(namespace="relay.parts")
+log = Logger()
 
 ServiceT = TypeVar("ServiceT", bound="NodeService")
 

@@ -22,7 +22,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 
-log = Logger(namespace="relay.parts")
+log = Logger()
 
 T = TypeVar("T")
 

@@ -31,7 +31,7 @@ from relay.util.coroutines import APPLICATION_EXCEPTIONS
 if TYPE_CHECKING:
     from relay.node.service import NodeService
 
-log = Logger(namespace="relay.parts")
+log = Logger()
 
 
 class StopSequence:

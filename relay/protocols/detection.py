@@ -34,7 +34,7 @@ from relay.util.token_bucket import TokenBucket
 from relay.wire import kinds
 from relay.wire.contracts import BINARY_STREAM, BoundedDialect
 
-log = Logger(namespace="relay.protocols.greeting")
+log = Logger()
 
 FULL: Final = "the node has reached its connection limit (limits.connections_max)"
 ADDRESS_LIMIT_REACHED: Final = "this address has reached its connection limit (limits.connections_per_address_max)"

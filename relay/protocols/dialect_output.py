@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from relay.errors import RelayError
     from relay.protocols.listener_context import ListenerContext
 
-log = Logger(namespace="relay.protocols.lines")
+log = Logger()
 
 COPIED_BYTES_MAX: Final = 4096
 """A body up to this size is concatenated with its header, which is cheaper than queueing the two separately."""

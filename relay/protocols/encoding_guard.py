@@ -11,7 +11,7 @@ from relay.errors import BadBody, RelayError
 from relay.wire.contracts import Frame
 from relay.wire.message import Message
 
-log = Logger(namespace="relay.protocols.lines")
+log = Logger()
 
 
 def guard_encoder(encode: Callable[[Message], Frame]) -> Callable[[Message], Frame]:

@@ -58,7 +58,7 @@ if TYPE_CHECKING:
     from relay.nat.ice.turn.server import TurnServer
     from relay.protocols.grpc import GrpcMethods
 
-log = Logger(namespace="relay.protocols.listen")
+log = Logger()
 
 SOCKET_MODE: Final = "660"
 UNIX_KINDS: Final = ("unix", "unixpacket")

@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from relay.protocols.websocket import WebSocketAcceptor
     from relay.util.timer_wheel import TimerCall
 
-log = Logger(namespace="relay.protocols.entrance")
+log = Logger()
 
 
 class StreamTransport(typing.Protocol):

@@ -19,7 +19,7 @@ from twisted.logger import Logger
 from relay import config
 from relay.errors import ConfigError
 
-log = Logger(namespace="relay.protocols.tls_names")
+log = Logger()
 
 LEFT_MIN: Final = 1 / 3
 """A certificate is due for renewal when less than this fraction of its lifetime remains."""

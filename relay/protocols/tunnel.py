@@ -24,7 +24,7 @@ from relay.util.platforms import limit_unsent_bytes
 from relay.wire.tunnels.frames import HELLO, WELCOME
 from relay.wire.tunnels.mux import UNSENT_BYTES_MAX
 
-log = Logger(namespace="relay.protocols.carriers")
+log = Logger()
 
 
 class MuxTarget(typing.Protocol):

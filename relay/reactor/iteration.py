@@ -32,7 +32,7 @@ from relay.reactor.sending import next_unsent
 if TYPE_CHECKING:
     from relay.reactor.uv import UvReactor
 
-_log = Logger(namespace="relay.reactor.turn")
+_log = Logger()
 
 #: The time for which an iteration handles input as it arrives. Later input goes through the ``ReadQueue``.
 DIRECT_READS_S = 0.01

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from twisted.logger import Logger
 
-_log = Logger(namespace="relay.reactor.turn")
+_log = Logger()
 
 
 class Priority(IntEnum):

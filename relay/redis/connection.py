@@ -41,7 +41,7 @@ from relay.redis.server_clock import ServerClock, is_forbidden
 from relay.util.beat import start_aligned
 from relay.util.coroutines import AcyclicDeferred
 
-log = Logger(namespace="relay.bridges.redis_connection")
+log = Logger()
 
 RETRY_S_MIN: Final = 0.05
 RETRY_S_MAX: Final = 0.5

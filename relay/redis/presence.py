@@ -17,7 +17,7 @@ from relay.errors import RelayError, Unavailable
 from relay.interfaces import IPresence
 from relay.redis.client import RedisClient
 
-log = Logger(namespace="relay.bridges.redis_presence")
+log = Logger()
 
 
 @implementer(IPresence)

@@ -52,7 +52,7 @@ from relay.util.beat import start_aligned
 from relay.util.log_throttle import LogThrottle
 from relay.wire.internode import node_of, worker_of
 
-log = Logger(namespace="relay.bridges.redis_links")
+log = Logger()
 
 POLL_INTERVAL_S: Final = 1.0
 SHUTDOWN_TIMEOUT_S: Final = 1.0

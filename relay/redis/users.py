@@ -38,7 +38,7 @@ from relay.redis.lua_files import read_lua
 from relay.util.log_throttle import LogThrottle
 from relay.wire.handshake import Hello
 
-log = Logger(namespace="relay.bridges.redis_users")
+log = Logger()
 
 POLL_INTERVAL_S: Final = 1.0
 STEP: Final = 200

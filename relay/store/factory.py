@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from relay.store.memory.history_transfer import TransferableHistory
     from relay.store.sqlite.store import SqliteStore
 
-log = Logger(namespace="relay.store.stores")
+log = Logger()
 
 
 class StoreFactory:

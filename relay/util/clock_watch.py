@@ -33,7 +33,7 @@ FREEZE_S: Final = 1.5
 WAKING_S: Final = 5.0
 """A client that is found gone this soon after a freeze of this process is assumed to have left because of it."""
 
-log = Logger(namespace="relay.core.clock_watch")
+log = Logger()
 
 
 class ClockWatch:

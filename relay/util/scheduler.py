@@ -27,7 +27,7 @@ from twisted.logger import Logger
 SLICE_S: Final = 0.01
 """The time that unfinished jobs share in each reactor iteration."""
 
-log = Logger(namespace="relay.scheduler")
+log = Logger()
 
 Job = Iterator[None]
 

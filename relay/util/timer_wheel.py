@@ -27,7 +27,7 @@ SLEEP_TICKS_MAX: Final = 100
 SPARE_BUCKETS: Final = 1024
 """Empty buckets are deleted once the wheel has this many more than twice the number that were last in use."""
 
-log = Logger(namespace="relay.core.wheel")
+log = Logger()
 
 
 class TimerEntry:

@@ -40,7 +40,7 @@ from relay.wire.message import Message
 if TYPE_CHECKING:
     from relay.core.hub import Hub
 
-log = Logger(namespace="relay.admin.errands")
+log = Logger()
 
 CHUNK_BYTES: Final = 131_072
 """The maximum size of a reply chunk.

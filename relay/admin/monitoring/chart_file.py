@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from concurrent.futures import Future
 
-log = Logger(namespace="relay.admin.charts")
+log = Logger()
 
 FILE_NAME: Final = "charts.bin"
 HEADER: Final = b"relay charts 1\n"

@@ -22,7 +22,7 @@ from relay.core.internode.interfaces import PeerRequests
 from relay.errors import RelayError
 from relay.util.node_ids import NodeId
 
-log = Logger(namespace="relay.admin.charts")
+log = Logger()
 
 READ_ROWS: Final = "charts.read"
 REPLY_ROWS_MAX: Final = 2000

@@ -21,7 +21,7 @@ from relay.bridges.brokers.interfaces import Binding
 from relay.config.bridges import Source
 from relay.util.atomic_write import atomic_write
 
-log = Logger(namespace="relay.bridges.brokers")
+log = Logger()
 
 FILE: Final = "source-topics.json"
 """The file that maps the name of each source to its recent ``[exchange, topic]`` pairs, oldest first."""

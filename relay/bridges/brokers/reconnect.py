@@ -28,7 +28,7 @@ from relay.interfaces.problems import Problem
 from relay.util.backoff import backoff_s, equal_jitter
 from relay.util.log_throttle import LogThrottle, suppressed_suffix
 
-log = Logger(namespace="relay.bridges.brokers")
+log = Logger()
 
 T = TypeVar("T")
 

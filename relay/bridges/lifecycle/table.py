@@ -24,7 +24,7 @@ from relay.wire.message import Message
 if TYPE_CHECKING:
     from relay.core.hub import Hub
 
-log = Logger(namespace="relay.bridges.webhooks")
+log = Logger()
 
 REALM: Final = "\x1flifecycle"
 """The realm of the queue. No webhook can have it, because its name has a control character."""

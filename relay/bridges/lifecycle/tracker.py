@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from relay.bridges.webhooks import WebhookDispatcher
     from relay.core.hub import Hub
 
-log = Logger(namespace="relay.bridges.webhooks")
+log = Logger()
 
 COUNTERPARTS: Final = {
     "session_started": "session_ended",

@@ -12,7 +12,7 @@ from twisted.logger import Logger
 from relay.errors import Unavailable
 from relay.util.backoff import Backoff
 
-log = Logger(namespace="relay.log_export")
+log = Logger()
 
 BATCH_MAX: Final = 256
 RETRY_S: Final = 1.0

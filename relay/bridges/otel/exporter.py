@@ -31,7 +31,7 @@ from relay.config.tracing import Tracing
 from relay.util.log_throttle import LogThrottle, suppressed_suffix
 from relay.wire.server_urls import parse_http_url
 
-log = Logger(namespace="relay.bridges.otlp")
+log = Logger()
 
 LIBRARY: Final = "opentelemetry"
 """The prefix of the SDK's logger names."""

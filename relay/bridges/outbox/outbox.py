@@ -39,7 +39,7 @@ from relay.wire import kinds
 from relay.wire.binary import decode_frame, encode_frame
 from relay.wire.message import Message
 
-log = Logger(namespace="relay.bridges.webhook_outbox")
+log = Logger()
 
 LOAD_MAX: Final = 500
 """Events loaded from the store per read."""

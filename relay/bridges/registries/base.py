@@ -18,7 +18,7 @@ from relay.config.registry import Registry
 from relay.errors import Unavailable
 from relay.util.log_throttle import LogThrottle
 
-log = Logger(namespace="relay.bridges.registries.catalog")
+log = Logger()
 
 REPEAT_S: Final = 60.0
 WEIGHT_MAX: Final = 1_000_000

@@ -24,7 +24,7 @@ from relay.errors import Unavailable
 from relay.util.http_fetch import FetchResponse
 from relay.wire._masked_repr import masked_repr
 
-log = Logger(namespace="relay.bridges.registries.nacos")
+log = Logger()
 
 DEFAULT_GROUP: Final = "DEFAULT_GROUP"
 DEFAULT_CLUSTER: Final = "DEFAULT"

@@ -22,7 +22,7 @@ from zope.interface import implementer
 from relay.interfaces import ICandidacy
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
 
-log = Logger(namespace="relay.cluster.candidacy")
+log = Logger()
 
 State = Literal["busy", "standby", "on-duty", "out"]
 BUSY: Final = "busy"

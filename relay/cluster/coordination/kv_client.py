@@ -51,7 +51,7 @@ from relay.util.cycles import copy_error
 
 classImplements(KeyValueMachine, IStateMachine)  # declared here because ``kv`` must not import the interfaces
 
-log = Logger(namespace="relay.cluster.keyvalue")
+log = Logger()
 
 RETRY_S: Final = 0.02
 RETRY_S_MAX: Final = 0.32

@@ -38,7 +38,7 @@ RECORD_MS_MIN: Final = 2000
 """The shortest interval between records. It is long enough for an otherwise idle group to stop its heartbeats."""
 RECORD_MS_MAX: Final = 60_000
 
-log = Logger(namespace="relay.cluster.timekeeper")
+log = Logger()
 
 
 class LeaseClock:

@@ -50,7 +50,7 @@ POLL_INTERVAL_S: Final = 0.25
 """The interval for checking the lease. Polling is needed because timers stop while the host is suspended."""
 CANDIDACIES_MAX: Final = 1000
 
-log = Logger(namespace="relay.cluster.elections")
+log = Logger()
 
 
 @implementer(IElections)

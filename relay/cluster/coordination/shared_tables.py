@@ -27,7 +27,7 @@ from relay.cluster.kv.commands import Delete, Event, Put, Txn
 from relay.cluster.kv.internal_keys import SHARED_PREFIX
 from relay.core.internode.interfaces import ISynchronizedTables, row_digest
 
-log = Logger(namespace="relay.cluster.shared")
+log = Logger()
 
 RETRY_S: Final = 1.0
 """The delay between attempts of a background write."""

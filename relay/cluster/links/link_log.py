@@ -22,7 +22,7 @@ from relay.errors import RemoteProtocolError
 from relay.util.log_throttle import LogThrottle, SecondsClock
 from relay.util.node_ids import NodeId
 
-log = Logger(namespace="relay.cluster.link_lines")
+log = Logger()
 
 INBOUND_HOSTS_MAX: Final = 30
 """The maximum number of log messages about unknown peers in each period of ``repeat_s`` seconds."""

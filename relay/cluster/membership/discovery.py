@@ -29,7 +29,7 @@ from relay.util.log_throttle import LogThrottle
 from relay.util.name_resolution import resolver_for
 from relay.util.reactor_interface import IReactor
 
-log = Logger(namespace="relay.cluster.discovery")
+log = Logger()
 
 OnFound = Callable[[Iterable[str]], object]
 

@@ -39,7 +39,7 @@ from relay.errors import RelayError
 from relay.interfaces import IRegistry
 from relay.util.node_ids import NodeId
 
-log = Logger(namespace="relay.cluster.comers")
+log = Logger()
 
 POLL_INTERVAL_S: Final = 1.0
 KV_GROUP: Final = 1

@@ -39,7 +39,7 @@ from relay.util.log_throttle import LogThrottle
 from relay.util.node_ids import NodeId
 from relay.util.reactor_interface import IReactor
 
-log = Logger(namespace="relay.cluster.mesh")
+log = Logger()
 
 PROBE_S: Final = 5.0
 """How long the node at a newly discovered address may take to complete a handshake."""

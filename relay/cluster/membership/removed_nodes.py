@@ -34,7 +34,7 @@ from relay.util.node_ids import NodeId
 REMOVED_FEATURE: Final = "receiver-removed"
 """In a hello: the sender's log says that the receiver is no longer a member. Versions before 0.8 ignore it."""
 
-log = Logger(namespace="relay.cluster.membership")
+log = Logger()
 
 
 class RemovedNodes:

@@ -33,7 +33,7 @@ from relay.errors import InternalError
 from relay.interfaces import INodeTransport
 from relay.util.node_ids import NodeId
 
-log = Logger(namespace="relay.cluster.turn")
+log = Logger()
 
 ROUNDS_MAX: Final = 10_000
 """The maximum number of times that the marked replicas are run in one reactor iteration.

@@ -21,7 +21,7 @@ from relay.errors import RemoteProtocolError
 from relay.interfaces import ILocalNode
 from relay.wire.internode import Target
 
-log = Logger(namespace="relay.cluster.messages.pushes")
+log = Logger()
 
 _TARGET: Final = msgspec.msgpack.Decoder(Target)
 

@@ -39,7 +39,7 @@ from relay.wire.handshake import Members, UserPresence
 from relay.wire.internode import PresenceQuery, Target
 from relay.wire.message import Message
 
-log = Logger(namespace="relay.cluster.messages.arrivals")
+log = Logger()
 
 ANSWERS: Final[dict[str, Any]] = {
     internode.MEMBERS: msgspec.json.Decoder(Members),

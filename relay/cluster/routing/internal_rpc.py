@@ -38,7 +38,7 @@ from relay.errors import RelayError, RemoteProtocolError
 from relay.util.coroutines import AcyclicDeferred
 from relay.util.request_table import RequestTable, TrackedRequest
 
-log = Logger(namespace="relay.workers")
+log = Logger()
 
 BUFFERED_RECORDS_MAX: Final = 10_000
 """The most records that are buffered for one process while there is no link to it."""

@@ -19,7 +19,7 @@ from relay.cluster.routing.exchange import MessageExchange
 from relay.core.internode.interfaces import PeerRequests
 from relay.util.node_ids import NodeId
 
-log = Logger(namespace="relay.cluster.messages")
+log = Logger()
 
 COUNT_DROPPED: Final = "gaps.count_dropped"
 PUBLISHERS_MAX: Final = 4096

@@ -17,7 +17,7 @@ from relay.util.coroutines import AcyclicDeferred, unwrap_first_error
 from relay.util.node_ids import NodeId, NodeMask
 from relay.util.timer_wheel import TimerWheel
 
-log = Logger(namespace="relay.cluster.messages")
+log = Logger()
 
 
 class PeerRpc:

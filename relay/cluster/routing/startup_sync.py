@@ -22,7 +22,7 @@ from relay.cluster.routing.released_names import alias
 from relay.interfaces.cluster import IStartupSync
 from relay.wire.internode import Done
 
-log = Logger(namespace="relay.cluster.messages.meeting")
+log = Logger()
 
 POLL_S: Final = 0.01
 LATE_S: Final = 0.1

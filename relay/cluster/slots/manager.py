@@ -51,7 +51,7 @@ from relay.interfaces.slot_commands import DropIdleChannels, ImportRecords, _Res
 if TYPE_CHECKING:
     from relay.cluster.coordination.kv_client import KeyValueClient
 
-log = Logger(namespace="relay.cluster.slots.slots")
+log = Logger()
 
 SLOT_MAP_KEY: Final = "relay.slots"
 SLOT_COUNT: Final = 256

@@ -15,7 +15,7 @@ from relay.cluster.multiraft.manager import MultiRaft
 from relay.config.cluster import MEMBERS
 from relay.errors import RelayError
 
-log = Logger(namespace="relay.cluster.slots.members")
+log = Logger()
 
 REFERENCE_GROUP: Final = 1
 """The Raft group that the commands ``relay raft add``, ``promote`` and ``remove`` act on."""

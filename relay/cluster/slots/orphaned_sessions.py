@@ -26,7 +26,7 @@ from relay.interfaces.records import OwnedSession, StoredSession
 from relay.interfaces.slot_commands import AdoptSessions
 from relay.util.node_ids import NodeId
 
-log = Logger(namespace="relay.cluster.slots.orphans")
+log = Logger()
 
 UNREACHABLE_S: Final = 0.5
 """How long a holder must be unreachable before its sessions are adopted.

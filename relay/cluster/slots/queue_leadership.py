@@ -18,7 +18,7 @@ from relay.errors import RelayError
 from relay.interfaces.records import QueuePut, QueueSettlement, QueueState
 from relay.interfaces.slot_commands import ImportRecords, Pause, PurgeQueue, Puts, Settles
 
-log = Logger(namespace="relay.cluster.slots.leading")
+log = Logger()
 
 RETRY_S = 0.1
 """The delay before retrying if the store cannot catch up."""

@@ -30,7 +30,7 @@ from relay.protocols.listener_context import host_of
 from relay.util.addresses import NetworkFilter
 from relay.util.log_throttle import LogThrottle, suppressed_suffix
 
-log = Logger(namespace="relay.node.due.links")
+log = Logger()
 
 HANDSHAKE_SEQ: Final = 1
 REPLY_BYTES_MAX: Final = 64

@@ -41,7 +41,7 @@ from relay.protocols.listener_context import ListenerContext
 from relay.util.dialer import dialer_for
 from relay.util.fork_descriptors import mark_port
 
-log = Logger(namespace="relay.due")
+log = Logger()
 
 LISTENER: Final = "due_cluster"
 ALIAS: Final = "relay"

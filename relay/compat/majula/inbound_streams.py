@@ -21,7 +21,7 @@ from relay.compat.majula.protocol.remote_node import NOT_FOUND
 from relay.compat.majula.protocol.streams import Stub, StubId
 from relay.compat.majula.tunnels import CONNECT, CONNECT_TO, TargetConnector
 
-log = Logger(namespace="relay.majula")
+log = Logger()
 
 OPEN_FILE: Final = "_open_file_dynamic"
 CLOSE_FILE: Final = "_close_file"

@@ -23,7 +23,7 @@ from relay.config.majula import MajulaForward
 from relay.util.fork_descriptors import mark_port
 from relay.util.timer_wheel import TimerWheel
 
-log = Logger(namespace="relay.majula")
+log = Logger()
 
 ALL_INTERFACES: Final = "0.0.0.0"
 """The address of all interfaces. As in Go, it is used if a listen address has no host."""

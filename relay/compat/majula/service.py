@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from relay.nat.proxy.connectors import Connector
     from relay.nat.tunnels.endpoints import TunnelEndpoint
 
-log = Logger(namespace="relay.majula")
+log = Logger()
 
 THREADS_MAX: Final = 2
 

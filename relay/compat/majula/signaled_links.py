@@ -42,7 +42,7 @@ from relay.util.dialer import dialer_for
 from relay.util.reactor_interface import IReactor
 from relay.wire.server_urls import parse_url
 
-log = Logger(namespace="relay.majula")
+log = Logger()
 
 PROBE_INTERVAL_S: Final = 10
 """The interval between address requests. Many NATs drop an idle UDP mapping after 30 s."""

@@ -66,7 +66,7 @@ from relay.wire.handshake import Hello
 KINDS: Final = ("key", "static", "jwt", "http", PROCEDURE, ANONYMOUS)
 IF_ALONE: Final = "anonymous-if-alone"
 
-log = Logger(namespace="relay.core.auth.authentication")
+log = Logger()
 
 
 def allows_anonymous(config: Auth, sole_source: bool = True, plugins: Iterable[Any] = ()) -> bool:

@@ -71,7 +71,7 @@ SWEEP_S: Final = 600.0
 REVOKED_S_MIN: Final = 60
 """How long a logout is kept if its cookies have expired, so that it still reaches the sessions on other nodes."""
 
-log = Logger(namespace="relay.core.auth.authentication")
+log = Logger()
 
 
 class _Replaced(NamedTuple):

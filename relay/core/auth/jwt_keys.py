@@ -63,7 +63,7 @@ HMAC_ALGORITHMS: Final = ("HS256", "HS384", "HS512")
 RSA_ALGORITHMS: Final = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512")
 _CURVE_ALGORITHMS: Final = {"secp256r1": "ES256", "secp384r1": "ES384", "secp521r1": "ES512"}
 
-log = Logger(namespace="relay.core.auth.keys")
+log = Logger()
 
 
 class KeysUnavailable(AuthUnavailable):

@@ -33,7 +33,7 @@ _CHECKSUM_FIELD: Final = b'{"crc32c":"'
 _FORMAT_FIELD: Final = b'","format":'
 _LINE: Final = re.compile(rb'\{"crc32c":"(?P<checksum>[0-9a-f]{8})",(?P<content>"format":(?P<format>\d+),.*)')
 
-log = Logger(namespace="relay.core.auth.revocations")
+log = Logger()
 
 
 @attrs.define

@@ -45,7 +45,7 @@ SWEEP_S: Final = 10.0
 ROWS_PER_POLL: Final = 2000
 WRITES_MAX: Final = 32
 
-log = Logger(namespace="relay.core.auth.revocations")
+log = Logger()
 
 
 class RevocationSync:

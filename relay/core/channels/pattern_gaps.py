@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
     from relay.interfaces.records import Publication
 
-log = Logger(namespace="relay.core.histories")
+log = Logger()
 
 RECENT_MAX: Final = 10_000
 """The number of channels whose latest publication is remembered. The table is cleared when it is full."""

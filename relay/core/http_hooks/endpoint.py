@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-log = Logger(namespace="relay.core.auth.callout")
+log = Logger()
 
 
 class HttpEndpoint:

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.internode.interfaces import PeerRequests
 
-log = Logger(namespace="relay.core.journal")
+log = Logger()
 
 TABLE: Final = "journal"
 FIND_NEEDED: Final = "journal.find_needed"

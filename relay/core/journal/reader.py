@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
     from relay.interfaces import IHistory
 
-log = Logger(namespace="relay.core.journal")
+log = Logger()
 
 POLL_S: Final = 1.0
 """The time between reads. A node is not notified of the entries in a snapshot, or while it is cut off from Redis."""

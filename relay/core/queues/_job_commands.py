@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
     from relay.wire.message import Message
 
-log = Logger(namespace="relay.core.queues")
+log = Logger()
 
 Result = dict[str, Any]
 

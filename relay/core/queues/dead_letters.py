@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from relay.core.queues.queue import Queue
     from relay.core.queues.window import WindowEntry
 
-log = Logger(namespace="relay.core.queue_letters")
+log = Logger()
 
 Publish = Callable[[str, Message], object]
 

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from relay.core.queues.window import QueueWindow
     from relay.interfaces.records import QueueItem
 
-log = Logger(namespace="relay.core.queue_reading")
+log = Logger()
 
 REFILL_MARGIN: Final = 16
 """A refill reads this many messages more than the previous one could use."""

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from relay.interfaces.records import QueuePut
     from relay.util.timer_wheel import TimerCall
 
-log = Logger(namespace="relay.core.queue")
+log = Logger()
 
 CANCELLED_JOBS_MAX: Final = 1000
 

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
     from relay.interfaces import IQueueStore
 
-log = Logger(namespace="relay.core.queues")
+log = Logger()
 
 OPEN_RETRY_S: Final = 1.0
 """Seconds before retrying a failed attempt to list the store's queues."""

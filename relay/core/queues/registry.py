@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from relay.util.timer_wheel import TimerCall
     from relay.wire.internode import MeteredSender
 
-log = Logger(namespace="relay.core.queue_store")
+log = Logger()
 
 INBOX: Final = "$inbox"
 """The name by which clients and queue rules refer to a user's inbox."""

@@ -28,7 +28,7 @@ from relay.wire.typed.value_differences import MASKED, RecordField, compare_valu
 if TYPE_CHECKING:
     from relay.core.hub import Hub
 
-log = Logger(namespace="relay.rooms")
+log = Logger()
 
 INTERVAL_S_MIN: Final = 1.0
 TIME_SHARE_MAX: Final = 0.001

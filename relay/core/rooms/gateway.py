@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.manager import SessionManager
     from relay.core.sessions.session import Session
 
-log = Logger(namespace="relay.rooms")
+log = Logger()
 
 MATCH_TIMEOUT_FACTOR: Final = 3
 """The timeout for a join, in multiples of ``nodes_timeout_s``.

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from twisted.logger import Logger
 
-log = Logger(namespace="relay.rooms")
+log = Logger()
 
 POLL_S: Final = 1.0
 BLOCKED_POLLS: Final = 3

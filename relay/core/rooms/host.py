@@ -53,7 +53,7 @@ from relay.wire.bodies import encode_json
 from relay.wire.message import Message
 from relay.wire.rooms import Input, JoinCriteria, RoomListing, Seat
 
-log = Logger(namespace="relay.rooms")
+log = Logger()
 
 Key = tuple[str, str]
 """A room's realm and name."""

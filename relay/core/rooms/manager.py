@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.manager import SessionManager
     from relay.core.sessions.session import Session
 
-log = Logger(namespace="relay.rooms")
+log = Logger()
 
 HEARTBEATS_PER_S: Final = 4
 """How many heartbeats per second a room sends for each disconnected member.

@@ -23,7 +23,7 @@ from relay.wire.typed.type_hints import parts_of
 from relay.wire.typed.unenforced import parameter_gaps, refuse_gaps, result_gaps
 from relay.wire.typed.value_differences import is_secret_class
 
-log = Logger(namespace="relay.rooms")
+log = Logger()
 
 SYNCHRONOUS_CALLBACKS: Final = (
     "created",

@@ -23,7 +23,7 @@ from relay.wire.rooms import JoinCriteria
 if TYPE_CHECKING:
     from relay.core.rooms.transport import RoomTransport
 
-log = Logger(namespace="relay.rooms")
+log = Logger()
 
 SLOW_S: Final = 0.5
 """How long a request for a named room waits for a node that it can do without."""

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from relay.core.rooms.gateway import RoomGateway
     from relay.core.sessions.session import Session
 
-log = Logger(namespace="relay.rooms")
+log = Logger()
 
 T = TypeVar("T")
 LOCAL: Final = 0

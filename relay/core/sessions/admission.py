@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from relay.core.router import Router
     from relay.core.sessions.session import Session
 
-log = Logger(namespace="relay.core.gate")
+log = Logger()
 
 TOKEN_PURPOSES: Final = {
     kinds.REFRESH: Purpose.REFRESH,

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.connection import Connection
     from relay.core.sessions.session import Session
 
-log = Logger(namespace="relay.core.gate")
+log = Logger()
 
 STOPPING: Final = "the node is stopping"
 PAUSE_REASON: Final = "stopping"

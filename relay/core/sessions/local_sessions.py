@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from relay.util.scheduler import Job
     from relay.wire.message import Message
 
-log = Logger(namespace="relay.core.stored_sessions")
+log = Logger()
 
 COLLECTED_AT_ONCE_MAX: Final = 500
 """If more sessions than this have changed, their changes are collected over several reactor iterations."""

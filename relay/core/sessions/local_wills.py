@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
     from relay.interfaces import ISessionStore
 
-log = Logger(namespace="relay.core.stored_sessions")
+log = Logger()
 
 RETRY_S: Final = 2.0
 UNCONFIRMED_MAX: Final = 100_000

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-log = Logger(namespace="relay.core.connection")
+log = Logger()
 
 
 class PendingLogin:

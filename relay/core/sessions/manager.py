@@ -60,7 +60,7 @@ if TYPE_CHECKING:
     from relay.util.timer_wheel import TimerEntry
     from relay.wire.message import Message
 
-log = Logger(namespace="relay.core.sessions")
+log = Logger()
 
 SECRET_BYTES: Final = 16
 

@@ -73,7 +73,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.wills import Wills
     from relay.interfaces import IPeer, ISessionStore
 
-log = Logger(namespace="relay.core.stored_sessions")
+log = Logger()
 
 FOREVER_S: Final = 366 * 24 * 3600
 """The expiry interval stored for sessions that never expire."""

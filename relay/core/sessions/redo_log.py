@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from relay.core.channels.shared_subscriptions import SharedSubscriptions
     from relay.core.hub import Hub
 
-log = Logger(namespace="relay.core.stored_sessions")
+log = Logger()
 
 PART: Final = "publications"
 GROUPS_PART: Final = "groups"

@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.manager import SessionManager
     from relay.core.sessions.session import Session
 
-log = Logger(namespace="relay.core.replicated_sessions")
+log = Logger()
 
 RETRY_S: Final = 2.0
 """The delay before retrying a write that the cluster rejected."""

@@ -67,7 +67,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
     from relay.interfaces import IPeer
 
-log = Logger(namespace="relay.core.wills")
+log = Logger()
 
 TimedWill = tuple[float, Message]
 """A will as a (time, message) pair.

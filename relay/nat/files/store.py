@@ -32,7 +32,7 @@ from relay.util import platforms
 from relay.util.atomic_write import TEMPORARY_SUFFIX, atomic_write
 from relay.wire.files import StoredFileInfo, check_file_name
 
-log = Logger(namespace="relay.files")
+log = Logger()
 
 T = TypeVar("T")
 

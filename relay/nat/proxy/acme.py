@@ -25,7 +25,7 @@ from relay.nat.proxy.child_process import ProcessResult, run
 from relay.util.own_files import OwnFiles
 from relay.util.reactor_interface import IReactor
 
-log = Logger(namespace="relay.proxy")
+log = Logger()
 
 CHALLENGE_PATH: Final = "/.well-known/acme-challenge/"
 CHALLENGE_BYTES_MAX: Final = 4096

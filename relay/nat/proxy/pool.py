@@ -25,7 +25,7 @@ from twisted.logger import Logger
 from relay.config import proxy as config
 from relay.nat.proxy.backend import Backend
 
-log = Logger(namespace="relay.proxy")
+log = Logger()
 
 SHARE_MIN: Final = 0.1
 """The fraction of its configured weight that a backend has at the beginning of slow start."""

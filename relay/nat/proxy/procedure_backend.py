@@ -28,7 +28,7 @@ from relay.nat.proxy.headers import HOP_BY_HOP
 from relay.util.log_throttle import LogThrottle, suppressed_suffix
 from relay.util.timer_wheel import TimerWheel
 
-log = Logger(namespace="relay.proxy")
+log = Logger()
 
 HEAD_BYTES_MAX: Final = 1_048_576
 """The size limit for request headers.

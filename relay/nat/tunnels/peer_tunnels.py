@@ -33,7 +33,7 @@ from relay.wire.tunnels.resumable_pipe import Soon
 if TYPE_CHECKING:
     from relay.nat.tunnels.remote_sessions import CarrierSession
 
-log = Logger(namespace="relay.tunnels")
+log = Logger()
 
 LIST: Final = "tunnels.list"
 CHANGED: Final = "tunnels.changed"

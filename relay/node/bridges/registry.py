@@ -36,7 +36,7 @@ from relay.node.listeners import ListenersService
 from relay.node.service import NodeService, NodeServices
 from relay.util.reactor_interface import IReactor
 
-log = Logger(namespace="relay.registry")
+log = Logger()
 
 POLLING_DESCRIPTION: Final = "polling the registry for configuration"
 

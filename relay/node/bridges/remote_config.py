@@ -29,7 +29,7 @@ from relay.node.checks.cluster import check_registry
 from relay.util.atomic_write import PRIVATE_MODE, atomic_write
 from relay.util.coroutines import run_eagerly
 
-log = Logger(namespace="relay.registry")
+log = Logger()
 
 KEY_VALUE_CATALOGS: Final[Mapping[str, type[Etcd | Consul | Nacos]]] = {"etcd": Etcd, "consul": Consul, "nacos": Nacos}
 

@@ -20,7 +20,7 @@ from relay.node.bridges.webhooks import WebhookService
 from relay.node.service import NodeService, NodeServices
 from relay.wire.internode import worker_of
 
-log = Logger(namespace="relay.bridges.webhooks")
+log = Logger()
 
 TAKE_OVER: Final = {"webhook": "webhooks.take_over", "sink": "sinks.take_over"}
 """The request for each kind of sender. A webhook and a sink may have the same name."""

@@ -29,7 +29,7 @@ from relay.node.checks.secrets import secret_warnings
 from relay.node.checks.user_budget import budget_warnings
 from relay.node.endpoints import parse_endpoint
 
-log = Logger(namespace="relay.node.advice")
+log = Logger()
 
 
 def log_config_notes(config: Config, path: str | None = None) -> None:

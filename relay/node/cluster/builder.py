@@ -35,7 +35,7 @@ from relay.store.wal.threads import LogThreads
 from relay.store.wal.writer import GroupWrite, LogOptions
 from relay.util.reactor_interface import IReactor
 
-log = Logger(namespace="relay.node.cluster")
+log = Logger()
 
 MEMBER_DIRECTORY: Final = "member"
 """The subdirectory that a non-voting member uses as its data directory. It is emptied at each start."""

@@ -63,7 +63,7 @@ from relay.store.sqlite.row_cache import EPOCH_BYTES
 from relay.store.sqlite.tools.export import StagedData
 from relay.wire.key_groups import DEFAULT_GROUP
 
-log = Logger(namespace="relay.node.joining")
+log = Logger()
 
 RETRY_S: Final = 1.0
 """The delay before retrying a write."""

@@ -29,7 +29,7 @@ from relay.node.deployment import Deployment
 from relay.node.service import NodeService, NodeServices, ServiceClasses
 from relay.util.fork_descriptors import mark_port
 
-log = Logger(namespace="relay.mesh")
+log = Logger()
 
 ACK_WAIT_S: Final = 0.2
 PORT: Final = 7400

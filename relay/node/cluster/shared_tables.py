@@ -18,7 +18,7 @@ from relay.core.sessions.manager import SessionManager
 from relay.errors import RelayError
 from relay.interfaces.backup_records import KeyRecord
 
-log = Logger(namespace="relay.node.sharing")
+log = Logger()
 
 _MEMBERSHIP: Final = msgspec.json.Decoder(tuple[str, str, str, str])
 

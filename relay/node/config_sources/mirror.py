@@ -35,7 +35,7 @@ from relay.node.config_sources.documents import Document, DocumentError, Source,
 from relay.node.config_sources.records import Content, Record, decode_content, decode_record, record_key
 from relay.wire.names import check_name
 
-log = Logger(namespace="relay.config_sources")
+log = Logger()
 
 SENT_MAX: Final = 16
 _PAGE_KEYS: Final = 1000

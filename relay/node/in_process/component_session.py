@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.admission import ConnectionAdmission
     from relay.node.in_process.component_callbacks import ComponentCallbacks
 
-log = Logger(namespace="relay.components")
+log = Logger()
 
 UNSENT_BYTES_MAX: Final = 64 << 20
 """Autobahn cannot be paused, so its requests fail once this much is waiting for the node."""

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from relay.core.identity import Identity
     from relay.core.sessions.session import Session
 
-log = Logger(namespace="relay.components")
+log = Logger()
 
 RESTART_S: Final = 1.0
 RETRY_S: Final = 30.0

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from relay.core.identity import Identity
     from relay.node.in_process.runtime import InProcessRuntime
 
-log = Logger(namespace="relay.parts")
+log = Logger()
 
 CLIENTS_MAX: Final = 10_000
 CALLBACKS: Final = ("on_state", "on_gap", "on_notice", "on_unclaimed", "on_recovered")

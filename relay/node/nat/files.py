@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
     from relay.nat.files.store import FileMetadata, FileRepository
 
-log = Logger(namespace="relay.files")
+log = Logger()
 
 DIRECTORY: Final = "files"
 """The store's subdirectory of the data directory."""

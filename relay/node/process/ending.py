@@ -36,7 +36,7 @@ from relay.node.process.watchdog import POLL_S, Watchdog
 from relay.node.service import NodeServices
 from relay.node.stop_deadline import StopStep
 
-log = Logger(namespace="relay.tap")
+log = Logger()
 
 THREADS_S_MAX: Final = 60.0
 """How long threads and child processes may outlive the services, if there is no deadline."""

@@ -13,7 +13,7 @@ from relay.util.log_throttle import LogThrottle, suppressed_suffix
 from relay.util.platforms import IS_POSIX
 from relay.util.process_limits import open_files_limit, raise_open_files_limit
 
-log = Logger(namespace="relay.node.descriptors")
+log = Logger()
 
 REMEDY: Final = (
     "raise it for the node: `ulimit -n`, or LimitNOFILE= of its systemd unit"

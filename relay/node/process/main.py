@@ -65,7 +65,7 @@ from relay.util.own_files import PrivatePath
 if TYPE_CHECKING:
     from relay.node.workers.identity import WorkerIdentity
 
-log = Logger(namespace="relay.tap")
+log = Logger()
 
 ABORT_TIMEOUT_S: Final = 5.0
 """How long a node that failed to start waits for its services to stop."""

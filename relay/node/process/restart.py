@@ -38,7 +38,7 @@ from relay.util import platforms
 from relay.util.fork_descriptors import mark_listener
 from relay.util.reactor_interface import IReactor
 
-log = Logger(namespace="relay.tap")
+log = Logger()
 
 STATE_VARIABLE: Final = "_RELAY_RESTART"
 UNCHECKED_VARIABLE: Final = "_RELAY_RESTART_UNCHECKED"

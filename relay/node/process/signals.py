@@ -25,7 +25,7 @@ from relay.node.process.early_signals import DEFERRED, RESTART, forward_signals
 from relay.util.platforms import available_signals
 from relay.util.reactor_interface import IReactor
 
-log = Logger(namespace="relay.signals")
+log = Logger()
 
 STOPPING: Final = available_signals("SIGTERM", "SIGINT", "SIGBREAK")
 """SIGBREAK is Ctrl+Break on Windows."""

@@ -10,7 +10,7 @@ from typing import Final
 from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 
-log = Logger(namespace="relay.tap")
+log = Logger()
 
 READY: Final = "READY=1"
 RESTARTING: Final = "RELOADING=1"

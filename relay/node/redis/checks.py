@@ -25,7 +25,7 @@ from relay.redis.durability import describe_risks
 from relay.redis.requirements import Access
 from relay.util.reactor_interface import IReactor
 
-log = Logger(namespace="relay.node.redis")
+log = Logger()
 
 RECHECK_S: Final = 5.0
 POLL_S: Final = 0.02

@@ -16,7 +16,7 @@ from relay.node.service import NodeService, NodeServices
 from relay.redis.history_expiry import HistoryExpiry
 from relay.redis.state.poller import Poller
 
-log = Logger(namespace="relay.node.redis")
+log = Logger()
 
 ERASED: Final = (
     "the data in Redis was erased, by FLUSHDB or a restart without persistence; give relay its own database "

@@ -28,7 +28,7 @@ from relay.redis.client import RedisClient
 from relay.redis.state.roster import Roster
 from relay.redis.transport import RedisTransport
 
-log = Logger(namespace="relay.node.redis")
+log = Logger()
 
 POLL_S: Final = 0.02
 LACKS_SERVER_KEY: Final = (PROCESS, "", "lacks a server")

@@ -27,7 +27,7 @@ from relay.redis.scripts import PURGED_MAX
 from relay.redis.state.poller import Poller
 from relay.wire import kinds
 
-log = Logger(namespace="relay.node.redis")
+log = Logger()
 
 BACKLOG_MAX: Final = 10_000
 POLLS_TO_NOTICE_OUTAGE: Final = 300

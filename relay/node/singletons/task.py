@@ -49,7 +49,7 @@ RESTART_S_MAX: Final = 60.0
 ABORT_S: Final = 0.1
 """How long an aborted method may take to end before it is reported."""
 
-log = Logger(namespace="relay.singletons")
+log = Logger()
 
 
 class Phase(StrEnum):

@@ -38,7 +38,7 @@ from relay.util.reactor_interface import IReactor
 if TYPE_CHECKING:
     from relay.util.timer_wheel import TimerCall
 
-log = Logger(namespace="relay.workers")
+log = Logger()
 
 MQTT: Final = "mqtt"
 OVER_WEBSOCKET: Final = re.compile(rb"\r\nsec-websocket-protocol[ \t]*:[^\r\n]*\bmqtt", re.IGNORECASE)

@@ -50,9 +50,9 @@ from relay.util.gil import shorten_switch_interval
 from relay.util.malloc_trim import tune_malloc
 from relay.util.monotonic_clock import make_steady
 
-log = Logger(namespace="relay.workers")
+log = Logger(namespace="relay.node.workers.main")  # the module runs as __main__
 
-QUIET_LOGGERS: Final = ("relay.protocols.listen", "relay.node.descriptors")
+QUIET_LOGGERS: Final = ("relay.protocols.listener", "relay.node.process.fd_limit")
 
 
 class WorkerProcess:

@@ -21,7 +21,7 @@ from relay.core.channels.memberships import MEMBERS, MembershipStore
 from relay.core.internode.interfaces import ISynchronizedTables
 from relay.errors import RelayError
 
-log = Logger(namespace="relay.workers")
+log = Logger()
 
 Row = tuple[str, str, bytes | None]
 """A table, a row name and a value, which is None if the row was deleted."""

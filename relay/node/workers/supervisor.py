@@ -27,7 +27,7 @@ from relay.node.workers.identity import WorkerIdentity
 from relay.node.workers.shared_state import SharedStateService
 from relay.util.backoff import Backoff
 
-log = Logger(namespace="relay.workers")
+log = Logger()
 
 STABLE_S: Final = 5.0
 RESTART_S: Final = 1.0

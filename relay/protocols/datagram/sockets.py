@@ -31,7 +31,7 @@ from relay.protocols.datagram.reply_source import ReplyAddress, enable_packet_in
 from relay.util import platforms
 from relay.util.fork_descriptors import mark_listener
 
-log = Logger(namespace="relay.protocols.datagrams")
+log = Logger()
 
 READS_MAX: Final = 1024
 """The maximum number of reads each time the socket becomes readable.

@@ -18,8 +18,7 @@ from typing import Final, Generic, TypeVar
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 
-log = Logger(namespace="relay.protocols.deadlines")
-log_of_rounded = Logger(namespace="relay.protocols.fine_wheel")
+log = Logger()
 
 GRAIN_S: Final = 0.005
 """The granularity of deadlines, in seconds, for ports whose connections retransmit after about 30 ms."""
@@ -105,8 +104,7 @@ class DeadlineHeap(Generic[D]):
             try:
                 self._expire(entry)
             except Exception:  # noqa: BLE001 - a bug in one connection must not affect the others
-                logger = log_of_rounded if self._grain else log
-                logger.failure("unexpected error in a connection's timer")
+                log.failure("unexpected error in a connection's timer")
 
         if times and self._call is None:
             self._schedule_timer()

@@ -45,7 +45,7 @@ from relay.wire.kcp.fec import DATA, FEC_BYTES
 from relay.wire.kcp.options import KcpOptions
 from relay.wire.kcp.session import KcpSession, first_payload
 
-log = Logger(namespace="relay.protocols.kcp")
+log = Logger()
 
 REPLACE_SILENCE_MS: Final = 5000
 """How long a session must be silent before a new KCP conversation from the same address may replace it.

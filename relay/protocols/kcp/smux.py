@@ -23,7 +23,7 @@ from relay.errors import RemoteProtocolError
 from relay.protocols.datagram.transport import ABORTED, DONE
 from relay.wire.kcp import smux
 
-log = Logger(namespace="relay.protocols.kcp_smux")
+log = Logger()
 
 SMUX_BUFFERED_BYTES_MAX: Final = 4_194_304
 """Reading from a session is paused when its streams together have buffered this many bytes.

@@ -28,7 +28,7 @@ from relay.wire.kcp.session import KcpSession
 if TYPE_CHECKING:
     from relay.protocols.kcp.port import KcpPort
 
-log = Logger(namespace="relay.protocols.kcp_transport")
+log = Logger()
 
 
 class KcpTransport(DatagramTransport):

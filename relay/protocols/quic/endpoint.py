@@ -30,7 +30,7 @@ from relay.util.reactor_interface import IReactor
 if TYPE_CHECKING:
     from aioquic.quic.configuration import QuicConfiguration
 
-log = Logger(namespace="relay.protocols.quic_endpoint")
+log = Logger()
 
 DATAGRAM_FRAME_BYTES_MAX = 65_535
 """The largest DATAGRAM frame that we accept. In practice, the packet size is the limit."""

@@ -30,7 +30,7 @@ from relay.protocols.quic.transport import QuicTransport
 from relay.util.reactor_interface import IReactor
 from relay.wire.quic_connection import CONNECTION_ID_BYTES, PACER_GRAIN_S, release
 
-log = Logger(namespace="relay.protocols.quic")
+log = Logger()
 
 VERSIONS: Final = (b"\x00\x00\x00\x01", b"\x6b\x33\x43\xcf")
 """QUIC versions 1 and 2, as encoded in a long header."""

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
     from relay.protocols.quic.port import QuicPort
 
-log = Logger(namespace="relay.protocols.quic_transport")
+log = Logger()
 
 BUFFERED_MESSAGES_MAX: Final = 256
 """How many out-of-band messages are buffered while reading is paused.

@@ -22,7 +22,7 @@ from zope.interface import implementer
 from relay.nat.ice.turn.allocation import Allocation, RelayedPort
 from relay.protocols.datagram.sockets import DATAGRAM_BYTES_MAX, Batch, DatagramSender
 
-log = Logger(namespace="relay.protocols.turn_relays")
+log = Logger()
 
 TRIES_MAX: Final = 256
 """How many ports to try for one allocation, starting from a random one."""

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from relay.protocols.listener_context import PendingConnection
     from relay.protocols.udp.port import UdpPort
 
-log = Logger(namespace="relay.protocols.udp_transport")
+log = Logger()
 
 BUFFERED_FRAMES_MAX: Final = 256
 """How many frames are buffered for a connection whose reading is paused."""

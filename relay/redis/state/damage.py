@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from msgspec import DecodeError
 from twisted.logger import Logger
 
-log = Logger(namespace="relay.bridges.redis_store")
+log = Logger()
 
 T = TypeVar("T")
 

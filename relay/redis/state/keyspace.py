@@ -18,7 +18,7 @@ from relay.redis.history import to_relay_error
 from relay.redis.lua_files import read_lua
 from relay.redis.scripts import REPLICATION_ID
 
-log = Logger(namespace="relay.bridges.redis_store")
+log = Logger()
 
 T = TypeVar("T")
 

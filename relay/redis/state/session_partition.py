@@ -24,7 +24,7 @@ from relay.redis.state.keyspace import Keyspace, report_to
 ADOPTIONS_MAX: Final = 50
 """The number of sessions that one script adopts."""
 
-log = Logger(namespace="relay.node.redis")
+log = Logger()
 
 Device = tuple[str, str, str]
 """A realm, a user and a device name."""

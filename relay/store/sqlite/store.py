@@ -57,7 +57,7 @@ VERIFY_INTERVAL_MS: Final = 86_400_000
 """The interval at which the whole file is verified. That also happens after each start."""
 DAMAGE_LOGGED_MAX: Final = 100
 
-log = Logger(namespace="relay.store.sqlite")
+log = Logger()
 
 
 class SqliteStore:

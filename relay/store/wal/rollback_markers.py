@@ -27,7 +27,7 @@ UPDATE_INTERVAL_S: Final = 1.0
 """Interval between marker updates."""
 LINEAGE_BYTES: Final = 7
 
-log = Logger(namespace="relay.store.wal_marks")
+log = Logger()
 
 
 class LogRollbackMarkers:

@@ -24,7 +24,7 @@ from relay.cluster.routing.lookups.forwarding import NamedRecords, Outgoing, Rou
 from relay.core.internode.lookups import Listings, SharedNameTable
 from relay.util.timer_wheel import TimerWheel
 
-log = Logger(namespace="relay.cluster.messages")
+log = Logger()
 
 TICK_S: Final = 0.1
 TIMEOUT_TICKS: Final = 5

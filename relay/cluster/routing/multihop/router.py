@@ -46,7 +46,7 @@ from relay.errors import RemoteProtocolError
 from relay.interfaces import INodeTransport, IRaftReceiver
 from relay.util.node_ids import NodeId
 
-log = Logger(namespace="relay.cluster.messages.routes")
+log = Logger()
 
 POLL_INTERVAL_S: Final = 1.0
 RECOMPUTE_DELAY_S: Final = 0.02

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.router import Router
 
-log = Logger(namespace="relay.node.majula_web.operations")
+log = Logger()
 
 JOIN: Final = "join_raft_learner"
 JOIN_FAST: Final = "join_raft_learner_with_fast_sync"

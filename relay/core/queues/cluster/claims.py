@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from relay.core.queues.queue import Queue
     from relay.interfaces.records import QueueItem
 
-log = Logger(namespace="relay.core.queue_reading")
+log = Logger()
 
 READ_RETRY_S: Final = 1.0
 """Seconds to wait before retrying a failed store read."""

@@ -9,7 +9,7 @@ from typing import Final
 from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 
-log = Logger(namespace="relay.core.queues")
+log = Logger()
 
 TAKEOVER_S_MAX: Final = 300.0
 """A queue that is taken over later than this after a crash has had another leader meanwhile."""

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from relay.core.queues.registry import QueueRegistry
     from relay.core.queues.window import WindowEntry
 
-log = Logger(namespace="relay.core.queues")
+log = Logger()
 
 CRASHES_MAX: Final = 3
 SUSPECT_RETRY_S: Final = 1.0

@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from relay.core.queues.registry import QueueRegistry
     from relay.core.queues.window import WindowEntry
 
-log = Logger(namespace="relay.core.queues")
+log = Logger()
 
 PLACEMENT_MASK: Final = 0xFF
 """The bits of a name's CRC-32 that select its slot in a cluster and its partition in Redis."""

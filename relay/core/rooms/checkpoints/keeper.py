@@ -38,7 +38,7 @@ from relay.wire.rooms import Seat
 if TYPE_CHECKING:
     from relay.core.rooms.host import RoomHost
 
-log = Logger(namespace="relay.rooms")
+log = Logger()
 
 CLAIMS_MAX: Final = 32
 STOP_RETRIES_S: Final = 3.0

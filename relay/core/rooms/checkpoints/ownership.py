@@ -17,7 +17,7 @@ from relay.core.rooms.checkpoints.store_client import REQUEST_S_MAX, StoreClient
 from relay.core.rooms.problems import SHOWN_S
 from relay.util.backoff import Backoff
 
-log = Logger(namespace="relay.rooms")
+log = Logger()
 
 WRITE_S: Final = 1.0
 """How long a room plays on while the checkpoint that is due is being written."""

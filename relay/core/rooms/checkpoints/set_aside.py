@@ -23,7 +23,7 @@ from relay.wire.rooms import Properties
 if TYPE_CHECKING:
     from relay.core.rooms.runner import RoomEnvironment
 
-log = Logger(namespace="relay.rooms")
+log = Logger()
 
 RESTORE_AGAIN_S: Final = 30.0
 """How long a host leaves a room that it could not restore to the others, which may run another release."""

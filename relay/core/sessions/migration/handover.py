@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.migration.manager import MigrationManager
     from relay.core.sessions.session import Session
 
-log = Logger(namespace="relay.core.moves.stopping")
+log = Logger()
 
 POLL_S: Final = 0.1
 QUIET_S: Final = 0.5

@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from relay.core.router import Router
     from relay.core.sessions.migration.manager import CaughtUp, MigrationManager
 
-log = Logger(namespace="relay.core.moves.arriving")
+log = Logger()
 
 ARRIVE_S: Final = 5.0
 """How long the new node waits for the session's initial state."""

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
     from relay.util.timer_wheel import TimerEntry, TimerWheel
 
-log = Logger(namespace="relay.core.moves.fetching")
+log = Logger()
 
 FETCH_S: Final = 5.0
 """How long a connection waits for its session to be fetched."""

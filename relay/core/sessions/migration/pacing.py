@@ -12,7 +12,7 @@ from typing import Final, Generic, TypeVar
 
 from twisted.logger import Logger
 
-log = Logger(namespace="relay.core.moves")
+log = Logger()
 
 TARGET_S: Final = 1.0
 """How long a migration may take under load. Those that take much longer miss their deadlines and start again."""

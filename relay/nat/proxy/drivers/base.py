@@ -36,7 +36,7 @@ from relay.nat.proxy.routes import matching_host_patterns, rank_of
 from relay.nat.proxy.validation import host_and_path_of
 from relay.util.reactor_interface import IReactor
 
-log = Logger(namespace="relay.proxy")
+log = Logger()
 
 RETRY_S: Final = 3.0
 PROGRAM_TIMEOUT_S: Final = 30.0

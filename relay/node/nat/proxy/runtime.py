@@ -40,7 +40,7 @@ from relay.protocols.tls import TlsContexts
 from relay.wire import kinds
 from relay.wire.message import Message
 
-log = Logger(namespace="relay.proxy")
+log = Logger()
 
 POLL_S: Final = 0.05
 """How often a draining node checks whether the proxy's requests have finished."""

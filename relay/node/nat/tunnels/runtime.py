@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from relay.nat.tunnels.peer_tunnels import PeerTunnels
     from relay.protocols.tunnel import MuxTarget
 
-log = Logger(namespace="relay.tunnels")
+log = Logger()
 
 ASK_CLIENT: Final = "tunnels.ask_client"
 POLL_S: Final = 0.05

@@ -77,7 +77,7 @@ BUFFERED_BYTES_MAX: Final = 1 << 20
 """Buffered entries are written once their total size reaches this value, or else at the next ``tick``."""
 _UNLIMITED: Final = 1 << 60
 
-log = Logger(namespace="relay.store.sqlite_view")
+log = Logger()
 
 
 def options_for(options: Store) -> Store:

@@ -50,7 +50,8 @@ class MetricsCase(InProcessCase):
         return [line for line in self.scrape().splitlines() if line.startswith(prefixes)]
 
     def left_out(self):
-        return [formatEvent(event) for event in self.events if event["log_namespace"] == "relay.metrics"]
+        own = [event for event in self.events if event["log_namespace"] == "relay.node.application_metrics"]
+        return [formatEvent(event) for event in own]
 
 
 class DefaultTests(MetricsCase):
