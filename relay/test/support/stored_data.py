@@ -71,6 +71,8 @@ class StoredDataCase(SynchronousTestCase):
     """Whether idempotency keys were stored with a digest of their message."""
     has_level_key = False
     """Whether the cluster had stored its feature level."""
+    after_revocations = BEGINNING + 170
+    """A Unix time after all revocations, at which a token that is valid now can have been issued."""
 
     def configuration(self) -> Written:
         """Start a webhook receiver, and return the recorded configuration with its address."""
@@ -295,7 +297,7 @@ class StoredDataCase(SynchronousTestCase):
         """A user's revocation and a logout still refuse the earlier tokens, and only those."""
         url = self.nodes[-1].tcp
         for user, before, after in (
-            ("banned", BEGINNING - 600, BEGINNING + 170),
+            ("banned", BEGINNING - 600, self.after_revocations),
             ("left", LOGOUT_TIME - 0.25, LOGOUT_TIME + 0.25),
         ):
             with self.assertRaises(Unauthenticated):

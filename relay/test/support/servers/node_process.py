@@ -27,11 +27,6 @@ from relay.util.ports import free_port
 
 WAIT_S = 60.0
 SCRAPE_INTERVAL_S = 0.1
-PROBLEM_KINDS_0_5 = (
-    "catching-up,clock,damage,disk,divergence,eviction,import,majority,missing-node,overload,postgres,redis,removed"
-)
-"""A node of that release rejects the names of newer kinds."""
-PROBLEM_KINDS_0_8 = f"{PROBLEM_KINDS_0_5},application,capacity,config-source,founding,key-group,threads"
 
 
 def twistd_command(config_file: Path, python: str = sys.executable) -> list[str]:
@@ -90,6 +85,8 @@ class NodeProcess(ServerProcess):
         self.config = merged(default, config or {})
         self.file = self.folder / "relay.json"
         self._terminal: Terminal | None = None
+        self.python = sys.executable
+        """The interpreter whose installation of relay runs, from the next start."""
         self.environment: dict[str, str] = {}
         """Extra environment variables for the node."""
         self.inside: Callable[[list[str]], list[str]] = list
@@ -140,19 +137,20 @@ class NodeProcess(ServerProcess):
         environment = inherited()
         environment["PYTHONPATH"] = str(self.folder)  # for plugins that a test writes there
         environment |= self.environment
-        self.launch(self.inside(twistd_command(self.file)), self.ready, environment)
+        self.launch(self.inside(twistd_command(self.file, self.python)), self.ready, environment)
         return self
 
     def ready(self) -> bool:
         """Return whether the node serves clients, according to ``/readyz`` or its Unix socket.
 
-        Problems are ignored, because tests start nodes that have them.
+        Problems of today's nodes are ignored, because tests start nodes that have them.
         """
         if self.socket:
             with socket.socket(socket.AF_UNIX) as probe:
                 return probe.connect_ex(self.socket) == 0
-        exclusions = (",".join(PROBLEM_KINDS), PROBLEM_KINDS_0_8, PROBLEM_KINDS_0_5)
-        return any(responds_ok(self.web, f"/readyz?exclude={kinds}") for kinds in exclusions)
+        # Another release may reject the names of today's kinds.
+        query = "?exclude=" + ",".join(PROBLEM_KINDS) if self.python == sys.executable else ""
+        return responds_ok(self.web, f"/readyz{query}")
 
     def metrics(self) -> dict[str, float]:
         """Return the samples from ``/metrics``, keyed by name and labels."""
