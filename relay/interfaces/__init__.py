@@ -10,6 +10,7 @@ public interfaces of its submodules:
     backup_records  the format in which stored data is imported into a cluster
     cluster         between the core and other nodes
     links           the state of the links between nodes, which the C fast path shares
+    link_version    the version of what nodes tell each other, and the handling of incompatible nodes
     raft            Raft groups, their state machines and transport, and elections
     capacity        the limits that all realms share, and when they become a problem
     problems        the conditions of a node that an operator should know about

@@ -27,6 +27,7 @@ ProblemKind = Literal[
     "redis",
     "removed",
     "threads",
+    "version",
 ]
 """The kinds of problem. They are used as metric labels and in alert rules, so they must not be renamed."""
 PROBLEM_KINDS: Final[tuple[ProblemKind, ...]] = get_args(ProblemKind)

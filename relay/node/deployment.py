@@ -9,7 +9,7 @@ subclasses in ``workers.deployment``.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING
 
 from relay.admin.handlers.cluster import ClusterBackend
@@ -61,6 +61,14 @@ class Deployment:
         self.local_store_kind = config.store.kind if process.owns_data else "memory"
         self.local_users_max = config.store.users_max
         self.key_services = process.key_services
+
+    def find_incompatible_nodes(self, config: Config) -> Collection[str]:
+        """Look for live nodes with which this one shares no link version, and return a phrase that names each.
+
+        This runs before any service exists, and perhaps before the reactor does, so it blocks. It must change no stored
+        data. A node that is dead or cannot be reached does not count.
+        """
+        return ()
 
     def core_services(self) -> ServiceClasses:
         """Return the services that all others depend on: storage, the core and authentication."""

@@ -31,6 +31,7 @@ from relay.core.sessions.internal_session import SEQ
 from relay.dialects.registry import protocols
 from relay.errors import ConfigError, Unavailable, Unsupported
 from relay.http.site import Route, rejecting_route
+from relay.interfaces.link_version import describe_incompatible
 from relay.interfaces.plugin import ConnectSettings
 from relay.interfaces.problems import Problem
 from relay.node.admin import AdminService
@@ -321,6 +322,12 @@ class RelayService(MultiService):
     def _build(self) -> NodeServices:
         if self.parts is None:
             deployment = choose_deployment(self.config, self._worker_identity())
+            # Creating the services opens the stores, and migrates them.
+            incompatible_nodes = deployment.find_incompatible_nodes(self.config)
+            if incompatible_nodes:
+                cause = describe_incompatible(incompatible_nodes)
+                raise ConfigError(f"this node does not start, and has changed no data: {cause}")
+
             earlier_modules = set(sys.modules)
             parts = NodeServices(
                 self.config,
