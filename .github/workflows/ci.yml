@@ -18,16 +18,23 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-latest
-    timeout-minutes: 75
+    timeout-minutes: 45
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.13", "3.15"]  # The oldest, the Docker image's and the newest.
+        include:
+          # The oldest Python runs everything, because only it can install the oldest dependencies.
+          - {python: "3.11", arguments: --shard 1/4}
+          - {python: "3.11", arguments: --shard 2/4}
+          - {python: "3.11", arguments: --shard 3/4}
+          - {python: "3.11", arguments: --shard 4/4}
+          - {python: "3.13", arguments: --version-tests}  # The Docker image's.
+          - {python: "3.15", arguments: --version-tests}  # The newest.
     # .ci/run installs Debian's packages, and its fault tests create network namespaces and mounts.
-    container:
+    container: &container
       image: python:${{ matrix.python }}-bookworm
       options: --privileged --init --shm-size=1g --sysctl net.ipv6.conf.all.disable_ipv6=0
-    steps:
+    steps: &steps
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0  # Some tests run earlier releases.
@@ -43,10 +50,17 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.arguments }}
         env:
           PYTHON: /usr/local/bin/python${{ matrix.python }}  # Otherwise .ci/run prefers Debian's, which is 3.11.
-      - if: ${{ !cancelled() && contains(fromJSON('["schedule", "workflow_dispatch"]'), github.event_name) }}
-        run: .ci/run --weekly
-        env:
-          PYTHON: /usr/local/bin/python${{ matrix.python }}
+
+  weekly:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    strategy:
+      matrix:
+        include:
+          - {python: "3.11", arguments: --weekly}
+    container: *container
+    steps: *steps

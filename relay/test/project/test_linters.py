@@ -36,6 +36,9 @@ class EslintTests(SynchronousTestCase):
 
 
 class WorkflowTests(SynchronousTestCase):
+    def runs(self):
+        return yaml.safe_load(WORKFLOW.read_text("utf-8"))["jobs"]["test"]["strategy"]["matrix"]["include"]
+
     def test_actionlint_accepts_the_workflow(self):
         result = run(conda_prefix(ACTIONLINT) / "bin" / "actionlint", *WORKFLOW.parent.glob("*.yml"))
         self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
@@ -43,13 +46,17 @@ class WorkflowTests(SynchronousTestCase):
     def test_oldest_newest_and_shipped_python_are_tested(self):
         classifiers = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["classifiers"]
         supported = re.findall(r"Python :: (3\.\d+)", " ".join(classifiers))
-        matrix = yaml.safe_load(WORKFLOW.read_text("utf-8"))["jobs"]["test"]["strategy"]["matrix"]
         image = re.search(r"PYTHON_VERSION=(\S+)", (ROOT / "deploy" / "docker" / "Dockerfile").read_text("utf-8"))[1]
-        self.assertEqual(set(matrix["python"]), {supported[0], image, supported[-1]})
+        self.assertEqual({run["python"] for run in self.runs()}, {supported[0], image, supported[-1]})
+
+    def test_every_shard_runs_once(self):
+        shards = [run["arguments"] for run in self.runs() if "--shard" in run["arguments"]]
+        self.assertTrue(shards)
+        self.assertEqual(shards, [f"--shard {number}/{len(shards)}" for number in range(1, len(shards) + 1)])
 
     def test_each_job_uses_its_own_python(self):
         steps = yaml.safe_load(WORKFLOW.read_text("utf-8"))["jobs"]["test"]["steps"]
-        (step,) = (step for step in steps if step.get("run") == ".ci/run")
+        (step,) = (step for step in steps if step.get("run", "").startswith(".ci/run"))
         self.assertEqual(step["env"]["PYTHON"], "/usr/local/bin/python${{ matrix.python }}")
 
     def test_only_jobs_that_the_owner_has_enabled_get_credentials(self):

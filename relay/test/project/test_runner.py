@@ -15,13 +15,14 @@ from unittest import SkipTest, mock
 from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial.reporter import Reporter
+from twisted.trial.runner import TestLoader
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support import requirements
 from relay.test.support.paths import ROOT, TESTS
 from relay.test.support.requirements import Requirement
-from relay.test.tools import parallel, report, schedule
-from relay.test.tools.discovery import UnknownTestError, find_test_files, module_name, resolve
+from relay.test.tools import parallel, report, schedule, suites
+from relay.test.tools.discovery import UnknownTestError, find_test_files, module_name, qualified, resolve
 from relay.test.tools.report import Results
 
 WAIT_S = 120
@@ -98,11 +99,90 @@ class ScheduleTests(SynchronousTestCase):
         batches = schedule.make_batches({"a": 4, "B": 3, "c": 2, "D": 1}, 1, kind_of=str.isupper)
         self.assertEqual(batches, [["a", "c"], ["B", "D"]])
 
+    @given(st.dictionaries(st.text(), st.floats(0, 500)), st.integers(1, 9))
+    def test_shards_differ_by_at_most_one_module(self, seconds, count):
+        totals = [sum(map(seconds.get, shard)) for shard in schedule.make_shards(seconds, count)]
+        self.assertLessEqual(max(totals) - min(totals), max(seconds.values(), default=0) + 0.001)
+
+    def test_shards_do_not_depend_on_the_order_of_the_modules(self):
+        for names in ("abcd", "dcba"):
+            self.assertEqual(schedule.make_shards(dict.fromkeys(names, 1.0), 2), [["a", "c"], ["b", "d"]])
+
+    def test_recording_keeps_weekly_parts(self):
+        self.patch(schedule, "WEEKLY_PARTS", {"test_runner.NameTests"})
+        path = Path(self.enterContext(tempfile.TemporaryDirectory()), "durations.tsv")
+        path.write_text(f"{schedule.HEADER}\ntest_runner.NameTests\t1\t1\ntest_runner.DeletedTests\t2\t2\n")
+        schedule.save_durations({}, path)
+        self.assertEqual(schedule.load_durations(path), {"test_runner.NameTests": [1.0, 1.0]})
+
     def test_recording_merges_and_drops_deleted_modules(self):
         path = Path(self.enterContext(tempfile.TemporaryDirectory()), "durations.tsv")
         path.write_text(f"{schedule.HEADER}\ntest_deleted\t1\t1\ntest_runner\t2\t2\ntest_sim\t3\t3\n")
         schedule.save_durations({"test_runner": [7.0, 5.0]}, path)
         self.assertEqual(schedule.load_durations(path), {"test_runner": [7.0, 5.0], "test_sim": [3.0, 3.0]})
+
+
+def plan(*arguments):
+    return parallel.plan(parallel.parse_arguments(arguments), Path("scratch"))
+
+
+def planned_names(*arguments):
+    """Return the checks, modules and weekly parts that a command line runs."""
+    return [name for job in plan(*arguments) for name in job.label.split()]
+
+
+class ShardTests(SynchronousTestCase):
+    def test_every_module_and_check_is_in_exactly_one_shard(self):
+        whole = planned_names("--with-extended")
+        shards = [planned_names("--with-extended", f"--shard={number}/3") for number in (1, 2, 3)]
+        self.assertLess({"mypy", "test_runner"}, set(whole))
+        self.assertEqual(sorted(name for shard in shards for name in shard), sorted(whole))
+
+    def test_named_module_is_in_exactly_one_shard(self):
+        shards = [planned_names("test_runner", f"--shard={number}/2") for number in (1, 2)]
+        self.assertEqual(shards, [["test_runner"], []])
+
+    def test_shard_that_does_not_exist_is_refused(self):
+        errors = self.enterContext(contextlib.redirect_stderr(io.StringIO()))
+        for shard in ("0/4", "5/4", "2", "2/", "a/b"):
+            self.assertRaises(SystemExit, parallel.parse_arguments, [f"--shard={shard}"])
+            self.assertIn(f"such as 2/4, not {shard!r}", errors.getvalue())
+
+
+class WeeklyPartTests(SynchronousTestCase):
+    def test_every_part_has_tests(self):
+        for part in suites.WEEKLY_PARTS:
+            report.check_name(qualified(part))
+            self.assertTrue(TestLoader().loadByName(qualified(part)).countTestCases(), part)
+
+    def test_suites_have_every_module_and_part(self):
+        names = {*planned_names("--with-extended"), *planned_names("--weekly")} - parallel.CHECKS.keys()
+        self.assertEqual(names, {path.stem for path in find_test_files()} | suites.WEEKLY_PARTS)
+
+    def test_only_the_other_suites_leave_the_parts_out(self):
+        for argument, expected in (("--extended", True), ("--weekly", False), ("project", False)):
+            self.assertEqual({"--without-weekly-parts" in job.command for job in plan(argument)}, {expected}, argument)
+
+    def test_part_is_neither_run_nor_skipped(self):
+        part = min(suites.WEEKLY_PARTS)
+        directory = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        job = parallel.batch_job([qualified(part)], directory / "job", ["--without-weekly-parts"])
+        job.start(mock.Mock(environment={}))
+        self.assertEqual(job.finish(job.process.wait(WAIT_S)), Results())
+
+    def test_loader_leaves_out_a_single_test(self):
+        self.patch(suites, "WEEKLY_PARTS", {"test_runner.NameTests.test_modules"})
+        loaded = report.LoaderWithoutWeeklyParts().getTestCaseNames(NameTests)
+        self.assertEqual(set(TestLoader().getTestCaseNames(NameTests)) - set(loaded), {"_modules"})
+
+    def test_part_is_timed_apart_from_its_module(self):
+        self.patch(suites, "WEEKLY_PARTS", {"test_runner.NameTests"})
+        reporter = report.recording(Reporter, [__name__], None)(io.StringIO())
+        with mock.patch("faulthandler.dump_traceback_later"):
+            for test in (NameTests("test_modules"), self):
+                reporter.startTest(test)
+                reporter.stopTest(test)
+        self.assertEqual(list(reporter.module_times), ["test_runner.NameTests", "test_runner"])
 
 
 class ReportTests(SynchronousTestCase):

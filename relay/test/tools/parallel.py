@@ -23,7 +23,7 @@ from relay.test.tools import schedule
 from relay.test.tools.descendants import adopt_orphans, stop_descendants
 from relay.test.tools.discovery import UnknownTestError, resolve, short_name, split_name
 from relay.test.tools.report import Results
-from relay.test.tools.suites import needs_real_starts, suite_modules
+from relay.test.tools.suites import needs_real_starts, suite_names, weekly_part_of
 
 DESCRIPTION = """\
 Runs ruff, mypy and the self-contained tests. bin/test-extended and bin/test-weekly
@@ -182,22 +182,27 @@ def batch_kind(name):
 def plan(options, scratch):
     """Return the jobs that the command line asks for."""
     names, jobs = options.names, []
+    shard, shard_count = options.shard
     if not names and os.environ.get("RELAY_SANITIZE"):
         names = EXTENSION_TESTS
     elif not names:
-        names = [name for suite in options.suites for name in suite_modules(suite)]
-        if "quick" in options.suites:
+        names = [name for suite in options.suites for name in suite_names(suite)]
+        if "quick" in options.suites and shard == 1:
             jobs = [Job(name, [sys.executable, "-m", *args], scratch / name, True) for name, args in CHECKS.items()]
     selected = select(names, options.cwd)
     is_suite = not options.names and not os.environ.get("RELAY_SANITIZE")
-    if not is_suite and all(len(resolve(name, options.cwd)) == 1 for name in names):
+    if not is_suite and shard_count == 1 and all(len(resolve(name, options.cwd)) == 1 for name in names):
         return [batch_job(selected, scratch / "1", options.trial, live=True)]
     durations = schedule.load_durations()
     seconds = {name: schedule.estimate(name, durations) for name in selected}
-    batches = schedule.make_batches(seconds, options.jobs, kind_of=batch_kind)
+    in_shard = schedule.make_shards(seconds, shard_count)[shard - 1]
+    batches = schedule.make_batches({name: seconds[name] for name in in_shard}, options.jobs, kind_of=batch_kind)
+    trial_options = options.trial
+    if is_suite and "weekly" not in options.suites:
+        trial_options = ["--without-weekly-parts", *trial_options]
     # Two characters name each directory, because the path of a test's Unix socket is limited to 107 bytes.
     directories = [scratch / f"{number:02x}" for number in range(1, len(batches) + 1)]
-    return jobs + [batch_job(batch, path, options.trial) for batch, path in zip(batches, directories, strict=True)]
+    return jobs + [batch_job(batch, path, trial_options) for batch, path in zip(batches, directories, strict=True)]
 
 
 def summary(results, skips_fail):
@@ -225,6 +230,14 @@ def job_count(text):
     return int(text)
 
 
+def parse_shard(text):
+    """Return the number of the shard and the count of shards in a text such as ``2/4``."""
+    number, _, count = text.partition("/")
+    if not (number.isdecimal() and count.isdecimal() and 1 <= int(number) <= int(count)):
+        raise argparse.ArgumentTypeError(f"must be K/N with K from 1 to N, such as 2/4, not {text!r}")
+    return int(number), int(count)
+
+
 def default_job_count(suites):
     """Return more than the number of CPUs, because many tests spend their time waiting, above all the extended ones."""
     waiting = 4 if "extended" in suites else 2
@@ -238,6 +251,13 @@ def parse_arguments(argv):
     jobs = os.environ.get("RELAY_TEST_JOBS") or None
     parser.add_argument("names", nargs="*", metavar="name")
     parser.add_argument("-j", "--jobs", type=job_count, default=jobs, help="processes at a time")
+    parser.add_argument(
+        "--shard",
+        type=parse_shard,
+        default=(1, 1),
+        metavar="K/N",
+        help="run only the Kth of N equal shares of the tests; the first also has the linters",
+    )
     parser.add_argument("--record", action="store_true", help="save each module's time in tools/durations.tsv")
     parser.add_argument(
         "--real-starts", action="store_true", help="start every node in a new interpreter, not by forking"
@@ -297,7 +317,7 @@ def main():
         results.failed += [f"process {pid} could not be stopped" for pid in stop_descendants()]
     if options.record:
         # A module with skipped tests was faster than it will be on a machine that runs them.
-        incomplete = {split_name(name)[0] for name in results.skipped}
+        incomplete = {weekly_part_of(name) or split_name(name)[0] for name in results.skipped}
         schedule.save_durations({stem: times for stem, times in results.times.items() if stem not in incomplete})
     skips_fail = os.environ.get("CI", "").lower() in ("true", "1")
     if results.failed:

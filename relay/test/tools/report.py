@@ -1,6 +1,6 @@
 """Runs trial and writes its results to a file. ``bin/test`` runs each batch of tests through this module.
 
-Usage: ``python -m relay.test.tools.report [--results=FILE] [trial's options] names``
+Usage: ``python -m relay.test.tools.report [--results=FILE] [--without-weekly-parts] [trial's options] names``
 
 Environment variables:
     RELAY_TEST_REACTOR: The reactor to run the tests on, by twistd's name for it. The default is ``uv`` if available.
@@ -20,10 +20,13 @@ import time
 from pathlib import Path
 
 from twisted.application.reactors import getReactorTypes
+from twisted.python.reflect import qual
 from twisted.scripts import trial
+from twisted.trial import runner
 
 from relay.test.support.servers.forking import ForkedProcess
 from relay.test.tools.discovery import UnknownTestError, qualified, split_name
+from relay.test.tools.suites import weekly_part_of
 
 HANG_S_DEFAULT = "1200"
 """Catches tests that block. Trial itself fails a test that waits for a Deferred for more than two minutes."""
@@ -39,7 +42,8 @@ class Results:
         passed: How many tests passed or failed as expected.
         failed: A test's name for each failure, error and unexpected success.
         skipped: The reason why each skipped test was skipped, by the test's name.
-        times: ``[wall seconds, CPU seconds]`` by the stem of the test file. CPU time includes child processes.
+        times: ``[wall seconds, CPU seconds]`` by the stem of the test file, or by the entry of ``WEEKLY_PARTS``.
+            CPU time includes child processes.
     """
 
     passed: int = 0
@@ -97,7 +101,7 @@ def recording(reporter_class, names, path):
             if stem in stems:
                 self.current_module = stem
             before, self.previous_clocks = self.previous_clocks, _clocks()
-            times = self.module_times.setdefault(self.current_module, [0.0, 0.0])
+            times = self.module_times.setdefault(weekly_part_of(test.id()) or self.current_module, [0.0, 0.0])
             for index in (0, 1):
                 times[index] += self.previous_clocks[index] - before[index]
 
@@ -127,9 +131,18 @@ def _is_test_case(module, name):
     return isinstance(value, type) and any(each.startswith("test_") for each in dir(value))
 
 
-class Options(trial.Options):
-    """Trial's options, plus ``--results``."""
+class LoaderWithoutWeeklyParts(runner.TestLoader):
+    """Leaves out the tests in ``WEEKLY_PARTS``, so that they do not count as skipped."""
 
+    def getTestCaseNames(self, klass):  # noqa: N802
+        prefix = f"{qual(klass)}.{self.methodPrefix}"
+        return [suffix for suffix in super().getTestCaseNames(klass) if not weekly_part_of(prefix + suffix)]
+
+
+class Options(trial.Options):
+    """Trial's options, plus ``--results`` and ``--without-weekly-parts``."""
+
+    optFlags = [["without-weekly-parts", None, "Leave out the parts of the modules that bin/test-weekly runs."]]
     optParameters = [["results", None, None, "Write the results to this file as JSON."]]
 
     def postOptions(self):
@@ -137,6 +150,8 @@ class Options(trial.Options):
         # This imports test modules, so it has to wait until --reactor has installed the reactor.
         for name in self["tests"]:
             check_name(name)
+        if self["without-weekly-parts"]:
+            runner.TestLoader = LoaderWithoutWeeklyParts  # trial.run() offers no other way to choose a loader.
         if self["results"] is not None:
             self["reporter"] = recording(self["reporter"], self["tests"], Path(self["results"]).absolute())
 

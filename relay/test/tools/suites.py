@@ -1,10 +1,11 @@
 """Divides the test modules between ``bin/test``, ``bin/test-extended`` and ``bin/test-weekly``.
 
-The extended suite is defined as everything else, so no module can be missed by all.
+The extended suite is defined as everything else, so no module can be missed by all. The weekly suite also takes the
+``WEEKLY_PARTS`` out of the other suites' modules.
 """
 
 from relay.test.support.paths import TESTS
-from relay.test.tools.discovery import find_test_files, module_name, split_name
+from relay.test.tools.discovery import find_test_files, module_name, qualified, split_name
 
 QUICK_DIRECTORIES = ("unit", "integration", "project")
 EXTENDED_MODULES = frozenset(
@@ -127,6 +128,18 @@ WEEKLY_MODULES = {
     "test_windows": "downloads a Python for Windows and runs it under Wine, for more than ten minutes",
 }
 """The modules that need a heavy outside program or minutes, each with its reason. None may guard an everyday path."""
+WEEKLY_PARTS = frozenset(
+    (
+        # Formats between the oldest and those of 1.x. `.github/workflows/formats.yml` runs them when a store changes.
+        *(f"test_data_formats.Format{number}{kind}Tests" for number in range(2, 9) for kind in ("Node", "Cluster")),
+        *(f"test_data_formats.Format{number}RedisTests" for number in range(3, 9)),
+        *(f"test_data_formats.Format{number}RedisStoreTests" for number in range(4, 9)),
+    )
+)
+"""The classes and tests that are costly, and repeat what stays in their module or try a rare case.
+
+None may guard an everyday path. An entry does not include the subclasses of its class.
+"""
 REAL_START_MODULES = frozenset(
     (
         # Starting, restarting and ending the process:
@@ -166,6 +179,15 @@ def suite_of(path):
     return "quick" if is_quick or path.stem in QUICK_REDIS_MODULES | QUICK_ADAPTER_MODULES else "extended"
 
 
-def suite_modules(suite):
-    """Return the dotted names of a suite's test modules."""
-    return [module_name(path) for path in find_test_files() if suite_of(path) == suite]
+def weekly_part_of(name):
+    """Return the entry of ``WEEKLY_PARTS`` that includes the test or class with this dotted name, or None."""
+    stem, rest = split_name(name)
+    class_name = rest.partition(".")[0]
+    return next((part for part in (f"{stem}.{class_name}", f"{stem}.{rest}") if part in WEEKLY_PARTS), None)
+
+
+def suite_names(suite):
+    """Return the dotted names of a suite's test modules, and for the weekly suite also those of its parts."""
+    modules = [module_name(path) for path in find_test_files() if suite_of(path) == suite]
+    parts = sorted(WEEKLY_PARTS) if suite == "weekly" else []
+    return [*modules, *map(qualified, parts)]
