@@ -7,8 +7,6 @@ aioquic does no I/O: it consumes datagrams and the time, and produces datagrams 
                          window stays a fixed distance ahead of the delivered data, and does not advance while the
                          connection is paused. A unidirectional stream carries only one frame, so its window never
                          advances.
-    Gaps                 aioquic searches all of a stream's gaps for each frame, so a peer that sends every other byte
-                         could occupy the process. More than ``GAPS_MAX`` close the connection (RFC 9000, 21.7).
     Client certificates  Requested if the server's configuration sets ``verify_mode``. The caller verifies them.
     Streams              One bidirectional stream (the session) and ``streams_max`` concurrent unidirectional ones.
     Acknowledgements     Sent at once when two or more packets arrive together (RFC 9000, 13.2.2) or a reply goes out in
@@ -35,10 +33,8 @@ from aioquic.quic.connection import (
     MAX_STREAM_DATA_FRAME_CAPACITY,
     Limit,
     QuicConnection,
-    QuicConnectionError,
     QuicConnectionId,
     QuicConnectionState,
-    QuicReceiveContext,
 )
 from aioquic.quic.packet import QuicErrorCode, QuicFrameType
 from aioquic.quic.packet_builder import QuicPacketBuilder
@@ -53,8 +49,6 @@ SESSION_STREAM: Final = 0
 """The client's first bidirectional stream."""
 WINDOW_BYTES: Final = 1_048_576
 """The session stream's window, enough for 20 MB/s at a 50 ms round trip. The connection's window is twice this."""
-GAPS_MAX: Final = 1024
-"""The most gaps in the data received on one stream. Losing every other full packet of a window leaves about 450."""
 PACER_GRAIN_S: Final = 0.001
 DATAGRAM_OVERHEAD_BYTES: Final = 64
 """The maximum packet overhead around a DATAGRAM payload: header, tag, frame type and length, and an ACK."""
@@ -156,7 +150,7 @@ class BoundedConnection(QuicConnection):
         reason = event.reason_phrase or f"closed with code {event.error_code}"
         is_bad_certificate = event.error_code == QuicErrorCode.CRYPTO_ERROR + AlertDescription.bad_certificate
         if is_bad_certificate and "certificate" not in reason.lower():
-            # Newer versions of aioquic describe an unknown authority only as "candidates exhausted".
+            # aioquic describes an unknown authority only as "candidates exhausted".
             reason = f"certificate verify failed: {reason}"
         return reason, event.error_code == 0
 
@@ -209,11 +203,6 @@ class BoundedConnection(QuicConnection):
         """Return the number of stream bytes that are unsent or unacknowledged."""
         return sum([len(stream.sender._buffer) for stream in self._streams.values()])
 
-    def slim(self) -> None:
-        """Free 48 KB of buffers for outgoing TLS messages. Call this on a server after the handshake."""
-        # Their class depends on the version of aioquic. Without arguments, either class allocates no room.
-        self._crypto_buffers = {epoch: type(buffer)() for epoch, buffer in self._crypto_buffers.items()}
-
     def acknowledge_now(self) -> None:
         """Send pending acknowledgements with the next datagrams."""
         space = self._spaces.get(Epoch.ONE_RTT)
@@ -235,16 +224,6 @@ class BoundedConnection(QuicConnection):
         if not self._is_client and self._configuration.verify_mode:
             # aioquic has no option for it.
             self.tls._request_client_certificate = True
-
-    def _handle_crypto_frame(self, context: QuicReceiveContext, frame_type: int, buf: Any) -> None:
-        _check_gaps(self._crypto_streams[context.epoch], frame_type)
-        super()._handle_crypto_frame(context, frame_type, buf)
-
-    def _get_or_create_stream(self, frame_type: int, stream_id: int) -> QuicStream:
-        # aioquic calls this for each incoming frame of a stream, before it stores the data.
-        stream = super()._get_or_create_stream(frame_type, stream_id)
-        _check_gaps(stream, frame_type)
-        return stream
 
     def _write_stream_limits(self, builder: QuicPacketBuilder, space: QuicPacketSpace, stream: QuicStream) -> None:
         if stream.stream_id != SESSION_STREAM or self.paused or stream.receiver.is_finished:
@@ -277,7 +256,7 @@ class BoundedConnection(QuicConnection):
         if streams_limit.value - streams_limit.sent >= self._streams_update_threshold and not self.withholds_streams:
             self._write_limit(builder, streams_limit)
 
-        # Newer versions of aioquic skip idle streams, whose window would then stay closed after a pause.
+        # aioquic skips idle streams, whose window would then stay closed after a pause.
         if self.in_session:
             self._write_stream_limits(builder, space, self._streams[SESSION_STREAM])
 
@@ -287,14 +266,6 @@ class BoundedConnection(QuicConnection):
         )
         frame.push_uint_var(limit.value)
         limit.sent = limit.value
-
-
-def _check_gaps(stream: QuicStream, frame_type: int) -> None:
-    """Raise the error with which aioquic closes the connection, if the peer has left too many gaps in ``stream``."""
-    # Newer versions of aioquic lack this attribute, and limit the gaps themselves.
-    if len(getattr(stream.receiver, "_ranges", ())) > GAPS_MAX:
-        reason = f"a stream has more than {GAPS_MAX} gaps; resend the missing data before sending more"
-        raise QuicConnectionError(QuicErrorCode.PROTOCOL_VIOLATION, frame_type, reason)
 
 
 def release(connection: BoundedConnection) -> None:

@@ -140,7 +140,6 @@ class QuicTransport(DatagramTransport):
             self.link.connection.close(rejection.code, CRYPTO_FRAME, str(rejection))
             self._buffered = []
 
-        self.link.connection.slim()
         self._port.confirmed(self, resumed, early)
         if not self._paused and not self.link.connection.over:
             self._resume()

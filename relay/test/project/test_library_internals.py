@@ -19,12 +19,8 @@ from relay.test.support.source_tree import modules, within
 INTERNALS = tomllib.loads((TESTS / "data" / "library_internals.toml").read_text("utf-8"))
 DOCUMENTED_NAMES = {"_asdict", "_current_frames", "_exit", "_field_defaults", "_getframe", "_make", "_missing_"}
 """Python documents these in spite of their underscore."""
-OPTIONAL_NAMES = {"_Session__binds", "_connDone", "_ranges"}
-"""These may disappear.
-
-SQLAlchemy 2.1 has made the first public, and the second is a parameter that relay ignores. aioquic 1.11 has replaced
-the third with its own limit; ``test_quic_gaps`` fails if a version has neither.
-"""
+OPTIONAL_NAMES = {"_Session__binds", "_connDone"}
+"""These may disappear. SQLAlchemy 2.1 has made the first public, and the second is a parameter that relay ignores."""
 PRIVATE_NAME = re.compile(r"_\w*[a-z]\w*(?<!__)")
 """This leaves out names in capitals, which is how confluent_kafka spells its public error codes."""
 TWISTED_STYLE = re.compile(r"_[a-z]+[A-Z]\w*")

@@ -1,12 +1,13 @@
-"""Tests the limit on the gaps that a QUIC peer may leave in a stream."""
+"""Tests that aioquic limits the gaps that a peer may leave in a stream, since relay has no limit of its own."""
 
 from aioquic.quic.packet import QuicFrameType
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.fixtures.listener import publication
 from relay.test.support.fixtures.quic import Client, QuicHarness
-from relay.wire.quic_connection import GAPS_MAX, SESSION_STREAM
+from relay.wire.quic_connection import SESSION_STREAM
 
+GAPS_MAX = 1024
 STREAM_WITH_OFFSET_AND_LENGTH = QuicFrameType.STREAM_BASE | 0x06
 UNIDIRECTIONAL_STREAM = 2
 FRAME_BYTES_MAX = 12
@@ -46,7 +47,7 @@ class GapTests(SynchronousTestCase):
         self.assert_limited(QuicFrameType.CRYPTO)
 
     def test_client_at_the_limit_is_served(self):
-        # These gaps are about as wide as lost packets. aioquic 1.11 allows fewer narrow ones.
+        # These gaps are about as wide as lost packets. aioquic allows fewer narrow ones.
         self.leave_gaps(GAPS_MAX, STREAM_WITH_OFFSET_AND_LENGTH, SESSION_STREAM, spacing=1000)
         self.client.send(publication("first"))
         self.assertEqual((self.client.over, len(self.world.heard)), (None, 1))
