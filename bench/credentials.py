@@ -52,7 +52,7 @@ def expiry() -> int:
 
 def hs256_token(secret: str, user: str) -> str:
     """Return a token without permissions, as Centrifuge clients use it."""
-    return jwt.encode({"sub": user, "exp": expiry()}, secret)
+    return jwt.encode({"sub": user, "exp": expiry()}, jwt.Key.load(secret, "HS256"))
 
 
 class RelayIssuer:
@@ -70,7 +70,7 @@ class RelayIssuer:
 
     def token(self, user: str) -> str:
         """Return a token for ``user``."""
-        return jwt.encode({"sub": user, "exp": expiry(), "permissions": PERMISSIONS}, self._key, "EdDSA")
+        return jwt.encode({"sub": user, "exp": expiry(), "permissions": PERMISSIONS}, jwt.Key.load(self._key, "EdDSA"))
 
 
 class NatsOperator:

@@ -77,7 +77,7 @@ def sessions(peer: Peer) -> Load:
     if peer.dialect != peers.SDK:
         return loads_for_workload("connect", peer.address, dialect=peer.dialect)[0]
     # Disable resumption, or the node would keep the session of every dropped connection.
-    token = jwt.encode({"sub": "u", "exp": int(time.time()) + 3600}, JWT_SECRET)
+    token = jwt.encode({"sub": "u", "exp": int(time.time()) + 3600}, jwt.Key.load(JWT_SECRET, "HS256"))
     return loads_for_workload("connect", peer.address, dialect="relay", token=token)[0]
 
 

@@ -239,7 +239,7 @@ class Relay(Server):
     def token(self, user: str, realm: str = "default") -> str:
         """Return a token for ``user``."""
         claims = {"sub": user, "jti": user, "realm": realm, "iat": int(time.time()), "exp": credentials.expiry()}
-        return jwt.encode(claims, JWT_SECRET)
+        return jwt.encode(claims, jwt.Key.load(JWT_SECRET, "HS256"))
 
     def call_api(self, operation: str, **request: object) -> Any:
         """Call an operation of the admin API, and return its result."""

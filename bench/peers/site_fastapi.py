@@ -47,7 +47,7 @@ async def publish(channel: str, body: Message | str) -> None:
 async def run_session(websocket: WebSocket) -> None:
     await websocket.accept()
     hello = await websocket.receive_json()
-    user = jwt.decode(hello["body"]["token"], os.environ["SITE_SECRET"], ["HS256"])["sub"]
+    user = jwt.decode(hello["body"]["token"], jwt.Key.load(os.environ["SITE_SECRET"], "HS256"))["sub"]
     await websocket.send_text('{"kind":"welcome"}')
     try:
         async for text in websocket.iter_text():

@@ -64,8 +64,8 @@ class TokenSigner:
         standard_claims = {"sub": user, "iat": now, "exp": int(now + lifetime_s), "jti": secrets.token_urlsafe(9)}
         payload = {**standard_claims, **self._claims, **(claims or {}), **known_claims}
         try:
-            return jwt.encode(payload, self._secret, self._algorithm)
-        except (jwt.PyJWTError, NotImplementedError, ValueError) as error:
+            return jwt.encode(payload, jwt.Key.load(self._secret, self._algorithm))
+        except (jwt.PyJWTError, ValueError) as error:
             raise ConfigError(f"cannot sign with this secret and the algorithm {self._algorithm}: {error}") from None
 
     def subscription_token(

@@ -9,7 +9,6 @@ password_pool           schedules password checks and remembers their results
 public_key              users identified by their secure-channel key
 jwt                     JSON Web Tokens
 jwt_keys                the keys that verify them
-jwt_hmac                their HMAC algorithms, which examine each secret only once
 callout                 an HTTP webhook that authenticates clients
 reserved_ids            a session's ID, for the authenticators that are told it beforehand
 wamp                    challenge-response logins for WAMP and MQTT, and WAMP tickets

@@ -123,11 +123,17 @@ class FixedKeys:
 
 def secret_key(secret: str, setting: str, allow_short: bool = False, algorithm: str = "HS256") -> VerifyKey:
     """Create an HMAC key. Raises ``ConfigError`` if the secret is too short or looks like a public key."""
+    from jwt import InvalidKeyError, Key  # imported lazily: a node without auth.jwt does not need PyJWT
+
     key = secret.encode()
     if len(key) < SECRET_BYTES_MIN and not allow_short:
         raise ConfigError(f"{setting}: the secret has {len(key)} bytes, at least {SECRET_BYTES_MIN} are needed")
     if b"-----BEGIN" in key or key.startswith((b"ssh-", b"ecdsa-")):
         raise ConfigError(f"{setting}: the secret is a key or certificate; use public_key_file")
+    try:
+        Key.load(key, algorithm)
+    except InvalidKeyError as error:
+        raise ConfigError(f"{setting}: the secret cannot be used; give the text that signs tokens ({error})") from None
     return VerifyKey(algorithm, key)
 
 

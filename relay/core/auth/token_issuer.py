@@ -42,7 +42,7 @@ def make_token(
     Args:
         permissions: Patterns by the dotted name of their list. If empty, the entry's default permissions apply.
     """
-    from jwt import encode  # imported lazily because it is slow to load
+    from jwt import Key, encode  # imported lazily because it is slow to load
 
     claims: dict[str, Any] = {
         entry.user_claim: user,
@@ -59,4 +59,4 @@ def make_token(
     claims |= {name: value for name, value in optional_claims.items() if value}
     for name, expected in entry.required_claims.items():
         claims.setdefault(name, expected[0] if isinstance(expected, tuple) else expected)
-    return encode(claims, str(entry.secret), entry.algorithms[0]), claims
+    return encode(claims, Key.load(str(entry.secret), entry.algorithms[0])), claims

@@ -73,7 +73,7 @@ class Load(NamedTuple):
 
 def token(token_id: str) -> str:
     """Return a login token."""
-    return jwt.encode({"sub": "ann", "jti": token_id, "exp": 10**10}, SECRET, "HS256")
+    return jwt.encode({"sub": "ann", "jti": token_id, "exp": 10**10}, jwt.Key.load(SECRET, "HS256"))
 
 
 def relay(*arguments: object) -> dict[str, Any]:

@@ -68,7 +68,7 @@ class UpgradableNode(NodeProcess):
 
 
 def create_token(user, **claims):
-    return jwt.encode({"sub": user, "exp": int(time.time()) + 3600, **claims}, SECRET, "HS256")
+    return jwt.encode({"sub": user, "exp": int(time.time()) + 3600, **claims}, jwt.Key.load(SECRET, "HS256"))
 
 
 def connect_device(node, user):

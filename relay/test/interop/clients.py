@@ -48,7 +48,7 @@ class Row:
 
 
 def ticket() -> str:
-    return jwt.encode({"sub": "joe"}, SECRET, "HS256")
+    return jwt.encode({"sub": "joe"}, jwt.Key.load(SECRET, "HS256"))
 
 
 def script(

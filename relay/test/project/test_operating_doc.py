@@ -110,6 +110,6 @@ class InitTests(CopyCase):
         import jwt
 
         secret = str(config_load.load(file, {}).auth.jwt[0].secret)
-        claims = jwt.decode(result.stdout.strip(), secret, ["HS256"])
+        claims = jwt.decode(result.stdout.strip(), jwt.Key.load(secret, "HS256"))
         self.assertEqual((claims["sub"], claims["permissions"]), ("ann", {"publish": ["room.*"]}))
         self.assertIn("--user is needed", runner.invoke(cli, ["token", "--call", "a"]).output)

@@ -88,7 +88,9 @@ class ProductionTests(SynchronousTestCase):
 
     def token(self, user: str, lifetime_s: int = 3600) -> str:
         """Sign a token as a back end would with its own library."""
-        return jwt.encode({"sub": user, "exp": int(time.time()) + lifetime_s}, self.key.read_text())
+        return jwt.encode(
+            {"sub": user, "exp": int(time.time()) + lifetime_s}, jwt.Key.load(self.key.read_text(), "HS256")
+        )
 
     def test_node_behind_nginx_enforces_tokens(self) -> None:
         node = self.start_node()

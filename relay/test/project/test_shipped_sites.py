@@ -180,6 +180,7 @@ class GeneratedSiteTests(SiteCase):
         for command in (["twisted.trial", f"test_chat.ChatTests.{name}"], ["pytest", "-k", name]):
             output = run([sys.executable, "-m", *command], self.site.directory / "shop", {})
             self.assertRegex(output, "successes=1|1 passed")
+            self.assertNotIn("Warning", output)
 
     @covers("relay/cli/init.py", "relay/cli/_config_generator.py")
     def test_init(self):

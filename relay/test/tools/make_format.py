@@ -285,7 +285,9 @@ def restricted_last_value(node: NodeProcess) -> None:
 
 def token(token_id: str, user: str = "tom", issued_at: float = BEGINNING) -> str:
     """Return a token. It expires in 2286, because PyJWT reads the real clock."""
-    return jwt.encode({"sub": user, "jti": token_id, "iat": issued_at, "exp": 10**10}, JWT_SECRET, "HS256")
+    return jwt.encode(
+        {"sub": user, "jti": token_id, "iat": issued_at, "exp": 10**10}, jwt.Key.load(JWT_SECRET, "HS256")
+    )
 
 
 async def operations(node: NodeProcess) -> Written:

@@ -37,7 +37,7 @@ async def fill_store(scene: Scene) -> None:
 
     permissions = {"enqueue": ["**"], "push": ["**"], "consume": ["**"], "manage": ["**"], "call": ["$admin.**"]}
     claims = {"sub": "filler", "realm": secrets.token_hex(4), "permissions": permissions, "exp": 10**10}
-    token = jwt.encode(claims, JWT_SECRET)
+    token = jwt.encode(claims, jwt.Key.load(JWT_SECRET, "HS256"))
     urls = scene.deployment.urls.values()
     dial = partial(connect, *urls, token=token, options=PATIENT, on_notice=lambda name, error: None)
     async with await patiently(dial) as client:

@@ -111,7 +111,9 @@ class Token:
     def __init__(self, expires_in_s: int = 7200) -> None:
         self.id = secrets.token_hex(8)
         self._expires_at = int(time.time()) + expires_in_s
-        self._text = jwt.encode({"sub": self.id, "jti": self.id, "exp": self._expires_at}, JWT_SECRET)
+        self._text = jwt.encode(
+            {"sub": self.id, "jti": self.id, "exp": self._expires_at}, jwt.Key.load(JWT_SECRET, "HS256")
+        )
         self._sessions: dict[int, Client] = {}
 
     async def log_in(self, nodes: Iterable[FaultNode]) -> None:

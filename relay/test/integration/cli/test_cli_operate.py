@@ -107,7 +107,7 @@ class MakeTests(SynchronousTestCase):
     def test_token_has_all_required_claims(self):
         may = ("--may", "call=$admin.**", "--may", "call=a", "--realm", "r")
         result = self.make_token("--issuer", "shop", *may, audience="relay", user_claim="uid", issuer="https://shop")
-        claims = jwt.decode(result.output.strip(), SECRET, ["HS256"], audience="relay")
+        claims = jwt.decode(result.output.strip(), jwt.Key.load(SECRET, "HS256"), audience="relay")
         del claims["jti"], claims["iat"], claims["exp"]
         self.assertEqual(
             claims,
@@ -142,7 +142,10 @@ class ThiefTests(NodeCase):
         self.assertIn("no session matched; a key for one realm", result.stderr)
 
     def test_stolen_token_stays_revoked_after_restart(self):
-        stolen, own = (jwt.encode({"sub": "ann", "jti": name, "exp": 2**32}, SECRET, "HS256") for name in ("t1", "t2"))
+        stolen, own = (
+            jwt.encode({"sub": "ann", "jti": name, "exp": 2**32}, jwt.Key.load(SECRET, "HS256"))
+            for name in ("t1", "t2")
+        )
         thief = self.start_subscriber(stolen)
         listed = json.loads(self.run_as_operator("session", "list", "--of-user", "ann", "--json"))["sessions"]
         self.assertEqual([(row["token"], row["method"]) for row in listed], [("t1", "shop")])
@@ -166,7 +169,7 @@ class LostSecretTests(NodeCase):
     """Follows ``docs/deployment/security.md``: honest clients keep their sessions, and the thief does not."""
 
     def test_replacing_secret_ends_old_sessions(self):
-        tokens = [jwt.encode({"sub": "ann", "exp": 2**32}, secret, "HS256") for secret in (SECRET, OTHER)]
+        tokens = [jwt.encode({"sub": "ann", "exp": 2**32}, jwt.Key.load(secret, "HS256")) for secret in (SECRET, OTHER)]
         command = [sys.executable, "-c", HONEST, self.node.tcp, *tokens]
         honest = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
         self.addCleanup(honest.communicate)

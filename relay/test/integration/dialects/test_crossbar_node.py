@@ -468,7 +468,7 @@ class OwnNodeCookieTests(NodeCase):
 class OrderTests(NodeCase):
     def setUp(self):
         secret = "a secret that is long enough for any use"
-        self.token = jwt.encode({"sub": "bob", "exp": time.time() + 3600}, secret)
+        self.token = jwt.encode({"sub": "bob", "exp": time.time() + 3600}, jwt.Key.load(secret, "HS256"))
         auth = {
             "order": ["procedure", "jwt"],
             "jwt": [{"algorithms": ["HS256"], "secret": secret}],

@@ -317,7 +317,9 @@ class ClientTests(SynchronousTestCase):
 
     def test_token_is_read_from_metadata(self):
         """A token in the hello takes precedence."""
-        token, other = (jwt.encode({"sub": user, "exp": 2**32}, SECRET, "HS256") for user in ("ann", "bob"))
+        token, other = (
+            jwt.encode({"sub": user, "exp": 2**32}, jwt.Key.load(SECRET, "HS256")) for user in ("ann", "bob")
+        )
         for body, user in ((None, "ann"), ('{"device": "till"}', "ann"), (f'{{"token": "{other}"}}', "bob")):
             hello = self.messages.Frame(kind="HELLO", body=body)
             call = self.stub.Session(iter([hello]), timeout=WAIT_S, metadata=(("authorization", f"Bearer {token}"),))
@@ -409,7 +411,7 @@ class ProxyTests(SynchronousTestCase):
             error = self.assertRaises(grpc.RpcError, stub.Publish, messages.Publish(channel="a"), timeout=WAIT_S)
             self.assertEqual(error.code(), grpc.StatusCode.UNAUTHENTICATED, "without a key only this machine may")
             self.assertTrue(stub.NodeShow(messages.ShowNode(), timeout=WAIT_S, metadata=READER).node)
-            token = jwt.encode({"sub": "ann", "exp": 2**32}, SECRET, "HS256")
+            token = jwt.encode({"sub": "ann", "exp": 2**32}, jwt.Key.load(SECRET, "HS256"))
             call = stub.Session(iter([messages.Frame(kind="HELLO", body=f'{{"token":"{token}"}}')]), timeout=WAIT_S)
             self.assertEqual(next(call).kind, messages.Frame.WELCOME)
             call.cancel()

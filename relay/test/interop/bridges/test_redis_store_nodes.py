@@ -42,7 +42,7 @@ QUEUES = [f"jobs.{number}" for number in range(12)]
 
 
 def token(user, **claims):
-    return jwt.encode({"sub": user, "exp": int(time.time()) + 3600, **claims}, SECRET, "HS256")
+    return jwt.encode({"sub": user, "exp": int(time.time()) + 3600, **claims}, jwt.Key.load(SECRET, "HS256"))
 
 
 def login(node, user="ann", **claims):

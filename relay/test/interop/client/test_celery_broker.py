@@ -64,7 +64,9 @@ record.delay("after")
 
 
 def sign_token(**claims):
-    return jwt.encode({"sub": "ann", "realm": "shop", "exp": int(time.time()) + 600, **claims}, SECRET)
+    return jwt.encode(
+        {"sub": "ann", "realm": "shop", "exp": int(time.time()) + 600, **claims}, jwt.Key.load(SECRET, "HS256")
+    )
 
 
 class BrokerCase(SynchronousTestCase):

@@ -25,7 +25,9 @@ ISSUER = {"algorithms": ["HS256"], "secret": SECRET, "permissions": {"subscribe"
 
 
 def sign(**claims):
-    return jwt.encode({"sub": "ann", "realm": "shop", "exp": time.time() + 3600, **claims}, SECRET, "HS256")
+    return jwt.encode(
+        {"sub": "ann", "realm": "shop", "exp": time.time() + 3600, **claims}, jwt.Key.load(SECRET, "HS256")
+    )
 
 
 async def new_member(layer, group="room"):

@@ -104,7 +104,9 @@ async def failure(action: Awaitable[object]) -> BaseException:
 
 def token(user: str, *channels: str) -> str:
     """Return a token that logs ``user`` in and subscribes to ``channels``."""
-    return jwt.encode({"sub": user, "subscriptions": list(channels), "exp": time.time() + 3600}, SECRET, "HS256")
+    return jwt.encode(
+        {"sub": user, "subscriptions": list(channels), "exp": time.time() + 3600}, jwt.Key.load(SECRET, "HS256")
+    )
 
 
 class Stage(contextlib.AsyncExitStack):

@@ -106,7 +106,7 @@ class GuideTests(SynchronousTestCase):
 
     def log_in_with_token(self, **permissions):
         claims = {"sub": "bob", "exp": time.time() + 3600, "permissions": permissions}
-        (self.site / "relay-token").write_text(jwt.encode(claims, SECRET))
+        (self.site / "relay-token").write_text(jwt.encode(claims, jwt.Key.load(SECRET, "HS256")))
         self.tab.driver.execute_cdp_cmd("Network.clearBrowserCache", {})
         self.tab.driver.get(self.origin)
         self.tab.one("button").click()
@@ -199,7 +199,7 @@ class GuideTests(SynchronousTestCase):
 
         def token(lifetime_s):
             claims = {"sub": "bob", "exp": time.time() + lifetime_s, "permissions": {"subscribe": ["news"]}}
-            return jwt.encode(claims, SECRET)
+            return jwt.encode(claims, jwt.Key.load(SECRET, "HS256"))
 
         answer_fetch(token(2))
         self.assert_status("expired")

@@ -39,7 +39,7 @@ class CentrifugeClientTests(SynchronousTestCase):
         self.node.config["listeners"][0]["centrifuge"] = {"delta": ["delta.**"]}
         self.addCleanup(self.node.close)
         self.node.start()
-        self.ticket = jwt.encode({"sub": "joe", "exp": time.time() + 3600}, SECRET, "HS256")
+        self.ticket = jwt.encode({"sub": "joe", "exp": time.time() + 3600}, jwt.Key.load(SECRET, "HS256"))
 
     def assert_prints_ok(self, *command: str) -> None:
         result = subprocess.run(command, capture_output=True, text=True, timeout=PROGRAM_S, env=os.environ)

@@ -101,7 +101,7 @@ class BackEndTests(SynchronousTestCase):
 
     def listen(self, user: str) -> HTTPResponse:
         """Connect a client that receives one JSON message per line."""
-        token = jwt.encode({"sub": user, "info": {"n": 1}, "exp": time.time() + 3600}, SECRET, "HS256")
+        token = jwt.encode({"sub": user, "info": {"n": 1}, "exp": time.time() + 3600}, jwt.Key.load(SECRET, "HS256"))
         body = json.dumps({"token": token, "subs": {"news:mine": {}}}).encode()
         stream = urllib.request.urlopen(f"{self.node.page}connection/uni_http_stream", body, 20)
         assert isinstance(stream, HTTPResponse)

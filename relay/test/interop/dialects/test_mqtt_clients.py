@@ -46,7 +46,7 @@ def node() -> NodeProcess:
 
 
 def ticket() -> str:
-    return jwt.encode({"sub": "joe", "exp": time.time() + 3600}, SECRET, "HS256")
+    return jwt.encode({"sub": "joe", "exp": time.time() + 3600}, jwt.Key.load(SECRET, "HS256"))
 
 
 class MqttClientTests(SynchronousTestCase):

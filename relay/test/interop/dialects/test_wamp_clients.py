@@ -40,7 +40,7 @@ class WampClientTests(SynchronousTestCase):
         self.node = NodeProcess({"auth": AUTH})
         self.addCleanup(self.node.close)
         self.node.start()
-        self.ticket = jwt.encode({"sub": "joe", "exp": time.time() + 3600}, SECRET, "HS256")
+        self.ticket = jwt.encode({"sub": "joe", "exp": time.time() + 3600}, jwt.Key.load(SECRET, "HS256"))
 
     def assert_prints_ok(self, *command: str) -> None:
         result = subprocess.run(command, capture_output=True, text=True, timeout=PROGRAM_S, env=os.environ)

@@ -60,7 +60,7 @@ class ClientTests(SynchronousTestCase):
         """EventSource reconnects by itself, and misses nothing."""
         require("npm")
         program = str(JS / "events_node.mjs")
-        token = jwt.encode({"sub": "joe", "exp": time.time() + 3600}, SECRET, "HS256")
+        token = jwt.encode({"sub": "joe", "exp": time.time() + 3600}, jwt.Key.load(SECRET, "HS256"))
         command = ("node", program, str(npm.packages(npm.CENTRIFUGE)), node().page, token)
         result = subprocess.run(command, capture_output=True, text=True, timeout=60, env=os.environ)
         self.assertEqual(result.stdout.strip(), "ok", result.stdout + result.stderr)

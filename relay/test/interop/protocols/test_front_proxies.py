@@ -93,7 +93,7 @@ class ProxyTests(ProxyTestCase):
         self.assertIn(b'"goodbye"', stranger)
         self.assertIn(b"only clients on its own machine", stranger)
         user = f"user{port}"
-        token = jwt.encode({"sub": user, "exp": time.time() + 3600}, SECRET, "HS256")
+        token = jwt.encode({"sub": user, "exp": time.time() + 3600}, jwt.Key.load(SECRET, "HS256"))
         for forged in ({}, {"X-Forwarded-For": "203.0.113.7"}):
             self.assertIn(b'"welcome"', self.welcome(port, f'{{"token":"{token}"}}', **forged))
         begun = re.findall(f"of '{user}' in default begins: shop over ws .* from (.*)", self.node.log)
@@ -190,7 +190,7 @@ class RollingRestartTests(ProxyTestCase):
         """Log in repeatedly, and return the answers. The WebSockets stay open, as those of pages do."""
         answers = []
         while wait([restart], timeout=0.2).not_done:
-            token = jwt.encode({"sub": f"user{len(answers)}", "exp": time.time() + 3600}, SECRET, "HS256")
+            token = jwt.encode({"sub": f"user{len(answers)}", "exp": time.time() + 3600}, jwt.Key.load(SECRET, "HS256"))
             answers.append(self.welcome(self.port, f'{{"token":"{token}"}}'))
         return answers
 

@@ -39,7 +39,7 @@ def new_user():
 
 
 def token_for(user, **claims):
-    return jwt.encode({"sub": user, "exp": int(time.time()) + 3600, **claims}, SECRET, "HS256")
+    return jwt.encode({"sub": user, "exp": int(time.time()) + 3600, **claims}, jwt.Key.load(SECRET, "HS256"))
 
 
 async def http_request(port, path, data=None, headers=None, method=None):

@@ -67,7 +67,7 @@ def site_settings(webhook_port):
 
 
 def token(user, token_id="valid"):
-    return jwt.encode({"sub": user, "jti": token_id, "exp": 10**10}, SECRET, "HS256")
+    return jwt.encode({"sub": user, "jti": token_id, "exp": 10**10}, jwt.Key.load(SECRET, "HS256"))
 
 
 class Kind:

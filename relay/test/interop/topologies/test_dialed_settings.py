@@ -424,7 +424,7 @@ class DialingNode(NodeProcess):
 
     def use(self, stopped):
         """Log in, call and request a page every half second, without waiting for the answers."""
-        valid_token = jwt.encode({"sub": "ann", "exp": time.time() + 3600}, SECRET)
+        valid_token = jwt.encode({"sub": "ann", "exp": time.time() + 3600}, jwt.Key.load(SECRET, "HS256"))
         header = base64.urlsafe_b64encode(b'{"alg": "RS256", "kid": "new"}').rstrip(b"=").decode()
         foreign_token = f"{header}.{valid_token.split('.')[1]}.AAAA"
         requests = [

@@ -179,7 +179,7 @@ class NodeTests(ProxyCase):
     def assert_every_setting_reaches(
         self, shop, node, paths=("/keys", "/login", "/call", "/events", "/logs", "/traces")
     ):
-        token = jwt.encode({"sub": "ann", "exp": time.time() + 3600}, SECRET)
+        token = jwt.encode({"sub": "ann", "exp": time.time() + 3600}, jwt.Key.load(SECRET, "HS256"))
         header = base64.urlsafe_b64encode(b'{"alg": "RS256", "kid": "new"}').rstrip(b"=").decode()
         logins = ({"token": token}, {"token": f"{header}.{token.split('.')[1]}.AAAA"}, {"user": "b", "password": "p"})
         with contextlib.ExitStack() as connections:

@@ -36,7 +36,7 @@ def login_with(credential, **claims):
             return Login(cookie="unknown" if is_forged else credential.user)
         case "token":
             key = FORGED if is_forged else token_key(credential.secret)
-            return Login(token=jwt.encode(_claims_of(credential) | claims, key, "HS256"))
+            return Login(token=jwt.encode(_claims_of(credential) | claims, jwt.Key.load(key, "HS256")))
     password = FORGED if is_forged else password_of(credential.user, credential.secret)
     return Login(credential.user, password, challenge="" if credential.kind == "password" else credential.kind)
 

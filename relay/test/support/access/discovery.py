@@ -119,7 +119,9 @@ class DiscoveryMachine(RuleBasedStateMachine):
 
     async def connect(self, node, realm, user, peer):
         claims = {"sub": user, "realm": realm, "exp": time.time() + 3600, "permissions": {"direct": [peer]}}
-        return await connect(self.nodes[node].tcp, token=jwt.encode(claims, SECRET), realm=realm, options=OPTIONS)
+        return await connect(
+            self.nodes[node].tcp, token=jwt.encode(claims, jwt.Key.load(SECRET, "HS256")), realm=realm, options=OPTIONS
+        )
 
     @asynccontextmanager
     async def arrange(self, situation):

@@ -88,7 +88,7 @@ class JobClient(RelayClient):
         super().__init__("ann")
         self.frames = []
         claims = {"sub": "ann", "realm": realm, "exp": time.time() + 3600, "permissions": permissions}
-        self.log_in(node, Login(token=jwt.encode(claims, SECRET), realm=realm))
+        self.log_in(node, Login(token=jwt.encode(claims, jwt.Key.load(SECRET, "HS256")), realm=realm))
 
     def request(self, kind, name, body, **keys):
         """Return the body of the reply or error. The request is repeated if the queue's leader changes meanwhile."""

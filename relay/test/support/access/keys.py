@@ -203,7 +203,9 @@ class KeyMachine(RuleBasedStateMachine):
         claims = {"sub": "ann", "realm": holder.realm, "exp": time.time() + 3600, "permissions": permissions}
         client = KeyClient("ann")
         try:
-            assert client.log_in(self.nodes[node], Login(token=jwt.encode(claims, SECRET), realm=holder.realm))
+            assert client.log_in(
+                self.nodes[node], Login(token=jwt.encode(claims, jwt.Key.load(SECRET, "HS256")), realm=holder.realm)
+            )
             for group in GROUPS:
                 for procedure, arguments in (("get", {"key": "key"}), ("range", {}), ("delete", {"key": "key"})):
                     name = f"{prefix_of(group)}.{procedure}"

@@ -93,7 +93,7 @@ def login_of(user, *, realm="default", is_guest=False, may_register=True, hello=
         return Login(user=user, realm=realm, hello=hello)
     permissions = {"register": ["**"] if may_register else []}
     claims = {"sub": user, "realm": realm, "exp": time.time() + 3600, "permissions": permissions}
-    return Login(token=jwt.encode(claims, SECRET), realm=realm, hello=hello)
+    return Login(token=jwt.encode(claims, jwt.Key.load(SECRET, "HS256")), realm=realm, hello=hello)
 
 
 class ProviderMachine(RuleBasedStateMachine):

@@ -73,7 +73,7 @@ class RoomClient(RelayClient):
             if person.subscriber_channel:
                 permissions |= {"subscribe": ["**"], "as_subscriber": {"publish": [person.subscriber_channel]}}
             claims = {"sub": person.user, "realm": person.realm, "exp": time.time() + 3600, "permissions": permissions}
-            self.log_in(node, Login(token=jwt.encode(claims, SECRET), realm=person.realm))
+            self.log_in(node, Login(token=jwt.encode(claims, jwt.Key.load(SECRET, "HS256")), realm=person.realm))
         elif person.proof == "hello":
             self.log_in(node, Login(user=person.user, realm=person.realm))
         else:

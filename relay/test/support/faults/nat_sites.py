@@ -108,7 +108,7 @@ class TokenIssuer:
 
     def _renew(self):
         claims = {"sub": "office", "exp": time.time() + self.lifetime_s}
-        atomic_write(self.file, jwt.encode(claims, self.secret, "HS256").encode())
+        atomic_write(self.file, jwt.encode(claims, jwt.Key.load(self.secret, "HS256")).encode())
 
 
 class Sites:

@@ -31,7 +31,7 @@ MATCHED_BY_ALL = "room." + "a." * PATTERN_DEPTH + "0.z"
 
 
 def token_of(user):
-    return jwt.encode({"sub": user, "exp": time.time() + 3600}, SECRET)
+    return jwt.encode({"sub": user, "exp": time.time() + 3600}, jwt.Key.load(SECRET, "HS256"))
 
 
 class Client:

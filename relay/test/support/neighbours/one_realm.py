@@ -172,7 +172,7 @@ class NewSite(Nodes):
 
     def connect(self, user, node=0, **claims):
         """Log in, and return a context manager for the connection."""
-        token = jwt.encode({"sub": user, "exp": time.time() + 3600, **claims}, SECRET)
+        token = jwt.encode({"sub": user, "exp": time.time() + 3600, **claims}, jwt.Key.load(SECRET, "HS256"))
         return contextlib.closing(Connection(self[node].stream, token))
 
     def check(self, holding):

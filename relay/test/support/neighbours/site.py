@@ -76,7 +76,7 @@ class Site(Nodes):
 
     def connect(self, realm, user="ann"):
         """Log in to the first node, which all clients share."""
-        token = jwt.encode({"sub": user, "realm": realm, "exp": time.time() + 3600}, SECRET)
+        token = jwt.encode({"sub": user, "realm": realm, "exp": time.time() + 3600}, jwt.Key.load(SECRET, "HS256"))
         return Connection(self[0].stream, token)
 
     def problems(self):

@@ -77,7 +77,7 @@ class NginxSite:
                     connection = sockets.enter_context(socket.create_connection(("127.0.0.1", 443), TIMEOUT_S))
                     client = sockets.enter_context(context.wrap_socket(connection))
                     upgrade(client, "/ws", kinds.SUBPROTOCOL_JSON)
-                    token = jwt.encode({"sub": f"user{number}", "exp": 2**32}, secret)
+                    token = jwt.encode({"sub": f"user{number}", "exp": 2**32}, jwt.Key.load(secret, "HS256"))
                     _exchange(client, {"kind": "hello", "body": {"token": token}}, b'"welcome"')
                     clients.append(client)
                     if time.monotonic() - pinged_at > PING_INTERVAL_S:

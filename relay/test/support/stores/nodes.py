@@ -87,7 +87,9 @@ class Sessions:
         """Return a further client. Raises ``Refused``."""
         claims = {"sub": user, "jti": token_id, "exp": int(self._clock.unix_time()) + TOKEN_LIFETIME_S}
         client = Client(self._clock, self._performed)
-        return client.log_in(self._ports[node % len(self._ports)], jwt.encode(claims, TOKEN_SECRET))
+        return client.log_in(
+            self._ports[node % len(self._ports)], jwt.encode(claims, jwt.Key.load(TOKEN_SECRET, "HS256"))
+        )
 
 
 class Nodes:

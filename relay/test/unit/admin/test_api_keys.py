@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 import attrs
-from jwt import encode
+from jwt import Key, encode
 from twisted.logger import capturedLogs
 
 from relay.admin.auth import WRONG_KEY_DELAY_S, WRONG_KEYS_MAX, ApiKeyAuthenticator
@@ -211,7 +211,7 @@ class WhoTests(ApiCase):
 
         claims = {"sub": "ann", "permissions": {"publish": ["room.*"]}}
         for role, status in (("read", 403), ("king", 403), (5, 403), ("publish", 200)):
-            token = encode(claims | {"relay": role}, "s" * 32, "HS256")
+            token = encode(claims | {"relay": role}, Key.load("s" * 32, "HS256"))
             self.assertEqual(self.ask("publish/room.1", b"x", Authorization=f"Bearer {token}").status, status, role)
         self.problem(403, "publish/other", b"x", Authorization=f"Bearer {token}")
 

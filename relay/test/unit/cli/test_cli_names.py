@@ -122,7 +122,7 @@ class TokenTests(SynchronousTestCase):
     def claims(self, line):
         """Return the lifetime and the other claims of the token that ``relay token LINE`` prints."""
         output = relay("token", *line.split(), "--config", self.file).output
-        claims = jwt.decode(output.strip(), SECRET, ["HS256"])
+        claims = jwt.decode(output.strip(), jwt.Key.load(SECRET, "HS256"))
         del claims["jti"]
         return claims.pop("exp") - claims.pop("iat"), claims
 

@@ -67,5 +67,5 @@ class ClaimTests(SynchronousTestCase):
     def test_own_and_known_claims_are_signed(self):
         options = {"claims": {"plan": "gold"}, "realm": "acme"}
         for token in (self.backend.token("ann", **options), self.backend.subscription_token("ann", "chat", **options)):
-            claims = jwt.decode(token, SECRET, ["HS256"])
+            claims = jwt.decode(token, jwt.Key.load(SECRET, "HS256"))
             self.assertEqual((claims["plan"], claims["realm"]), ("gold", "acme"))

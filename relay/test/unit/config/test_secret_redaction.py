@@ -20,7 +20,7 @@ from relay.node.config_view import list_settings
 from relay.node.process.logs import json_line, text_line
 from relay.util.redaction import redact, redact_url
 
-TOKEN = jwt.encode({"sub": "ann"}, "k" * 32)
+TOKEN = jwt.encode({"sub": "ann"}, jwt.Key.load("k" * 32, "HS256"))
 URL = "https://ann:hunter2@hooks.example/in?access_token=hunter2&page=1"
 
 

@@ -88,7 +88,7 @@ class Wallet(msgspec.Struct):
 
 
 def token_for(user, **claims):
-    return jwt.encode({"sub": user, "exp": 4_000_000_000, **claims}, SECRET)
+    return jwt.encode({"sub": user, "exp": 4_000_000_000, **claims}, jwt.Key.load(SECRET, "HS256"))
 
 
 class CompletenessTests(SynchronousTestCase):

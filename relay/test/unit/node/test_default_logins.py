@@ -29,7 +29,7 @@ class Directory:
 
 class DefaultLoginTests(InProcessCase):
     def log_in(self, **claims):
-        token = jwt.encode(claims, self.service.config.auth.jwt[0].secret) if claims else ""
+        token = jwt.encode(claims, jwt.Key.load(self.service.config.auth.jwt[0].secret, "HS256")) if claims else ""
         return self.service.parts[AuthService].identify(Hello(token=token), FakePeer())
 
     def test_credential_without_permissions_is_told_the_remedy(self):

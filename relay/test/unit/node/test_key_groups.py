@@ -136,7 +136,7 @@ class AccessTests(InProcessCase):
 
     def log_in(self, *patterns):
         claims = {"sub": "ann", "exp": 4_000_000_000, "permissions": {"call": patterns}}
-        client = self.connect_outside(token=jwt.encode(claims, SECRET))
+        client = self.connect_outside(token=jwt.encode(claims, jwt.Key.load(SECRET, "HS256")))
         self.addCleanup(lambda: self.wait(client.close()))
         return client
 

@@ -48,7 +48,7 @@ def sign(user, lifetime_s=600, channel=None, secret=SECRET, **overrides):
         claims["permissions"] = {action: ["**"] for action in ACTIONS}
     else:
         claims["channel"] = channel
-    return jwt.encode(claims | overrides, secret)
+    return jwt.encode(claims | overrides, jwt.Key.load(secret, "HS256"))
 
 
 def unique_name():

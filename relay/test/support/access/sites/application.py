@@ -55,8 +55,8 @@ def sign(key, claims):
     real_claims = claims | {name: time.time() + claims[name] for name in ("iat", "exp")}
     if setting == "secret":
         # HMAC pads a short key with zeros anyway, and PyJWT would warn about it.
-        return Token(key, claims, jwt.encode(real_claims, value.ljust(32, "\0"), "HS256"))
-    return Token(key, claims, jwt.encode(real_claims, signing_key(setting), "EdDSA"))
+        return Token(key, claims, jwt.encode(real_claims, jwt.Key.load(value.ljust(32, "\0"), "HS256")))
+    return Token(key, claims, jwt.encode(real_claims, jwt.Key.load(signing_key(setting), "EdDSA")))
 
 
 def log_in_service(node, realm):
@@ -91,9 +91,7 @@ class SiteApplication(ApplicationServer):
 
     def _is_own_token(self, token):
         try:
-            claims = jwt.decode(
-                token, WEBHOOK_KEY[1], ["HS256"], dict.fromkeys(("verify_exp", "verify_iat", "verify_aud"), False)
-            )
+            claims = jwt.decode(token, jwt.Key.load(WEBHOOK_KEY[1], "HS256"))
         except jwt.PyJWTError:
             return False
         return claims["exp"] > time.time() + self.ahead_s

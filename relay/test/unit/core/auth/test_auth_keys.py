@@ -162,7 +162,7 @@ class RemoteKeysTests(TokenTestCase):
     def test_ed25519_is_accepted_for_eddsa(self):
         token = PyJWS(["Ed25519"])
         token.register_algorithm("Ed25519", OKPAlgorithm())
-        text = token.encode(b'{"sub": "ann"}', private_key("EdDSA"), "Ed25519")
+        text = token.encode(b'{"sub": "ann"}', jwt.Key.load(private_key("EdDSA"), "Ed25519", jws=token))
         (key,) = parse_key_set(key_set(jwk("EdDSA", "a", alg="Ed25519")))
         for algorithms in (("EdDSA",), ("Ed25519",)):
             authenticator = self.authenticator(algorithms=algorithms, jwks_url=URL)

@@ -24,7 +24,18 @@ from relay.core.auth.token_issuer import find_issuer
 from relay.core.identity import Identity
 from relay.errors import ConfigError, Expired, Unauthenticated
 from relay.interfaces import IAuthenticator
-from relay.test.support.fixtures.token import NOW, SECRET, URL, TokenTestCase, forge, pem, private_key, sign, sign_raw
+from relay.test.support.fixtures.token import (
+    NOW,
+    SECRET,
+    URL,
+    TokenTestCase,
+    forge,
+    jwk,
+    pem,
+    private_key,
+    sign,
+    sign_raw,
+)
 from relay.wire.handshake import Hello
 
 
@@ -100,7 +111,7 @@ class ClaimsTests(TokenTestCase):
 
     def test_claims_that_are_no_object(self):
         for payload in (b"[]", b"5", b"{", b"\xff", b"[" * 100_000):
-            token = jwt.api_jws.PyJWS().encode(payload, SECRET, "HS256")
+            token = jwt.api_jws.PyJWS().encode(payload, jwt.Key.load(SECRET, "HS256"))
             self.assertIn("JSON object", self.refused(token, token_bytes_max=1_000_000))
 
     def test_hello_for_other_user_is_refused(self):
@@ -146,7 +157,7 @@ class TimesTests(TokenTestCase):
     def test_times_that_are_no_numbers(self):
         for value in ("1e999", "-1e999"):
             payload = b'{"sub":"ann","exp":' + value.encode() + b"}"
-            self.refused(jwt.api_jws.PyJWS().encode(payload, SECRET, "HS256"))
+            self.refused(jwt.api_jws.PyJWS().encode(payload, jwt.Key.load(SECRET, "HS256")))
 
     def test_times_in_milliseconds_are_recognized(self):
         """Some issuers use milliseconds. Read as seconds, their tokens would last for 50,000 years."""
@@ -231,9 +242,9 @@ class SignatureTests(TokenTestCase):
             self.assertIn("algorithm", text)
 
     def test_unconfigured_algorithm_is_rejected(self):
-        token = jwt.encode({"sub": "ann"}, SECRET * 2, "HS512")
+        token = jwt.encode({"sub": "ann"}, jwt.Key.load(SECRET * 2, "HS512"))
         self.assertIn("algorithm", self.declined(token, secret=SECRET * 2))
-        token = jwt.encode({"sub": "ann"}, private_key("RS256"), "PS256")
+        token = jwt.encode({"sub": "ann"}, jwt.Key.load(private_key("RS256"), "PS256"))
         file = self.key_file(pem(private_key("RS256")))
         self.declined(token, algorithms=("RS256",), public_key_file=file)
 
@@ -299,6 +310,7 @@ class ConfigurationTests(TokenTestCase):
         wrong: list[dict[str, Any]] = [
             {"algorithms": ("HS256",), "secret": "short"},
             {"algorithms": ("HS256",), "secret": pem(private_key("RS256")).decode()},
+            {"algorithms": ("HS256",), "secret": json.dumps(jwk("EdDSA"))},
             {"algorithms": ("HS256", "RS256"), "secret": SECRET},
             {"algorithms": ("RS256",), "secret": SECRET},
             {"algorithms": ("HS256",), "public_key_file": rsa_file},

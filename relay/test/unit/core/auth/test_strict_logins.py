@@ -22,7 +22,7 @@ YEAR_2100 = 4_102_444_800
 
 
 def token(**claims):
-    return jwt.encode({"sub": "ann", **claims}, SECRET, "HS256")
+    return jwt.encode({"sub": "ann", **claims}, jwt.Key.load(SECRET, "HS256"))
 
 
 def plugin_granting(**patterns):

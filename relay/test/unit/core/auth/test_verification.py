@@ -28,7 +28,7 @@ GUEST = {"user": ""}
 
 
 def app_token(user, secret=APP_SECRET, **claims):
-    return jwt.encode({"sub": user, **claims}, secret, "HS256")
+    return jwt.encode({"sub": user, **claims}, jwt.Key.load(secret, "HS256"))
 
 
 def forged(user, **claims):
@@ -38,7 +38,7 @@ def forged(user, **claims):
 def verifying_view(otherwise=401, **response):
     def view(body):
         try:
-            return {"user": jwt.decode(body["token"], APP_SECRET, ["HS256"])["sub"], **response}
+            return {"user": jwt.decode(body["token"], jwt.Key.load(APP_SECRET, "HS256"))["sub"], **response}
         except jwt.InvalidTokenError:
             return otherwise
 
@@ -112,7 +112,7 @@ class SubscriptionTokenTests(VerificationTestCase):
         self.assertTrue(self.opens_channel(genuine))
 
     def test_plugin_may_reject_with_the_exception_of_pyjwt(self):
-        self.start(None, plugin(lambda text: jwt.decode(text, APP_SECRET, ["HS256"]) and ANN))
+        self.start(None, plugin(lambda text: jwt.decode(text, jwt.Key.load(APP_SECRET, "HS256")) and ANN))
         self.assertTrue(self.opens_channel(app_token("ann", channel="secret")))
         self.flushLoggedErrors(jwt.InvalidTokenError)
 

@@ -237,7 +237,7 @@ class AuthenticatingTests(SynchronousTestCase):
             return Identity("ann", "default", permissions_for(EVERYTHING, ""), "test")
 
         self.node.core.identify = identify
-        token = jwt.encode({"sub": "ann"}, "s" * 32, "HS256")
+        token = jwt.encode({"sub": "ann"}, jwt.Key.load("s" * 32, "HS256"))
         for password in ("my.pass.word", "192.168.1", "eat.more.fish!", token):
             self.node.connected("a", user="ann", password=password.encode())
         self.assertEqual(seen[3], ("", "", token))
