@@ -22,7 +22,6 @@ expired by its own clock.
 
 from __future__ import annotations
 
-import math
 import re
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -42,8 +41,6 @@ READINGS_KEPT: Final = 5
 
 Network delay makes the sender's clock appear to be behind, so the reading with the highest offset is used.
 """
-OLDER_VOTER_S: Final = 10.0
-"""How long to wait for a majority to agree after meeting a voter that runs an older release and sends no time."""
 
 _FEATURE: Final = re.compile(r"clock ([0-9]{1,16})")
 
@@ -65,7 +62,6 @@ class ClusterClock:
         self._readings: dict[int, deque[float]] = {}
         self._agreed_offset: float | None = None  # the cluster's time minus the monotonic time
         self._is_disputed = False
-        self._older_release_since_s: dict[int, float] = {}  # when each node that sends no time first connected
 
     def now(self) -> float:
         """Return the current Unix time. Any thread may call this.
@@ -93,15 +89,9 @@ class ClusterClock:
     def is_trusted(self) -> bool:
         """Return whether ``now()`` may be used to discard things that have expired.
 
-        That is the case once a majority has agreed on the time. Voters that run an older release send no time, so a
-        cluster that has one may never agree. After ``OLDER_VOTER_S``, such a cluster has to trust the system clock.
+        That is the case once a majority has agreed on the time.
         """
-        if self._agreed_offset is not None:
-            return True
-        return any(
-            self._monotonic_s() - self._older_release_since_s.get(node, math.inf) >= OLDER_VOTER_S
-            for node in self._voters
-        )
+        return self._agreed_offset is not None
 
     def set_voter_source(self, find_voters: Callable[[], Collection[int]]) -> None:
         """Set the function that returns the voters that this node knows of at the moment."""
@@ -150,17 +140,13 @@ class ClusterClock:
         return f"clock {max(0, int(self.system_s() * 1000))}"
 
     def handshake_received(self, node: NodeId, features: Iterable[str]) -> None:
-        """Record the clock reading among the ``features`` that ``node`` sent in its handshake, if there is one."""
+        """Record the clock reading among the ``features`` that ``node`` sent in its handshake."""
         for feature in features:
             match = _FEATURE.fullmatch(feature)
             if match:
                 self._readings.pop(node, None)  # it may have restarted with another clock
                 self.reading_received(node, int(match[1]))
                 self.update_agreed_time(self._voters)
-                self._older_release_since_s.pop(node, None)
-                return
-        if node not in MEMBERS:
-            self._older_release_since_s.setdefault(node, self._monotonic_s())
 
     def reading_received(self, node: NodeId, now_ms: int) -> None:
         """Record a clock reading that has just arrived from ``node``."""

@@ -9,6 +9,8 @@ level. The level never decreases.
 A node must not *produce* a log entry, snapshot or frame that needs a given level until ``FeatureLevel.allows`` returns
 True for that level. However, it must always be able to *consume* the data of every level that it supports, because
 another node may learn about the new level first.
+
+Every node that can link with this release supports ``BASE_LEVEL``, so only higher levels are negotiated.
 """
 
 from __future__ import annotations
@@ -20,26 +22,12 @@ from typing import Final
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.kv.commands import Compare, Put, Result, Txn
 from relay.cluster.links.handshake import Hello
-from relay.errors import RelayError, Unavailable
+from relay.errors import RelayError
 
-LEVEL_1: Final = 1
-"""The first feature level. It covers the log, snapshot and link formats that were introduced along with this module."""
-LEVEL_2: Final = 2
-"""The second feature level, which allows several consecutive publications to be stored together.
-
-Such a series of publications (a *run*) may be a single item in the Raft log. It may also be a single row in a store
-that is copied to another node.
-"""
-LEVEL_3: Final = 3
-"""The third feature level, which allows the ``_ResetEpochs`` command and the generations of stored sessions."""
-LEVEL_4: Final = 4
-"""The fourth feature level, which allows Raft groups for key groups."""
-LEVEL_5: Final = 5
-"""The fifth feature level, which allows the ``SkipRevisions`` command and last values for certain receivers."""
-OLDER_SCHEMAS: Final = {0: 4, LEVEL_1: 5}
-"""Maps each earlier level to the newest store schema version that every node at that level can open."""
-SUPPORTED_LEVEL: Final = LEVEL_5
-"""The highest level that this release can apply. A node that announces none is at level 0."""
+BASE_LEVEL: Final = 5
+"""The level at which a node acts if a lower one is stored, or none."""
+SUPPORTED_LEVEL: Final = BASE_LEVEL
+"""The highest level that this release can apply."""
 FEATURE: Final = f"level {SUPPORTED_LEVEL}"
 """The string in ``Hello.features`` with which this node announces its supported level in the link handshake."""
 LEVEL_KEY: Final = "relay.level"
@@ -61,21 +49,14 @@ class FeatureLevel:
         on_raised: Called without arguments after ``active`` has increased.
     """
 
-    def __init__(self, active: int = SUPPORTED_LEVEL) -> None:
-        self.active = active
+    def __init__(self, recorded: int) -> None:
+        # Stored by relay 0.8: a level below the base level.
+        self.active = max(recorded, BASE_LEVEL)
         self.on_raised: list[Callable[[], object]] = []
 
     def allows(self, level: int) -> bool:
         """Return whether this node may send data of ``level`` to the other nodes."""
         return self.active >= level
-
-    def require(self, level: int, feature: str) -> None:
-        """Raise ``Unavailable`` unless ``level`` is allowed. ``feature`` names the operation for the error message."""
-        if self.active < level:
-            raise Unavailable(
-                f"{feature} needs feature level {level}, but the cluster is at level {self.active}: the level rises "
-                "once every node has been upgraded and is running"
-            )
 
     def raise_to(self, level: int) -> None:
         """Adopt ``level`` if it is higher than the active one."""
@@ -102,13 +83,9 @@ class LevelNegotiation:
 
     Args:
         announced: Returns the supported level of each node that has a link to this one.
-
-    Attributes:
-        is_settled: Whether the latest poll found that the stored level is as high as this node supports.
     """
 
     def __init__(self, level: FeatureLevel, keys: KeyValueClient, announced: Callable[[], Mapping[int, int]]) -> None:
-        self.is_settled = False
         self._level = level
         self._keys = keys
         self._announced = announced
@@ -119,8 +96,7 @@ class LevelNegotiation:
         pair = self._keys.state.keys.get(LEVEL_KEY)
         stored_level = int(pair.value) if pair is not None and pair.value.isdigit() else 0
         self._level.raise_to(min(stored_level, SUPPORTED_LEVEL))
-        self.is_settled = stored_level >= SUPPORTED_LEVEL
-        if self.is_settled or self._proposing or not self._keys.group.leading:
+        if self._level.allows(SUPPORTED_LEVEL) or self._proposing or not self._keys.group.leading:
             return
 
         status = self._keys.group.status()
@@ -130,7 +106,7 @@ class LevelNegotiation:
 
         others = {*status.voters, *status.outgoing, *status.learners} - {status.node}
         common_level = min([SUPPORTED_LEVEL, *(announced.get(node, 0) for node in others)])
-        if common_level > stored_level:
+        if common_level > self._level.active:
             self._proposing = True
             unchanged = (
                 Compare(LEVEL_KEY, "create", "=", 0) if pair is None else Compare(LEVEL_KEY, "value", "=", pair.value)

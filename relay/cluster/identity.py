@@ -3,7 +3,7 @@
 It lets the cluster distinguish a restarted node from one whose disk was wiped. It is stored in ``identity.json`` in the
 cluster directory::
 
-    {"version": 1, "cluster": "…", "node": 3, "incarnation": "32 hexadecimal digits",
+    {"version": 2, "cluster": "…", "node": 3, "incarnation": "32 hexadecimal digits",
      "founders": [1, 2, 3], "used": true, "known": {"1": "…", "2": "…"}}
 
     incarnation  A random ID that is generated when the directory is created, and sent in every handshake.
@@ -12,8 +12,7 @@ cluster directory::
                  acknowledgements.
     used         Whether the Raft log has ever been written to. If it has, an empty log means that the log was deleted.
     founders     The voters that bootstrapped the cluster. Set after the bootstrap, or when this node joins.
-    level        The cluster's feature level (see ``feature_level``). A file with a level has version 2. Older
-                 releases, which do not know about feature levels, accept only version 1 and so refuse the directory.
+    level        The cluster's feature level (see ``feature_level``). A release that lacks it refuses the directory.
     roster       Identifies a cluster that was founded by discovery (see ``membership.founding``). A founder has it
                  before ``founders``, from the moment of its pledge.
     barred_by    The founders of a running cluster that this node met while it was waiting to found one.
@@ -43,6 +42,7 @@ from relay.util.node_ids import NodeId
 FILE: Final = "identity.json"
 VERSION: Final = 2
 VERSION_MIN: Final = 1
+"""Stored by relay 1.1: version 1, until the cluster had a feature level."""
 INCARNATION_BYTES: Final = 16
 KNOWN_NODES_MAX: Final = 256
 """The maximum number of nodes whose incarnations are recorded.
@@ -129,7 +129,7 @@ class NodeIdentity:
     def save(self) -> None:
         """Write the file, durably. Raises OSError."""
         content = {
-            "version": VERSION if self.level else VERSION_MIN,
+            "version": VERSION,
             "cluster": self.cluster,
             "node": self.node,
             "incarnation": self.incarnation.hex(),

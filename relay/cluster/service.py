@@ -28,7 +28,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay.cluster.clock import ClusterClock
-from relay.cluster.feature_level import FEATURE, LEVEL_1, FeatureLevel, level_of
+from relay.cluster.feature_level import FEATURE, SUPPORTED_LEVEL, FeatureLevel, level_of
 from relay.cluster.identity import NodeIdentity
 from relay.cluster.links.frames import LANES
 from relay.cluster.links.handshake import (
@@ -52,7 +52,6 @@ from relay.cluster.membership.join_tokens import read_token, token_claims_of
 from relay.cluster.membership.peer_finder import DialBackTransport
 from relay.cluster.membership.removed_nodes import REMOVED_FEATURE, RemovedNodes
 from relay.cluster.membership.roster import is_other_cluster, roster_feature, roster_of
-from relay.cluster.multiraft.colocation import COLOCATION_FEATURE
 from relay.cluster.multiraft.interfaces import RaftStores
 from relay.cluster.multiraft.manager import MultiRaft
 from relay.cluster.multiraft.options import GroupOptions, options_for
@@ -137,7 +136,7 @@ class ClusterService(Service):
         self.config = config
         self.identity = identity
         # A single-node cluster sends nothing to other nodes, and so has nothing to negotiate.
-        self.level = FeatureLevel() if config.alone else FeatureLevel(identity.level)
+        self.level = FeatureLevel(SUPPORTED_LEVEL if config.alone else identity.level)
         self.level.on_raised.append(self._level_raised)
         self.groups: MultiRaft | None = None
         self.founders = config.founders
@@ -157,7 +156,7 @@ class ClusterService(Service):
         self._removed_nodes: RemovedNodes | None = None
         self._removal_witnesses: set[NodeId] = set()
         """The nodes whose hellos have said that this one was removed, since it last had a leader."""
-        self.features = [FEATURE, COLOCATION_FEATURE]
+        self.features = [FEATURE]
         """The optional features that this node announces in the link handshake."""
         self.peer_features: dict[int, tuple[str, ...]] = {}
         """The features announced by each node that has completed a handshake with this process.
@@ -341,9 +340,7 @@ class ClusterService(Service):
             random_below=self._random.randrange,
             options=group_options(self.config),
             on_fatal=self._on_fatal,
-            level=self.level,
             runnable_s=runnable_seconds,
-            supports_colocation=lambda node: COLOCATION_FEATURE in self.peer_features.get(node, ()),
         )
         groups.colocation.is_enabled = self._colocates_leaders
         groups.inbound.on_clock = self.clock.reading_received
@@ -359,6 +356,8 @@ class ClusterService(Service):
         polling = self._poller.start(MEMBERS_POLL_S)  # the first call runs before anything is applied
         polling.addErrback(lambda failure: log.failure("checking the members and their clocks failed", failure))
 
+        if not self.config.alone:
+            identity.record_level(self.level.active)  # before the log gets an entry of that level
         self.storage.start()
         groups.start()
         self.transport.set_receiver(groups)
@@ -377,8 +376,7 @@ class ClusterService(Service):
         if groups.groups[KV_GROUP].leader:
             self._removal_witnesses.clear()  # This node has been added back, or their logs were out of date.
         self._compare_clocks()
-        if self.level.allows(LEVEL_1):
-            groups.batcher.outbound.send_clock(max(0, int(self.clock.system_s() * 1000)))
+        groups.batcher.outbound.send_clock(max(0, int(self.clock.system_s() * 1000)))
 
     def _compare_clocks(self) -> None:
         self.clock.update_agreed_time(self._find_voters())
@@ -414,7 +412,6 @@ class ClusterService(Service):
     def _level_raised(self) -> None:
         """Record the new level, and end the links with nodes that do not support it."""
         self.identity.record_level(self.level.active)
-        self._compare_clocks()  # a node that has just joined now knows the voters
         log.info("the cluster now uses feature level {active}; older nodes cannot join", active=self.level.active)
 
         dialled = [

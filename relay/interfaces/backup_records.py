@@ -154,7 +154,6 @@ class Origin(msgspec.Struct, frozen=True):
         size: An estimate of the records' encoded size in bytes, for progress reports.
         queue_floor: The highest message number that a deleted queue has used.
         cluster, created_ms: The name of the cluster that was backed up, and the Unix time of the backup.
-        has_key_groups: Whether the records include a ``GroupKeyRecord``.
     """
 
     id: Whole
@@ -162,4 +161,3 @@ class Origin(msgspec.Struct, frozen=True):
     queue_floor: Whole
     cluster: str = ""
     created_ms: Whole = 0
-    has_key_groups: bool = False

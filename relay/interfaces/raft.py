@@ -90,12 +90,8 @@ class IFileReplicaMachine(IStateMachine):
     def sync() -> None:
         """Make the file durable for the next call to ``snapshot``. This runs in a worker thread, so it may block."""
 
-    def export(index: int, level: int) -> Generator[bytes, None, None]:
-        """Yield a verified copy of the state, which covers the entries up to ``index``. This runs in a worker thread.
-
-        ``level`` is the cluster's feature level. The copy must be in a format that every release at that level can
-        read.
-        """
+    def export(index: int) -> Generator[bytes, None, None]:
+        """Yield a verified copy of the state, with the entries up to ``index``. This runs in a worker thread."""
 
     def receive() -> Any:
         """Return an object that stores a copy of the state received from another node. This runs in a worker thread.

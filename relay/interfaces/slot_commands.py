@@ -11,7 +11,7 @@
     keys      ["keys", index]              expire the idempotency keys stored up to ``index``
     last      ["last", [[realm, channel, frame, at_ms, expires_ms]…]]      last values; an empty frame deletes
     import    ["import", realm, channel, epoch, retention, last, [[offset, at_ms, expires_ms, frame]…], retained]
-    records   ["records", origin, exclusive, [[position, record]…], end]       imported data; needs feature level 1
+    records   ["records", origin, exclusive, [[position, record]…], end]       imported data
     put       ["put", [[realm, queue, frame, at_ms, due_ms, expires_ms, priority, ordering_key, key, digest]…]]
     settle    ["settle", [[realm, queue, number, action, deliveries, due_ms, reason]…]]
     empty     ["empty", realm, queue, dead]         delete all waiting messages, or all dead letters
@@ -27,8 +27,7 @@ a random ID for that sequence of commands. A command is applied only if its numb
 command is therefore applied once and in order, even if it is proposed several times. A command's result depends only on
 the command and the stored state, never on a clock or on the configuration.
 
-The cluster's *feature level* is a number that says which features all of its nodes support. A command that needs
-feature level 1 may be proposed only when every node runs a release that supports that level.
+A new kind of command needs a new feature level (see ``relay.cluster.feature_level``).
 """
 
 from __future__ import annotations
@@ -59,8 +58,7 @@ Whole = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 class AppendRow(msgspec.Struct, array_like=True, gc=False):
     """The log encoding of a ``HistoryAppend``. ``retention`` is (messages, bytes, milliseconds).
 
-    ``more`` holds further frames for the same channel. It must be empty unless the cluster's feature level is at least
-    2, because earlier releases would ignore it.
+    ``more`` holds further frames for the same channel.
     """
 
     realm: str
@@ -116,7 +114,7 @@ class Import(msgspec.Struct, array_like=True, tag="import"):
     channel does not exist in the cluster yet, it keeps its epoch and offsets. Otherwise the publications are appended
     to the existing history.
 
-    Only earlier releases propose this command, but it may still be in a log. ``ImportRecords`` has replaced it.
+    Stored by relay 0.1: this command, which may still be in a log. ``ImportRecords`` has replaced it.
     """
 
     realm: str
@@ -277,22 +275,19 @@ class AdoptSessions(msgspec.Struct, array_like=True, tag="adopt"):
 
 
 class AdvanceTime(msgspec.Struct, array_like=True, tag="time"):
-    """Set the current time, which the replicas use to decide what has expired. It needs feature level 1."""
+    """Set the current time, which the replicas use to decide what has expired."""
 
     now_ms: Whole
 
 
 class Audit(msgspec.Struct, array_like=True, tag="audit"):
-    """Set the time like ``AdvanceTime``, and make each replica compute a digest (hash) of its state.
-
-    It needs feature level 1.
-    """
+    """Set the time like ``AdvanceTime``, and make each replica compute a digest (hash) of its state."""
 
     now_ms: Whole
 
 
 class ReportDigest(msgspec.Struct, array_like=True, tag="digest"):
-    """Announce the digest that ``node`` computed for the ``Audit`` at ``index``. It needs feature level 1."""
+    """Announce the digest that ``node`` computed for the ``Audit`` at ``index``."""
 
     node: Whole
     index: Whole
@@ -303,7 +298,6 @@ class _ResetEpochs(msgspec.Struct, array_like=True, tag="epochs"):
     """Give every channel a new epoch, because the group has lost entries that ``node`` had committed.
 
     ``index`` is the first index after that node's log, or that of the audit that revealed the difference.
-    The command needs feature level 3.
     """
 
     node: Whole

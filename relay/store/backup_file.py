@@ -41,8 +41,8 @@ from relay.util import platforms
 
 MAGIC: Final = b"RLYBAK\r\n"
 VERSION: Final = 2
-VERSION_WITHOUT_KEY_GROUPS: Final = 1
-"""Written whenever possible, so that earlier releases can restore the backup."""
+VERSION_MIN: Final = 1
+"""Stored by relay 1.1: version 1, which differs only in having no key groups."""
 RECORD_BYTES_MAX: Final = 1 << 28
 """The maximum size of a record, which is far above the size of any message.
 
@@ -107,7 +107,7 @@ class Contents(msgspec.Struct):
 
 def encode_backup(origin: Origin, records: Iterable[Record]) -> Iterator[bytes]:
     """Yield the bytes of a backup file, a record at a time."""
-    header = _HEADER.pack(MAGIC, VERSION if origin.has_key_groups else VERSION_WITHOUT_KEY_GROUPS)
+    header = _HEADER.pack(MAGIC, VERSION)
     digest = hashlib.sha256(header)
     yield header
 
@@ -136,7 +136,7 @@ class BackupReader:
         if len(header) < _HEADER.size or not header.startswith(MAGIC):
             raise BadBackup(f"{file.name} is not a backup made by `relay cluster backup`")
         version = _HEADER.unpack(header)[1]
-        if version not in (VERSION_WITHOUT_KEY_GROUPS, VERSION):
+        if not VERSION_MIN <= version <= VERSION:
             raise BadBackup(f"{file.name} has format {version}, but this relay reads {VERSION}; use a newer relay")
 
         self._digest = hashlib.sha256(header)

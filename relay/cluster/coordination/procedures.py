@@ -49,7 +49,6 @@ from twisted.internet.defer import Deferred
 from relay import app, errors
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.coordination.majority_check import as_unavailable
-from relay.cluster.feature_level import LEVEL_1, FeatureLevel
 from relay.cluster.kv import commands, elections
 from relay.cluster.kv.internal_keys import covers_internal, is_internal
 from relay.cluster.raft.types import ConfState
@@ -168,9 +167,8 @@ class KeyValueProcedures:
 
     __relay_refuses_unknown_arguments__ = True  # A misspelt condition would make a write unconditional.
 
-    def __init__(self, keys: KeyValueClient, level: FeatureLevel | None = None) -> None:
+    def __init__(self, keys: KeyValueClient) -> None:
         self._keys = keys
-        self._level = level or FeatureLevel()
 
     # --- writing --------------------------------------------------------------------------------------------------
 
@@ -289,7 +287,6 @@ class KeyValueProcedures:
             if not isinstance(step, commands.DeletePrefix):
                 _check_key(step.key)
             elif covers_internal(step.prefix):
-                self._level.require(LEVEL_1, f"deleting all keys under {step.prefix!r}")
                 return commands.DeleteClientKeys(step.prefix)
             return step
 

@@ -26,7 +26,6 @@ from twisted.python.failure import Failure
 
 from relay.cluster.coordination.key_group import KeyGroupReplica
 from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.feature_level import LEVEL_4
 from relay.cluster.kv import internal_keys
 from relay.cluster.kv.commands import Compare, Event, Put, Txn
 from relay.cluster.kv.machine import KeyValueMachine
@@ -142,7 +141,6 @@ class RaftKeyGroups:
         """Return the client of a group. Raises ``Unavailable`` unless the group is running."""
         if name in self.running:
             return self.running[name].keys
-        self._raft.level.require(LEVEL_4, f"the key group {name}")
         if self._creation_error:
             raise Unavailable(self._creation_error)
         raise Unavailable(f"the key group {name} has not started yet; it must be in key_groups on a node in peers")
@@ -171,7 +169,6 @@ class RaftKeyGroups:
     async def create(self, names: Sequence[str]) -> None:
         """Add the missing ones of ``names`` to the registry. Raises ``RelayError``."""
         while True:
-            self._raft.level.require(LEVEL_4, "creating a key group")
             await self._keys.read_barrier()  # The founders must be the present voters.
             registry = registered_groups(self._keys.state)
             missing = [name for name in names if name not in registry]
@@ -206,7 +203,7 @@ class RaftKeyGroups:
                 await self.create(list(self._configured))
                 self._creation_error = ""
             except Unavailable:
-                pass  # There is no leader yet, or a node has not been upgraded. ``client_of`` tells the clients.
+                pass  # There is no leader yet. ``client_of`` tells the clients.
             except RelayError as error:
                 self._creation_error = f"the key groups cannot be created: {error}"
             await deferLater(self._keys.clock, POLL_S if self._creation_error else RETRY_S)

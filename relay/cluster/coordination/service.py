@@ -17,7 +17,6 @@ from relay.cluster.coordination.lease_clock import LeaseClock
 from relay.cluster.coordination.procedures import PREFIX, ClusterProcedures, KeyValueProcedures
 from relay.cluster.coordination.raft_elections import RaftElections
 from relay.cluster.coordination.shared_tables import ReplicatedTables
-from relay.cluster.feature_level import FeatureLevel
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.multiraft.manager import MultiRaft
 from relay.config.cluster import Cluster
@@ -58,7 +57,6 @@ class CoordinationService:
         groups: MultiRaft,
         clock: IReactorTime,
         application: Application,
-        level: FeatureLevel,
         is_importing: Callable[[], bool],
     ) -> None:
         """Make the store available to applications and clients, once the Raft groups are running."""
@@ -82,7 +80,7 @@ class CoordinationService:
 
         self.elections = RaftElections(keys, f"node.{group.node}", settings.election_ttl_s, settings.candidacies_max)
 
-        application.add(KeyValueProcedures(keys, level), own=True)
+        application.add(KeyValueProcedures(keys), own=True)
         force_remove = partial(group.remove, force=True)
         application.add(ClusterProcedures(keys, lambda: self._status(group), force_remove), own=True)
         self._hub.add_local_providers(application.providers())

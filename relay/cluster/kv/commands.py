@@ -136,11 +136,7 @@ class DeletePrefix(_Value, frozen=True, array_like=True, tag="delete_prefix"):
 
 
 class DeleteClientKeys(DeletePrefix, frozen=True, array_like=True, tag="delete_client_keys"):
-    """Deletes the keys under ``prefix``, except relay's internal keys.
-
-    Older releases cannot apply this step, so it may be used only once every node supports it. That is the case from
-    feature level 1 on (see ``relay.cluster.feature_level``).
-    """
+    """Deletes the keys under ``prefix``, except relay's internal keys."""
 
 
 class Get(_Value, frozen=True, array_like=True, tag="get"):
@@ -236,7 +232,7 @@ class SetLimits(_Value, frozen=True, array_like=True, tag="limits"):
 
 
 class SkipRevisions(_Value, frozen=True, array_like=True, tag="skip"):
-    """Raises the store's revision to at least ``revision``. It needs feature level 5.
+    """Raises the store's revision to at least ``revision``.
 
     With ``compact``, a watch can no longer start at an earlier revision.
     """

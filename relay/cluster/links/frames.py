@@ -25,9 +25,6 @@ The first byte is the frame's kind. One frame can carry messages for many Raft g
     10 CLOCK       The sender's Unix time in milliseconds, as a MessagePack integer.
     11 COLOCATION  The sender wants all leaders on one node. A MessagePack boolean says whether it accepts more groups.
 
-Older releases do not understand kinds 9 and 10, so a node sends them only once the cluster has reached feature level 1
-(see ``relay.cluster.feature_level``). Kind 11 is sent only to nodes whose hello has the feature ``colocation``.
-
 Decoding is strict: every decoder raises :class:`RemoteProtocolError` for malformed input. The decoders need no size
 limits of their own, because the link limits the size of a frame.
 """

@@ -19,7 +19,6 @@ from typing import Any, Final
 from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 
-from relay.cluster.feature_level import FeatureLevel
 from relay.cluster.multiraft.counters import Counters
 from relay.cluster.multiraft.interfaces import RaftStores
 from relay.cluster.multiraft.log_queue import LogQueue
@@ -69,7 +68,6 @@ class ReadyBatcher:
         self.outcomes: list[Outcome] = []
         self.stopped = False
         self.blocked = False
-        self.level = FeatureLevel()
         self.sending = 0
         self.receiving = 0
         self.counters = Counters()

@@ -5,20 +5,18 @@ would never come to rest. Each node with ``cluster.leaders: colocated`` therefor
 whether it *accepts* further groups. It accepts them only if it has recently heard the same announcement from every
 voter that it reaches, and if it has no other reason to hand groups over, such as a full disk.
 
-A node with the other value announces nothing, and neither does an older release. Nothing is stored, and a lost or
-outdated announcement costs at most an unnecessary election.
+A node with the other value announces nothing. Nothing is stored, and a lost or outdated announcement costs at most an
+unnecessary election.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from relay.cluster.multiraft.replica import Replica, ReplicaHost
 from relay.util.node_ids import NodeId
 
-COLOCATION_FEATURE: Final = "colocation"
-"""The string in ``Hello.features`` with which a node says that it can read the announcements."""
 ANCHOR_GROUP: Final = 1
 """The Raft group whose leader gets the other groups."""
 ANNOUNCEMENTS_PER_CHECK: Final = 4
@@ -32,24 +30,18 @@ class _Announcement(NamedTuple):
 class LeaderColocation:
     """Exchanges the announcements with the other voters.
 
-    Args:
-        is_supported_by: Returns whether a node has ``COLOCATION_FEATURE``. Any other would close the link.
-
     Attributes:
         is_enabled: Whether this node is configured to colocate the leaders.
         are_stores_full: Whether this node hands its groups over because their stores cannot be written.
         is_leaving: Whether this node has begun to shut down.
     """
 
-    def __init__(
-        self, host: ReplicaHost, replicas: Mapping[int, Replica], is_supported_by: Callable[[NodeId], bool]
-    ) -> None:
+    def __init__(self, host: ReplicaHost, replicas: Mapping[int, Replica]) -> None:
         self.is_enabled = False
         self.are_stores_full = False
         self.is_leaving = False
         self._host = host
         self._replicas = replicas
-        self._is_supported_by = is_supported_by
         self._announcements: dict[NodeId, _Announcement] = {}
 
     def tick(self) -> None:
@@ -64,7 +56,7 @@ class LeaderColocation:
 
         if self.is_enabled:
             accepts_groups = self.is_agreed() and self._can_lead()
-            for node in filter(self._is_supported_by, self._reachable_voters()):
+            for node in self._reachable_voters():
                 host.outbound.send_colocation(node, accepts_groups)
 
     def announcement_received(self, node: NodeId, accepts_groups: bool) -> None:

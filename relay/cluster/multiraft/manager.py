@@ -24,7 +24,6 @@ from collections.abc import Callable
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from zope.interface import implementer
 
-from relay.cluster.feature_level import FeatureLevel
 from relay.cluster.multiraft.batching import ReadyBatcher
 from relay.cluster.multiraft.colocation import LeaderColocation
 from relay.cluster.multiraft.fast_failover import FastFailover
@@ -47,11 +46,8 @@ class MultiRaft:
 
     Args:
         on_fatal: Called when continuing could lose data. It must end the process, or the simulated node.
-        level: The cluster's feature level, which restricts this node to the features that all nodes support. By
-            default, every feature of this release is allowed.
         runnable_s: Returns how long this thread has been running or waiting for a processor, for ``pacing``. By
             default, the node never counts as busy.
-        supports_colocation: Returns whether a node can read the frames of ``colocation``. By default, all can.
     """
 
     def __init__(
@@ -65,21 +61,18 @@ class MultiRaft:
         random_below: Callable[[int], int],
         options: GroupOptions | None = None,
         on_fatal: Callable[[BaseException], object],
-        level: FeatureLevel | None = None,
         runnable_s: Callable[[], float] = lambda: 0.0,
-        supports_colocation: Callable[[NodeId], bool] = lambda node: True,
     ) -> None:
         self.node = node
         self.options = options or GroupOptions()
         self.batcher = ReadyBatcher(
             node, stores, transport, self.options, at_turn_end, random_below, on_fatal, clock, runnable_s
         )
-        self.level = self.batcher.level = level or FeatureLevel()
         self.replicas = self.batcher.replicas
         self.groups: dict[int, RaftGroup] = {}
         self.snapshots: dict[int, GroupSnapshots] = {}
         self.failover = FastFailover(self.batcher, clock)
-        self.colocation = LeaderColocation(self.batcher, self.replicas, supports_colocation)
+        self.colocation = LeaderColocation(self.batcher, self.replicas)
         self.balancer = LeaderBalancer(self.batcher, self.replicas, self.groups, self.colocation)
         self.inbound = FrameDispatcher(self.batcher, self.replicas, self.snapshots, self.colocation)
         self._clock = clock

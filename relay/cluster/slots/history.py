@@ -16,7 +16,6 @@ from typing import Final
 from msgspec import structs
 from zope.interface import implementer
 
-from relay.cluster.feature_level import LEVEL_2
 from relay.cluster.slots.batching import CommandBatcher
 from relay.cluster.slots.manager import SlotManager
 from relay.errors import RelayError, Unavailable
@@ -49,10 +48,10 @@ class SlotHistory:
     def takes_run(self, realm: str, channel: str, count: int, size: int) -> bool:
         """Return whether ``count`` publications, of ``size`` bytes in total, can be appended as a single item (a run).
 
-        They can if every node supports runs and the publications fit in one command.
+        They can if they fit in one command.
         """
         size += _overhead_bytes(len(realm) + len(channel), count - 1)
-        return self._slots.allows(LEVEL_2) and size <= self._command_bytes_max
+        return size <= self._command_bytes_max
 
     def read(self, query: HistoryQuery, done: Callable[[HistoryResult], None]) -> None:
         """Read a page of a channel's history."""

@@ -191,7 +191,7 @@ class ReplicaStore(Protocol):
     def sync(self) -> bytes:
         """Make the store durable, and return a snapshot that refers to it. This runs in a background thread."""
 
-    def export(self, index: int, *, schema: int | None = None) -> Generator[bytes, None, None]:
+    def export(self, index: int) -> Generator[bytes, None, None]:
         """Yield a verified copy that covers the entries up to ``index``. This runs in a background thread."""
 
     def receive(self) -> IncomingCopy:

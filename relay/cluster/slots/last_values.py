@@ -17,7 +17,6 @@ from typing import Final
 from twisted.logger import Logger
 from zope.interface import implementer
 
-from relay.cluster.feature_level import LEVEL_5
 from relay.cluster.slots.batching import COMMAND_BYTES_MAX, split_by_size
 from relay.cluster.slots.interfaces import AppliedEntry
 from relay.cluster.slots.manager import SlotGroup, SlotManager
@@ -25,7 +24,6 @@ from relay.errors import LimitExceeded, RelayError, Unavailable
 from relay.interfaces.records import LastValue
 from relay.interfaces.slot_commands import SetLastValues, ValueRow
 from relay.interfaces.storage import ILastValues
-from relay.wire.restricted_frames import is_restricted
 
 ROW_BYTES: Final = 64
 """The maximum overhead in bytes of a value in a command, not counting the frame, realm name and channel name."""
@@ -121,7 +119,7 @@ class SlotLastValues:
         writes_by_group: dict[int, tuple[SlotGroup, list[tuple[LastValue, int]]]] = {}
         expired_by_group: dict[int, tuple[SlotGroup, list[LastValue]]] = {}
         batch_error: RelayError | None = None
-        for value in map(self._adapt_to_level, batch):
+        for value in batch:
             try:
                 slot = self._slots.group_for(value.realm, value.channel)
                 if not value.frame and value.expires_ms:
@@ -160,12 +158,6 @@ class SlotLastValues:
 
         for slot, piece in pieces:
             slot.proposer.send(_build_command(piece), stored)
-
-    def _adapt_to_level(self, value: LastValue) -> LastValue:
-        """Turn a value for certain receivers into a deletion while some node may be unable to read it."""
-        if is_restricted(value.frame) and not self._slots.allows(LEVEL_5):
-            return LastValue(value.realm, value.channel, b"", value.at_ms)
-        return value
 
 
 def _noop() -> None:

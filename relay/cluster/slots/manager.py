@@ -321,10 +321,6 @@ class SlotManager:
         """Whether the groups are running, but accept no requests until the planned imports have finished."""
         return bool(self.by_number) and not self._by_slot
 
-    def allows(self, level: int) -> bool:
-        """Return whether commands that need the feature level ``level`` may be proposed."""
-        return self._groups is not None and self._groups.level.allows(level)
-
     def group_for(self, realm: str, name: str) -> SlotGroup:
         """Return the group that owns a channel or queue. Raises ``Unavailable`` unless the groups are serving."""
         if self._by_slot:
@@ -504,7 +500,7 @@ class SlotManager:
         options = self._options
         proposer = OrderedProposer(group, self._clock, self._new_incarnation, options.timeout_s, options.bytes_max)
         key_expiry = IdempotencyExpiry(group, store, options.keys_s, options.keys_max)
-        supervisor = ReplicaSupervisor(group, store, proposer, groups.level, self.time, self._clock.seconds)
+        supervisor = ReplicaSupervisor(group, store, proposer, self.time, self._clock.seconds)
         slot = SlotGroup(group, store, machine, proposer, key_expiry, supervisor)
 
         groups.replicas[number].record_fork = supervisor.record_fork
@@ -579,8 +575,9 @@ class SlotManager:
 def _decode_slot_map(pair: Pair, stored_groups: Collection[int]) -> SlotMap:
     """Decode the slot map, and raise ``ConfigError`` if it is not the one under which this node stored its data.
 
-    The check is needed because earlier releases let clients overwrite the key that holds the map. The map may name
-    groups that this node does not have yet, because the node may still be joining the cluster.
+    The map may name groups that this node does not have yet, because the node may still be joining the cluster.
+
+    Stored by relay 0.1: a map that a client has overwritten.
     """
     try:
         slot_map = msgspec.json.decode(pair.value, type=SlotMap)

@@ -69,8 +69,6 @@ class OrphanAdopter:
         holder: str,
         adopted: Callable[[StoredSession], object],
     ) -> None:
-        self.any_stored = False
-        """Whether a poll has ever found a stored session in any Raft group."""
         self._slots = slots
         self._peers = exchange.peers
         self._clock = clock
@@ -126,8 +124,6 @@ class OrphanAdopter:
     def _check_holders(self, slot: SlotGroup, holders: list[str] | RelayError) -> None:
         if isinstance(holders, RelayError) or self._poll_call is None:
             return
-        if holders:
-            self.any_stored = True
 
         now_s = self._clock.seconds()
         number = slot.number

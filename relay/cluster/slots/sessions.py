@@ -19,16 +19,13 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from zope.interface import implementer
 
-from relay.cluster.feature_level import LEVEL_3
 from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.slots.batching import COMMAND_BYTES_MAX, COMMAND_ITEMS_MAX
 from relay.cluster.slots.interfaces import AppliedEntry
 from relay.cluster.slots.manager import SlotGroup, SlotManager
-from relay.cluster.slots.orphaned_sessions import FAST_POLL_S, OrphanAdopter, group_for_device
-from relay.config.cluster import MEMBERS
-from relay.errors import RelayError, Unavailable, Unsupported
+from relay.cluster.slots.orphaned_sessions import OrphanAdopter, group_for_device
+from relay.errors import RelayError
 from relay.interfaces.records import (
-    _GENERATION_PART,
     _JOURNAL_PART,
     POSITIONS_PART,
     OwnedSession,
@@ -37,8 +34,6 @@ from relay.interfaces.records import (
 )
 from relay.interfaces.slot_commands import AdoptSessions, SessionRow, UpdateSessions
 from relay.interfaces.storage import ISessionHolder, ISessionStore, ISharedSessions
-from relay.util.node_ids import NodeId
-from relay.wire.internode import SESSIONS
 
 log = Logger()
 
@@ -48,8 +43,6 @@ ROW_BYTES: Final = 1024
 It allows for names of up to 255 bytes each.
 """
 MESSAGE_BYTES: Final = 24
-LINKING_S: Final = 10.0
-"""How long after its start a node lets writes wait for nodes whose versions it does not know yet."""
 
 Device = tuple[str, str, str]
 Done = Callable[[RelayError | None], None]
@@ -157,9 +150,6 @@ class SlotSessions:
         self.on_lost: list[Callable[[int], object]] = []
         """Called with the number of each session that another node has adopted."""
         self._slots = slots
-        self._exchange = exchange
-        self._supporting_nodes = {exchange.remote_nodes.node_id}
-        """The nodes that have announced support for replicated sessions."""
         self._holder = holder
         self._bytes_max = command_bytes_max
         self._local_store = local_store
@@ -170,14 +160,9 @@ class SlotSessions:
         self._unreplicated: set[int] = set()
         """The sessions held here that may not be replicated yet."""
         self._batches: deque[_Batch] = deque()
-        self._clock = clock
-        self._linking_until_s = clock.seconds() + LINKING_S
-        self._postponed: list[Callable[[], None]] = []
-        """The writes that wait for nodes whose versions are unknown."""
         self._core: ISessionHolder | None = None
         self.orphans = OrphanAdopter(slots, exchange, clock, holder, self._adopted)
         slots.on_foreign_entry.append(self._foreign_entry_applied)
-        exchange.add_peer_callbacks(lambda node: None, self._node_ready)
 
     def serve(self, core: ISessionHolder) -> None:
         """Report adopted and lost sessions to ``core``. Start ``orphans`` to adopt those of lost holders."""
@@ -214,30 +199,8 @@ class SlotSessions:
         """Replicate a batch of changes. Pass ``holder`` to act for another worker of this node."""
         pending = _Batch(done)
         self._batches.append(pending)
-        propose = partial(self._propose, batch, pending, holder or self._holder)
-        if self._postponed:
-            self._postponed.append(propose)
-        elif batch and self._is_linking():
-            self._postponed.append(propose)
-            self._clock.callLater(FAST_POLL_S, self._propose_postponed)
-        else:
-            propose()
-
-    def _is_linking(self) -> bool:
-        """Return whether this node has just started, and needs to hear from another before it can store sessions."""
-        return self._clock.seconds() < self._linking_until_s and any(map(self._find_unknown_nodes, self._slots))
-
-    def _propose_postponed(self) -> None:
-        if self._is_linking():
-            self._clock.callLater(FAST_POLL_S, self._propose_postponed)
-            return
-        for propose in self._postponed:  # A write that one of them causes is appended, and so keeps its place.
-            propose()
-        self._postponed.clear()
-
-    def _propose(self, batch: Sequence[SessionChange], pending: _Batch, holder: str) -> None:
         try:
-            for slot, command in self._build_commands(batch, holder):
+            for slot, command in self._build_commands(batch, holder or self._holder):
                 pending.remaining += 1
                 updated = {row.number for row in command.rows if row.owner is None}
                 unconfirmed = updated & self._unreplicated
@@ -264,11 +227,8 @@ class SlotSessions:
         for change in held_changes:
             slot = group_for_device(self._slots, self._devices[change.number])
             if slot.number not in groups:
-                self._check_versions(slot)
                 groups[slot.number] = slot, _CommandPacker(holder, limit, self._bytes_max - 2 * ROW_BYTES)
             _, packer = groups[slot.number]
-            if not self._slots.allows(LEVEL_3):
-                change.parts.pop(_GENERATION_PART, None)  # An older replica would store what the others refuse.
             packer.add(change, is_new=change.number in self._unreplicated)
 
         refusal = None
@@ -283,37 +243,6 @@ class SlotSessions:
                 yield slot, command
         if refusal is not None:
             raise refusal
-
-    def _node_ready(self, node: NodeId) -> None:
-        info = self._exchange.peers.by_node[node].info
-        if info is not None and SESSIONS in info.knows and node not in MEMBERS:
-            self._supporting_nodes.add(node)
-
-    def _check_versions(self, slot: SlotGroup) -> None:
-        """Raise an error unless every member of the group can decode session commands.
-
-        An older node would skip a session command that it cannot decode. It would then see a gap in this node's
-        sequence of commands, and skip all later commands too, including publications.
-
-        Raises:
-            Unsupported: If the cluster has never stored a session, so that sessions can continue in memory.
-            Unavailable: If it has.
-        """
-        if not self._exchange.remote_nodes.all_support(SESSIONS):
-            error_class = Unavailable if self.orphans.any_stored else Unsupported
-            raise error_class("a node of the cluster runs an earlier version without replicated sessions; upgrade it")
-        unknown_nodes = self._find_unknown_nodes(slot)
-        if unknown_nodes:
-            raise Unsupported(f"node {unknown_nodes[0]} may run an earlier version: start it, upgrade it or remove it")
-
-    def _find_unknown_nodes(self, slot: SlotGroup) -> list[NodeId]:
-        """Return the members of the group that may run a version without replicated sessions."""
-        # All nodes were checked when the level was raised, or when the first session was stored.
-        if self._slots.allows(LEVEL_3) or self.orphans.any_stored:
-            return []
-        status = slot.group.status()
-        members = (*status.voters, *status.learners)
-        return [node for node in members if node not in self._supporting_nodes and node not in MEMBERS]
 
     def _stored(
         self,

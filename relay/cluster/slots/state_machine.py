@@ -9,7 +9,6 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 
 from zope.interface import implementer
 
-from relay.cluster.feature_level import OLDER_SCHEMAS
 from relay.cluster.raft.types import Entry
 from relay.cluster.slots.interfaces import AppliedEntry, IncomingCopy, ReplicaStore
 from relay.interfaces import IFileReplicaMachine
@@ -130,9 +129,9 @@ class SlotMachine:
         """
         return iter((self._snapshot,))
 
-    def export(self, index: int, level: int) -> Generator[bytes, None, None]:
+    def export(self, index: int) -> Generator[bytes, None, None]:
         """Yield a verified copy of the store for another node. This runs in a background thread."""
-        return self.store.export(index, schema=OLDER_SCHEMAS.get(level))
+        return self.store.export(index)
 
     def receive(self) -> IncomingCopy:
         """Start storing another node's copy. This runs in a background thread."""

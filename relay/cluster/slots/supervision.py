@@ -19,7 +19,6 @@ from functools import partial
 from typing import Final
 
 from relay.cluster.clock import ClusterClock
-from relay.cluster.feature_level import LEVEL_1, LEVEL_3, FeatureLevel
 from relay.cluster.multiraft.group import RaftGroup
 from relay.cluster.slots.interfaces import AppliedEntry, ReplicaStore
 from relay.cluster.slots.proposer import OrderedProposer
@@ -49,14 +48,12 @@ class ReplicaSupervisor:
         group: RaftGroup,
         store: ReplicaStore,
         proposer: OrderedProposer,
-        level: FeatureLevel,
         clock: ClusterClock,
         monotonic_s: Callable[[], float],
     ) -> None:
         self._group = group
         self._store = store
         self._proposer = proposer
-        self._level = level
         self._clock = clock
         self._monotonic_s = monotonic_s
         self._verify_at_s = 0.0
@@ -74,8 +71,7 @@ class ReplicaSupervisor:
         """Return the reason why this node must not write to the group, or ""."""
         if self._store.damage:
             return REBUILDING
-        # Older nodes do not send their time, so until they are upgraded this node has to trust its own clock.
-        if self._level.allows(LEVEL_1) and not self._clock.try_to_agree():
+        if not self._clock.try_to_agree():
             return NO_TIME
         return ""
 
@@ -84,8 +80,6 @@ class ReplicaSupervisor:
         store = self._store
         if store.damage:
             remedy = "it is being rebuilt from another node, which must be running and sound"
-            if not self._level.allows(LEVEL_1):
-                remedy = "it will be rebuilt from another node once all nodes have been upgraded"
             yield Problem("divergence" if store.diverged else "damage", f"{store.damage}; {remedy}", unready=True)
         elif self._lacks_majority_digest:
             message = (
@@ -116,8 +110,7 @@ class ReplicaSupervisor:
         Return whether the node's data may now be replaced. Until then, the node keeps asking, so a crash or a leader
         change cannot hide the loss from subscribers.
         """
-        # Older nodes cannot apply the command, and the repair must not wait for their upgrade.
-        if self._recorded_forks.get(node) == index or not self._level.allows(LEVEL_3):
+        if self._recorded_forks.get(node) == index:
             return True
         if not self._is_proposing:
             self._propose(_ResetEpochs(node, index))
@@ -139,7 +132,7 @@ class ReplicaSupervisor:
         self._compare_digests()
 
         now_ms = self._clock.agreed_ms()
-        if self._is_proposing or now_ms is None or not self._group.leader or not self._level.allows(LEVEL_1):
+        if self._is_proposing or now_ms is None or not self._group.leader:
             return
 
         digest = store.digest
@@ -177,17 +170,14 @@ class ReplicaSupervisor:
     def _report_divergence(self, index: int) -> None:
         """Start new epochs, because this replica's clients may have seen other publications, and stop using it."""
 
-        def mark_diverged(entry: AppliedEntry | None = None, error: RelayError | None = None) -> None:
+        def mark_diverged(entry: AppliedEntry | None, error: RelayError | None) -> None:
             self._is_reporting_divergence = False
             self._store.mark_damaged(
                 f"has diverged: it differs from a majority at entry {index} of the log", diverged=True
             )
 
-        if self._level.allows(LEVEL_3):
-            self._is_reporting_divergence = True
-            self._proposer.send(_ResetEpochs(self._group.node, index), mark_diverged)
-        else:
-            mark_diverged()
+        self._is_reporting_divergence = True
+        self._proposer.send(_ResetEpochs(self._group.node, index), mark_diverged)
 
     def _propose(self, operation: AdvanceTime | Audit | ReportDigest | _ResetEpochs) -> None:
         def done(entry: AppliedEntry | None, error: RelayError | None) -> None:

@@ -44,7 +44,7 @@ from relay.core.sessions.migration.messages import TakeoverRequest, device_sessi
 from relay.core.sessions.persistence import CORE_PART, WILLS_ONLY, PersistentSession
 from relay.core.sessions.replicated_session import ReplicatedPersistentSession
 from relay.core.sessions.stored_wills import create_placeholder, encode_wills
-from relay.errors import RelayError, Unavailable, Unsupported
+from relay.errors import RelayError, Unavailable
 from relay.interfaces.problems import Problem
 from relay.interfaces.records import OwnedSession, SessionChange, StoredSession
 from relay.interfaces.storage import ISessionHolder, ISharedSessions
@@ -173,8 +173,6 @@ class ReplicatedSessions:
 
         may_be_stored = error is None or error.outcome == "unknown"
         is_required = self._hub.config.stored_sessions.require_replication
-        if isinstance(error, Unsupported) and is_required:
-            error = Unavailable(str(error))  # The cluster cannot store sessions yet.
         for stored in batch:
             session = stored.session
             if session.ended or session.persistent is not stored or session.unacked is None:

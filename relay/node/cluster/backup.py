@@ -80,8 +80,7 @@ def create_origin(keys: Sequence[AnyKeyRecord], stores: Sequence[StoreRecords], 
     size = sum(len(record.key) + len(record.value) for record in keys)
     size += sum(store.size() for store in stores)
     queue_floor = max((store.queue_floor for store in stores), default=0)
-    has_key_groups = any(isinstance(record, GroupKeyRecord) for record in keys)
-    return Origin(secrets.randbits(62), size, queue_floor, cluster, int(now_s * 1000), has_key_groups)
+    return Origin(secrets.randbits(62), size, queue_floor, cluster, int(now_s * 1000))
 
 
 def iter_backup_records(keys: Sequence[AnyKeyRecord], stores: Sequence[StoreRecords]) -> Iterator[Record]:

@@ -5,7 +5,7 @@ two ways:
 
 - A node that founds a cluster announces its staged data (``relay.cluster.slots.import_plan``). This is a *planned*
   import. The cluster does not serve histories and queues until the import has finished, so the data keeps its order and
-  offsets.
+  offsets. The plan is made only once every voter has started and said whether it has data.
 - A node that joins a running cluster appends its data to the cluster's data while clients are being served. A backup
   cannot be imported in this way.
 
@@ -33,7 +33,6 @@ from twisted.python.failure import Failure
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.coordination.procedures import as_deferred
 from relay.cluster.coordination.raft_key_groups import RaftKeyGroups
-from relay.cluster.feature_level import LEVEL_1, LEVEL_5, FeatureLevel
 from relay.cluster.kv.commands import Compare, Put, SkipRevisions, Txn
 from relay.cluster.kv.internal_keys import describes_cluster
 from relay.cluster.multiraft.group import RaftGroup
@@ -119,7 +118,6 @@ class DataImport:
     def start(
         self,
         keys: KeyValueClient,
-        level: FeatureLevel,
         own_keys: Sequence[KeyRecord] = (),
         key_groups: RaftKeyGroups | None = None,
     ) -> None:
@@ -131,7 +129,7 @@ class DataImport:
         """
         self._keys = keys
         self._key_groups = key_groups
-        self._task = Deferred.fromCoroutine(self._run(keys, level, own_keys))
+        self._task = Deferred.fromCoroutine(self._run(keys, own_keys))
         self._task.addErrback(self._failed)
 
     def stop(self) -> None:
@@ -157,7 +155,7 @@ class DataImport:
             message = "this node's keys and documents have not been imported into the cluster yet"
             yield Problem("import", message + suffix, unready=not is_serving)
 
-    async def _run(self, keys: KeyValueClient, level: FeatureLevel, own_keys: Sequence[KeyRecord]) -> None:
+    async def _run(self, keys: KeyValueClient, own_keys: Sequence[KeyRecord]) -> None:
         if own_keys:
             await self._put_missing(keys, own_keys)
 
@@ -165,7 +163,7 @@ class DataImport:
         slots = self._slots
         staged = self.staged
         if slots is None:
-            await self._raise_revisions(keys, level, is_in_use=False)
+            await self._raise_revisions(keys, is_in_use=False)
             await self._import_staged_keys(keys)
             return
 
@@ -180,11 +178,11 @@ class DataImport:
             await self._wait_until(lambda: next(iter(unfinished_imports(keys)), node) == node)
             if staged is None and self.staged_keys is None:
                 log.warn("the data that this node was to import has been removed; the cluster starts without the rest")
-            await self._raise_revisions(keys, level, is_in_use=False)
+            await self._raise_revisions(keys, is_in_use=False)
             await self._import_staged_keys(keys)
             if staged is not None and origin is not None:
                 plan = structs.replace(plan, origin=origin.id)
-                await self._import(keys, slots, level, staged, origin, plan)
+                await self._import(keys, slots, staged, origin, plan)
             await self._report_progress(keys, structs.replace(plan, percent=100, finished=True))
         elif staged is not None and origin is not None and (plan is None or plan.origin != origin.id):
             if staged.is_backup:
@@ -193,11 +191,11 @@ class DataImport:
                 )
                 return
             await self._wait_until(lambda: slots.is_serving)
-            await self._import(keys, slots, level, staged, origin, None)
+            await self._import(keys, slots, staged, origin, None)
 
         if self.staged_keys is not None:
             await self._wait_until(lambda: slots.is_serving)
-            await self._raise_revisions(keys, level, is_in_use=True)
+            await self._raise_revisions(keys, is_in_use=True)
             await self._import_staged_keys(keys)
 
         if staged is not None:
@@ -218,13 +216,7 @@ class DataImport:
         self.staged_keys = None
         log.info("imported this node's keys and documents into the cluster")
 
-    async def _wait_for_level(self, level: FeatureLevel) -> None:
-        """Wait until the cluster has a feature level. Its first one is the highest that all nodes support."""
-        self._blocked_reason = "waiting until every node is running and has been upgraded"
-        await self._wait_until(lambda: level.allows(LEVEL_1))
-        self._blocked_reason = ""
-
-    async def _raise_revisions(self, keys: KeyValueClient, level: FeatureLevel, *, is_in_use: bool) -> None:
+    async def _raise_revisions(self, keys: KeyValueClient, *, is_in_use: bool) -> None:
         """Make the cluster's next revisions greater than all of the store from which this node brings keys.
 
         A client may still hold one of those, which must not name another write here. Revisions therefore continue from
@@ -232,10 +224,6 @@ class DataImport:
         that its watches continue.
         """
         if not self.brings_keys:
-            return
-        await self._wait_for_level(level)
-        if not level.allows(LEVEL_5):
-            log.warn("a node runs an older release, so key revisions may be reused; have clients read their keys again")
             return
 
         self._revision_jump = SkipRevisions(time.time_ns() // 1000, compact=not is_in_use)
@@ -278,14 +266,11 @@ class DataImport:
         self,
         keys: KeyValueClient,
         slots: SlotManager,
-        level: FeatureLevel,
         staged: StagedData,
         origin: Origin,
         plan: PlannedImport | None,
     ) -> None:
         """Store all staged records in the cluster. ``plan`` is None if the cluster is already serving clients."""
-        await self._wait_for_level(level)
-
         log.info("importing {path} into the cluster", path=staged.path)
         command = ImportRecords(origin.id, plan is not None, [])
         stored_positions = {slot.number: await self._send(slot, command) for slot in slots}

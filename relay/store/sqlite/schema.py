@@ -227,11 +227,3 @@ MIGRATIONS: Final = {
     5: _PACKING,
 }
 """Maps version N to the SQL that migrates it to version N + 1."""
-
-_TO_VERSION_5: Final = "ALTER TABLE publications DROP COLUMN more; PRAGMA user_version = 5;"
-_DROP_CHECKSUMS: Final = "".join(f"ALTER TABLE {table.name} DROP COLUMN checksum;" for table in checksums.TABLES)
-DOWNGRADES: Final = {5: _TO_VERSION_5, 4: f"{_TO_VERSION_5} {_DROP_CHECKSUMS} PRAGMA user_version = 4;"}
-"""Maps version N to the SQL that converts a current file back to version N.
-
-This is used when a copy is sent to a cluster node that has not been upgraded yet. The file must have no packed rows.
-"""

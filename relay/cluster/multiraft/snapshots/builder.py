@@ -20,7 +20,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, Final, Protocol
 
-from relay.cluster.feature_level import FeatureLevel
 from relay.cluster.multiraft.interfaces import SnapshotWriter
 from relay.cluster.multiraft.replica import Replica, ReplicaHost
 from relay.cluster.multiraft.requests import Done
@@ -40,7 +39,6 @@ stays between an eighth and a quarter of that size, so a node that was down brie
 class SnapshotHost(ReplicaHost, Protocol):
     """Extends ``ReplicaHost`` with what snapshots need: logging, and the number of transfers in progress."""
 
-    level: FeatureLevel
     sending: int
     receiving: int
 

@@ -13,7 +13,6 @@ leader first lets its state machine record that committed entries were lost (``R
 
 from __future__ import annotations
 
-from relay.cluster.feature_level import LEVEL_1
 from relay.cluster.links.frames import RebuildRequest
 from relay.cluster.multiraft.replica import Replica
 from relay.cluster.multiraft.snapshots.builder import SnapshotHost
@@ -62,7 +61,7 @@ class Rebuilder:
             replica.wake()
             replica.raw.transfer_leadership(node)
             host.schedule(replica)
-        elif host.level.allows(LEVEL_1):
+        else:
             if replica.forked:
                 node = raft.lead
                 index = raft.log.last_index + 1

@@ -102,7 +102,7 @@ class SnapshotSender:
                 lambda: stores.snapshots.read(stores.find_snapshot(number, snapshot.index, snapshot.term)), opened
             )
         else:
-            file_machine.settle(lambda: opened(file_machine.export(snapshot.index, self._host.level.active), None))
+            file_machine.settle(lambda: opened(file_machine.export(snapshot.index), None))
 
     def _can_copy(self, index: int) -> bool:
         """Return whether the state file can be copied now, with all entries up to ``index`` applied.

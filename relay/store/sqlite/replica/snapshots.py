@@ -5,8 +5,8 @@ A snapshot starts with ``format u32 · index u64``, where the index is that of t
     format 1   a full copy: the database file follows. Only these are sent to other nodes.
     format 2   a marker: nothing follows, because the replica's own file durably holds the state up to that index.
 
-A node's own Raft snapshots are always markers, so its data is not stored twice. Earlier releases stored full copies,
-and those can still be restored.
+A node's own Raft snapshots are always markers, so its data is not stored twice.
+Stored by relay 0.1: full copies as a node's own snapshots, which can still be restored.
 """
 
 from __future__ import annotations
@@ -24,7 +24,6 @@ from relay.errors import InternalError
 from relay.store.filesystem import OsFileSystem
 from relay.store.sqlite.connection import connect
 from relay.store.sqlite.replica.verification import verify
-from relay.store.sqlite.schema import DOWNGRADES
 from relay.store.sqlite.tools.backup import copy_database
 from relay.store.sqlite.tools.check import CACHE_BYTES
 from relay.store.sqlite.tools.replace import remove_database
@@ -77,21 +76,17 @@ def make_copy(path: str) -> str:
     return target
 
 
-def read_copy(path: str, index: int, *, schema: int | None) -> Generator[bytes, None, None]:
+def read_copy(path: str, index: int) -> Generator[bytes, None, None]:
     """Verify the result of ``make_copy``, yield it as a snapshot, and delete it. Raises ``sqlite3.Error``.
 
     Args:
         index: The index of a Raft log entry. The copy must include every command up to that entry.
-        schema: The older schema version to convert the copy to, or None to keep the current one.
     """
     try:
         with closing(connect(path, CACHE_BYTES)) as connection:
             verify(connection)
             connection.execute("PRAGMA synchronous = OFF")
             connection.execute("PRAGMA journal_mode = OFF")
-            # A packed row shows that all nodes have been upgraded, even if this one has not learnt that yet.
-            if schema and not connection.execute("SELECT 1 FROM publications WHERE more LIMIT 1").fetchone():
-                connection.executescript(DOWNGRADES[schema])
             connection.execute("UPDATE log_place SET applied = max(applied, ?)", (index,))
             index = read_applied_index(connection)
 

@@ -616,7 +616,7 @@ class SqliteReplica(SqliteStore):
                 raise Unavailable(REBUILDING)
         return snapshots.HEADER.pack(snapshots.MARKER, applied)
 
-    def export(self, index: int, *, schema: int | None = None) -> Generator[bytes, None, None]:
+    def export(self, index: int) -> Generator[bytes, None, None]:
         """Yield a verified copy of the file in chunks. Getting each chunk blocks.
 
         The file must already contain every command up to the log index ``index``.
@@ -628,7 +628,7 @@ class SqliteReplica(SqliteStore):
                 if self.damage:
                     raise Unavailable(REBUILDING)
                 path = snapshots.make_copy(self.path)
-            yield from snapshots.read_copy(path, index, schema=schema)
+            yield from snapshots.read_copy(path, index)
         except sqlite3.Error as error:
             self._query_failed(error)
             raise Unavailable(f"{self.path} cannot be copied: {error}") from error

@@ -161,7 +161,6 @@ class Member:
             options=self.options,
             on_fatal=self.fatal.append,
             runnable_s=lambda: clock.seconds() if self.cluster.is_busy else 0.0,
-            supports_colocation=lambda node: node not in self.cluster.older_nodes,
         )
         groups.colocation.is_enabled = self.colocates_leaders
         self.log = log
@@ -211,8 +210,6 @@ class GroupCluster:
     ) -> None:
         self.is_busy = False
         """Whether the nodes have no processor time to spare, which makes them pace their rounds."""
-        self.older_nodes: set[int] = set()
-        """The nodes that the others take for a release that cannot colocate leaders."""
         self.machine = machine
         self.log_options = log_options
         self.clock = clock or Clock()

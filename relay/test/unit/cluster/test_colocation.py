@@ -83,12 +83,6 @@ class ColocationTests(ColocationCase):
         self.enable(self.anchor, self.second)
         self.assertEqual(self.terms(), terms)
 
-    def test_older_release_gets_no_announcements(self):
-        self.cluster.older_nodes.add(self.third.node)
-        self.enable(self.anchor, self.second)
-        receivers = {to for _, to, _, frame in self.cluster.frames if frame[0] == frames.COLOCATION}
-        self.assertEqual(receivers, {self.anchor.node, self.second.node})
-
     def test_stopping_node_gets_no_groups(self):
         self.anchor.groups.colocation.is_leaving = True
         self.enable()

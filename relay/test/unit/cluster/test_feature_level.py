@@ -1,18 +1,20 @@
 """Tests for the cluster's feature level, using real Raft groups in memory."""
 
-import json
 import os
 from pathlib import Path
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.cluster import feature_level
 from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.feature_level import FEATURE, LEVEL_1, SUPPORTED_LEVEL, FeatureLevel, LevelNegotiation, level_of
+from relay.cluster.feature_level import BASE_LEVEL, FEATURE, SUPPORTED_LEVEL, FeatureLevel, LevelNegotiation, level_of
 from relay.cluster.identity import load_identity
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.links.handshake import NONCE_BYTES, VERSION, Hello
-from relay.errors import ConfigError, Unavailable
+from relay.errors import ConfigError
 from relay.test.support.clusters.group_cluster import GroupCluster
+
+NEXT_LEVEL = BASE_LEVEL + 1
 
 
 def hello(*features):
@@ -20,9 +22,12 @@ def hello(*features):
 
 
 class NegotiationTests(SynchronousTestCase):
+    """The nodes run a later release, which supports one more level."""
+
     def setUp(self):
+        self.patch(feature_level, "SUPPORTED_LEVEL", NEXT_LEVEL)
         self.cluster = GroupCluster(4, founders=3, machine=KeyValueMachine)
-        self.announced = dict.fromkeys((1, 2, 3), SUPPORTED_LEVEL)
+        self.announced = dict.fromkeys((1, 2, 3), NEXT_LEVEL)
         self.levels = {node: FeatureLevel(0) for node in (1, 2, 3)}
         self.negotiations = []
         for node, level in self.levels.items():
@@ -40,44 +45,44 @@ class NegotiationTests(SynchronousTestCase):
 
     def test_waits_for_an_old_or_absent_voter(self):
         follower = self.leader.node % 3 + 1
-        self.announced[follower] = 0
-        self.assertEqual(self.negotiate(), {0})
+        self.announced[follower] = BASE_LEVEL
+        self.assertEqual(self.negotiate(), {BASE_LEVEL})
         del self.announced[follower]
-        self.assertEqual(self.negotiate(), {0})
-        self.announced[follower] = SUPPORTED_LEVEL
-        self.assertEqual(self.negotiate(), {SUPPORTED_LEVEL})
+        self.assertEqual(self.negotiate(), {BASE_LEVEL})
+        self.announced[follower] = NEXT_LEVEL
+        self.assertEqual(self.negotiate(), {NEXT_LEVEL})
 
     def test_waits_for_a_learner(self):
         self.cluster.run(0.1)
         self.cluster.call(self.leader.group().add_learner, 4)
-        self.assertEqual(self.negotiate(), {0})
-        self.announced[4] = SUPPORTED_LEVEL + 1
-        self.assertEqual(self.negotiate(), {SUPPORTED_LEVEL})
+        self.assertEqual(self.negotiate(), {BASE_LEVEL})
+        self.announced[4] = NEXT_LEVEL + 1
+        self.assertEqual(self.negotiate(), {NEXT_LEVEL})
 
 
 class LevelTests(SynchronousTestCase):
+    def test_lower_stored_level_counts_as_the_base_level(self):
+        self.assertTrue(FeatureLevel(0).allows(BASE_LEVEL))
+
     def test_older_nodes_are_refused_once_the_level_is_raised(self):
-        level = FeatureLevel(0)
+        level = FeatureLevel(BASE_LEVEL)
         raised = []
         level.on_raised.append(lambda: raised.append(level.active))
-        self.assertEqual(level.refusal(hello()), "")
-        self.assertRaises(Unavailable, level.require, LEVEL_1, "a backup")
+        self.assertEqual(level.refusal(hello(FEATURE)), "")
+        self.assertFalse(level.allows(NEXT_LEVEL))
 
-        level.raise_to(LEVEL_1)
-        level.raise_to(0)
-        self.assertEqual(raised, [LEVEL_1])
-        level.require(LEVEL_1, "a backup")
-        self.assertIn("upgrade relay on node 2", level.refusal(hello()))
-        self.assertEqual(level.refusal(hello("token 1 00000000", FEATURE)), "")
+        level.raise_to(NEXT_LEVEL)
+        level.raise_to(BASE_LEVEL)
+        self.assertEqual(raised, [NEXT_LEVEL])
+        self.assertTrue(level.allows(NEXT_LEVEL))
+        self.assertIn("upgrade relay on node 2", level.refusal(hello(FEATURE)))
+        self.assertEqual(level.refusal(hello("token 1 00000000", f"level {NEXT_LEVEL}")), "")
         self.assertEqual(level_of(hello("level x")), 0)
 
     def test_the_identity_file_keeps_older_releases_out(self):
         directory = Path(self.mktemp())
         identity = load_identity(directory, "relay", 1, os.urandom)
-        self.assertEqual(json.loads(identity.path.read_text())["version"], 1)
-
         identity.record_level(SUPPORTED_LEVEL)
-        self.assertEqual(json.loads(identity.path.read_text())["version"], 2)
         self.assertEqual(load_identity(directory, "relay", 1, os.urandom).level, SUPPORTED_LEVEL)
 
         identity.record_level(SUPPORTED_LEVEL + 1)

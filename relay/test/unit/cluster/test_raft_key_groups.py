@@ -7,12 +7,10 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.cluster.coordination import raft_key_groups
 from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.coordination.raft_key_groups import RaftKeyGroups, registered_groups
-from relay.cluster.feature_level import LEVEL_3, LEVEL_4
 from relay.cluster.kv.commands import Grant, Put, Txn
 from relay.cluster.kv.machine import KeyValueMachine
 from relay.config.cluster import Cluster, ClusterPeer
 from relay.config.key_groups import KeyGroup
-from relay.errors import Unavailable
 from relay.test.support.clusters.group_cluster import GroupCluster
 
 ORDERS = KeyGroup(name="orders", keys_max=5)
@@ -21,7 +19,7 @@ PEERS = (ClusterPeer(node=1, address="tcp:node:7400"),)
 
 
 class RaftKeyGroupTests(SynchronousTestCase):
-    def start(self, *configurations, level=LEVEL_4, founders=3, **settings):
+    def start(self, *configurations, founders=3, **settings):
         """Start one node for each list of configured groups."""
         self.cluster = GroupCluster(len(configurations), founders=founders, machine=KeyValueMachine)
         self.settings = Cluster(**{"peers": PEERS, **settings})
@@ -29,7 +27,6 @@ class RaftKeyGroupTests(SynchronousTestCase):
         self.default_keys = {}
         self.offered = {}
         for node, groups in enumerate(configurations, 1):
-            self.cluster[node].groups.level.active = level
             self.attach(node, groups)
 
     def attach(self, node, groups):
@@ -117,15 +114,6 @@ class RaftKeyGroupTests(SynchronousTestCase):
         self.put(1, "key", lease=lease)
         self.cluster.until(lambda: not self.has_key(1, "key"))
         self.assertEqual(self.client(1).state.limits.keys_max, 5)
-
-    def test_no_group_is_created_before_every_node_is_upgraded(self):
-        self.start(*[[ORDERS]] * 3, level=LEVEL_3)
-        self.cluster.run(3)
-        self.assertEqual(registered_groups(self.default_keys[1].state), {})
-        self.assertRaisesRegex(Unavailable, "needs feature level 4", self.nodes[1].client_of, "orders")
-
-        self.cluster[1].groups.level.raise_to(LEVEL_4)
-        self.put(1, "key")
 
     def test_non_voting_member_creates_no_group(self):
         self.start(*[[ORDERS]] * 3, peers=())

@@ -16,7 +16,6 @@ from relay.app import Application
 from relay.cluster.coordination import procedures
 from relay.cluster.coordination.lease_clock import LeaseClock
 from relay.cluster.coordination.procedures import ClusterProcedures, KeyValueProcedures
-from relay.cluster.feature_level import FeatureLevel
 from relay.cluster.kv.commands import CloseSession, Grant, KeepAlive, Limits, OpenSession, Put, Txn
 from relay.config import Handlers
 from relay.config.auth import EVERYTHING, Permit
@@ -407,8 +406,7 @@ class ProcedureTests(SynchronousTestCase):
         self.application = Application(self.core.node, Handlers(), self.core.clock, Metrics())
         self.addCleanup(self.application.stop)
         keys = self.cluster.keys[2]
-        self.level = FeatureLevel()
-        self.application.add(KeyValueProcedures(keys, self.level), own=True)
+        self.application.add(KeyValueProcedures(keys), own=True)
         self.application.add(ClusterProcedures(keys, lambda: {"node": 2}), own=True)
         self.core.hub.local_providers.update(self.application.providers())
         self.core.hub.system_procedure_guards["$raft"] = SystemProcedureGuard("$raft", local=True)
@@ -479,12 +477,6 @@ class ProcedureTests(SynchronousTestCase):
         self.assertEqual(self.call("delete", prefix="", revision=1), "bad_body")
         self.assertEqual(self.call("delete", prefix="")["deleted"], 1)
         self.assertEqual([pair.key for pair in self.cluster.keys[2].state.keys.pairs()], internal)
-
-    def test_deleting_around_internal_keys_waits_for_the_upgrade(self) -> None:
-        """An older node could not apply the step. Other prefixes are not affected."""
-        self.level.active = 0
-        self.assertEqual(self.call("delete", prefix=""), "unavailable")
-        self.assertEqual(self.call("delete", prefix="jobs/")["deleted"], 0)
 
     def test_compare_and_swap(self) -> None:
         self.assertEqual(self.call("put", key="a", value="1", absent=True)["revision"], 1)

@@ -9,7 +9,6 @@ from msgspec import structs
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
-from relay.cluster.feature_level import LEVEL_4, FeatureLevel
 from relay.cluster.slots.last_values import SlotLastValues
 from relay.core.channels.replicated_last_values import QUIET_MS, ReplicatedLastValues
 from relay.errors import LimitExceeded, RelayError, Unavailable
@@ -24,10 +23,8 @@ from relay.test.support.fixtures.last_values import (
     request_last_values,
 )
 from relay.wire import kinds
-from relay.wire.audience import Audience
 from relay.wire.binary import encode_frame
 from relay.wire.message import Message
-from relay.wire.restricted_frames import restrict_frame
 
 
 class Node:
@@ -83,12 +80,6 @@ class SlotTests(SynchronousTestCase):
         expected["c1"] = b"new"
         del expected["c2"]
         cluster.until(lambda: {name: frame for name, frame in restarted.frames.items() if frame} == expected)
-
-    def test_restricted_value_is_a_deletion_beside_an_earlier_version(self):
-        self.patch(FeatureLevel, "allows", lambda self, level: level <= LEVEL_4)
-        other = Node(self.cluster, 2).begin()
-        Node(self.cluster, 1).begin().keep(value("c", restrict_frame(b"secret", Audience(()))))
-        self.assertEqual(self.cluster.until(lambda: other.frames), {"c": b""})
 
     def test_lagging_node_gets_values_from_snapshot(self) -> None:
         cluster = self.cluster

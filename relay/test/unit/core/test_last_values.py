@@ -15,9 +15,9 @@ from relay.config.auth import Permit
 from relay.core.channels import last_value_requests, last_values
 from relay.interfaces import ILastValues
 from relay.interfaces.records import LastValue
-from relay.store.sqlite.schema import DOWNGRADES
 from relay.store.sqlite.store import SqliteStore
 from relay.test.support.faults.sqlite_faults import FileCase
+from relay.test.support.fixtures.earlier_schemas import TO_VERSION
 from relay.test.support.fixtures.history import outcome, settle, subscribe
 from relay.test.support.fixtures.last_values import (
     FakeLastValueStore,
@@ -349,7 +349,7 @@ class OnSqliteTests(FileCase):
         await self.append(store, self.publication(b"x", "h", retained=True))
         store.stop()
         connection = sqlite3.connect(self.path)
-        connection.executescript(f"{DOWNGRADES[4]} DROP TABLE last_values; PRAGMA user_version = 3;")
+        connection.executescript(f"{TO_VERSION[4]} DROP TABLE last_values; PRAGMA user_version = 3;")
         connection.close()
 
         store = self.opened()

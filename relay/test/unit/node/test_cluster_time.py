@@ -8,7 +8,7 @@ import msgspec
 from twisted.internet.defer import succeed
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.clock import OLDER_VOTER_S, ClusterClock
+from relay.cluster.clock import ClusterClock
 from relay.config import Config
 from relay.config.cluster import Cluster, ClusterPeer
 from relay.core.auth.revocation_entries import Key, Revocation
@@ -160,20 +160,6 @@ class StartUpTests(SynchronousTestCase):
         self.assertEqual((len(revocations), deleted), (2, []))
         sync.row_changed(None, msgspec.json.encode(self.rows[0]))
         self.assertEqual([revocation.token for revocation in revocations], ["live"])
-
-    def test_own_clock_is_used_with_older_voters(self):
-        self.start()
-        self.clock.handshake_received(2, [])  # an older release sends no time
-        self.assert_kept("old", "live")
-        self.monotonic_s += OLDER_VOTER_S
-        self.assert_kept()
-
-    def test_upgraded_voter_is_no_reason_to_use_own_clock(self):
-        self.start()
-        self.clock.handshake_received(2, [])
-        self.clock.handshake_received(2, [f"clock {self.now_s * 1000}"])
-        self.monotonic_s += OLDER_VOTER_S
-        self.assert_kept("old", "live")
 
     def test_own_clock_is_used_without_a_cluster(self):
         self.start(nodes=())

@@ -22,10 +22,10 @@ from relay.interfaces.records import (
     SessionChange,
 )
 from relay.store.sqlite import checksums
-from relay.store.sqlite.schema import DOWNGRADES
 from relay.store.sqlite.store import SqliteStore
 from relay.store.sqlite.tools.check import check_file
 from relay.store.sqlite.tools.repair import repair
+from relay.test.support.fixtures.earlier_schemas import TO_VERSION
 
 NOW_MS = 1_700_000_000_000
 LATER_MS = NOW_MS + 10**9
@@ -179,7 +179,7 @@ class ChecksumTests(SynchronousTestCase):
             return sum(store.writer.connection.execute(query).fetchone()[0] for query in queries)
 
         self.patch(checksums, "PAGE_ROWS", 3)
-        self.sql(DOWNGRADES[4])
+        self.sql(TO_VERSION[4])
         store = self.open()
         self.assertEqual(rows_without_checksum(), 11)
         self.assertEqual(len(self.read(store).publications), 3)

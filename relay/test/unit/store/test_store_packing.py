@@ -14,12 +14,12 @@ from relay.errors import Full
 from relay.interfaces.records import HistoryAppend, HistoryQuery, Retention
 from relay.store.quota import OVERHEAD_BYTES
 from relay.store.sqlite.history_writer import ChannelWriter
-from relay.store.sqlite.schema import DOWNGRADES
 from relay.store.sqlite.store import SqliteStore
 from relay.store.sqlite.tools import dump
 from relay.store.sqlite.tools.check import check_file, open_store
 from relay.store.sqlite.tools.records import StoreRecords
 from relay.store.sqlite.tools.repair import repair
+from relay.test.support.fixtures.earlier_schemas import TO_VERSION
 
 RETENTIONS = {"all": Retention(), "few": Retention(7), "small": Retention(0, 900), "young": Retention(40, 0, 6000)}
 FRAMES = [b"FRAME-%d" % number for number in range(10)]
@@ -220,7 +220,7 @@ class PackingTests(SynchronousTestCase):
         self.append(store, *self.run_of(FRAMES).split())
         store.stop()
         with closing(sqlite3.connect(store.path)) as connection:
-            connection.executescript(DOWNGRADES[version])
+            connection.executescript(TO_VERSION[version])
         return store.path
 
     def test_tools_read_files_of_older_schemas(self):

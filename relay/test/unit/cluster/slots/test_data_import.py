@@ -15,7 +15,6 @@ from twisted.internet.task import deferLater
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cluster.coordination.procedures import KeyValueProcedures
-from relay.cluster.feature_level import LEVEL_4, FeatureLevel
 from relay.cluster.kv.commands import Command, Grant, Pair, Put, Txn, encode
 from relay.cluster.slots.import_plan import FEATURE, find_importers
 from relay.cluster.slots.manager import SLOT_COUNT, SLOT_MAP_KEY, SlotMap, _decode_slot_map
@@ -71,14 +70,14 @@ class ImportCase(SynchronousTestCase):
         clock = self.cluster.nodes[node].keys.clock
         return lambda function, *arguments: deferLater(clock, 0.001, function, *arguments)
 
-    def start_import(self, node, data, level=None, own_keys=()):
+    def start_import(self, node, data, own_keys=()):
         member = self.cluster.nodes[node]
         staged = StagedData.find(str(slots_directory(data)))
         staged_keys = stage_keys(Config(data=data))
         importer = DataImport(
             staged, member.slots, member.keys.clock, self.in_thread(node), COMMAND_BYTES_MAX, staged_keys
         )
-        importer.start(member.keys, level or FeatureLevel(), own_keys)
+        importer.start(member.keys, own_keys)
         self.addCleanup(importer.stop)
         return importer
 
@@ -290,16 +289,6 @@ class GrowthTests(ImportCase):
         cluster.until(lambda: "fails its checksum" in next(running.problems()).message)
         self.assertFalse(cluster.nodes[1].slots.is_serving)
 
-    def test_import_waits_for_the_feature_level(self):
-        data = self.standalone()
-        cluster = self.new_cluster(importers=[1])
-        level = FeatureLevel(0)
-        running = self.start_import(1, data, level)
-        cluster.groups.run(2)
-        self.assertIn("upgraded", next(running.problems()).message)
-        level.raise_to(1)
-        self.finish(running)
-
     def test_deleting_the_staged_file_abandons_the_import(self):
         self.new_cluster(importers=[1])
         self.finish(self.start_import(1, self.mktemp()))
@@ -354,8 +343,8 @@ class KeyImportTests(ImportCase):
         self.finish(self.start_import(3, self.data))
         self.assertEqual((self.value_of("own"), self.value_of("both")), (b"old", b"new"))
 
-    def import_and_read_revision(self, level=None):
-        self.finish(self.start_import(1, self.data, level))
+    def import_and_read_revision(self):
+        self.finish(self.start_import(1, self.data))
         return self.cluster.nodes[1].keys.state.keys.get("own").mod_revision
 
     def test_new_cluster_reuses_no_revision(self):
@@ -370,10 +359,6 @@ class KeyImportTests(ImportCase):
         self.import_and_read_revision()
         (change,) = self.run_coroutine(watch.read(10))
         self.assertGreater(change.revision, earlier)
-
-    def test_import_beside_an_older_release_skips_no_revisions(self):
-        self.new_cluster(importers=[1])
-        self.assertLess(self.import_and_read_revision(FeatureLevel(LEVEL_4)), 100)
 
     def test_imported_keys_are_not_imported_again(self):
         self.new_cluster()

@@ -17,7 +17,6 @@ from relay.interfaces.records import QueuePut
 from relay.interfaces.slot_commands import Command, _ResetEpochs, appends_of, encode
 from relay.store.sqlite import file
 from relay.store.sqlite.replica.snapshots import HEADER
-from relay.store.sqlite.schema import TABLES
 from relay.test.sim.clock import QuickClock
 from relay.test.support.clusters.slot_cluster import NOW_MS, SlotCluster
 
@@ -276,28 +275,6 @@ class RepairTests(SynchronousTestCase):
             self.assertEqual(self.cluster.groups[node].stores.snapshots.newest(slot.number)[0].length, HEADER.size)
             names = os.listdir(os.path.dirname(slot.store.path))
             self.assertEqual([name for name in names if ".copy" in name or ".received" in name], [])
-
-    def test_old_nodes_are_sent_nothing_new(self):
-        cluster = self.cluster
-        for member in cluster.groups.members.values():
-            member.groups.level.active = 0
-        cluster.kill(self.victim)
-        self.snapshot(self.leader)
-        del cluster.groups.frames[:]
-        cluster.start(self.victim)
-        cluster.groups[self.victim].groups.level.active = 0
-        cluster.groups.run(3)
-        self.assertEqual(self.frames(self.victim), self.frames(self.leader))
-
-        sent = [frame for *_, frame in cluster.groups.frames]
-        self.assertFalse(any(b"\xa5audit" in frame or frame[0] > frames.BROADCAST for frame in sent))
-
-        copy = Path(self.mktemp())
-        copy.write_bytes(b"".join(frames.decode_chunk(frame).data for frame in sent if frame[0] == frames.CHUNK)[12:])
-        with closing(sqlite3.connect(copy)) as connection:
-            self.assertEqual(connection.execute("PRAGMA user_version").fetchone(), (4,))
-            columns = {row[1] for table in TABLES for row in connection.execute(f"PRAGMA table_info({table})")}
-        self.assertNotIn("checksum", columns)
 
     def test_promotion_names_the_reason_for_waiting(self):
         cluster = self.cluster

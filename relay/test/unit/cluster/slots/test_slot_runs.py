@@ -1,13 +1,7 @@
 """Tests for runs (consecutive publications stored as one batch) in a cluster, with real files and in-memory Raft."""
 
-import sqlite3
-from contextlib import closing
-from pathlib import Path
-
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.slots.state_machine import SlotMachine
-from relay.store.sqlite.replica.snapshots import HEADER
 from relay.test.sim.clock import QuickClock
 from relay.test.support.clusters.slot_cluster import COMMAND_BYTES_MAX, SlotCluster
 
@@ -30,24 +24,6 @@ class RunTests(SynchronousTestCase):
                 expected,
             )
             self.assertEqual(cluster.nodes[node].told["c"], expected)
-
-    def test_runs_need_the_feature_level(self):
-        history = self.cluster.nodes[1].history
-        self.assertTrue(history.takes_run("r", "c", 2, 10))
-        for level in (0, 1):  # nodes of these levels would store only the first frame
-            self.cluster.groups[1].groups.level.active = level
-            self.assertFalse(history.takes_run("r", "c", 2, 10))
-
-    def test_copies_have_the_schema_of_the_feature_level(self):
-        self.cluster.publish(1, "c", *FRAMES)
-        machine = SlotMachine(self.cluster.slot(1, "c").store, lambda *publication: False, lambda: 0.0)
-        for level, version, added in ((0, 4, set()), (1, 5, {"checksum"}), (2, 6, {"checksum", "more"})):
-            copy = Path(self.mktemp())
-            copy.write_bytes(b"".join(machine.export(0, level))[HEADER.size :])
-            with closing(sqlite3.connect(copy)) as connection:
-                self.assertEqual(connection.execute("PRAGMA user_version").fetchone(), (version,))
-                columns = {row[1] for row in connection.execute("PRAGMA table_info(publications)")}
-            self.assertEqual(columns & {"checksum", "more"}, added)
 
     def test_the_largest_run_fits_in_a_command(self):
         history = self.cluster.nodes[1].history

@@ -6,9 +6,8 @@ from unittest.mock import Mock
 
 from msgspec import structs
 
-from relay.cluster.feature_level import FeatureLevel
 from relay.cluster.slots.manager import SlotGroup
-from relay.cluster.slots.sessions import LINKING_S, SlotSessions
+from relay.cluster.slots.sessions import SlotSessions
 from relay.core.sessions.migration.incoming import IncomingMigration
 from relay.core.sessions.will_confirmations import WAIT_S_MAX
 from relay.dialects.mqtt.codec import SESSION_EXPIRY
@@ -254,7 +253,7 @@ class JoiningTests(StoredSessionCase):
     def test_node_is_unready_until_the_cluster_has_its_sessions(self):
         refusal = self.refuse_writes(Unavailable("the cluster is importing"))
         self.join_with_session()
-        self.all.run(LINKING_S)
+        self.all.run(10)
         self.assertFalse(self.is_ready())
         refusal.restore()
         self.all.until(self.is_ready)
@@ -267,53 +266,15 @@ class JoiningTests(StoredSessionCase):
         self.all.until(self.is_ready)
         self.assertTrue(disk.sessions)
 
-    def restart_without_node_3(self):
+    def test_first_session_is_stored_while_a_node_is_absent(self):
         self.begin()
         self.all.kill(3)
         self.all.kill(1)
         self.all.restart(1)
-
-    def stay_at_level_0(self):
-        self.patch(FeatureLevel, "allows", lambda self, level: False)
-
-    def test_first_session_is_stored_if_the_level_vouches_for_an_absent_node(self):
-        self.restart_without_node_3()
         self.subscribe_and_disconnect()
         self.all.kill(1)
         self.all.restart(3)
         self.assertEqual(self.connected(2, "ann", clean=False).welcome[1:], (1, 0))
-
-    def test_first_session_is_confirmed_once_a_starting_node_has_linked(self):
-        self.stay_at_level_0()
-        self.restart_without_node_3()
-        ann = MqttNode(core=self.all.cores[1]).client("ann", clean=False)
-        self.all.run(LINKING_S / 2)
-        self.assertEqual(ann.receive(), [])
-        self.all.restart(3)
-        self.assertEqual(self.all.until(ann.receive), [(CONNACK, 0, 0)])
-        self.all.kill(1)
-        self.assertEqual(self.connected(2, "ann", clean=False).welcome[1:], (1, 0))
-
-    def test_required_replication_refuses_a_session_until_every_node_was_seen(self):
-        self.stay_at_level_0()
-        self.restart_without_node_3()
-        ann = MqttNode(core=self.all.cores[1]).client("ann", clean=False)
-        self.all.run(LINKING_S + 1)
-        self.assertNotIn((CONNACK, 0, 0), ann.receive())
-        self.assertTrue(ann.ended)
-        self.all.restart(3)
-        self.assertEqual(self.connected(1, "ann", clean=False).welcome[2], 0)
-
-    def test_first_session_waits_for_unknown_node_version(self):
-        """The absent node might run an earlier release, which could not apply the session's log entry."""
-        self.stay_at_level_0()
-        self.restart_without_node_3()
-        waive_replication(self.all.cores[1])
-        self.subscribe_and_disconnect()
-        self.all.run(3)
-        self.assertFalse(self.all.orphans[2].any_stored)
-        self.all.restart(3)
-        self.all.until(lambda: self.all.orphans[2].any_stored)
 
 
 class WillTests(StoredSessionCase):
