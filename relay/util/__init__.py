@@ -6,7 +6,7 @@ Time and scheduling:
     beat                               periodic timers that share their wake-ups
     iteration_end, scheduler           work at the end of a reactor iteration, or spread over several
     backoff, token_bucket              retry delays and rate limits
-    coroutines, blocking               start a coroutine eagerly, or wait for one in a command
+    coroutines, blocking               start a coroutine eagerly, or wait for one in blocking code
     threads, gil                       relay's own thread pools, and the GIL's switch interval
     decimal_context                    gives the application's threads their own decimal precision
     duration_histogram                 counts durations for the metrics

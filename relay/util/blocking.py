@@ -1,17 +1,21 @@
-"""Lets a command of the command line wait for a coroutine that needs the reactor."""
+"""Lets blocking code, such as a command or a node that is starting, wait for a coroutine that needs a reactor."""
 
 from __future__ import annotations
 
+import select
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from relay.errors import Unavailable
 from relay.util.reactor_interface import IReactor
+from relay.util.threads import SHARED_POOLS
 
 T = TypeVar("T")
+
+TIMER_RESOLUTION_S: Final = 0.01
 
 
 def run_with_reactor(main: Callable[[IReactor], Coroutine[Any, Any, T]]) -> T:
@@ -22,6 +26,42 @@ def run_with_reactor(main: Callable[[IReactor], Coroutine[Any, Any, T]]) -> T:
     from twisted.internet import reactor as global_reactor
 
     reactor = cast(IReactor, global_reactor)
+    return _run(main, reactor, reactor.run)
+
+
+def run_on_private_reactor(main: Callable[[IReactor], Coroutine[Any, Any, T]]) -> T:
+    """Run a new reactor until ``main(reactor)`` has finished, and return its result.
+
+    This works whether or not the global reactor is installed or running. ``main`` must limit its own duration. The
+    connections and ports that it leaves open are closed.
+    """
+    reactor = _create_reactor()
+
+    def run() -> None:  # ``reactor.run`` would log "Main loop terminated.", as if the process were ending.
+        reactor.startRunning(installSignalHandlers=False)
+        while reactor.running:
+            reactor.iterate(TIMER_RESOLUTION_S)
+
+    try:
+        return _run(main, reactor, run)
+    finally:
+        reactor.waker.connectionLost(None)  # Twisted expects a reactor to last as long as its process.
+        for pool in SHARED_POOLS:
+            pool.end_threads()  # They would not survive the fork with which twistd becomes a daemon.
+
+
+def _create_reactor() -> Any:
+    if hasattr(select, "poll"):  # Unlike ``select``, it works in a process that has many files open.
+        from twisted.internet.pollreactor import PollReactor
+
+        return PollReactor()  # type: ignore[no-untyped-call]  # twisted's is untyped
+
+    from twisted.internet.selectreactor import SelectReactor
+
+    return SelectReactor()  # type: ignore[no-untyped-call]  # as above
+
+
+def _run(main: Callable[[IReactor], Coroutine[Any, Any, T]], reactor: IReactor, run: Callable[[], object]) -> T:
     outcome: T | Failure = Failure(Unavailable("it was interrupted"))
 
     def finished(result: T | Failure) -> None:
@@ -31,7 +71,7 @@ def run_with_reactor(main: Callable[[IReactor], Coroutine[Any, Any, T]]) -> T:
 
     coroutine = main(reactor)
     reactor.callWhenRunning(lambda: Deferred.fromCoroutine(coroutine).addBoth(finished))
-    reactor.run()
+    run()
     if isinstance(outcome, Failure):
         outcome.raiseException()
     return outcome
