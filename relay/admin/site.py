@@ -34,16 +34,10 @@ CONSOLE: Final = tuple(
     )
 )
 """The console's JavaScript modules."""
-CLIENT_CORE: Final = tuple(
-    sorted(file.name for file in (_PACKAGE / "client/browser").iterdir() if file.name.startswith("relay-core-"))
-)
-"""The modules that relay.js is made of. They are served because relay-views.js and 1.0.0rc1 import them."""
 STATIC: Final[dict[str, tuple[str, str]]] = {
     "": ("admin/static/index.html", "text/html; charset=utf-8"),
     "relay.js": ("client/browser/relay.js", "text/javascript; charset=utf-8"),
     "relay-form.js": ("client/browser/relay-form.js", "text/javascript; charset=utf-8"),
-    "relay-positions.js": ("client/browser/relay-positions.js", "text/javascript; charset=utf-8"),
-    **{name: (f"client/browser/{name}", "text/javascript; charset=utf-8") for name in CLIENT_CORE},
     "relay.d.ts": ("client/browser/relay.d.ts", "text/plain; charset=utf-8"),
     "relay-queues.js": ("client/browser/relay-queues.js", "text/javascript; charset=utf-8"),
     "relay-queues.d.ts": ("client/browser/relay-queues.d.ts", "text/plain; charset=utf-8"),
@@ -76,10 +70,7 @@ REPLACEABLE: Final = (
     "relay-views.js",
     "relay-views.d.ts",
 )
-"""The paths that yield to a file in ``http.files``. List each new path here, since applications may already use it.
-
-``CLIENT_CORE`` is left out, because only relay's own files import those modules.
-"""
+"""The paths that yield to a file in ``http.files``. List each new path here, since applications may already use it."""
 
 # The groups of files in ``STATIC``. Each is named after its directory, and can be disabled per listener.
 BROWSER_CLIENT: Final = "client/browser"

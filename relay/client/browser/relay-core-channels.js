@@ -331,7 +331,7 @@ class Subscription extends Interest {
   }
 
   fail(error, message) {
-    const isHeard = this.endCallbacks().some(Boolean) || this.client._hasListener?.("trouble");
+    const isHeard = this.endCallbacks().some(Boolean) || this.client._hasListener("trouble");
     if (!isHeard) console.warn(`relay: the subscription to ${this.name} has ended, and has no onEnd: ${error.message}`);
     super.fail(error, message);
   }
@@ -398,8 +398,8 @@ export class Subscriptions extends InterestTable {
     const { onJoined, onLeft, onUpdated, onOccupied, onVacated, onEnd, ...options } = others;
     const listener = { callback, onJoined, onLeft, onUpdated, onOccupied, onVacated, onEnd, options };
     const body = await subscription.addListener(listener, replay);
-    if (since === 0 && body.recovered === false && !this.client._hasListener?.("recovered")) {
-      this.client._warnings?.warnOfMissingReplay(pattern);
+    if (since === 0 && body.recovered === false && !this.client._hasListener("recovered")) {
+      this.client._warnings.warnOfMissingReplay(pattern);
     }
     const change = (changes) => subscription.withTimeout(subscription.changeListener(listener, changes));
     return {

@@ -47,7 +47,7 @@ class Registration extends Interest {
     this.reportedAt = this.acceptedCount;
     const [cause] = error.message.split(";"); // The node's remedies are for clients that do not wait.
     const text = `${cause}; waiting until the name is free`;
-    if (this.client._hasListener?.("trouble")) this.report(refusal(error.code, text));
+    if (this.client._hasListener("trouble")) this.report(refusal(error.code, text));
     else console.warn(`relay: ${text}`);
     return true;
   }

@@ -1,6 +1,4 @@
 // Warns in the console of mistakes that would otherwise fail in silence. Programs that make them keep working.
-//
-// Other modules reach this through `client._warnings?.`, because they may meet the client of an earlier release.
 
 const WARNINGS_MAX = 100;
 
@@ -74,9 +72,9 @@ export class Warnings {
   }
 
   checkOptions(method, options) {
-    const known = OPTION_NAMES[method]; // An add-on module of a later release may have further methods.
+    const known = OPTION_NAMES[method];
     // An instance of a class has properties of its own, like the event that `close` gets when it is a listener.
-    if (!known || options?.constructor !== Object) return;
+    if (options?.constructor !== Object) return;
     for (const name of Object.keys(options)) {
       if (known.includes(name)) continue;
       this.warnOnce(`${method} ${name}`, `${method} has no option "${name}"; its options are ${known.join(", ")}`);
@@ -85,7 +83,7 @@ export class Warnings {
 
   checkEvent(className, type) {
     const known = EVENT_NAMES[className];
-    if (!known || known.includes(type)) return;
+    if (known.includes(type)) return;
     this.warnOnce(`${className} ${type}`, `${className} has no event "${type}"; its events are ${known.join(", ")}`);
   }
 

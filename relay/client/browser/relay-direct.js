@@ -85,13 +85,13 @@ export class Direct extends EventTarget {
 
   /** Sends a one-way message, and resolves when the other client has received it. */
   push(name, value, fields = {}) {
-    this.client._warnings?.checkOptions("Direct.push", fields);
+    this.client._warnings.checkOptions("Direct.push", fields);
     return this._send({ kind: "push", name, ...fieldsOf(fields), ...bodyOf(value) });
   }
 
   /** Calls a procedure that the other client has registered, and resolves with the result. */
   async pull(name, value, { timeoutMs = this.client.options.requestTimeoutMs, ...fields } = {}) {
-    this.client._warnings?.checkOptions("Direct.pull", fields);
+    this.client._warnings.checkOptions("Direct.pull", fields);
     const seq = ++this._seq;
     const answered = new Promise((resolve, reject) => {
       const late = () => this._settle(seq, ({ reject }) => reject(new RequestError("no answer in time", 33, true, "unknown")));
@@ -129,7 +129,7 @@ export class Direct extends EventTarget {
 
   addEventListener(type, listener, options) {
     super.addEventListener(type, listener, options);
-    this.client._warnings?.checkEvent("Direct", type);
+    this.client._warnings.checkEvent("Direct", type);
   }
 
   _fail(error) {

@@ -210,7 +210,7 @@ function peerOf(client, user, device, wantsDirect) {
 
 /** Sends `file` to a user. Resolves when the user has it, or with its description if the node stored it. */
 export async function sendFile(client, file, to, options = {}) {
-  client._warnings?.checkOptions("sendFile", options);
+  client._warnings.checkOptions("sendFile", options);
   const { name = file.name, device, store = "never", keepMs, direct = true } = options;
   const read = (chunk) => bytesOf(file.slice(chunk * CHUNK, (chunk + 1) * CHUNK));
   const hashes = [];
@@ -385,7 +385,7 @@ class Receiver {
 
 /** Starts receiving the files that `accept` allows, and passes each to `onFile` when it is complete. */
 export async function receiveFiles(client, options) {
-  client._warnings?.checkOptions("receiveFiles", options);
+  client._warnings.checkOptions("receiveFiles", options);
   const receiver = new Receiver(client, await Chunks.open(), options);
   client.own.set("file.offer", (offer, call) => receiver.offered(call.from.user, offer));
   client.own.set("file.data", (piece, call) => receiver.take(call.from.user, piece, "node"));

@@ -78,7 +78,7 @@ export async function jobStatus(client, handle) {
 
 /** Yields the status of a job, at once and after each change, until the job has ended or `signal` is aborted. */
 export async function* followJob(client, handle, { signal, ...others } = {}) {
-  client._warnings?.checkOptions("followJob", others);
+  client._warnings.checkOptions("followJob", others);
   let latest = {};
   while (!FINAL_STATES.includes(latest.state)) {
     const askedAt = performance.now();
@@ -95,7 +95,7 @@ export async function* followJob(client, handle, { signal, ...others } = {}) {
 
 /** Cancels a job, and resolves with `{outcome}`. */
 export async function cancelJob(client, handle, { running = true, ...others } = {}) {
-  client._warnings?.checkOptions("cancelJob", others);
+  client._warnings.checkOptions("cancelJob", others);
   const { outcome } = await presentHandle(client, { op: "cancel", handle, running });
   return { outcome };
 }

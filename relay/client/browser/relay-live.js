@@ -31,7 +31,7 @@ const CONNECTION_CLOSED = 44;
 export function live(client, channels, load, { token, pauseMs = PAUSE_MS, ...others } = {}) {
   const names = [...new Set([channels].flat())];
   checkArguments(client, names, load, pauseMs);
-  client._warnings?.checkOptions("live", others);
+  client._warnings.checkOptions("live", others);
 
   const subscribers = new Set();
   let state = { value: undefined, status: "loading", error: undefined };

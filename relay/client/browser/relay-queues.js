@@ -31,8 +31,6 @@ const SECRET_CHARS_MIN = 16;
 const KEY_CHARS = 43;
 const MESSAGE_CHARS_MAX = 400;
 const BAD_BODY = 14;
-/** Only the client of 1.0.0rc1 needs this file. Other sites may lack it, so bundlers must not follow its import. */
-const INTERESTS_MODULE = "./relay-core-interests.js";
 
 /** Throw this in a handler to make its job a dead letter, without further attempts. Its followers see `message`. */
 export class FailJob extends Error {
@@ -263,7 +261,7 @@ class Delivery {
    * dead letters. With `counts: false`, this delivery does not count and the default delay is zero.
    */
   nack({ delayMs, dead, counts = true, reason, ...others } = {}) {
-    this._consumer.client._warnings?.checkOptions("Delivery.nack", others);
+    this._consumer.client._warnings.checkOptions("Delivery.nack", others);
     const body = { delay_ms: delayMs, dead, released: counts ? undefined : true, reason: reason?.slice(0, REASON_MAX) };
     return this._settle({ kind: "nack", body }, true);
   }
@@ -541,8 +539,7 @@ export class Queues {
   constructor(client) {
     this.client = client;
     this.consumers = client._consumers; // queue -> Consumer
-    const { Interest } = client._consumers; // The client of 1.0.0rc1 does not provide it.
-    this._Consumer = Interest && defineConsumer(Interest);
+    this._Consumer = defineConsumer(client._consumers.Interest);
     this._waitingCount = 0; // The jobs that are being labelled, or are waiting behind one that is.
     this._lastTurn = Promise.resolve();
     this._running = new Set(); // The deliveries whose handlers are running, also for consumers that have stopped.
@@ -561,7 +558,7 @@ export class Queues {
 
   /** Adds a message to a queue, and resolves with `{offset}` once it is stored, or with `track`, `{offset, handle}`. */
   async enqueue(queue, value, { name = queue, delayMs, track, handleSecret, ...options } = {}) {
-    this.client._warnings?.checkOptions("Queues.enqueue", options);
+    this.client._warnings.checkOptions("Queues.enqueue", options);
     const fields = fieldsOf(options, delayMs);
     const level = fields.idempotency_key ? 2 : undefined;
     let frame = { kind: "push", name, queue, level, ...fields, ...bodyOf(value) };
@@ -587,17 +584,12 @@ export class Queues {
   async consume(queue, handler, {
     credits = CREDITS, leaseMs, explicit = false, timeLimitMs, track, cancellable, ...others
   } = {}) {
-    this.client._warnings?.checkOptions("Queues.consume", others);
+    this.client._warnings.checkOptions("Queues.consume", others);
     if (timeLimitMs !== undefined && !(Number.isFinite(timeLimitMs) && timeLimitMs > 0 && timeLimitMs <= TIMER_MS_MAX)) {
       throw new RequestError(`timeLimitMs must be a number from 1 to ${TIMER_MS_MAX}`, 2, false, "not_done");
     }
     if (track && explicit) {
       throw new RequestError("track sends the return value with the acknowledgement, so it excludes explicit", 2, false, "not_done");
-    }
-    // With a current client, nothing is awaited here, so the request keeps its place among the program's others.
-    if (!this._Consumer) {
-      const { Interest } = await import(/* webpackIgnore: true */ /* @vite-ignore */ INTERESTS_MODULE);
-      this._Consumer = defineConsumer(Interest);
     }
     this.client._checkNotClosed();
     const table = this.client._consumers; // A framework such as Vue may have wrapped `this.consumers` in a proxy.
@@ -627,7 +619,7 @@ export class Queues {
 
   /** Inspects or manages a queue: `info`, `peek`, `dead`, `requeue`, `remove`, `purge`, `pause` or `resume`. */
   async command(queue, op, keys = {}) {
-    this.client._warnings?.checkOptions("Queues.command", keys);
+    this.client._warnings.checkOptions("Queues.command", keys);
     return (await this.client._request({ kind: "queue", name: queue, body: { op, ...keys } })).body;
   }
 

@@ -19,7 +19,7 @@ export function useLive(channels, load, dependencies = [], { token, pauseMs, ...
   // Each combination has a query of its own, so that no render shows one view's value in place of another's.
   const query = useMemo(() => {
     if (!channels) return IDLE_QUERY;
-    client._warnings?.checkOptions("useLive", others);
+    client._warnings.checkOptions("useLive", others);
     const latestToken = (channel) => {
       const source = latest.current.token;
       return typeof source === "function" ? source(channel) : source;

@@ -22,7 +22,7 @@ export function useLastValues(pattern, { token, ...others } = {}) {
 
   useEffect(() => {
     if (!pattern) return undefined;
-    client._warnings?.checkOptions("useLastValues", others);
+    client._warnings.checkOptions("useLastValues", others);
     const closing = new AbortController();
     const { signal } = closing;
     let values;

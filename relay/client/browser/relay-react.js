@@ -224,7 +224,7 @@ export function useHistory(channel, { since, pageSize = PAGE_SIZE, eventsMax, to
   const isFromStart = since === 0;
   const sizes = useLatest({ pageSize, eventsMax: eventsMax ?? (isFromStart ? REPLAY_EVENTS_MAX : EVENTS_MAX) });
   const start = (client, update) => {
-    client._warnings?.checkOptions("useHistory", others);
+    client._warnings.checkOptions("useHistory", others);
     const timeline = new (isFromStart ? Replay : Timeline)(client, channel, sizes, update);
     return {
       onEvent: (event) => timeline.append(event),

@@ -274,25 +274,25 @@ export class Rooms {
 
   /** Joins the fullest matching room that has a free seat, or else creates one. */
   joinOrCreate(room, { properties, ...options } = {}) {
-    this.client._warnings?.checkOptions("Rooms.joinOrCreate", options);
+    this.client._warnings.checkOptions("Rooms.joinOrCreate", options);
     return this._join({ room, create: true, properties }, options);
   }
 
   /** Joins an existing room. `code` opens a private room, and `key` claims a reserved seat. */
   join(room, { properties, code, spectator, key, ...options } = {}) {
-    this.client._warnings?.checkOptions("Rooms.join", options);
+    this.client._warnings.checkOptions("Rooms.join", options);
     return this._join({ room, properties, code, spectator, key }, options);
   }
 
   /** Creates a room and joins it. Others can join a private room only with its name and code. */
   create(room, { properties, private: hidden, ...options } = {}) {
-    this.client._warnings?.checkOptions("Rooms.create", options);
+    this.client._warnings.checkOptions("Rooms.create", options);
     return this._join({ room, join: false, create: true, properties, private: hidden }, options);
   }
 
   /** Lists the public rooms that match, fullest first. */
   async list(pattern, { properties, ...others } = {}) {
-    this.client._warnings?.checkOptions("Rooms.list", others);
+    this.client._warnings.checkOptions("Rooms.list", others);
     const reply = await this.client._callForReply("$room.list", { room: pattern, properties });
     return Object.defineProperty(reply.body, "incomplete", { value: Boolean(reply.metadata?.incomplete) });
   }

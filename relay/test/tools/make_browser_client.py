@@ -2,8 +2,7 @@
 
     python -m relay.test.tools.make_browser_client
 
-Sites copy the client's files or list them in a proxy, and a rolling upgrade serves them from nodes of two versions.
-So relay.js must not import a file that an earlier release lacked, or whose interface can change.
+Only the joined file is served and shipped, so no other module may import one of its parts.
 """
 
 from __future__ import annotations

@@ -39,6 +39,12 @@ class PackageTests(SynchronousTestCase):
         npm_version = re.sub(r"\.?(rc|dev)", r"-\1", project["version"], count=1)
         self.assertEqual(json.loads((npm.CLIENT / "package.json").read_text())["version"], npm_version)
 
+    def test_parts_of_relay_js_are_left_out(self):
+        self.project()
+        parts = re.findall(r"^// === (\S+) ", (npm.CLIENT / "relay.js").read_text("utf-8"), re.MULTILINE)
+        packed = {path.name for path in (self.folder / "node_modules" / "relay-messaging").glob("*.js")}
+        self.assertEqual(packed, {path.name for path in npm.CLIENT.glob("*.js")}.difference(parts))
+
     def test_types_and_the_react_guide_compile_strictly(self):
         require("checkout")
         self.project()
@@ -50,7 +56,7 @@ class PackageTests(SynchronousTestCase):
 
     def test_a_copy_of_the_channel_hooks_does_not_need_the_module_for_jobs(self):
         self.project()
-        for name in ("relay-react.js", "relay.js", "relay-form.js", "relay-positions.js"):
+        for name in ("relay-react.js", "relay.js", "relay-form.js"):
             shutil.copy(npm.CLIENT / name, self.folder)
         program = 'import { useHistory } from "./relay-react.js"; console.log(typeof useHistory);'
         self.assertEqual(self.node("--input-type=module", "--eval", program), "function\n")

@@ -80,9 +80,7 @@ class SiteTests(SynchronousTestCase):
             self.assertIn(f'const WEBSOCKET = ".{path}";'.encode(), self.get("/relay.js").body)
 
     def test_released_urls_are_preserved(self):
-        modules = ("relay", "relay-form", "relay-positions", "relay-queues")
-        parts = ("channels", "errors", "identity", "interests", "procedures", "requests", "sender")
-        modules += tuple(f"relay-core-{part}" for part in parts)
+        modules = ("relay", "relay-form", "relay-queues")
         paths = ("", "healthz", "readyz", "metrics", "icon.svg", "page.css", "page.js")
         for path in (*paths, "relay.d.ts", "relay-queues.d.ts", *(f"{module}.js" for module in modules)):
             self.assertEqual(self.get(f"/{path}").status, 200, path)
