@@ -235,7 +235,7 @@ func (q *Consumer) renew(ctx context.Context, lost func(), j *job, interval time
 	}
 	for sleep(ctx, interval) {
 		c.mu.Lock()
-		if !pending && c.session.renewsLeases && j.generation == c.session.generation {
+		if !pending && j.generation == c.session.generation {
 			pending = true
 			f := &wireFrame{Kind: kindRenew, Name: q.name}
 			f.SetUint(fieldOffset, j.offset)

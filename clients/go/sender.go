@@ -26,7 +26,6 @@ type sender struct {
 	ownerLogin, owner identity
 	lastInherited     uint64 // the number of the last frame that was queued before the session began
 	discards          int    // how often messages have been discarded
-	getsNotices       bool
 }
 
 // checkSenderLocked decides what a new session does with the unsent messages, or holds them until its user is known.

@@ -57,7 +57,6 @@ type session struct {
 	generation     int      // increases with each new session
 	ids            []string // the IDs of this session and of recent ones
 	secret         string   // empty if the session cannot be resumed
-	renewsLeases   bool
 	maxFrameBytes  int
 	frameLimitName string
 	received       uint64 // the number of session frames received
@@ -71,7 +70,7 @@ func (c *Client) helloLocked() *wireFrame {
 		Realm: c.opts.realm, User: c.opts.user, Device: c.opts.device, Password: c.opts.password,
 		Token: c.credentials.token, HeartbeatMS: max(0, c.opts.heartbeat.Milliseconds()),
 	}
-	if c.sender.getsNotices {
+	if c.session.generation > 0 {
 		h.Features = append(h.Features, featureAwaitBind)
 	}
 	if s := &c.session; s.secret != "" {
@@ -100,14 +99,12 @@ func (c *Client) welcomeLocked(conn *connection, server server, f *wireFrame) er
 	s.Session = Session{w.Session, w.Realm, w.User, w.Device, w.Node, server.String(), w.Resumed}
 	s.maxFrameBytes, s.ackBytes, s.unreported = w.Limits.FrameBytesMax, w.ResumeAckBytes, 0
 	s.frameLimitName = w.Limits.FrameLimitName
-	s.renewsLeases = slices.Contains(w.Features, "renew")
 	c.credentials.accepted(w.expiry)
 	conn.heartbeat = fromMillis(w.HeartbeatMS)
 	c.conn = conn
 	if !c.opts.ignoreAdvertised {
 		c.pool.learnAll(w.Addresses)
 	}
-	c.sender.getsNotices = slices.Contains(w.Features, featureBind)
 	if !w.Resumed {
 		c.startSessionLocked()
 		c.checkSenderLocked(&w)

@@ -16,8 +16,6 @@ const (
 	minViewInterval   = 100 * time.Millisecond
 	minViewRetryDelay = 250 * time.Millisecond
 	maxViewRetryDelay = 4 * time.Second
-	// viewReloadInterval is how often all values are read from a node of version 1.0, which has no views.
-	viewReloadInterval = 5 * time.Second
 	// viewAnswerTimeout limits each request. The node holds one for up to four seconds, whatever RequestTimeout is.
 	viewAnswerTimeout = 30 * time.Second
 )
@@ -27,13 +25,11 @@ type viewRequest struct {
 	Open      bool   `json:"open,omitempty"`
 	Immediate bool   `json:"immediate,omitempty"`
 	Cursor    string `json:"cursor,omitempty"`
-	After     string `json:"after,omitempty"`
 	Token     string `json:"token,omitempty"`
 }
 
 type viewEnd struct {
 	Cursor    string `json:"cursor"`
-	Next      string `json:"next"`
 	Count     int    `json:"count"`
 	Reset     bool   `json:"reset"`
 	More      bool   `json:"more"`
@@ -60,8 +56,8 @@ type viewFollower struct {
 	onChange func(*LastValuesView, []string)
 	loaded   chan struct{} // closed when the first complete list has arrived
 
-	cursor, after string
-	isOpenOnNode  bool
+	cursor       string
+	isOpenOnNode bool
 	// replacement is the complete list that is arriving. The old values remain visible until it has ended.
 	replacement map[string]*Message
 	wasCurrent  bool
@@ -91,7 +87,6 @@ func (f *viewFollower) follow(conn *connection) {
 	defer cancel()
 	defer context.AfterFunc(conn.ctx, cancel)()
 
-	f.after = ""
 	retryDelay := minViewRetryDelay
 	mayWait := false // After an interruption, the view must learn at once whether it is current.
 	for {
@@ -122,7 +117,7 @@ func (f *viewFollower) follow(conn *connection) {
 
 // awaitPage makes one request. If the view ceases to be current meanwhile, it reports that.
 func (f *viewFollower) awaitPage(ctx context.Context, mayWait bool) viewPage {
-	request := viewRequest{View: f.number, Open: !f.isOpenOnNode, Immediate: !mayWait, Cursor: f.cursor, After: f.after}
+	request := viewRequest{View: f.number, Open: !f.isOpenOnNode, Immediate: !mayWait, Cursor: f.cursor}
 	pages := make(chan viewPage, 1)
 	go func() { pages <- f.requestPage(ctx, request) }()
 	for {
@@ -167,15 +162,14 @@ func (f *viewFollower) apply(page viewPage) (time.Duration, error) {
 	if page.err != nil {
 		return 0, page.err
 	}
-	hasViews := page.Cursor != ""
-	f.isOpenOnNode = hasViews
-	if hasViews && page.Count != len(page.changes) {
+	f.isOpenOnNode = true
+	if page.Count != len(page.changes) {
 		return 0, temporaryFailure("some replies were dropped")
 	}
-	if page.Reset || (!hasViews && f.after == "") {
+	if page.Reset {
 		f.replacement = map[string]*Message{}
 	}
-	f.cursor, f.after = page.Cursor, page.Next
+	f.cursor = page.Cursor
 
 	v := f.view
 	var changed []string
@@ -186,7 +180,7 @@ func (f *viewFollower) apply(page viewPage) (time.Duration, error) {
 		changed = applyChanges(v.values, page.changes)
 		v.mu.Unlock()
 	}
-	if page.More || page.Next != "" {
+	if page.More {
 		f.report(changed)
 		return 0, nil
 	}
@@ -197,18 +191,14 @@ func (f *viewFollower) apply(page viewPage) (time.Duration, error) {
 		v.values, f.replacement = f.replacement, nil
 		v.mu.Unlock()
 	}
-	interval, reason := minViewInterval, page.Reason
-	if !hasViews {
-		interval, reason = viewReloadInterval, "the node is of an earlier version, which has no views"
-	}
-	f.setCurrentUntil(page.askedAt.Add(fromMillis(page.CurrentMS)), reason)
+	f.setCurrentUntil(page.askedAt.Add(fromMillis(page.CurrentMS)), page.Reason)
 	if f.hasLoaded() {
 		f.report(changed)
 	} else {
 		close(f.loaded)
 		f.callBack(changed)
 	}
-	return time.Until(page.askedAt.Add(interval)), nil
+	return time.Until(page.askedAt.Add(minViewInterval)), nil
 }
 
 // finish releases a view that has ended, and tells the application unless that has ended it.

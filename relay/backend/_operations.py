@@ -20,10 +20,9 @@ import msgspec
 from relay.backend import _options
 from relay.backend._http import is_text
 from relay.backend.results import CreatedRoom, Enqueued, LoggedOut, Published, Pushed, RoomList, RoomSummary, _Tracked
-from relay.errors import BadBody, DeadlineExceeded, RelayError
+from relay.errors import BadBody, DeadlineExceeded
 from relay.wire.job_tracking import POLL_S, Cancellation, JobHandle, JobStatus, StatusChanges, create_key, with_tracking
 from relay.wire.names import check_name
-from relay.wire.pinned_errors import is_unknown_operation
 from relay.wire.typed.stored_values import check_stored_value
 
 _log = logging.getLogger("relay.backend")
@@ -71,18 +70,14 @@ def enqueue(
     handle_secret: str,
     options: dict[str, Any],
 ) -> Operation[Enqueued]:
-    _options.check_options("enqueue", options, _options.ENQUEUE | {"level", "count"})  # A push has these too.
+    _options.check_options("enqueue", options, _options.ENQUEUE)
     fields = enqueue_fields(queue, name, delay_s, deliver_at)
-    operation = "push"  # Earlier versions of the server have no ``enqueue``.
-    if cancel_key:
-        operation = "enqueue"
-        fields["cancel_key"] = cancel_key
     if track:
-        # The handle is made here, and not by the node, so that a node of an earlier version can take the job.
+        # The handle is made here, and not by the node, so that ``handle_secret`` does not leave this process.
         key = create_key(queue, options.get("idempotency_key"), handle_secret, secrets.token_bytes)
         options["metadata"] = with_tracking(options.get("metadata"), key, queue)
 
-    reply = yield _request(operation, **fields, **body_field(value), **options)
+    reply = yield _request("enqueue", **fields, cancel_key=cancel_key, **body_field(value), **options)
     check_stored_value(value)
     if track:
         reply["handle"] = str(JobHandle(key, reply["offset"], queue))
@@ -90,13 +85,11 @@ def enqueue(
 
 
 def cancel(queue: str, offset: int, cancel_key: str | None, running: bool, node: str) -> Operation[Cancellation]:
-    fields: dict[str, Any] = {"running": True} if running else {}  # Earlier servers reject the field.
-    if node:
-        fields["node"] = node
+    fields = {"queue": queue, "offset": offset, "running": running, "node": node}
     if cancel_key is None:
-        reply = yield _request("queue.cancel", queue=queue, offset=offset, **fields)
+        reply = yield _request("queue.cancel", **fields)
     else:
-        reply = yield _request("queue.withdraw", queue=queue, offset=offset, cancel_key=cancel_key, **fields)
+        reply = yield _request("queue.withdraw", cancel_key=cancel_key, **fields)
     return msgspec.convert(reply, Cancellation)
 
 
@@ -113,8 +106,7 @@ def cancel_job(handle: str, running: bool) -> Operation[Cancellation]:
 
 
 def log_out(user: str, realm: str) -> Operation[LoggedOut]:
-    fields = {"realm": realm} if realm else {}  # Earlier versions of the server reject the field.
-    reply = yield _request("token.revoke", user=user, issuer_time_us=time.time_ns() // 1000, **fields)
+    reply = yield _request("token.revoke", user=user, realm=realm, issuer_time_us=time.time_ns() // 1000)
     result = LoggedOut(reply["sessions"])
     result.realm = reply.get("realm", "")
     result.missing = _describe_missing_nodes(reply)
@@ -176,12 +168,6 @@ class JobFollower:
             raise DeadlineExceeded(f"the job has not ended within {self._timeout_s} s")
         wait_s = min(self._wait_s, self._deadline - self._asked_at)
         return _request("job.status", handle=self._handle, version=self._changes.version, wait_s=wait_s)
-
-    @staticmethod
-    def can_outlast(error: RelayError) -> bool:
-        """Return whether to go on after a request has failed with ``error``."""
-        # During an upgrade, some nodes behind the URL do not have the operation yet.
-        return error.temporary or is_unknown_operation(error)
 
     def read_change(self, reply: dict[str, Any] | None) -> JobStatus | None:
         """Return the job's status if it has changed. ``reply`` is None if the queue could not be reached."""

@@ -100,7 +100,7 @@ class AsyncBackend(TokenSigner):
             try:
                 reply = await self.request(request.operation, **request.fields)
             except RelayError as error:
-                if not follower.can_outlast(error):
+                if not error.temporary:
                     raise
                 reply = None
 

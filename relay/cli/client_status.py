@@ -49,16 +49,12 @@ _METRIC_LABELS: Final = (
 )
 
 
-class NotAnHttpServer(CannotConnect):
-    """The server closed the connection without sending an HTTP response."""
-
-
 class _Readiness(msgspec.Struct):
     status: str
     problems: list[dict[str, object]] = []
 
 
-def http_base_url(url: str, port: int | None = None) -> str:
+def http_base_url(url: str) -> str:
     """Return the HTTP base URL for a node address. Raises ``ConfigError``.
 
     For a ``tcp://`` address, the same port is used. That works because a node's TCP listener redirects HTTP requests to
@@ -70,7 +66,7 @@ def http_base_url(url: str, port: int | None = None) -> str:
         raise ConfigError(f"{url}: expected the node's HTTP address, http://HOST:PORT")
 
     host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
-    port = port or parts.port
+    port = parts.port
     if not port and parts.scheme in ("tcp", "tls"):
         port = HTTP_PORT
     return f"{scheme}://{host}:{port}" if port else f"{scheme}://{host}"
@@ -107,7 +103,7 @@ def _get(url: str, proxy: str, timeout_s: float, token: str = "") -> tuple[int, 
         with error:
             return error.code, error.read(RESPONSE_BYTES_MAX).decode(errors="replace"), error.url or url
     except RemoteDisconnected:
-        raise NotAnHttpServer(f"{url}: not an HTTP server") from None
+        raise CannotConnect(f"{url}: not an HTTP server") from None
     except (OSError, ValueError) as error:
         reason = getattr(error, "reason", error)
         raise CannotConnect(f"cannot reach {url}: {getattr(reason, 'strerror', None) or reason}") from None
@@ -128,13 +124,7 @@ def show_status(url: str, timeout_s: float, as_json: bool, token: str = "", prox
         if proxy:
             check_proxy_url(proxy)
         base_url = http_base_url(url)
-        try:
-            health_status, health_text, final_url = _get(f"{base_url}/healthz", proxy, timeout_s)
-        except NotAnHttpServer:
-            # Older nodes do not redirect from their stream port, so try the default HTTP port.
-            base_url = http_base_url(url, HTTP_PORT)
-            health_status, health_text, final_url = _get(f"{base_url}/healthz", proxy, timeout_s)
-
+        health_status, health_text, final_url = _get(f"{base_url}/healthz", proxy, timeout_s)
         if urlsplit(final_url).hostname != urlsplit(base_url).hostname:
             token = ""  # A redirect must not send the credential to another host.
         base_url = final_url.removesuffix("/healthz")

@@ -92,8 +92,6 @@ def _health_rows(status: ClusterStatus) -> list[dict[str, object]]:
     rows: list[dict[str, object]] = []
     for view in sorted(status.views, key=lambda view: _numeric_order(view.node)):
         health = view.health
-        if not health.state:
-            continue  # Older versions do not report their health.
         rows.append(
             {
                 "node": view.node,

@@ -60,7 +60,7 @@ async def fetch_names(client: Client) -> dict[str, str]:
     status = await client.call(f"{PREFIX}.cluster.status", {})
     names = {}
     for view in status.value["views"]:
-        name = view.get("health", {}).get("name")  # Older versions report neither.
+        name = view["health"].get("name")
         if name:
             names[view["node"]] = name
     return names

@@ -279,8 +279,7 @@ def _run_on_leader(name: str, options: Options) -> int:
 
 def _membership_command(name: str) -> Callable[[Client, Options], Awaitable[int]]:
     async def change(client: Client, options: Options) -> int:
-        force = options.get("force") or None  # Nodes before 0.5 reject the field, so it is sent only if it is set.
-        reply = await call_raft(client, name, node=options["node"], force=force)
+        reply = await call_raft(client, name, node=options["node"], force=options.get("force"))
         members = reply["members"]
         _print_result(options, reply, "  ".join(f"{key} {_format_field(value)}" for key, value in members.items()))
         return 0

@@ -214,7 +214,6 @@ class Delivery(Event):
 
         Raises:
             NotFound: If another consumer has the message.
-            Unsupported: If the server cannot renew leases.
         """
         await self._consumption.holdings.renew(self)
 
@@ -351,7 +350,6 @@ class Consumption(ConfirmableStream[Delivery]):
         if verdict.__cause__ is not None:
             reason = callbacks.note_failed_job(self.queue, verdict.__cause__)
             callbacks.log_error(f"the handler of {self!r} has given up on a job", verdict.__cause__)
-        # A node that does not know ``message`` keeps it for operators, as the reason.
         self._nack(
             delivery, {"dead": True, "reason": encodable(message or reason, REASON_CHARS_MAX), "message": message}
         )

@@ -237,9 +237,7 @@ class JobReporter:
 
         needs_repeating = (self.progress or self.is_watching) and now - self._reported_at >= REPORT_S
         is_due = self.progress != self._reported_progress or needs_repeating
-        # A node without the feature would take any report for a renewal.
-        may_report = core.consumers.has_jobs_feature or self._may_renew(now)
-        if is_due and may_report and core.consumers.renews and core.link.state == "ready":
+        if is_due and core.link.state == "ready":
             self._driver.run(self._send_report)
         else:
             self._schedule_report()

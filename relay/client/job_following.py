@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Any
 
 from relay.client.runtime import sleep
-from relay.errors import Denied, RelayError, Unavailable
+from relay.errors import RelayError
 from relay.wire import handshake, kinds
 from relay.wire.job_tracking import (
     HANDLE_REQUESTS,
@@ -18,7 +18,6 @@ from relay.wire.job_tracking import (
     StatusChanges,
 )
 from relay.wire.message import Message
-from relay.wire.pinned_errors import is_reserved_name
 
 if TYPE_CHECKING:
     from relay.client.driver import Driver
@@ -85,13 +84,7 @@ class JobCalls:
     ) -> Message:
         JobHandle.parse(handle)
         message = handshake.write(kinds.QUEUE_KIND, {**request, "handle": handle}, name=HANDLE_REQUESTS)
-        try:
-            reply: Message = await self._driver.wait(
-                lambda waiter, now: self._core.requests.ask(message, waiter, now, timeout_s=timeout_s, fate=fate)
-            )
-        except Denied as error:
-            if self._core.consumers.has_jobs_feature or not is_reserved_name(error):
-                raise
-            # To an earlier version, the frame's name is that of a queue which nobody may manage.
-            raise Unavailable("this node runs a version of relay before 0.7; finish the upgrade first") from error
+        reply: Message = await self._driver.wait(
+            lambda waiter, now: self._core.requests.ask(message, waiter, now, timeout_s=timeout_s, fate=fate)
+        )
         return reply

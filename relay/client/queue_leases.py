@@ -10,9 +10,9 @@ one of these stages:
     UNATTENDED  none of these; its lease is allowed to expire
 
 Leases are renewed for at most ``held_s_max``, unless the handler has a time limit. A message can still be redelivered
-if the server cannot renew leases, the event loop stalls or the session is lost. The duplicate is not passed to the
-application. If the original is still being processed, settling the original also settles the duplicate. If the original
-was recently acknowledged, the ack is sent again, with its result.
+if the event loop stalls or the session is lost. The duplicate is not passed to the application. If the original is
+still being processed, settling the original also settles the duplicate. If the original was recently acknowledged, the
+ack is sent again, with its result.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from relay.client.protocol.requests import SESSION_ENDED
-from relay.errors import NotFound, RelayError, Unsupported
+from relay.errors import NotFound, RelayError
 from relay.wire import handshake, kinds
 from relay.wire.message import Message
 
@@ -120,7 +120,7 @@ class LeaseTracker:
     async def keeps(self, delivery: Delivery) -> bool:
         """Return whether this client still holds the lease of a buffered message. If not, it will be redelivered."""
         if delivery.generation == self._consumption.entry.generation:
-            if self._driver.runtime.now() < delivery.until or not self._driver.core.consumers.renews:
+            if self._driver.runtime.now() < delivery.until:
                 return True
             try:
                 await self.renew(delivery)
@@ -139,10 +139,8 @@ class LeaseTracker:
             self._driver.run(lambda now: consumers.release_expired(delivery.queue, delivery.offset, now))
 
     async def renew(self, delivery: Delivery) -> None:
-        """Renew one lease. Raises ``NotFound``, ``Unsupported`` or ``ConnectionClosed``."""
+        """Renew one lease. Raises ``NotFound`` or ``ConnectionClosed``."""
         core = self._driver.core
-        if not core.consumers.renews:
-            raise Unsupported("the server does not renew leases")
         if delivery.generation != self._consumption.entry.generation:
             raise NotFound(SESSION_ENDED)
 
@@ -158,9 +156,8 @@ class LeaseTracker:
     async def await_redelivery(self, delivery: Delivery) -> None:
         """Wait for a round trip to the queue. If a new session has got ``delivery`` again, it has arrived by then."""
         core = self._driver.core
-        if core.consumers.renews:
-            message = handshake.write(kinds.RENEW, {"offsets": [delivery.offset], "extend": False}, name=delivery.queue)
-            await self._driver.wait(lambda waiter, now: core.requests.ask(message, waiter, now, forced=True))
+        message = handshake.write(kinds.RENEW, {"offsets": [delivery.offset], "extend": False}, name=delivery.queue)
+        await self._driver.wait(lambda waiter, now: core.requests.ask(message, waiter, now, forced=True))
 
     # --- automatic renewal ------------------------------------------------------------------------------------------
 
@@ -240,7 +237,7 @@ class LeaseTracker:
             and delivery.generation == self._consumption.entry.generation
             and self.may_renew(delivery, now)
         ]
-        if due and core.consumers.renews and core.link.state == "ready":
+        if due and core.link.state == "ready":
             core.consumers.renew(self._consumption.queue, [delivery.offset for delivery in due], now)
             for delivery in due:
                 delivery.until = now + self._lease_s

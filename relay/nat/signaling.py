@@ -344,12 +344,11 @@ class SignalingService:
 
     async def _narrow_to_provider(self, node_masks: list[NodeMask], realm: str, target: CallTarget) -> CallTarget:
         """Restrict an invitation for a service to the session that offers it, if one says so in time."""
-        # The lookup needs an ID of its own, because a node before 0.8 sets up a leg for it, and later reports it lost.
-        lookup = msgspec.structs.replace(target.ring, call=self._random_id(), info=service_key(target.ring.info))
+        lookup = msgspec.structs.replace(target.ring, info=service_key(target.ring.info))
         try:
             provider = await self._find_key_holder(node_masks, realm, msgspec.structs.replace(target, ring=lookup))
         except errors.RelayError:
-            return target  # A provider before 0.8 answers only the invitation itself.
+            return target  # The provider may be slow, or answer only the invitation itself.
         return msgspec.structs.replace(target, session=provider.session)
 
     async def _find_key_holder(self, node_masks: list[NodeMask], realm: str, target: CallTarget) -> CallInvite:

@@ -24,7 +24,7 @@ HANDLE_REQUESTS: Final = "$job"
 TRACKING_LABEL: Final = "job-handle-sha256"
 """The metadata key under which a tracked job carries the digest of its handle's key."""
 JOBS_FEATURE: Final = "jobs"
-"""In a welcome: the node tracks jobs, and knows ``extend`` in a renewal. Version 0.7 tracks them without saying so."""
+"""In a welcome: the node tracks jobs, and knows ``extend`` in a renewal."""
 MESSAGE_CHARS_MAX: Final = 400
 RESULT_BYTES_MAX: Final = 65_536
 PROGRESS_BYTES_MAX: Final = 4096

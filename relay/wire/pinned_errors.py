@@ -11,11 +11,9 @@ from typing import Final
 
 from relay import errors
 from relay.wire.contracts import ALL_BUSY, ALL_DECLINED, OTHER_POLICY
-from relay.wire.names import RESERVED
 
 NOT_SEATED: Final = "this session is not in {room}"
 TUNNEL_TAKEN_OVER: Final = "another client of this user has taken the name"
-UNKNOWN_OPERATION: Final = "no such operation"
 UNKNOWN_QUEUE_COMMAND: Final = "op must be one of"
 SESSION_NOT_HERE: Final = "the session is not here"
 SESSION_OVERTAKEN: Final = "the session has gone on over a later connection"
@@ -32,11 +30,6 @@ def is_not_seated(error: errors.RelayError, room: str) -> bool:
     return str(error) == NOT_SEATED.format(room=room)
 
 
-def is_reserved_name(error: errors.RelayError) -> bool:
-    """Return whether a node has refused a name because it begins with ``$``."""
-    return RESERVED in str(error)
-
-
 def is_tunnel_taken_over(error: errors.RelayError) -> bool:
     """Return whether another client of the same user has taken a tunnel's name."""
     return str(error) == TUNNEL_TAKEN_OVER
@@ -45,11 +38,6 @@ def is_tunnel_taken_over(error: errors.RelayError) -> bool:
 def is_logout(error: errors.RelayError) -> bool:
     """Return whether a token was refused because of its user's logout, rather than a revocation of its own."""
     return isinstance(error, errors.Unauthenticated) and (TOKENS_REVOKED in str(error) or LOGGED_OUT in str(error))
-
-
-def is_unknown_operation(error: errors.RelayError) -> bool:
-    """Return whether a node's HTTP API lacks the requested operation."""
-    return isinstance(error, errors.NotFound) and UNKNOWN_OPERATION in str(error)
 
 
 # --- between nodes ----------------------------------------------------------------------------------------------------

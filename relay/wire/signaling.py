@@ -35,7 +35,7 @@ TUNNEL_SERVICE: Final = "tunnel"
 SERVICE_KEY_PREFIX: Final = "service:"
 """Starts the key of a ``$direct.rejoin`` that restores no call, but looks up the provider of a service.
 
-Every node since 0.4 passes that request to all of a user's clients, and no client shows it to its application.
+The node passes that request to all of a user's clients, and no client shows it to its application.
 """
 SKIPPED_SESSIONS_MAX: Final = 16
 """The maximum number of sessions that a caller can exclude from an invitation."""

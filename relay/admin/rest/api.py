@@ -41,7 +41,6 @@ from relay.http.site import Route, ShortcutRoute
 from relay.http.sse import ServerSentEvent, events
 from relay.http.static_memory import file
 from relay.wire.map_keys import UNCHECKED_BYTES_MAX, check_msgpack_keys
-from relay.wire.pinned_errors import UNKNOWN_OPERATION
 
 PREFIX: Final = "/api/v1/"
 SHORTHAND_FIELDS: Final = {PUBLISH.name: "channel", CALL.name: "name"}
@@ -216,7 +215,7 @@ class RestApi:
         name = request.path.removeprefix(PREFIX)
         suggestions = difflib.get_close_matches(name, OPERATIONS, 1)
         hint = f"did you mean {PREFIX}{suggestions[0]}?" if suggestions else f"see {PREFIX}openapi.json"
-        raise HttpError(404, f"there is {UNKNOWN_OPERATION}; {hint}")
+        raise HttpError(404, f"there is no such operation; {hint}")
 
 
 async def _to_events(replies: AsyncGenerator[Reply, None]) -> AsyncGenerator[ServerSentEvent, None]:

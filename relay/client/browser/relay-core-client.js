@@ -411,7 +411,7 @@ export class Client extends EventTarget {
     };
     const greet = async (socket) => {
       const features = ["resume", "renew", "jobs", "bind"];
-      if (this.welcome?.features?.includes("bind")) features.push("await_bind");
+      if (this.welcome) features.push("await_bind");
       const body = { version: "1.0", features, client: "relay.js/1", user, device, realm, password, info };
       try {
         this._tokenFailure ??= TOKEN_PENDING;

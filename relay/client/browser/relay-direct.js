@@ -157,7 +157,7 @@ export class Direct extends EventTarget {
   _interrupt() {
     if (this.closed || this._interruption || !this.relayed) return;
     if (!this._canRejoin) {
-      const text = "a session was lost, and the other client needs relay 0.4 to continue";
+      const text = "a session was lost, and the other client cannot rejoin a conversation";
       this._unreachable(failure(CODES.connectionClosed, text));
       return;
     }
@@ -238,7 +238,7 @@ export class Direct extends EventTarget {
     if (this._lastReport === `${path} ${reason}`) return;
     this._lastReport = `${path} ${reason}`;
     this.client.call("$direct.path", { call: this.call, path, reason }).catch(() => {
-      // A node before 0.5 has no such procedure, and the conversation does not depend on it.
+      // The conversation does not depend on the report.
     });
   }
 
@@ -618,18 +618,6 @@ export class Directs extends Map {
     if (!keepsApplication) this._application = null; // A page may rely on this to stop admitting callers.
     this._fileReceiver = { handler, accept: () => true };
     this.client.own.set("$direct.ring", (ring, call) => this._acceptInvitation(ring, call));
-  }
-
-  /** Resolves with the ID of the session in which a user receives files. */
-  async findFileReceiver(user, device) {
-    const call = crypto.randomUUID();
-    try {
-      return (await this.client.call("$direct.rejoin", { call, key: FILE_SERVICE_KEY, user, device })).session;
-    } finally {
-      this.client.call("$direct.end", call).catch(() => {
-        // A node before 0.8 has set up a call. It also ends with the session.
-      });
-    }
   }
 
   async _acceptInvitation(ring, call) {

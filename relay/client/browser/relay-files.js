@@ -156,18 +156,11 @@ function peerOf(client, user, device, wantsDirect) {
     Promise.resolve(calling).then((each) => each && each.close());
     direct = calling = undefined;
   };
-  const invite = async (skip) => {
-    const found = await call({ user, device, skip });
-    if (!found || !skip.includes(found.session)) return found;
-    found.close(); // A node before 0.8 ignores `skip`, and looks nothing up.
-    const lookup = (await client._conversations()).findFileReceiver(user, device);
-    return lookup.then((receiver) => call({ session: receiver }), () => undefined);
-  };
   // Another of the user's programs may accept the invitation. The next one then skips it.
   const offerByInvitation = async (ask) => {
     const skip = [];
     while (skip.length <= SKIPPED_SESSIONS_MAX) {
-      calling = invite(skip);
+      calling = call({ user, device, skip });
       const found = await calling;
       if (!found) break;
       try {

@@ -13,22 +13,12 @@ const FINAL_STATES = ["done", "dead", "cancelled", "gone"];
 const POLL_MS = 1000;
 const TIMEOUT_MS = 8000;
 const BAD_BODY = 14;
-const DENIED = 21;
-const UNAVAILABLE = 43;
 
 async function presentHandle(client, request, options) {
   if (typeof request.handle !== "string") {
     throw new RequestError("this is not a job's handle; enqueue the job with `track`", BAD_BODY, false, "not_done");
   }
-  try {
-    return (await client._request({ kind: "queue", name: "$job", body: request }, options)).body;
-  } catch (error) {
-    const isReservedName = error.code === DENIED && error.message.includes("reserved for the server");
-    if (!isReservedName || client.welcome?.features?.includes("jobs")) throw error;
-    // To an earlier version, the frame's name is that of a queue which nobody may manage.
-    const text = "this node runs a version of relay before 0.7; finish the upgrade first";
-    throw new RequestError(text, UNAVAILABLE, true, "not_done");
-  }
+  return (await client._request({ kind: "queue", name: "$job", body: request }, options)).body;
 }
 
 function statusOf({ state, progress = null, result = null, deliveries = 0, message }) {

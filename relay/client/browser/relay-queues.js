@@ -164,9 +164,7 @@ class Attempt {
     if (this.delivery.settled || hasLapsed || client.state === "closed") return;
     const needsRepeating = (this.progress || this.isCancellable) && performance.now() - this.reportedAt >= REPORT_MS;
     const isDue = this.progress !== this.reportedProgress || needsRepeating;
-    // A server without the feature "jobs" would take any report for a renewal.
-    const feature = this.mayRenew() ? "renew" : "jobs";
-    if (isDue && client.state === "open" && client.welcome.features?.includes(feature)) {
+    if (isDue && client.state === "open") {
       try {
         await this.report();
       } catch (error) {
@@ -269,9 +267,6 @@ class Delivery {
   /** Renews the lease. This is automatic while the handler runs; call it for messages that you settle later. */
   async renew() {
     const { client, generation } = this._consumer;
-    if (!client.welcome?.features?.includes("renew")) {
-      throw new RequestError("the server does not renew leases", 12, false, "not_done");
-    }
     const lost = this._generation !== generation;
     const reply = lost ? null : await client._request({ kind: "renew", name: this.queue, offset: this.offset });
     if (lost || reply.body?.missing) throw new RequestError("this consumer no longer holds the message", 35, false, "not_done");
@@ -428,7 +423,7 @@ const defineConsumer = (Interest) => class Consumer extends Interest {
         .filter((each) => each._busy && each._generation === generation && this.mayRenew(each))
         .filter((each) => now - each._since > leaseMs * 0.3)
         .map(({ offset }) => offset);
-      if (offsets.length && client.state === "open" && client.welcome.features?.includes("renew")) {
+      if (offsets.length && client.state === "open") {
         // This bypasses keptMax. Renewals cannot pile up, because none is sent without a connection.
         client._transmit({ kind: "renew", name: this.queue, body: { offsets } }, true);
         for (const offset of offsets) this.held.get(offset)._until = now + leaseMs;

@@ -47,8 +47,8 @@ class KeyWatch(Watch[T]):
     A reply names the revision at which a new call must start. If the reply ended in the middle of a revision, the new
     call repeats that revision from its beginning. The watch therefore counts the changes that it has of that revision.
 
-    The first reply of a call names the store's epoch, which changes if its revisions have started again. Nodes before
-    version 1.0 name none, so the watch also checks that the store is not behind it.
+    The first reply of a call names the store's epoch, which changes if its revisions have started again. A store that
+    was restored without relay's commands keeps its epoch, so the watch also checks that the store is not behind it.
 
     Args:
         convert: Turns a change into the item to deliver.

@@ -16,17 +16,16 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from relay.client.direct.conversation import Direct
 from relay.client.direct.hole_punch import HolePunchPath
 from relay.client.direct.interfaces import DirectPath, PathOwner
-from relay.client.direct.relayed_path import request_from_node
 from relay.client.direct.sequencing import BinaryEncoding, FrameEncoding, TextEncoding
 from relay.client.direct.signaling import NodeSignaling
 from relay.client.direct.webrtc import WebRtcPath
 from relay.client.driver import Driver
-from relay.client.events import Call, Event, compose
+from relay.client.events import Call, Event
 from relay.client.protocol.incoming_calls import LocalRoute
 from relay.client.subscriptions import Registration
 from relay.errors import ConfigError, Conflict, Gone, NoReceiver, Refused, RelayError, RemoteProtocolError
 from relay.util.bounded_table import BoundedTable
-from relay.wire import handshake, kinds
+from relay.wire import handshake
 from relay.wire.signaling import _LOST, _REJOIN, _REJOIN_WAY, PUNCH, CallAccepted, CallInvite, service_key
 
 if TYPE_CHECKING:
@@ -93,11 +92,7 @@ class ConversationManager:
         """Return the ID of the session that offers this user the service ``key``, or raise ``NoReceiver``."""
         call_id = self._driver.runtime.random_bytes(16).hex()
         lookup = {"call": call_id, "key": key, "user": user, "device": device}
-        try:
-            reply = await self._call_node(_REJOIN, lookup, timeout_s=timeout_s)
-        finally:
-            # A node before 0.8 sets up a call, even if its reply arrives too late.
-            request_from_node(self._driver, compose(kinds.PULL, "$direct.end", call_id, {}))
+        reply = await self._call_node(_REJOIN, lookup, timeout_s=timeout_s)
         return handshake.read(reply.message, CallInvite).session
 
     def take(self, handler: Callable[[Direct], Any], accept: Callable[[CallInvite], Any] | None) -> Callable[[], None]:

@@ -88,7 +88,7 @@ class PathSelector:
 
     Args:
         make: A factory for direct path attempts. It is None if only the relayed path can be used.
-        _rejoiner: None if the other client is too old to rejoin a call.
+        _rejoiner: None if the other client cannot rejoin a call.
 
     Attributes:
         attempts: The results of recent attempts.
@@ -254,7 +254,7 @@ class PathSelector:
     # --- internals --------------------------------------------------------------------------------------------------
 
     def _report_path(self) -> None:
-        """Tell the node which path is in use, if that has changed. A node before 0.5 refuses, which does no harm."""
+        """Tell the node which path is in use, if that has changed."""
         self._timers.after("report", _REPORT_S, self._report_path)
         if not self.can_relay or self._is_interrupted or self._driver.core.link.state != "ready":
             return
@@ -299,7 +299,7 @@ class PathSelector:
         if self._is_interrupted or not self.can_relay:
             return
         if self._rejoiner is None:
-            self.unreachable(ConnectionClosed("a session was lost, and the other client needs relay 0.4 to continue"))
+            self.unreachable(ConnectionClosed("a session was lost, and the other client cannot rejoin a conversation"))
             return
         self._is_interrupted = True
         self.node.clear()

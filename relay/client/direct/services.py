@@ -1,10 +1,8 @@
 """Opens a conversation with the client that offers one of relay's own services: a forwarded port, or receiving files.
 
 An application that accepts every invitation also accepts those for a service. The node therefore looks up the provider
-before it invites anybody. If the node or the provider is too old for that, any client may accept. So the caller checks
-who has answered, and invites again without that session.
-
-The service is therefore found if at least two of the caller, the nodes and the provider have the lookup.
+before it invites anybody. If no provider answers in time, any client may accept. So the caller checks who has answered,
+and invites again without that session.
 """
 
 from __future__ import annotations
@@ -50,14 +48,6 @@ async def reach_service(
     conversations = client._conversations
     while len(skipped) <= SKIPPED_SESSIONS_MAX:
         direct = await conversations.call({"user": user, "device": device, "info": info, "skip": skipped}, RING_S)
-        if direct.session in skipped:  # A node before 0.8 ignores ``skip``, and looks nothing up.
-            direct.abort()
-            try:
-                session = await conversations.find_provider(user, service_key(info), device=device)
-            except errors.NoReceiver:
-                break
-            direct = await conversations.call({"session": session, "info": info}, RING_S)
-
         result = None
         try:
             result = await start(direct)

@@ -89,7 +89,7 @@ class NodeSignaling:
             return False
         try:
             reply = await self._call_node("$direct.verify", {"call": self.call_id, "host": host, "proof": proof})
-        except RelayError:  # The node is unreachable or older than 0.4. The attempt continues without guessing.
+        except RelayError:  # The node is unreachable. The attempt continues without guessing.
             return False
         return reply.value is True
 

@@ -184,7 +184,6 @@ class ClientConnection:
         if self._resume_key is not None and resume_buffer is not None:
             resume = handshake.Resume(*self._resume_key, resume_buffer.received)
 
-        knows_previous_user = self.welcome is not None and handshake.BIND_FEATURE in self.welcome.features
         supported = (
             ("resume", options.resume),
             ("renew", True),
@@ -192,7 +191,7 @@ class ClientConnection:
             ("operate", options.operates),
             (handshake.STOP_NOTICE_FEATURE, options.stop_notice),
             (handshake.BIND_FEATURE, True),
-            (handshake.AWAIT_BIND_FEATURE, knows_previous_user),
+            (handshake.AWAIT_BIND_FEATURE, self.welcome is not None),
         )
         hello = handshake.Hello(
             realm=identity.realm,

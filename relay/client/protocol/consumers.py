@@ -24,7 +24,6 @@ from relay.client.protocol.requests import SESSION_ENDED, Request, Requests, out
 from relay.errors import BadBody, ConfigError, ConnectionClosed, DeadlineExceeded, NotFound, RelayError, Unavailable
 from relay.util.cycles import copy_error
 from relay.wire import handshake, kinds
-from relay.wire.job_tracking import JOBS_FEATURE
 from relay.wire.message import Fields, Message
 
 CONSUME_AGAIN_S: Final = 1.0
@@ -67,16 +66,11 @@ class Consumers:
         self.outlasts_outages = False
         """Whether a new consumer counts as started while its queue is unavailable, and keeps trying."""
         self.busy = 0
-        self.renews = False
-        """Whether the server supports lease renewal."""
-        self.has_jobs_feature = False
 
-    def welcomed(self, features: tuple[str, ...]) -> None:
-        """Begin a new generation, and record which features the server supports, at the start of a new session."""
+    def welcomed(self) -> None:
+        """Begin a new generation at the start of a new session."""
         for entry in self._settling:
             entry.generation += 1
-        self.renews = "renew" in features
-        self.has_jobs_feature = JOBS_FEATURE in features
 
     def join(self, queue: str, listener: Any, fields: Fields, now: float) -> ConsumerState:
         """Start consuming. Raises ``ConfigError`` if ``queue`` already has a consumer here, or ``ConnectionClosed``."""

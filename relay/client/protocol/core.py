@@ -226,7 +226,7 @@ class ClientCore:
         """
         self._refresh_due = False
         self.calls.revoke_all()
-        self.consumers.welcomed(welcome.features)
+        self.consumers.welcomed()
         self.positions.fresh(welcome.session, now)
         to_resend = self.requests.renewed(now)
         self.outbound.wait_for_user()

@@ -11,12 +11,11 @@ from relay.client.transports.websocket import Framing, WebSocketFraming
 from relay.wire import kinds, websocket
 from relay.wire.message import Message
 from relay.wire.tunnels._websocket import MESSAGE_BYTES_MAX, SUBPROTOCOL, split_into_messages
-from relay.wire.tunnels.messages import Lease
 
 
-def carrier_framing(address: Address, lease: Lease, hello: bytes, options: ClientOptions) -> Framing | None:
+def carrier_framing(address: Address, hello: bytes, options: ClientOptions) -> Framing | None:
     """Return a framing that sends ``hello`` after its own handshake, or None if the bytes are sent as they are."""
-    if address.websocket and lease.websocket:
+    if address.websocket:
         return RawWebSocketFraming(address, hello)
     if address.key:
         from relay.client.transports.secure import SecureFraming  # Lazy: it imports cryptography.

@@ -89,8 +89,7 @@ class ForwardPeer:
             if was_reachable:
                 await asyncio.sleep(WATCH_S)
             else:
-                # Unlike invitations, lookups do not disturb the user's other programs. A provider before 0.8 does not
-                # answer them, and is found by the next connection.
+                # Unlike invitations, lookups do not disturb the user's other programs.
                 self._reached.clear()
                 await race(wait_for_provider(self._client, self.forward.user, self._info), self._reached.wait())
 

@@ -49,7 +49,7 @@ class ClientMuxSession:
 
         self.cut()
         hello = HELLO.pack(PREFACE, self.lease.ticket.encode(), self.mux.received)
-        framing = carrier_framing(address, self.lease, hello, self._options)
+        framing = carrier_framing(address, hello, self._options)
         connection = self._connection = _MuxConnection(self.mux, hello, address, framing)
         loop = asyncio.get_running_loop()
         tls = self._options.tls
@@ -135,9 +135,7 @@ class _MuxConnection(asyncio.Protocol):
             if self._partial_welcome is None:
                 self._mux.pipe.detach()
         if not self.handshake_done.is_set():
-            self.refusal = reason or Unavailable(
-                f"{self._address} rejected the tunnel connection; behind an HTTP proxy, nodes need version 0.4"
-            )
+            self.refusal = reason or Unavailable(f"{self._address} rejected the tunnel connection")
         self.handshake_done.set()
         self.lost.set()
 

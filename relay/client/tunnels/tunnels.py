@@ -33,7 +33,6 @@ from relay.util.backoff import Backoff
 from relay.util.cycles import copy_error
 from relay.wire.tunnels.frames import StreamOpenInfo
 from relay.wire.tunnels.messages import (
-    PASSWORDS_UNSUPPORTED,
     PREFIX,
     Lease,
     OpenTunnelCommand,
@@ -291,14 +290,8 @@ class Tunnels:
 
     async def _request_tunnel(self, tunnel: Tunnel) -> Event:
         request = {"number": tunnel.number, "wanted": tunnel.wanted}
-        if not tunnel.wanted.hashed_password:
-            return await self._client.call(f"{PREFIX}.open", request)
-
-        # Asking for the node's version first would not do, because a reconnection can take the call to another node.
-        try:
-            return await self._client.call(f"{PREFIX}.open_protected", request)
-        except errors.NoProvider:
-            raise errors.Unsupported(PASSWORDS_UNSUPPORTED) from None
+        procedure = "open_protected" if tunnel.wanted.hashed_password else "open"
+        return await self._client.call(f"{PREFIX}.{procedure}", request)
 
     async def _open_udp_flows(
         self, tunnel: Tunnel, mux_session: ClientMuxSession, host: str, granted: TunnelGrant

@@ -338,7 +338,7 @@ class KeyValueProcedures:
         majority, or has lost Redis.
 
         Args:
-            require_leader: Has no effect. Released clients send it.
+            require_leader: Has no effect. The Python client of 1.1.0 sends it.
         """
         await self._keys.wait_for_import()
         try:

@@ -21,7 +21,6 @@ def parse_arguments():
     parser.add_argument("--no-resumption", action="store_true", help="set the nodes' resume window to 0")
     parser.add_argument("--restarts", type=float, help="the share of sequences with one; 0.1, or 1 on three nodes")
     parser.add_argument("--sources", type=Path, default=CURRENT_SOURCES, help="take the clients from this checkout")
-    parser.add_argument("--python", type=Path, help="run the nodes of this interpreter's installation")
     parser.add_argument("--patience", type=float, default=PATIENCE_S, help="the seconds allowed for convergence")
     parser.add_argument("--concurrency", type=int, default=CONCURRENCY, help="how many sequences run at once")
     parser.add_argument("--shrink", action="store_true", help="simplify one failure of each kind")
@@ -67,7 +66,6 @@ async def run(options):
         options.clients,
         node_count=options.nodes,
         resumes=not options.no_resumption,
-        python=options.python and str(options.python.absolute()),
         sources=options.sources.resolve(),
         patience_s=options.patience,
         concurrency=options.concurrency,

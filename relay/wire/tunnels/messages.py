@@ -45,8 +45,7 @@ class TunnelRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         host_header: The ``Host`` header that the service of an HTTP tunnel gets, or '' for the public host. A
             ``Location`` that names it is rewritten to the public host.
         rewrite_responses: Whether to rewrite the service's cookies too, and its redirects to any port of that host.
-        hashed_password: The ``hash_password`` of the password that visitors of an HTTP tunnel must give, or ''. Older
-            nodes ignore this field, so send it only to ``$tunnel.open_protected``, which they lack.
+        hashed_password: The ``hash_password`` of the password that visitors of an HTTP tunnel must give, or ''.
     """
 
     kind: Kind
@@ -63,7 +62,7 @@ class TunnelRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     announced: bool = False
     host_header: Annotated[str, Meta(max_length=255, pattern=r"^[A-Za-z0-9._:\[\]-]*\Z")] = ""
     rewrite_responses: bool = False
-    # The traces of all versions mask a field whose name ends in "password".
+    # Traces mask a field whose name ends in "password".
     hashed_password: Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?(?!\n)$")] = ""
 
     def __repr__(self) -> str:
@@ -115,7 +114,7 @@ class Lease(msgspec.Struct, frozen=True):
         ticket: The credential that the client presents whenever it connects.
         away_s: How long the carrier survives while disconnected.
         tunnels: The numbers of the open tunnels.
-        websocket: Whether the node accepts the carrier inside a WebSocket, which versions before 0.4 do not.
+        websocket: Whether the node accepts the carrier inside a WebSocket. It always does.
     """
 
     ticket: str

@@ -18,10 +18,9 @@ from relay.test.interop.client.behaviour.harness import SECRET, sign
 from relay.test.support.doubts import DoubtCase, Program, node_down, sample_with
 from relay.test.support.faults.lossy_tcp_proxy import Balancer
 from relay.test.support.polling import until, when_available
-from relay.test.support.releases import previous_python
 from relay.test.support.requirements import require
 from relay.test.support.servers.cluster_processes import cluster
-from relay.test.support.servers.node_process import NodeProcess, inherited, twistd_command
+from relay.test.support.servers.node_process import NodeProcess, inherited
 from relay.test.support.servers.redis_process import RedisProcess
 
 PATTERN = "sensors.*"
@@ -166,27 +165,6 @@ class FaultTests(ViewCase):
         await self.until_shown({"kept": 1, "lost": 1}, is_current=False)
         redis.start()
         await self.until_shown({"kept": 1})
-
-    async def test_node_of_version_1_0_is_polled_until_it_is_upgraded(self):
-        require("history")
-        site = self.start(NodeProcess())
-        old = NodeProcess()
-        old.config["listeners"][0]["websocket"] = {"origins": [site.page.removesuffix("/")]}
-        inside = old.inside
-        old.inside = lambda _: twistd_command(old.file, previous_python("43d07bcbd"))
-        self.start(old)
-        writer = await self.connect(old)
-        await retain(writer, MORE_THAN_A_PAGE | {"removed": 1})
-        self.start_viewers(old, site=site)
-        await self.until_shown(MORE_THAN_A_PAGE | {"removed": 1}, is_current=False)
-        self.assert_reason("earlier version")
-
-        await retain(writer, {"removed": b""})
-        await self.until_shown(MORE_THAN_A_PAGE, is_current=False)
-        self.assert_last_reported("removed")
-        with node_down(old, signal.SIGTERM):
-            old.inside = inside
-        await self.until_shown(MORE_THAN_A_PAGE)
 
 
 class AccessTests(ViewCase):

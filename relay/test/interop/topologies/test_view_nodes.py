@@ -13,11 +13,10 @@ from relay.errors import Denied
 from relay.test.support.fixtures.redis_acls import ACL_1_0, LOGIN
 from relay.test.support.fixtures.token import SECRET, sign
 from relay.test.support.polling import until, when_available
-from relay.test.support.releases import previous_python
 from relay.test.support.requirements import require
 from relay.test.support.scenarios.workers import WORKERS, connect_to_each_worker
 from relay.test.support.servers.cluster_processes import cluster
-from relay.test.support.servers.node_process import NodeProcess, running, twistd_command
+from relay.test.support.servers.node_process import NodeProcess, running
 from relay.test.support.servers.redis_cluster import RedisClusterProcesses
 from relay.test.support.servers.redis_process import RedisProcess
 
@@ -169,28 +168,5 @@ class RedisTests(SynchronousTestCase):
             async with await connect(node.tcp) as client:
                 view = await client.last_values_view("*.*")
                 self.assertIn("share no store", view.stale_reason)
-
-        asyncio.run(scenario())
-
-    def test_views_beside_a_node_of_version_1_0_are_right_but_not_current(self):
-        require("history")
-        redis = self.start(RedisProcess())
-        old = self.node_on(redis)
-        old.inside = lambda _: twistd_command(old.file, previous_python("43d07bcbd"))
-        self.start(old)
-        new = self.start(self.node_on(redis))
-
-        async def scenario():
-            async with await connect(old.tcp) as old_client, await connect(new.tcp) as new_client:
-                await retain(old_client, {"plain.removed": 1})
-                views = [await client.last_values_view("*.*") for client in (old_client, new_client)]
-                await retain(old_client, {"plain.removed": b"", "plain.added": 1})
-                for view in views:
-                    await until_shown(view, {"plain.added": 1}, is_current=False)
-                    self.assertIn("earlier version", view.stale_reason)
-
-                await old_client.close()
-                await asyncio.to_thread(old.stop)
-                await until_shown(views[1], {"plain.added": 1})
 
         asyncio.run(scenario())

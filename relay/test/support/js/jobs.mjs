@@ -38,13 +38,6 @@ leaving.close();
 const repeated = await new Promise((resolve) => queues.consume("quick.closed", resolve));
 assert.deepEqual([unfinished.signal.aborted, repeated.deliveries], [false, 2]);
 
-// Only an earlier version's own refusal is taken for one.
-const RESERVED = "names that begin with $ are reserved for the server";
-for (const [features, message, code] of [[[], "suspended", 21], [["jobs"], RESERVED, 21], [[], RESERVED, 43]]) {
-  const refusing = { welcome: { features }, _request: () => Promise.reject(Object.assign(new Error(message), { code: 21 })) };
-  await assert.rejects(jobStatus(refusing, "handle"), { code });
-}
-
 // A follower sees the progress, and then the result.
 const seen = new EventTarget();
 const exported = await runOneJob("quick.export", async (job) => {

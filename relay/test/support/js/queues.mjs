@@ -41,12 +41,11 @@ const extended = await new Promise((resolve) => queues.consume("quick.extended",
 const copy = { ...Object.assign(extended, additions) };
 for (const name in additions) assert.equal(copy[name], additions[name]);
 
-// A job that outlasts its lease never runs twice concurrently, whether or not the server renews leases. Nor does a job
-// run again if the session is lost while it is running, even if it finishes before it is redelivered.
+// A job that outlasts its lease never runs twice concurrently. Nor does a job run again if the session is lost while it
+// is running, even if it finishes before it is redelivered.
 const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
-for (const queue of ["patient.new", "patient.old", "patient.lost"]) {
+for (const queue of ["patient.new", "patient.lost"]) {
   const worker = await connect(url, { user: "eve", backoffMinMs: 10 });
-  if (queue === "patient.old") worker.welcome.features = ["resume"];
   const begun = [];
   const stolen = [];
   await new Queues(worker).consume(queue, async (delivery) => {

@@ -221,30 +221,24 @@ def _note(offsets: list[int], delivery: Delivery) -> None:
 
 @Scenarios.add
 async def a_long_job_is_begun_once(shell: Shell) -> None:
-    """A job that outlasts its lease never runs twice concurrently.
-
-    The lease is renewed or, if the server cannot renew it, the client recognizes the redelivery.
-    """
+    """A job that outlasts its lease never runs twice concurrently."""
     other = await shell.connect(shell.url())
-    for renews in (True, False):
-        client = await shell.connect(shell.url())
-        client._core.consumers.renews = renews
-        queue = f"patient.{renews}"
-        begun: list[int] = []
-        stolen: list[int] = []
+    client = await shell.connect(shell.url())
+    queue = "patient.long"
+    begun: list[int] = []
+    stolen: list[int] = []
 
-        async def work(delivery: Delivery, begun: list[int] = begun) -> None:
-            begun.append(delivery.deliveries)
-            await later(other, 2.5 * LEASE_S)
+    async def work(delivery: Delivery) -> None:
+        begun.append(delivery.deliveries)
+        await later(other, 2.5 * LEASE_S)
 
-        await client.consume(queue, work, lease_s=LEASE_S)
-        await client.enqueue(queue, "job")
-        if renews:
-            while not begun:
-                await client.queue(queue, "info")
-            await other.consume(queue, partial(_note, stolen))
-        await until_empty(client, queue)
-        Check.equal((begun, stolen), ([1], []))
+    await client.consume(queue, work, lease_s=LEASE_S)
+    await client.enqueue(queue, "job")
+    while not begun:
+        await client.queue(queue, "info")
+    await other.consume(queue, partial(_note, stolen))
+    await until_empty(client, queue)
+    Check.equal((begun, stolen), ([1], []))
 
 
 @Scenarios.add

@@ -147,7 +147,7 @@ class AssignedUserTests(OutageCase):
         self.assertEqual(self.seen, [("ann", "unsent")] * 2)
 
 
-class EarlierPeerTests(SynchronousTestCase):
+class MissingFeatureTests(SynchronousTestCase):
     def setUp(self):
         self.core = Core()
         self.guest = FakeClient(self.core)
@@ -163,11 +163,6 @@ class EarlierPeerTests(SynchronousTestCase):
             features=["resume", "bind"], resume=handshake.Resume(self.welcome.session, self.welcome.secret, 0)
         )
         self.assertEqual([message.body for message in returning.receive(kinds.BIND)], [b'{"user":"ann"}'])
-
-    def test_client_that_was_not_told_its_user_does_not_wait_for_the_next(self):
-        bench = ClientHarness().start()
-        bench.lose()
-        self.assertNotIn("await_bind", bench.reconnect().features)
 
     def test_resume_on_a_node_without_the_feature_ends_the_wait(self):
         bench = ClientHarness().start(features=("resume", "bind"))

@@ -285,12 +285,6 @@ class CheckTests(ReportCase):
 
 
 class RefusalTests(ReportCase):
-    def test_refusal_by_a_node_that_announces_jobs_is_never_reinterpreted(self):
-        self.guard.refusal = "names that begin with $ are reserved for the server"
-        self.assertRaises(Denied, self.wait, anext(self.connect_outside().follow_job(self.handle)))
-
-    def test_refusal_by_a_node_that_announces_nothing_arrives(self):
+    def test_refusal_ends_the_following(self):
         self.guard.refusal = "your account is suspended"
-        follower = self.connect_outside()
-        follower._core.consumers.welcomed(("renew",))
-        self.assertRaises(Denied, self.wait, follower.job_status(self.handle))
+        self.assertRaises(Denied, self.wait, anext(self.connect_outside().follow_job(self.handle)))

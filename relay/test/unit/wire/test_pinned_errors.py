@@ -4,7 +4,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
 from relay.config._credentials import CREDENTIAL_KINDS
-from relay.wire import contracts, names, pinned_errors
+from relay.wire import contracts, pinned_errors
 
 CHALLENGE = "the session is connected; confirm that its client is still waiting at 12.5"
 
@@ -26,11 +26,6 @@ class ReleasedTextTests(SynchronousTestCase):
         text = "this session is not in game.a"
         self.assert_pinned(sent, text, lambda error: pinned_errors.is_not_seated(error, "game.a"), errors.NotFound)
 
-    def test_reserved_name(self):
-        """``relay-jobs.js`` compares the end of this text."""
-        text = "names that begin with $ are reserved for the server"
-        self.assert_pinned(names.RESERVED, text, pinned_errors.is_reserved_name, errors.Denied)
-
     def test_tunnel_taken_over(self):
         text = "another client of this user has taken the name"
         self.assert_pinned(pinned_errors.TUNNEL_TAKEN_OVER, text, pinned_errors.is_tunnel_taken_over, errors.Conflict)
@@ -41,10 +36,6 @@ class ReleasedTextTests(SynchronousTestCase):
         self.assert_pinned(pinned_errors.TOKENS_REVOKED, "tokens were revoked", matches, errors.Unauthenticated)
         self.assert_pinned(pinned_errors.LOGGED_OUT, "the user has logged out", matches, errors.Unauthenticated)
         self.assertFalse(matches(errors.Unauthenticated("the token was revoked")))
-
-    def test_unknown_operation(self):
-        text = "no such operation"
-        self.assert_pinned(pinned_errors.UNKNOWN_OPERATION, text, pinned_errors.is_unknown_operation, errors.NotFound)
 
     def test_unknown_queue_command(self):
         sent = pinned_errors.UNKNOWN_QUEUE_COMMAND

@@ -1,8 +1,8 @@
-// node driver.mjs MODULES [earlier]: drives the JavaScript client. driver.py describes the commands.
+// node driver.mjs MODULES: drives the JavaScript client. driver.py describes the commands.
 
 import { createInterface } from "node:readline";
 
-const [modules, isEarlierRelease] = process.argv.slice(2);
+const [modules] = process.argv.slice(2);
 const { Client, RelayError, SignedOut } = await import(`${modules}/relay.js`);
 const { Queues } = await import(`${modules}/relay-queues.js`);
 const { Rooms } = await import(`${modules}/relay-rooms.js`);
@@ -27,16 +27,6 @@ const JOB_ENDINGS = {
   release: (job) => job.nack({ counts: false }),
   renew: (job) => job.renew(),
 };
-
-/** Adds the event `close` after a failed handshake, which Node.js 20 leaves out and earlier releases wait for. */
-class StandardWebSocket extends WebSocket {
-  constructor(...parameters) {
-    super(...parameters);
-    const emitClose = () => setImmediate(() => this.dispatchEvent(new Event("close")));
-    this.addEventListener("error", emitClose);
-    this.addEventListener("open", () => this.removeEventListener("error", emitClose));
-  }
-}
 
 async function fetchToken(url) {
   const response = await fetch(url);
@@ -118,7 +108,6 @@ class Application {
   async connect(request) {
     const client = new Client({
       url: request.url,
-      WebSocket: isEarlierRelease ? StandardWebSocket : WebSocket,
       token: this.tokenOf(request),
       device: request.device,
       connectTimeoutMs: request.timeout_ms,

@@ -26,8 +26,7 @@ def driver_command(language, sources):
         return [sys.executable, "-P", HERE / "driver.py", EVENT_LOOPS[language]]
     if language == "javascript":
         modules = (sources / "relay" / "client" / "browser").as_uri()
-        command = [require("node"), "--experimental-websocket", "--no-warnings", HERE / "driver.mjs", modules]
-        return command if sources == CURRENT_SOURCES else [*command, "earlier"]
+        return [require("node"), "--experimental-websocket", "--no-warnings", HERE / "driver.mjs", modules]
 
     return [build_go_program("driver.go", sources)]
 

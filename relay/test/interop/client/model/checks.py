@@ -174,7 +174,7 @@ class Examination:
         possible = set()
         handles = [handle for handle in program.held("subscribe") if handle.name == channel]
         if handles and program.language in ("asyncio", "twisted"):
-            # The info of a listener that has left remains if the node refuses the update, and in earlier releases.
+            # The info of a listener that has left remains if the node refuses the update.
             others = [each for each in program.sent("subscribe") if each.name == channel and each not in handles]
             handles += [each for each in others if each.left_at > handles[0].tick]
         for handle in handles:

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import shutil
 from collections import defaultdict
 
 from relay import errors
@@ -10,7 +9,7 @@ from relay.client import ClientOptions, connect
 from relay.test.interop.client.behaviour.harness import ACTIONS, SECRET, sign
 from relay.test.interop.client.model import table
 from relay.test.support.servers.cluster_processes import ClusterProcesses
-from relay.test.support.servers.node_process import NodeProcess, twistd_command
+from relay.test.support.servers.node_process import NodeProcess
 
 FOREVER_S = 3000
 """Longer than any sequence, so that no timeout cleans up what a client has left behind."""
@@ -21,7 +20,12 @@ SETTINGS = {
     "timing": {"resume_window_s": FOREVER_S, "handshake_timeout_s": 120},
     "history": {"reads_per_session_max": 1000, "idempotency_window_s": FOREVER_S},
     "channels": [{"pattern": "round_trip"}, {"pattern": "**", "history": {"kind": "durable"}}],
-    "rooms": {"classes": ["table:Table"], "nodes_timeout_s": 30, "lost_s": 60, "rooms_per_session_max": 100},
+    "rooms": {
+        "classes": [f"{table.__name__}:Table"],
+        "nodes_timeout_s": 30,
+        "lost_s": 60,
+        "rooms_per_session_max": 100,
+    },
     "queues": [{"pattern": "**", "backoff_s_min": 0, "deliveries_max": 1000, "idempotency_s": FOREVER_S}],
 }
 
@@ -43,17 +47,13 @@ class Deployment:
         replies: For the argument of each call to the observer's procedures, the event that lets it reply.
     """
 
-    def __init__(self, node_count, python=None, resumes=True):
+    def __init__(self, node_count, resumes=True):
         self.resumes = resumes
         settings = SETTINGS if resumes else SETTINGS | {"timing": SETTINGS["timing"] | {"resume_window_s": 0}}
         if node_count == 1:
             self.nodes = [NodeProcess(settings)]
         else:
             self.nodes = list(ClusterProcesses(node_count, **settings).nodes.values())
-        for node in self.nodes:
-            shutil.copy(table.__file__, node.folder)
-            if python is not None:
-                node.inside = lambda _, node=node: twistd_command(node.file, python)
         self.replies = defaultdict(asyncio.Event)
 
     @property

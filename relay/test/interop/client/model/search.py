@@ -143,13 +143,12 @@ async def open_search(
     *,
     node_count=1,
     resumes=True,
-    python=None,
     sources=CURRENT_SOURCES,
     patience_s=PATIENCE_S,
     concurrency=CONCURRENCY,
 ):
-    """Yield a ``Search`` with the clients in ``sources``, and nodes from the installation of ``python``."""
+    """Yield a ``Search`` with the clients in ``sources``."""
     async with contextlib.AsyncExitStack() as stack:
         drivers = {each: await stack.enter_async_context(DriverProcess(each, sources)) for each in languages}
-        deployment = await stack.enter_async_context(Deployment(node_count, python, resumes))
+        deployment = await stack.enter_async_context(Deployment(node_count, resumes))
         yield Search(deployment, drivers, patience_s, concurrency)

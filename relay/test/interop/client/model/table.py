@@ -1,4 +1,4 @@
-"""The model's game room. The nodes load a copy of this file, because an earlier release does not have it."""
+"""The model's game room."""
 
 from relay.rooms import Room, backend_method
 
