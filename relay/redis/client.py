@@ -256,7 +256,6 @@ class RedisClient:
 
     def _primary_up(self, protocol: object) -> None:
         self._has_connected = True
-        self._scripts.uses_digests = True  # This server may have another ACL.
         self._on_connected()
 
     def _primary_down(self) -> None:

@@ -387,7 +387,7 @@ class RedisHistory:
 
     async def _read_step(self, query: HistoryQuery) -> tuple[HistoryResult, int]:
         now_ms = self._now_ms()
-        # Versions up to 0.5 let Redis expire channels without counting them, but never within one such period.
+        # Stored by relay 0.5: channels that Redis expires without counting them, but never within one such period.
         period = now_ms // (self._idle_ms + 1) << EXPIRY_PERIOD_SHIFT
         partition = self.partition(query.realm, query.channel)
         epoch, first, last, rows, retained, evicted, stopped_at, trimmed_ms = await self._evaluate(

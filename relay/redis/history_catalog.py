@@ -65,7 +65,7 @@ class RedisHistoryCatalog:
             try:
                 channels = await self.find_channels() if self._client.up else {}
             except Denied as error:
-                # Earlier versions did not need this permission, so the other channels must still be listed.
+                # SCAN is optional, so the channels of the other stores must still be listed.
                 if not self._has_logged_denial:
                     self._has_logged_denial = True
                     log.warn("{error}", error=str(error))

@@ -1,8 +1,9 @@
 """Finds the histories that have expired publications, even if nobody uses their channels any more.
 
-Each partition has an index of its channels by their next expiry. Versions up to 0.4 do not maintain it, and Redis may
-evict it, so a slow scan of all keys adds the channels that it lacks. The scan also removes the key expiries that
-versions up to 0.5 set. Any number of processes may do this at once.
+Each partition has an index of its channels by their next expiry. Redis may evict it, so a slow scan of all keys adds
+the channels that it lacks. Any number of processes may do this at once.
+
+Stored by relay 0.4: channels that are in no index. Stored by relay 0.5: keys with an expiry. The scan corrects both.
 
 A publication whose own ``ttl_ms`` has run out is hidden at once, but uses memory until the channel's older ones are
 gone.

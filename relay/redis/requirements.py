@@ -29,9 +29,11 @@ SPREAD_TAGS: Final = ("a", "b", "c", "d")
 LAST_SEEN: Final = ("ZADD KEY XX 0 member", "ZREMRANGEBYRANK KEY 0 0", "ZSCORE KEY member")
 HISTORIES: Final = (
     "EVAL return 1 KEY",
+    "EVALSHA unknown 1 KEY",
     "GET KEY",
     "SET KEY value XX",
     "DEL KEY",
+    "UNLINK KEY",
     "PEXPIRE KEY 1",
     "PERSIST KEY",
     "HGET KEY field",
@@ -78,7 +80,7 @@ PUBSUB: Final = ("PING", "PUBLISH KEY message", "SUBSCRIBE KEY", "UNSUBSCRIBE KE
 """These must follow all other trials, because a connection that fails to unsubscribe accepts no other commands."""
 PUBSUB_IN_CLUSTER: Final = ("SPUBLISH KEY message", "SSUBSCRIBE KEY", "SUNSUBSCRIBE KEY")
 READING_PASSWORDS: Final = ("GET KEY",)
-READING_MEMBERSHIPS: Final = ("EVAL return 1 KEY", "HGETALL KEY")
+READING_MEMBERSHIPS: Final = ("EVAL return 1 KEY", "EVALSHA unknown 1 KEY", "HGETALL KEY")
 WRITING_MEMBERSHIPS: Final = ("HSET KEY field value invalid", "HDEL KEY field")
 
 

@@ -24,7 +24,6 @@ from twisted.python.failure import Failure
 from txredisapi import ResponseError
 
 from relay.redis.connection import NotSent, Word
-from relay.redis.server_clock import is_forbidden
 
 WAITING_MAX: Final = 100_000
 """The number of commands that may wait for one key."""
@@ -40,14 +39,9 @@ class _Command(NamedTuple):
 
 
 class ScriptSender:
-    """Passes commands to ``send``, and replaces EVAL with EVALSHA once a script's text has been sent.
-
-    Attributes:
-        uses_digests: Whether EVALSHA is believed to be permitted. The ACL of relay 0.2 forbids it.
-    """
+    """Passes commands to ``send``, and replaces EVAL with EVALSHA once a script's text has been sent."""
 
     def __init__(self, send: Send) -> None:
-        self.uses_digests = True
         self._send = send
         self._digests: dict[Word, str] = {}
         """The digest of each script that has been sent. Scripts are constants, so there are few."""
@@ -96,7 +90,7 @@ class ScriptSender:
 
     def _find_digest(self, words: tuple[Word, ...]) -> str:
         """Return the digest by which a command can be sent, or "" if it must be sent as it is."""
-        if words[0] != "EVAL" or not self.uses_digests:
+        if words[0] != "EVAL":
             return ""
         script = words[1]
         digest = self._digests.get(script, "")
@@ -106,16 +100,9 @@ class ScriptSender:
         return digest
 
     def _digest_answered(self, reply: object, key: str, command: _Command) -> None:
-        if isinstance(reply, Failure) and self._needs_text(reply):
+        # After any other error, the script may have run in part.
+        if isinstance(reply, Failure) and reply.check(ResponseError) and reply.getErrorMessage().startswith("NOSCRIPT"):
             self._send(key, command.words, command.durable).chainDeferred(command.result)
         else:
             command.result.callback(reply)
         self._send_waiting(key)
-
-    def _needs_text(self, failure: Failure) -> bool:
-        """Return whether Redis has refused EVALSHA itself. After any other error, the script may have run in part."""
-        message = failure.getErrorMessage()
-        if is_forbidden(failure.value) and "evalsha" in message.lower():
-            self.uses_digests = False
-            return True
-        return bool(failure.check(ResponseError)) and message.startswith("NOSCRIPT")

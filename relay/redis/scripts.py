@@ -11,8 +11,8 @@ The scripts use these keys, in which NUL stands for a zero byte:
   - ``d``: the channel's score in ``due``.
   - ``tm``, ``td``, ``tl``: the latest time of any publication, the most by which a publication's time is before that of
     an earlier one, and the offset up to which both were measured.
-  - ``ku``: when its last idempotency key expires. Earlier versions do not update it.
-  - ``tt``: the latest time of any publication that the limits have removed. Earlier versions do not update it.
+  - ``ku``: when its last idempotency key expires.
+  - ``tt``: the latest time of any publication that the limits have removed.
 
 - The channel's key followed by ``NUL s`` is a stream of the publications, with their offsets as IDs. Each entry has the
   fields ``f`` (frame), ``t`` (time stored) and ``x`` (expiry).
@@ -22,7 +22,7 @@ The scripts use these keys, in which NUL stands for a zero byte:
   that the latest script saw. Its field ``base`` is added to every counter, and changes with the epoch suffix.
 - ``PREFIX:DATABASE:due`` is a sorted set of channels' keys, by the time at which the sweeper must visit them.
 - ``PREFIX:DATABASE:purged`` is a sorted set of the keys of the channels that were purged, or deleted as idle, by
-  the time of their latest publication. Earlier versions do not update it.
+  the time of their latest publication.
 - ``PREFIX:DATABASE:logins`` is a sorted set of the latest connections that may not call INFO.
 - ``PREFIX:DATABASE:lineage`` holds the replication ID that the Redis server had when these scripts first ran. A
   server gets a new replication ID whenever it restarts or is promoted to primary, so a mismatch reveals either event.
@@ -38,7 +38,7 @@ any command whose keys are not all present on one server. To trigger this check,
 therefore rejects the script, and ``RedisCluster`` retries it until the migration has finished.
 
 Times are Unix time in milliseconds, which the caller takes from ``RedisClock``. The last argument of every script is
-the result of ``RedisClient.replication_id``. The scripts must work with the ACL of relay 0.2, which has no TIME.
+the result of ``RedisClient.replication_id``.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ class ServerClock:
 
     def __init__(self) -> None:
         self.offset_s: float | None = None
-        # The ACL of relay 0.3 forbids TIME, and the predefined ACLs of managed services forbid INFO.
+        # Only the Redis store needs TIME, and the predefined ACLs of managed services forbid INFO.
         self._readers = [_read_time, _read_info]
 
     async def read(self, execute: Execute) -> None:

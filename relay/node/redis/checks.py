@@ -35,7 +35,7 @@ NO_INFO: Final = (
 )
 NO_TIME: Final = "Redis does not tell its time, so this node's clock decides expiry; add +time to relay's ACL user"
 NO_SCAN: Final = (
-    "Redis does not permit SCAN, so relay cannot list the histories, or delete what earlier versions left to expire; "
+    "Redis does not permit SCAN, so relay cannot list the histories, or find those that its index has lost; "
     "add +scan to relay's ACL user"
 )
 
@@ -102,7 +102,7 @@ class RedisCheck:
             )
 
     async def _find_warnings(self, primary: RedisConnection) -> list[str]:
-        """Describe what relay can do without. The ACLs of earlier versions lack some of it."""
+        """Describe what relay can do without."""
         if not self._has_histories:
             return []
         warnings = list(describe_risks(primary.info)) if self._has_store else []

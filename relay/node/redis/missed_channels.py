@@ -78,7 +78,7 @@ class MissedChannels:
                     while subscriber.backlog >= BACKLOG_MAX:
                         await deferLater(self._hub.clock, RETRY_S)
             except Denied as error:
-                # Version 0.3 did not need this permission. The gaps stay open instead.
+                # SCAN is optional. Without it, the gaps stay open.
                 self._is_scan_denied = True
                 log.warn("new channels under a pattern catch up only with their next event: {error}", error=str(error))
                 return
@@ -127,7 +127,7 @@ class MissedChannels:
         self._report_to_pattern_subscribers(sessions, may_discard=False)
 
     def check_first_page(self, key: ChannelKey, page: HistoryResult) -> None:
-        """Report a loss if the channel's limits have removed publications that were missed, or may have."""
+        """Report a loss if the channel's limits have removed publications that were missed."""
         _, name = key
         history = self._hub.channel_rule(name).history
         subscribed_ms = self.subscribed_since_ms(key)
@@ -136,10 +136,7 @@ class MissedChannels:
         if history.messages_max == 1 and page.publications:
             return  # A history of one publication is always full, and its subscribers need only the latest.
 
-        # Nodes of version 0.4 do not record what they trim, so it also counts if missed publications fill the history.
-        has_only_missed = bool(page.publications) and page.publications[0].offset == page.first
-        is_full = 0 < history.messages_max <= page.last - page.first + 1
-        if page.trimmed_ms >= subscribed_ms or (has_only_missed and is_full):
+        if page.trimmed_ms >= subscribed_ms:
             for session in self._sessions_of(key):
                 if name in session.subscriptions:
                     # Its protocol may not show offsets, so the operator is told.

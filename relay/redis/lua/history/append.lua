@@ -76,7 +76,7 @@ local function append(realm, channel, first, last, now, expires, cm, bm, am, slo
   state.td = math.max(state.td, state.tm - now)
   state.has_changed = true
   local first_offset = state.l + 1
-  -- Half a millisecond marks a last value. Earlier versions, whose format has no such flag, round it away.
+  -- Half a millisecond marks a last value.
   local header = struct.pack('>ddHHH', retained and now + 0.5 or now, expires, #realm, #channel, #epoch)
     .. realm .. channel .. epoch
   local topic, start = ARGV[5] .. ':' .. realm .. '\0' .. channel, #broadcast + 1

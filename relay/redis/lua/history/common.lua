@@ -12,8 +12,8 @@ local function newest_login(login)
   return login
 end
 -- Return the epoch suffix that identifies this server's current term as primary. The replication ID changes with every
--- restart and promotion. Earlier versions of relay use the run ID, so a single server keeps using that until its
--- replication ID first changes, which lets both versions agree during an upgrade. `run` is empty in a cluster.
+-- restart and promotion. `run` is the run ID, and is empty in a cluster.
+-- Stored by relay 0.2: epochs end with the run ID, so a single server uses that until its replication ID first changes.
 -- If the caller could not identify the server, it is a question mark and the ID of the caller's login.
 local function lineage(run)
   local id, was_not_promoted = replication_id()
@@ -88,12 +88,8 @@ local function trim(state, now)
   end
   if state.count == 0 then state.trim_at = math.huge end
 end
--- Delete a channel's keys, and return whether it had any. The ACL of relay 0.3 does not permit UNLINK.
-local function delete_keys(name)
-  local LONG, stream = 1000, name .. '\0s'
-  local is_unlinked = number(redis.pcall('XLEN', stream)) > LONG and redis.pcall('UNLINK', stream) == 1
-  return redis.call('DEL', name, stream) > 0 or is_unlinked
-end
+-- Delete a channel's keys, and return whether it had any.
+local function delete_keys(name) return redis.call('UNLINK', name, name .. '\0s') > 0 end
 -- `latest` is the time of the latest publication that is lost to a node which is cut off, or 0.
 local function delete_channel(name, slot, latest)
   local PURGED_MAX, purged = 4096, key_prefix .. 'purged'
@@ -119,13 +115,13 @@ local function load(name)
     -- The stored size is wrong if Redis has evicted the stream.
     state.b, state.tm, state.td = 0, 0, 0
   elseif rows[12] ~= rows[2] then
-    -- An earlier version has appended, without measuring how far the times are out of order.
+    -- Stored by relay 0.4: the channel has no measure of how far its times are out of order.
     state.tm, state.td = math.max(state.tm, state.u), math.max(state.td, ASSUMED_DISORDER_MS)
   end
   return state
 end
--- Only the sweeper's rules delete a channel. Versions up to 0.5 also give its keys an expiry, which would delete a live
--- last value, and they may still be running. Remove that expiry, and return whether there was one.
+-- Stored by relay 0.5: a channel's keys have an expiry, which would delete a live last value. Only the sweeper's rules
+-- may delete a channel, so remove that expiry, and return whether there was one.
 local function cancel_key_expiry(state)
   -- This fails if Redis refuses all writes, which must not prevent reading.
   if redis.pcall('PERSIST', state.name) ~= 1 then return false end

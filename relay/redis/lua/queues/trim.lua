@@ -14,7 +14,7 @@ end
 save_queues()
 for _, field in ipairs(pop_due(key_expiries, now)) do redis.call('HDEL', keys, field) end
 
--- Earlier versions did not record when a queue was last used, so its idle time starts now.
+-- Stored by relay 0.4: a queue has no time of its last use, so its idle time starts now.
 for _, name in ipairs(pop_due(idle, 0)) do redis.call('ZADD', idle, now, name) end
 if redis.call('ZCOUNT', idle, 0, 0) > 0 then return end
 if redis.call('HLEN', summaries) >= evict_from then idle_before = now end

@@ -20,7 +20,7 @@ from relay.redis.state.last_values import RedisLastValues
 from relay.redis.state.retaining_history import RetainingHistory
 from relay.redis.sweeper import Sweeper
 from relay.test.support.fixtures.redis import RedisTestCase
-from relay.test.support.fixtures.redis_acls import ACL_0_2, ACL_0_3, ACL_0_4, ACL_0_5, LOGIN
+from relay.test.support.fixtures.redis_acls import ACL, LOGIN
 from relay.test.support.models.store_contract import Contract
 from relay.test.support.paths import DATA
 from relay.test.support.servers.redis_cluster import RedisClusterProcesses
@@ -56,7 +56,7 @@ class ClockTests(RedisTestCase):
         return clock
 
     async def test_time_is_known_without_the_right_to_call_time(self):
-        clock = await self.follow_redis(ACL_0_3)
+        clock = await self.follow_redis(f"{ACL} -time")
         self.assertEqual(round(clock.skew_s / HOUR_S), 1)
 
     async def test_time_is_known_without_the_right_to_call_info(self):
@@ -68,14 +68,14 @@ class ClockTests(RedisTestCase):
         self.assertEqual(round(clock.skew_s / HOUR_S), 0)
 
     async def test_time_survives_an_outage(self):
-        clock = await self.follow_redis(ACL_0_4)
+        clock = await self.follow_redis(ACL)
         self.redis.kill()
         await clock.refresh()
         self.assertEqual(round(clock.skew_s / HOUR_S), 1)
 
 
 class HistoryCase(Contract, RedisTestCase):
-    async def open(self, acl=ACL_0_4, server=None):
+    async def open(self, acl=ACL, server=None):
         self.redis = server or self.server("--user", *acl.split())
         client = self.client = await self.connected(self.redis.address, **LOGIN)
         history = RedisHistory(client, "relay:0", IDLE_MS, lambda: self.now_ms, os.urandom)
@@ -176,7 +176,7 @@ class SweepTests(HistoryCase):
         self.assertEqual(await self.scan_for_warnings(), [])
 
     async def test_all_shards_of_a_cluster_are_swept(self):
-        cluster = RedisClusterProcesses("--user", *ACL_0_4.split(), shards=2, replicas=False)
+        cluster = RedisClusterProcesses("--user", *ACL.split(), shards=2, replicas=False)
         self.addCleanup(cluster.close)
         store = await self.open(server=cluster.start().primaries[0])
         await self.append(store, *[self.publication(channel=f"c{n}", retention=MINUTE) for n in range(20)])
@@ -191,13 +191,13 @@ class SweepTests(HistoryCase):
 
 
 class KeyExpiryTests(HistoryCase):
-    """Only the sweeper deletes a channel, although versions up to 0.5 give its keys an expiry."""
+    """Only the sweeper deletes a channel, although relay 0.5 has given its keys an expiry."""
 
     OLD_KEYS = "relay:0:h:default\0rooms.blue", "relay:0:h:default\0rooms.blue\0s"
 
     async def open_old_data(self):
         """Restore a channel with a last value. The dump lacks the expiries, which ``expire_keys`` sets."""
-        store = await self.open(ACL_0_5)
+        store = await self.open()
         for key, value in json.loads((DATA / "format5/redis.json").read_text("utf-8"))["keys"].items():
             self.redis.call("RESTORE", key.encode("latin-1"), 0, base64.b64decode(value))
         self.now_ms = int(self.redis.call("HGET", self.OLD_KEYS[0], "u"))
@@ -225,12 +225,10 @@ class KeyExpiryTests(HistoryCase):
         await self.page(store, "rooms.blue", "default")
         self.assertEqual(self.expiring_keys(), [])
 
-    async def test_publication_removes_the_expiry_that_an_old_node_has_set_again(self):
+    async def test_publication_removes_the_expiry(self):
         store = await self.open_old_data()
-        for _ in range(2):
-            self.expire_keys()
-            await self.fill(store, 1, realm="default", channel="rooms.blue")
-            self.assertEqual(self.expiring_keys(), [])
+        await self.fill(store, 1, realm="default", channel="rooms.blue")
+        self.assertEqual(self.expiring_keys(), [])
 
     async def test_last_value_outlives_the_idle_time(self):
         store = await self.open_old_data()
@@ -351,9 +349,9 @@ class BoundTests(HistoryCase):
         self.assertGreater(self.count_calls("eval") + self.count_calls("evalsha"), 6)
 
 
-class ReleasedAclTests(HistoryCase):
-    async def check_histories_work(self, acl):
-        store = await self.open(acl)
+class OptionalCommandTests(HistoryCase):
+    async def test_histories_work_without_scan_and_time(self):
+        store = await self.open(f"{ACL} -scan -time")
         await self.fill(store, 1, retention=MINUTE, key="k", key_until_ms=self.now_ms + 1)
         self.assertEqual(await self.offsets(store), [1])
         await self.expiry.scan_keys()
@@ -363,15 +361,6 @@ class ReleasedAclTests(HistoryCase):
         await self.fill(store, 1100)
         self.assertIsNone(await self.ask(store, store.history.purge, "r", "c"))
         self.assertEqual(self.stored_count(), 0)
-
-    async def test_acl_of_version_0_2(self):
-        await self.check_histories_work(ACL_0_2)
-
-    async def test_acl_of_version_0_3(self):
-        await self.check_histories_work(ACL_0_3)
-
-    async def test_acl_of_version_0_4(self):
-        await self.check_histories_work(ACL_0_4)
 
 
 class LossTests(HistoryCase):

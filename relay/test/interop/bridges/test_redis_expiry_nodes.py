@@ -12,7 +12,7 @@ from relay.redis.state.keyspace import OUT_OF_MEMORY
 from relay.test.support.faults.settable_clock import SteppedClock
 from relay.test.support.fixtures import mqtt
 from relay.test.support.fixtures.mqtt_socket import MqttSocket
-from relay.test.support.fixtures.redis_acls import ACL_0_3, ACL_0_4, LOGIN
+from relay.test.support.fixtures.redis_acls import ACL, LOGIN
 from relay.test.support.servers.node_process import NodeProcess, mark_as_upgraded
 from relay.test.support.servers.redis_process import RedisProcess
 
@@ -59,14 +59,14 @@ class NodeTests(SynchronousTestCase):
         self.assertEqual([event.value for event in page.events], ["kept"])
         self.assertEqual(self.problem_kinds(), ["clock"])
 
-    def test_wrong_clock_does_no_harm_with_the_acl_of_version_0_3(self):
-        self.start_node(ACL_0_3, "sqlite")
+    def test_wrong_clock_does_no_harm_without_the_right_to_call_time(self):
+        self.start_node(f"{ACL} -time", "sqlite")
         self.check_histories_expire_by_the_clock_of_redis()
 
     def test_wrong_clock_does_no_harm_to_the_store(self):
         cron = time.strftime("%M %H * * *", time.gmtime(time.time() + 2 * HOUR_S))
         schedule = {"name": "later", "cron": cron, "queue": "jobs", "missed_s": 600}
-        self.start_node(ACL_0_4, "redis", ahead_s=2 * HOUR_S, schedules=[schedule])
+        self.start_node(ACL, "redis", ahead_s=2 * HOUR_S, schedules=[schedule])
         self.request(lambda client: client.enqueue("jobs", "expiring", ttl_ms=HOUR_S * 1000))
         self.request(lambda client: client.publish("door", "open", flags=["retained"], ttl_ms=HOUR_S * 1000))
         self.check_histories_expire_by_the_clock_of_redis()
@@ -78,14 +78,14 @@ class NodeTests(SynchronousTestCase):
             self.assertEqual(device.receive().topic, "door")
 
     def test_erasure_stays_a_problem_after_the_store_works_again(self):
-        self.start_node(ACL_0_4, "redis")
+        self.start_node(ACL, "redis")
         self.redis.call("FLUSHDB")
         self.node.wait_until(lambda: "was erased" in self.node.log)
         self.request(lambda client: client.enqueue("jobs", "new"))
         self.assertIn("damage", self.problem_kinds())
 
     def test_queue_with_a_lost_key_delivers_new_jobs_and_is_reported(self):
-        self.start_node(ACL_0_4, "redis")
+        self.start_node(ACL, "redis")
         self.request(lambda client: client.enqueue("jobs", "lost"))
         self.redis.call("DEL", *self.redis.call("KEYS", "*waiting-messages:*"))
         self.request(lambda client: client.enqueue("jobs", "new"))
@@ -94,7 +94,7 @@ class NodeTests(SynchronousTestCase):
         self.assertEqual(job.value, "new")
 
     def test_full_redis_is_a_problem_of_a_ready_node(self):
-        self.start_node(ACL_0_4, "redis")
+        self.start_node(ACL, "redis")
         self.request(lambda client: client.enqueue("jobs", "first"))
         self.redis.call("CONFIG", "SET", "maxmemory", 1)
 

@@ -17,7 +17,7 @@ from relay.redis.history import RedisHistory
 from relay.redis.presence import RedisPresence
 from relay.store.memory.store import MemoryStore
 from relay.test.support.fixtures.redis import RedisTestCase
-from relay.test.support.fixtures.redis_acls import ACL_0_3, LOGIN
+from relay.test.support.fixtures.redis_acls import ACL, LOGIN
 from relay.test.support.models.store_contract import LogContract, OrderContract
 from relay.test.support.models.store_contract_queues import PresenceContract
 from relay.test.support.polling import until_twisted
@@ -38,7 +38,7 @@ class RedisTests(LogContract, OrderContract, PresenceContract, RedisTestCase):
     async def setUp(self) -> None:
         """Connect in advance, so that ``store`` need not wait."""
         super().setUp()
-        self.client = await self.connected(self.server("--user", *ACL_0_3.split(), *TEST_RIGHTS).address, **LOGIN)
+        self.client = await self.connected(self.server("--user", *ACL.split(), *TEST_RIGHTS).address, **LOGIN)
         self.connection = self.client.entry
 
     def store(self, channel_idle_s: float = 1000.0, users_max: int = 1000, **settings: Any) -> Shared:

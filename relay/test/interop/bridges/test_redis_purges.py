@@ -14,7 +14,7 @@ from relay.redis.history_catalog import RedisHistoryCatalog
 from relay.redis.history_subscriber import RedisHistorySubscriber
 from relay.test.support.fixtures.queue import QueueCore
 from relay.test.support.fixtures.redis import RedisTestCase
-from relay.test.support.fixtures.redis_acls import ACL_0_4, LOGIN
+from relay.test.support.fixtures.redis_acls import ACL, LOGIN
 from relay.wire import kinds
 from relay.wire.binary import encode_frame
 from relay.wire.message import Message
@@ -36,7 +36,7 @@ class PurgeTests(RedisTestCase):
         core.hub.on_refused = lambda session, message, error: self.losses.append(message.name)
         self.now_ms = int(core.hub.unix_time() * 1000) + 1
 
-        self.redis = self.server("--user", *ACL_0_4.split())
+        self.redis = self.server("--user", *ACL.split())
         client = await self.connected(self.redis.address, **LOGIN)
         self.history = RedisHistory(client, "relay:0", IDLE_MS, lambda: self.now_ms, os.urandom)
         catalog = RedisHistoryCatalog(client, "relay:0", self.history, channels_max=100, clock=reactor)

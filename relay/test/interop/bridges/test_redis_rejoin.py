@@ -150,7 +150,7 @@ class RejoinTests(SynchronousTestCase):
         await assert_receives(values, [1, 2, 3])
 
     async def check_next_event_starts_the_catch_up(self, victim, healthy):
-        self.on_all_servers("ACL", "SETUSER", "n0", "-scan", "-@set", "-unlink", "-wait")
+        self.on_all_servers("ACL", "SETUSER", "n0", "-scan", "-@set", "-wait")
         values = await victim.subscribe("a.kept.*")
         with self.cut_off():
             await healthy.publish("a.kept.new", 1, 2)

@@ -17,7 +17,7 @@ from relay.redis import requirements
 from relay.test.support.deployment import run_relay
 from relay.test.support.faults.rewriting_proxy import RewritingProxy
 from relay.test.support.fixtures.redis import RedisTestCase
-from relay.test.support.fixtures.redis_acls import ACL_0_2, ACL_0_3, ACL_0_4, LOGIN
+from relay.test.support.fixtures.redis_acls import ACL, LOGIN
 from relay.test.support.servers.node_process import NodeProcess, merged
 from relay.test.support.servers.redis_cluster import RedisClusterProcesses
 from relay.test.support.servers.redis_process import RedisProcess
@@ -69,21 +69,21 @@ class CheckTests(RedisTestCase):
         set_user(self.redis, rules)
         return await self.check(self.redis.address, settings, **LOGIN, **redis)
 
-    async def test_acl_of_version_0_2_is_enough_for_histories(self):
-        findings = await self.check_user(ACL_0_2, HISTORIES)
+    async def test_forbidden_scan_is_a_warning(self):
+        findings = await self.check_user(f"{ACL} -scan", HISTORIES)
         self.assertEqual(findings.errors, [])
         self.assertEqual(findings.warnings, [NO_SCAN])
 
-    async def test_acl_of_version_0_4_is_enough_for_the_store(self):
-        findings = await self.check_user(ACL_0_4, STORE)
+    async def test_documented_acl_is_enough_for_the_store(self):
+        findings = await self.check_user(ACL, STORE)
         self.assertEqual(findings.errors + findings.warnings, [])
 
     async def test_check_leaves_no_key(self):
-        await self.check_user(ACL_0_4, STORE)
+        await self.check_user(ACL, STORE)
         self.assertEqual(self.redis.call("DBSIZE"), 0)
 
-    async def test_suggested_rules_correct_an_older_acl(self):
-        (error,) = (await self.check_user(ACL_0_3, STORE)).errors
+    async def test_suggested_rules_correct_the_acl(self):
+        (error,) = (await self.check_user(f"{ACL} -time -@set", STORE)).errors
         self.assertIn("does not permit TIME, ", error)
         set_user(self.redis, "relay " + re.search("`(.*)`", error)[1])
         self.assertEqual((await self.check(self.redis.address, STORE, **LOGIN)).errors, [])
@@ -108,20 +108,28 @@ class CheckTests(RedisTestCase):
         self.assertEqual(denied, commands_of(trials))
 
     async def test_command_that_the_configuration_does_not_need_may_be_forbidden(self):
-        findings = await self.check_user(f"{ACL_0_4} -@stream -eval -scan", MESSAGES)
+        findings = await self.check_user(f"{ACL} -@stream -eval -scan", MESSAGES)
         self.assertEqual(findings.errors + findings.warnings, [])
 
+    async def test_histories_need_evalsha_and_unlink(self):
+        (error,) = (await self.check_user(f"{ACL} -evalsha -unlink", HISTORIES)).errors
+        self.assertIn("add `+evalsha +unlink`", error)
+
+    async def test_memberships_need_evalsha(self):
+        (error,) = (await self.check_user(f"{ACL} ~cable-user-* -evalsha", MESSAGES, users={})).errors
+        self.assertIn("add `+evalsha`", error)
+
     async def test_forbidden_subscription_is_an_error(self):
-        (error,) = (await self.check_user(f"{ACL_0_4} -subscribe", MESSAGES)).errors
+        (error,) = (await self.check_user(f"{ACL} -subscribe", MESSAGES)).errors
         self.assertIn("add `+subscribe`", error)
 
     async def test_other_prefix_than_in_the_acl(self):
-        keys, channels = (await self.check_user(ACL_0_4, HISTORIES, prefix="shop")).errors
+        keys, channels = (await self.check_user(ACL, HISTORIES, prefix="shop")).errors
         self.assertIn("add `~shop:0:*`", keys)
         self.assertIn("add `&shop:0:*`", channels)
 
     async def test_forbidden_keys_of_users(self):
-        (error,) = (await self.check_user(ACL_0_4, MESSAGES, users={})).errors
+        (error,) = (await self.check_user(ACL, MESSAGES, users={})).errors
         self.assertIn("add `~cable-user-join::*`", error)
 
     async def test_forbidden_info_is_a_warning(self):
@@ -150,7 +158,7 @@ class CheckTests(RedisTestCase):
 
     async def test_wrong_password_is_not_shown(self):
         server = self.server()
-        set_user(server, ACL_0_4)
+        set_user(server, ACL)
         with self.assertRaisesRegex(Unavailable, "WRONGPASS") as caught:
             await self.check(server.address, STORE, username="relay", password="not-this-one")
         self.assertNotIn("not-this-one", str(caught.exception))
@@ -164,7 +172,7 @@ class CheckTests(RedisTestCase):
         return cluster.primaries
 
     async def test_every_primary_of_a_cluster_is_checked(self):
-        first, _, last = self.start_cluster(ACL_0_4)
+        first, _, last = self.start_cluster(ACL)
         self.assertEqual((await self.check(first.address, STORE, **LOGIN)).errors, [])
 
         set_user(last, "relay -ssubscribe")
@@ -172,7 +180,7 @@ class CheckTests(RedisTestCase):
         self.assertIn("add `+ssubscribe`", error)
 
     async def test_cluster_that_cannot_be_detected(self):
-        primaries = self.start_cluster(f"{ACL_0_4} -info")
+        primaries = self.start_cluster(f"{ACL} -info")
         for server in primaries:
             (error,) = (await self.check(server.address, STORE, **LOGIN)).errors
             self.assertIn("this is a Redis Cluster", error)
@@ -183,7 +191,7 @@ class NodeTests(SynchronousTestCase):
         self.redis = RedisProcess()
         self.addCleanup(self.redis.close)
         self.redis.start()
-        set_user(self.redis, f"{ACL_0_4} -xadd")
+        set_user(self.redis, f"{ACL} -xadd")
         self.node = NodeProcess({"redis": {"address": self.redis.address, "silent_s": 60.0, **LOGIN}, **HISTORIES})
         self.addCleanup(self.node.close)
 

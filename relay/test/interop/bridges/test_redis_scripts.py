@@ -12,7 +12,6 @@ from relay.redis import client as client_module
 from relay.redis import script_sender
 from relay.redis.connection import NotSent
 from relay.test.support.fixtures.redis import RedisTestCase, now_ms
-from relay.test.support.fixtures.redis_acls import ACL_0_2, LOGIN
 from relay.test.support.repetitions.census import Census
 
 KEY = "relay:log"
@@ -105,24 +104,6 @@ class DigestTests(ScriptTestCase):
         error = await self.assertFailure(first, RedisError)
         self.assertNotIn("Not received", str(error))
         await self.assertFailure(second, NotSent)
-
-
-class ForbiddenDigestTests(ScriptTestCase):
-    async def assert_digest_is_tried_once(self, *settings, **login):
-        self.redis = self.server(*settings)
-        self.client = await self.connected(self.redis.address, **login)
-        for _ in range(2):
-            await gatherResults([self.run_script(APPEND, letter) for letter in "abc"])
-        self.assertEqual(self.redis.call("GET", KEY), b"abcabc")
-        errors = self.redis.info("INFO", "stats")["total_error_replies"]
-        await self.run_script(APPEND, "d")
-        self.assertEqual(self.redis.info("INFO", "stats")["total_error_replies"], errors)
-
-    async def test_acl_without_evalsha(self):
-        await self.assert_digest_is_tried_once("--user", *ACL_0_2.split(), **LOGIN)
-
-    async def test_server_without_evalsha(self):
-        await self.assert_digest_is_tried_once("--rename-command", "EVALSHA", "")
 
 
 class MergedAppendTests(ScriptTestCase):

@@ -8,7 +8,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.client.aio import connect
 from relay.errors import NoProvider
-from relay.test.support.fixtures.redis_acls import ACL_0_5, LOGIN
+from relay.test.support.fixtures.redis_acls import ACL, LOGIN
 from relay.test.support.polling import wait_until, when_available
 from relay.test.support.servers import forking
 from relay.test.support.servers.cluster_processes import ClusterProcesses
@@ -99,7 +99,7 @@ class ClusterTests(SynchronousTestCase):
 
 class RedisTests(SynchronousTestCase):
     def setUp(self):
-        redis = RedisProcess("--user", *ACL_0_5.split())
+        redis = RedisProcess("--user", *ACL.split())
         self.addCleanup(redis.close)
         redis.start()
         self.settings = {"redis": {"address": redis.address, **LOGIN}, "store": {"kind": "redis"}}

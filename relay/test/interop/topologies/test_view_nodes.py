@@ -10,7 +10,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.client.aio import connect
 from relay.errors import Denied
-from relay.test.support.fixtures.redis_acls import ACL_1_0, LOGIN
+from relay.test.support.fixtures.redis_acls import ACL, LOGIN
 from relay.test.support.fixtures.token import SECRET, sign
 from relay.test.support.polling import until, when_available
 from relay.test.support.requirements import require
@@ -126,8 +126,8 @@ class RedisTests(SynchronousTestCase):
         section = {"address": redis.address, **settings}
         return NodeProcess({"redis": section, "store": {"kind": store_kind}, "channels": CHANNELS})
 
-    def test_view_is_current_on_redis_cluster_with_the_permissions_of_version_1_0(self):
-        shards = RedisClusterProcesses("--user", *ACL_1_0.split(), shards=2, replicas=False, node_timeout_ms=60_000)
+    def test_view_is_current_on_redis_cluster_with_the_documented_permissions(self):
+        shards = RedisClusterProcesses("--user", *ACL.split(), shards=2, replicas=False, node_timeout_ms=60_000)
         self.start(shards)
         first, second = (self.start(self.node_on(shards.primaries[0], **LOGIN)) for _ in range(2))
 

@@ -13,7 +13,7 @@ from relay.redis.state.queue_partition import FENCED
 from relay.redis.state.queues import RedisQueues
 from relay.redis.state.realm_quota import RealmQuota
 from relay.redis.state.roster import Roster
-from relay.test.support.fixtures.redis_acls import ACL_0_4, LOGIN
+from relay.test.support.fixtures.redis_acls import ACL, LOGIN
 from relay.test.support.models.store_contract_queues import QueueContract
 
 
@@ -22,7 +22,7 @@ class RedisQueueScenarios(QueueContract):
 
     async def setUp(self):
         super().setUp()
-        self.redis = self.server("--user", *ACL_0_4.split(), "~test:*", "&test:*", valkey=self.valkey)
+        self.redis = self.server("--user", *ACL.split(), "~test:*", "&test:*", valkey=self.valkey)
         self.client = await self.connected(self.redis.address, silent_s=60, **LOGIN)
 
     def store(self, **settings):

@@ -12,7 +12,7 @@ from twisted.logger import LogLevel, eventAsText, globalLogPublisher
 from relay.config import Config
 from relay.service import RelayService
 from relay.test.support.batch_plugin import PLUGIN, PROCEDURE
-from relay.test.support.fixtures.redis_acls import ACL_0_5, LOGIN
+from relay.test.support.fixtures.redis_acls import ACL, LOGIN
 from relay.test.support.servers.redis_process import RedisProcess
 from relay.test.support.stores import model
 from relay.test.support.stores.client import Client, Refused
@@ -138,7 +138,7 @@ class Nodes:
                 for node, port in ports.items()
             ]
         if store == "redis":
-            redis = RedisProcess("--user", *ACL_0_5.split())
+            redis = RedisProcess("--user", *ACL.split())
             self._cleanup.callback(redis.close)
             redis.share_clock(self.clock.file)
             self.clock.server_pids.append(redis.start().pid)
