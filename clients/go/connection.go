@@ -254,6 +254,9 @@ func (c *Client) goodbyeLocked(f *wireFrame) failure {
 	if !special {
 		code = ErrConnectionClosed
 	}
+	if bye.Reason == reasonVersionMismatch {
+		bye.Text += "; this client needs a node of relay 2"
+	}
 	err := wrap(code, &CloseError{bye.Name, bye.Text})
 	err.Temporary = bye.Reconnect
 	if (code == ErrExpired || code == ErrUnauthenticated) && c.discardTokenLocked() {

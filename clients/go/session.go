@@ -66,7 +66,7 @@ type session struct {
 
 func (c *Client) helloLocked() *wireFrame {
 	h := hello{
-		Version: "1.0", Client: "relay-go/1", Instance: c.instance, Features: []string{"resume", "renew", featureBind},
+		Version: "2.0", Client: "relay-go/1", Instance: c.instance, Features: []string{"resume", "renew", featureBind},
 		Realm: c.opts.realm, User: c.opts.user, Device: c.opts.device, Password: c.opts.password,
 		Token: c.credentials.token, HeartbeatMS: max(0, c.opts.heartbeat.Milliseconds()),
 	}

@@ -52,6 +52,7 @@ const DEFAULTS = {
 };
 const NEW_TOKEN = new Set([4, 13]); // The goodbye reasons for an expired or revoked token.
 const UNAUTHORIZED = 11;
+const VERSION_MISMATCH = 16;
 const TOKEN_PENDING = "the token function has not returned";
 const PING_EVERY_FRAMES = 256; // Used only if the node does not acknowledge frames by itself.
 const NORMAL = { reason: 1, name: "normal", reconnect: false };
@@ -412,7 +413,7 @@ export class Client extends EventTarget {
     const greet = async (socket) => {
       const features = ["resume", "renew", "jobs", "bind"];
       if (this.welcome) features.push("await_bind");
-      const body = { version: "1.0", features, client: "relay.js/1", user, device, realm, password, info };
+      const body = { version: "2.0", features, client: "relay.js/1", user, device, realm, password, info };
       try {
         this._tokenFailure ??= TOKEN_PENDING;
         body.token = typeof token === "function" ? await fetchToken(token, this.options) : token;
@@ -840,6 +841,7 @@ export class Client extends EventTarget {
       this._learn(bye.received);
       for (const frame of this.kept) frame.sent = false;
     }
+    if (bye.reason === VERSION_MISMATCH) bye.text += "; this client needs a node of relay 2";
     if (this.state === "connecting") this._refusal = bye.text || bye.name || `reason ${bye.reason}`;
     this.dispatchEvent(new CustomEvent("goodbye", { detail: bye }));
     const renews = this._hasOtherToken(bye.reason);

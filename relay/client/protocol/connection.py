@@ -194,6 +194,8 @@ class ClientConnection:
             (handshake.AWAIT_BIND_FEATURE, self.welcome is not None),
         )
         hello = handshake.Hello(
+            # An operator's tool must also reach the node that it is about to upgrade.
+            version=kinds.VERSION if options.operates else kinds.LATEST_VERSION,
             realm=identity.realm,
             user=identity.user,
             device=identity.device,
@@ -494,6 +496,8 @@ class ClientConnection:
         reason = f"the server closed the connection ({name})"
         if goodbye.text:
             reason += f": {goodbye.text}"
+        if goodbye.reason == kinds.VERSION_MISMATCH:
+            reason += "; this client needs a node of relay 2"
         if goodbye.received is not None and self.state == "ready" and self._outbound.ledger is not None:
             self._outbound.ledger.acknowledge_last(goodbye.received)
         self._effects.append(Hangup(self.attempt, abort=False))

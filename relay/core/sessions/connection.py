@@ -27,6 +27,7 @@ from relay.core.sessions.login_claim import NO_CLAIM, read_claim
 from relay.core.sessions.rate_limit import ConnectionRateLimiter
 from relay.core.sessions.send_buffer import CONTROL, BufferedPeer
 from relay.core.sessions.session import NO_RESUME_BUFFER, Session
+from relay.core.sessions.welcome import agreed_version
 from relay.interfaces import IConnection, IPeer
 from relay.util.scheduler import Job
 from relay.util.timer_wheel import TimerEntry
@@ -381,8 +382,9 @@ class Connection(TimerEntry):
         self.instance = hello.instance
         if isinstance(hello, Login) and hello.key:
             self.peer.key = hello.key
-        if hello.version.partition(".")[0] != kinds.VERSION.partition(".")[0]:
-            self.close(kinds.VERSION_MISMATCH, f"this server speaks protocol version {kinds.VERSION}")
+        if agreed_version(hello) is None:
+            text = f"this server speaks protocol versions {kinds.VERSION} and {kinds.LATEST_VERSION}"
+            self.close(kinds.VERSION_MISMATCH, text)
             return
         self._log_in(hello)
 

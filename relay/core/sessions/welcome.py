@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import functools
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from relay.core.sessions.bind_notices import awaits_bind
 from relay.core.sessions.drain import OPERATE
-from relay.wire import filters
+from relay.wire import filters, kinds
 from relay.wire.handshake import AWAIT_BIND_FEATURE, BIND_FEATURE, STOP_NOTICE_FEATURE, Hello, Limits, Welcome
 from relay.wire.job_tracking import JOBS_FEATURE
 from relay.wire.size_limits import BUDGET_LIMIT, WEBSOCKET_LIMIT
@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.sessions.session import Session
     from relay.interfaces import IPeer
+
+_VERSION_OF_MAJOR: Final = {"1": kinds.VERSION, "2": kinds.LATEST_VERSION}
 
 
 def build_welcome(
@@ -38,6 +40,7 @@ def build_welcome(
         session=session.id,
         node=node,
         realm=session.realm.name,
+        version=agreed_version(hello) or kinds.VERSION,
         user=session.user,
         device=session.device,
         secret=secret,
@@ -52,6 +55,11 @@ def build_welcome(
         subscriptions=subscriptions,
         limits=_limits_for(config, session.peer, hub.budgets.frame_limit_of(session)),
     )
+
+
+def agreed_version(hello: Hello) -> str | None:
+    """Return the protocol version with the major number that the client has asked for, or None if there is none."""
+    return _VERSION_OF_MAJOR.get(hello.version.partition(".")[0])
 
 
 def filters_of(hello: Hello) -> frozenset[int]:

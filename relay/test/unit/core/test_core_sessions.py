@@ -61,12 +61,15 @@ class HandshakeTests(SynchronousTestCase):
             (kinds.WELCOME, None, kinds.PROTOCOL),
             (kinds.HELLO, b"[1", kinds.PROTOCOL),
             (kinds.HELLO, {"user": 7}, kinds.PROTOCOL),
-            (kinds.HELLO, {"version": "2.0"}, kinds.VERSION_MISMATCH),
+            (kinds.HELLO, {"version": "3.0"}, kinds.VERSION_MISMATCH),
         ):
             guest = FakeClient(Core())
             guest.send(kind, "", body, codec=kinds.JSON, seq=0)
             self.assertEqual((guest.goodbye().reason, guest.peer.closed), (reason, reason), (kind, body))
-        self.assertEqual(FakeClient(Core()).hello(version="1.9", user="x").version, "1.0")
+
+    def test_welcome_has_the_major_version_of_the_hello(self):
+        for asked, agreed in (("1.9", "1.0"), ("2.9", "2.0")):
+            self.assertEqual(FakeClient(Core()).hello(version=asked, user="x").version, agreed)
 
     def test_silent_connections_close_at_handshake_timeout(self):
         core = Core(Config(timing=Timing(handshake_timeout_s=5)))

@@ -1,5 +1,6 @@
-"""Runs the clients of the last release, from the repository's history, with today's node."""
+"""The clients of the last release work with today's node, and today's clients refuse its node."""
 
+import asyncio
 import json
 import shutil
 import subprocess
@@ -8,15 +9,19 @@ from concurrent.futures import ThreadPoolExecutor
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.client import ClientOptions, connect
+from relay.test.interop.client.model import steps
+from relay.test.interop.client.model.search import LANGUAGES, Case, open_search
 from relay.test.support.doc_samples import with_ports
 from relay.test.support.go_module import manual_program, with_module_path
 from relay.test.support.installing import scratch_directory
 from relay.test.support.paths import ROOT
-from relay.test.support.releases import RELEASES, sources_of
+from relay.test.support.releases import RELEASES, previous_python, sources_of
 from relay.test.support.requirements import require
 from relay.test.support.servers.node_process import NodeProcess, inherited
 
 TIMEOUT_S = 900
+MODEL_SEEDS = range(1, 9)
 
 PYTHON_PROGRAM = """
 import asyncio, os, sys
@@ -138,6 +143,20 @@ def javascript_command(sources, program):
     return [require("node"), "--experimental-websocket", directory / "main.js"]
 
 
+def run_python(sources, node):
+    return output_of(sys.executable, "-c", PYTHON_PROGRAM, node.tcp, cwd=sources)
+
+
+def run_javascript(sources, node):
+    return output_of(*javascript_command(sources, JAVASCRIPT_PROGRAM), node.websocket, cwd=sources)
+
+
+def run_go(sources, node):
+    program = node.folder / "main.go"
+    program.write_text(with_module_path(with_ports(manual_program(sources), node), sources))
+    return output_of(require("go-1.23"), "run", program, cwd=sources / "clients/go")
+
+
 class PreviousClientTests(SynchronousTestCase):
     def setUp(self):
         require("history")
@@ -152,14 +171,10 @@ class PreviousClientTests(SynchronousTestCase):
             self.assertEqual(output_of(sys.executable, "-c", PYTHON_PROGRAM, url, cwd=self.sources), EXPECTED_OUTPUT)
 
     def test_javascript(self):
-        command = [*javascript_command(self.sources, JAVASCRIPT_PROGRAM), self.node.websocket]
-        self.assertEqual(output_of(*command, cwd=self.sources), EXPECTED_OUTPUT)
+        self.assertEqual(run_javascript(self.sources, self.node), EXPECTED_OUTPUT)
 
     def test_go(self):
-        program = self.node.folder / "main.go"
-        program.write_text(with_module_path(with_ports(manual_program(self.sources), self.node), self.sources))
-        output = output_of(require("go-1.23"), "run", program, cwd=self.sources / "clients/go")
-        self.assertEqual(output, "ann in room.1: hello\n")
+        self.assertEqual(run_go(self.sources, self.node), "ann in room.1: hello\n")
 
     def test_match_with_todays_clients(self):
         outputs = []
@@ -171,3 +186,37 @@ class PreviousClientTests(SynchronousTestCase):
 
         expected = [{str(n): {"n": n, "x": n * turn} for n in range(2 * turn, 2 * turn + 5)} for turn in range(5)]
         self.assertEqual([json.loads(output.result()) for output in outputs], [expected] * 4)
+
+
+class PreviousClientModelTests(SynchronousTestCase):
+    def test_every_client_passes_a_sample_of_the_model(self):
+        """The sequences mix the clients' operations with lost connections and sessions."""
+        require("history")
+        cases = [Case(language, f"seed {seed}", steps.draw(seed, 0)) for seed in MODEL_SEEDS for language in LANGUAGES]
+
+        async def play():
+            async with open_search(sources=sources_of(RELEASES[-1])) as search:
+                return [*map(str, await search.run(cases)), *await search.finish()]
+
+        self.assertEqual(asyncio.run(play()), [])
+
+
+class PreviousNodeTests(SynchronousTestCase):
+    def setUp(self):
+        require("history")
+        self.node = NodeProcess({})
+        self.addCleanup(self.node.close)
+        self.node.python = previous_python(RELEASES[-1])
+        self.node.start()
+
+    def test_each_client_says_which_node_it_needs(self):
+        for run in (run_python, run_javascript, run_go):
+            with self.assertRaisesRegex(AssertionError, "this client needs a node of relay 2"):
+                run(ROOT, self.node)
+
+    def test_operators_tool_is_admitted(self):
+        async def ask_for_version():
+            async with await connect(self.node.tcp, options=ClientOptions(operates=True)) as client:
+                return client.welcome.version
+
+        self.assertEqual(asyncio.run(ask_for_version()), "1.0")
