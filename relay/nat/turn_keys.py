@@ -29,7 +29,7 @@ class NodeKeys:
             requests.register(EXCHANGE, bytes, self._exchange)
 
     def find(self, key_id: str) -> bytes:
-        """Return the key with this ID. The default is this node's key, which earlier versions used without an ID."""
+        """Return the key of the peer with this ID, or else this node's key."""
         return self._peer_keys.get(key_id, self.own_key)
 
     def poll(self) -> None:

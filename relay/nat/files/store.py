@@ -89,11 +89,7 @@ class FileMetadata(msgspec.Struct):
 
 
 class _DeferredUpload(msgspec.Struct):
-    """Wraps the stored metadata of an upload whose length is deferred.
-
-    A node of an older version that shares the directory cannot decode this form, and leaves the file alone. Given the
-    plain form, it would take the reserved size for the length, and deliver a part of the file as the whole.
-    """
+    """Stored by relay 1.1: wraps the metadata of an upload whose length is deferred."""
 
     deferred: FileMetadata | None = None
 
@@ -506,9 +502,8 @@ class FileRepository:
             setattr(record, name, value)
 
     def _save_metadata(self, record: FileMetadata) -> None:
-        content = _DeferredUpload(record) if record.is_length_deferred else record
         with translate_disk_errors():
-            atomic_write(self._directory / f"{record.id}.json", msgspec.json.encode(content))
+            atomic_write(self._directory / f"{record.id}.json", msgspec.json.encode(record))
 
 
 def _check_quota(needed: int, limit: int, description: str, setting: str) -> None:

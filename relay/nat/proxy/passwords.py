@@ -8,7 +8,7 @@ still tell right from wrong. It therefore matters who shares an allowance:
   so a stranger behind the same NAT cannot lock that visitor out without knowing the name.
 
 The client sends a SHA-256 hash of the password, which the nodes hold only in memory. Neither appears in logs, traces or
-``relay tunnel list``. A visitor's node that is too old to check passwords answers 403, or 502 through a pool.
+``relay tunnel list``.
 """
 
 from __future__ import annotations

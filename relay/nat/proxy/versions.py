@@ -8,7 +8,7 @@ that file. Otherwise, the latest run-time change stays active.
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -18,7 +18,6 @@ from relay.util.atomic_write import atomic_write
 
 VERSIONS_MAX: Final = 10
 BY_FILE: Final = "the configuration"
-_NEWER_ROUTE_OPTIONS: Final = ("forward_prefix", "rewrite_responses")
 
 
 class Version(msgspec.Struct, frozen=True):
@@ -36,23 +35,6 @@ class SavedVersions(msgspec.Struct, frozen=True):
 
     configured: Table = Table()
     versions: tuple[Version, ...] = (Version(number=0, time=0.0, by=BY_FILE, what="no routes", table=Table()),)
-
-
-def describe_table(table: Table) -> dict[str, Any]:
-    """Return a table as plain data. Unless it uses an option that 0.5 lacks, a node of that version can read it."""
-    described: dict[str, Any] = msgspec.json.decode(msgspec.json.encode(table))
-    for route in described["routes"]:
-        for option in _NEWER_ROUTE_OPTIONS:
-            if not route[option]:
-                del route[option]
-    return described
-
-
-def _encode(saved: SavedVersions) -> bytes:
-    versions = [
-        msgspec.structs.asdict(version) | {"table": describe_table(version.table)} for version in saved.versions
-    ]
-    return msgspec.json.encode({"configured": describe_table(saved.configured), "versions": versions})
 
 
 class TableHistory:
@@ -95,7 +77,7 @@ class TableHistory:
         if self._file is not None and saved != self.saved:
             try:
                 self._file.parent.mkdir(parents=True, exist_ok=True)
-                atomic_write(self._file, _encode(saved))
+                atomic_write(self._file, msgspec.json.encode(saved))
             except OSError as error:
                 raise errors.Unavailable(f"{self._file} cannot be written: {error.strerror or error}") from None
         self.saved = saved

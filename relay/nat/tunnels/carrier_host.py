@@ -15,7 +15,6 @@ from relay.nat.tunnels.remote_sessions import (
     HEALTH,
     LEASE,
     OPEN,
-    OPEN_PROTECTED,
     RELEASE,
     REVIEW,
     CarrierSession,
@@ -39,7 +38,6 @@ class CarrierHost:
         self._sessions: dict[tuple[NodeId, str], RemoteSession] = {}
         requests.register(LEASE, tuple[SessionDescription, str, bool], self._lease)
         requests.register(OPEN, tuple[SessionDescription, int, TunnelRequest], self._open)
-        requests.register(OPEN_PROTECTED, tuple[SessionDescription, int, TunnelRequest], self._open)
         requests.register(CLOSE, tuple[SessionDescription, int, str], self._close)
         requests.register(HEALTH, tuple[SessionDescription, int, bool], self._set_health)
         requests.register(RELEASE, SessionDescription, lambda description: self._end(self._find(description)))

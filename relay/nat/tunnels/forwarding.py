@@ -162,8 +162,8 @@ class VisitorForwarder:
         address, request = content
         tunnel = self._find_local_tunnel(request.name, request.label)
         if request.hashed_password != tunnel.request.hashed_password:
-            # The visitor's node is too old to check passwords, or has not yet heard that the tunnel was reopened.
-            raise Denied(f"this node does not check the password of the tunnel {request.name}; upgrade it")
+            # The visitor's node has not yet heard that the tunnel was reopened.
+            raise Denied(f"the password of the tunnel {request.name} has just changed; try again")
 
         to_peer = _Splice()
         to_tunnel = _Splice()

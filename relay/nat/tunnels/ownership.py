@@ -18,7 +18,6 @@ from relay.wire.pinned_errors import TUNNEL_TAKEN_OVER
 from relay.wire.tunnels.messages import TunnelRequest
 
 SETTINGS_DIFFER: Final = "the tunnels of {} differ in kind, address, balance or networks, or in their password"
-ALL_NETWORKS: Final = ("0.0.0.0/0", "::/0")
 
 
 class TunnelDescription(msgspec.Struct, frozen=True, kw_only=True):
@@ -28,7 +27,6 @@ class TunnelDescription(msgspec.Struct, frozen=True, kw_only=True):
         owner: The realm and the user.
         port: The public port, or 0 for an HTTP tunnel.
         is_loopback: Whether the tunnel's own node listens on a loopback address only.
-        protected_request: The real request of a tunnel with a password, in the result of ``to_wire``.
     """
 
     node: NodeId
@@ -41,22 +39,6 @@ class TunnelDescription(msgspec.Struct, frozen=True, kw_only=True):
     is_healthy: bool = True
     is_attached: bool = True
     is_loopback: bool = False
-    protected_request: TunnelRequest | None = None
-
-    def to_wire(self) -> TunnelDescription:
-        """Return the form to send to other nodes.
-
-        To a node that cannot check passwords, a tunnel with a password appears to deny all networks. That node then
-        refuses visitors, keeps the name for its owner, and lets no unprotected tunnel share it.
-        """
-        if not self.request.hashed_password:
-            return self
-        closed_request = msgspec.structs.replace(self.request, allow=(), deny=ALL_NETWORKS)
-        return msgspec.structs.replace(self, request=closed_request, protected_request=self.request)
-
-    def from_wire(self) -> TunnelDescription:
-        """Return the description from which ``to_wire`` made this one."""
-        return msgspec.structs.replace(self, request=self.protected_request or self.request, protected_request=None)
 
 
 class Ownership:

@@ -175,7 +175,7 @@ class PeerTunnels:
         if request.domain != self._registry.accounts.config.domain:
             raise errors.NotFound("this node has another tunnels.domain")
         if self._encoded_list is None:
-            data = msgspec.msgpack.encode([tunnel.to_wire() for tunnel in self._describe_local_tunnels()])
+            data = msgspec.msgpack.encode(self._describe_local_tunnels())
             self._encoded_list = ListPage(sha256(data).digest(), data)
 
         encoded = self._encoded_list
@@ -217,7 +217,7 @@ class PeerTunnels:
             tunnels = msgspec.msgpack.decode(data, type=list[TunnelDescription])
             if page.is_draining and len(tunnels) < len(self._tunnels_by_node.get(node, ())):
                 self._on_displaced()
-            self._tunnels_by_node[node] = [tunnel.from_wire() for tunnel in tunnels]
+            self._tunnels_by_node[node] = tunnels
             self._update_endpoints()
 
     def _forget(self, node: NodeId) -> None:

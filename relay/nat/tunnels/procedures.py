@@ -54,7 +54,7 @@ class TunnelProcedures:
 
     @app.pull
     async def open_protected(self, ctx: app.Context, number: Number, wanted: TunnelRequest) -> TunnelGrant:
-        """Open a tunnel that has a password. Nodes that would ignore the password lack this procedure."""
+        """Open a tunnel that has a password."""
         if not wanted.hashed_password:
             raise BadBody(f"hashed_password is missing; call {PREFIX}.open for a tunnel without a password")
         return await self.open(ctx, number, wanted)

@@ -16,7 +16,6 @@ from relay.nat.tunnels.remote_sessions import (
     HEALTH,
     LEASE,
     OPEN,
-    OPEN_PROTECTED,
     PUSH,
     RELEASE,
     REQUEST_TIMEOUT_S,
@@ -26,7 +25,7 @@ from relay.nat.tunnels.remote_sessions import (
 )
 from relay.nat.tunnels.tickets import issuer_of
 from relay.util.node_ids import NodeId
-from relay.wire.tunnels.messages import PASSWORDS_UNSUPPORTED, Lease, TunnelGrant, TunnelRequest
+from relay.wire.tunnels.messages import Lease, TunnelGrant, TunnelRequest
 
 if TYPE_CHECKING:
     from relay.core.sessions.session import Session
@@ -88,17 +87,10 @@ class RemoteCarriers:
         """Open an authorized tunnel. Raises ``RelayError``."""
         carrier = self._carriers[session.id]
         authorized_identity = session.identity
-        method = OPEN_PROTECTED if request.hashed_password else OPEN
         grant: TunnelGrant
-        try:
-            grant, carrier.tunnels = await self._request(
-                carrier, method, (number, request), tuple[TunnelGrant, dict[int, TunnelRequest]]
-            )
-        except errors.NotFound as error:
-            # A missing carrier is a temporary error, and an unknown request is not.
-            if method == OPEN_PROTECTED and not error.temporary:
-                raise errors.Unsupported(PASSWORDS_UNSUPPORTED) from None
-            raise
+        grant, carrier.tunnels = await self._request(
+            carrier, OPEN, (number, request), tuple[TunnelGrant, dict[int, TunnelRequest]]
+        )
         if session.identity is not authorized_identity:
             self._recheck_permissions(carrier)
         return grant

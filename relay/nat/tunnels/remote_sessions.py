@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 # Requests to the home.
 LEASE: Final = "carriers.lease"
 OPEN: Final = "carriers.open"
-OPEN_PROTECTED: Final = "carriers.open_protected"
 """Like ``OPEN``, for a tunnel with a password. A home that would ignore the password does not know this request."""
 CLOSE: Final = "carriers.close"
 HEALTH: Final = "carriers.health"
@@ -40,7 +39,7 @@ REQUEST_TIMEOUT_S: Final = 30.0
 class SessionDescription(msgspec.Struct, frozen=True):
     """Identifies a session to the home of its carrier.
 
-    The optional fields are those of ``Identity`` that a user's revocation is compared with. Version 0.8 omits them.
+    The last three fields are those of ``Identity`` that a user's revocation is compared with.
     """
 
     process: NodeId
@@ -49,9 +48,9 @@ class SessionDescription(msgspec.Struct, frozen=True):
     user: str
     device: str
     token_id: str
-    subject: str | None = None
-    issued_at: float | None = None
-    authenticated_at: float | None = None
+    subject: str | None
+    issued_at: float | None
+    authenticated_at: float | None
 
 
 class SessionMessage(msgspec.Struct, frozen=True):

@@ -16,7 +16,6 @@ NAME_PATTERN: Final = rf"^({_LABEL}(\.{_LABEL})*)?(?!\n)$"
 """Matches tunnel names and hosts: lower-case DNS names."""
 PATH_PATTERN: Final = r"^(/(?!\.\.?(/|$))[A-Za-z0-9._~-]+)*/?(?!\n)$"
 NETWORKS_MAX: Final = 64
-PASSWORDS_UNSUPPORTED: Final = "the node cannot check a password, so the tunnel was not opened; upgrade the node"
 
 Kind = Literal["tcp", "udp", "http"]
 Balance = Literal["alone", "round_robin", "weighted", "sticky"]
@@ -114,7 +113,7 @@ class Lease(msgspec.Struct, frozen=True):
         ticket: The credential that the client presents whenever it connects.
         away_s: How long the carrier survives while disconnected.
         tunnels: The numbers of the open tunnels.
-        websocket: Whether the node accepts the carrier inside a WebSocket. It always does.
+        websocket: Whether the node accepts the carrier inside a WebSocket. Always true, but clients may check it.
     """
 
     ticket: str

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+import msgspec
 from msgspec.structs import replace
 
 from relay import errors
@@ -17,7 +18,6 @@ from relay.admin.schema import proxy as table
 from relay.config.loader.error_messages import suggest_closest
 from relay.config.loader.load import read_part
 from relay.config.proxy import Backend, Table
-from relay.nat.proxy.versions import describe_table
 
 if TYPE_CHECKING:
     from relay.nat.proxy.versions import Version
@@ -69,7 +69,7 @@ class ProxyOperations:
     def _get(self, request: table.GetProxyTable, caller: Caller) -> table.ProxyTable:
         versions = self._runtime_for(caller).versions
         version = versions.get(request.version) if request.version else versions.newest
-        return table.ProxyTable(version=version.number, table=describe_table(version.table))
+        return table.ProxyTable(version=version.number, table=msgspec.json.decode(msgspec.json.encode(version.table)))
 
     def _versions(self, request: table.ShowProxy, caller: Caller) -> table.ProxyVersions:
         versions = self._runtime_for(caller).versions.saved.versions

@@ -204,7 +204,7 @@ class OptionTests(SynchronousTestCase):
         self.assertNotIn(PASSWORD, repr(EXPOSURE))
         self.assertNotIn(EXPOSURE.wanted().hashed_password, repr(EXPOSURE.wanted()))
 
-    def test_hash_is_masked_by_its_name_as_on_older_nodes(self):
+    def test_hash_is_masked_by_its_name(self):
         wanted = EXPOSURE.wanted()
         self.assertNotIn(wanted.hashed_password.encode(), redact_bytes(msgspec.json.encode(wanted)))
 

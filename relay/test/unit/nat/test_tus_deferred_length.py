@@ -7,13 +7,12 @@ import shutil
 from pathlib import Path
 from types import SimpleNamespace
 
-import msgspec
 from twisted.internet.defer import Deferred, execute, succeed
 
 from relay import errors
 from relay.config.file_store import FileStore
 from relay.nat.files.shared_store import SharedFileRepository
-from relay.nat.files.store import IDLE_S, FileMetadata, FileRepository
+from relay.nat.files.store import IDLE_S, FileRepository
 from relay.test.support.fixtures.credentials import token
 from relay.test.support.fixtures.http import HttpConversation
 from relay.test.support.fixtures.uploads import UploadCase
@@ -241,6 +240,15 @@ class RestartTests(DeferredLengthCase):
         self.append(path, 2, b"llo")
         self.assert_stored(path, b"hello")
 
+    def test_upload_stored_in_a_wrapper_continues(self):
+        path = self.create()
+        self.append(path, 0, b"he")
+        (file,) = self.directory.glob("*.json")
+        file.write_text(json.dumps({"deferred": json.loads(file.read_bytes())}))
+        self.start()
+        self.append(path, 2, b"llo", 5)
+        self.assert_stored(path, b"hello")
+
 
 class SharedDirectoryTests(DeferredLengthCase):
     def process(self):
@@ -271,8 +279,3 @@ class SharedDirectoryTests(DeferredLengthCase):
         self.switch_to(second)
         self.assertEqual(self.progress(path), (5, 5))
         self.assert_stored(path, b"hello")
-
-    def test_older_node_cannot_mistake_upload_for_one_of_known_length(self):
-        self.append(self.create(), 0, b"hello")
-        (file,) = self.directory.glob("*.json")
-        self.assertRaises(msgspec.DecodeError, msgspec.json.decode, file.read_bytes(), type=FileMetadata)
