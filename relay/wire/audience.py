@@ -12,7 +12,7 @@ SESSION: Final = 1
 USER: Final = 2
 """Match on the user name, or on the generated name of an anonymous session (``authid_of``)."""
 KNOWN: Final = 3
-"""Match on whether the session is logged in (True) or anonymous (False).
+"""Stored by relay 1.1: a last value can match on whether the session is logged in (True) or anonymous (False).
 
 This is derived from the default roles, ``user`` and ``anonymous``. A session with any other role matches neither value.
 """

@@ -18,7 +18,6 @@ from relay.wire.message import Message
 _SUFFIXES: Final = {
     audience.SESSION: "",
     audience.USER: "_authid",
-    audience.KNOWN: "_authrole",
     audience.ROLE: "_authrole",
 }
 
@@ -45,11 +44,8 @@ def _receiver_options(message: Message) -> dict[str, Any]:
     options: dict[str, Any] = {} if message.flags & kinds.NO_ECHO else {"exclude_me": False}
     receivers: audience.Audience | None = message.get(kinds.AUDIENCE)
     for listed in () if receivers is None else receivers.lists:
-        values = listed.values
-        if listed.what == audience.KNOWN:
-            values = frozenset("user" if is_logged_in else "anonymous" for is_logged_in in values)
         verb = "eligible" if listed.wanted else "exclude"
-        options[verb + _SUFFIXES[listed.what]] = sorted(values)
+        options[verb + _SUFFIXES[listed.what]] = sorted(listed.values)
     return options
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -13,7 +12,7 @@ from relay.dialects.wamp.messages import ID_MAX, Publish, PublishOptions, Subscr
 from relay.dialects.wamp.uris import EXACT, wamp_id_of
 from relay.errors import BadName, RelayError
 from relay.wire import kinds
-from relay.wire.audience import KNOWN, ROLE, SESSION, Audience, AudienceList
+from relay.wire.audience import ROLE, SESSION, Audience, AudienceList
 from relay.wire.audience import USER as AUTHID
 from relay.wire.contracts import DISCLOSE
 from relay.wire.message import Message
@@ -24,7 +23,6 @@ if TYPE_CHECKING:
     from relay.dialects.wamp.protocol import WampProtocol
 
 ANONYMOUS: Final = "anonymous"
-USER: Final = "user"
 NO_OPTIONS: Final = PublishOptions()
 PLAIN_OPTIONS: Final = (
     NO_OPTIONS,
@@ -340,21 +338,7 @@ def audience_of(options: PublishOptions) -> Audience | None:
         if values is not None
     ]
     if options.exclude_authrole:
-        lists.append(_by_role(eligible=False, roles=options.exclude_authrole))
+        lists.append(AudienceList(ROLE, wanted=False, values=frozenset(options.exclude_authrole)))
     if options.eligible_authrole is not None:
-        lists.append(_by_role(eligible=True, roles=options.eligible_authrole))
+        lists.append(AudienceList(ROLE, wanted=True, values=frozenset(options.eligible_authrole)))
     return Audience(tuple(lists)) if lists else None
-
-
-def _by_role(eligible: bool, roles: Iterable[str]) -> AudienceList:
-    """Build an audience list that selects subscribers by authentication role.
-
-    The list includes ``roles`` if ``eligible`` is true, and excludes them otherwise.
-
-    Nodes that run older versions of relay cannot filter by role. If ``roles`` contains only ``user`` and ``anonymous``,
-    the list therefore uses the equivalent ``KNOWN`` filter, which checks whether a session is logged in.
-    """
-    is_logged_in = {USER: True, ANONYMOUS: False}
-    if is_logged_in.keys() >= set(roles):
-        return AudienceList(KNOWN, eligible, frozenset(is_logged_in[role] for role in roles))
-    return AudienceList(ROLE, eligible, frozenset(roles))

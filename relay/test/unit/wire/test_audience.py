@@ -65,6 +65,11 @@ class WampOptionTests(SynchronousTestCase):
         for nothing in (PublishOptions(), PublishOptions(exclude=[], exclude_authid=[], exclude_authrole=[])):
             self.assertIsNone(audience_of(nothing))
 
+    def test_stored_list_of_logged_in_sessions_is_read(self) -> None:
+        audience = msgspec.convert([[[3, True, [True]]]], Audience)
+        sessions = Subscriber("s1", "ann"), Subscriber("s2", ""), Subscriber("s3", "boss", "admin")
+        self.assertEqual([audience(session) for session in sessions], [True, False, False])
+
     def test_unknown_audience_excludes_everyone(self) -> None:
         for wanted in (True, False):
             self.assertFalse(Audience((AudienceList(77, wanted, frozenset((1,))),))(Subscriber("s1", "ann")))
