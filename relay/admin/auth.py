@@ -653,10 +653,10 @@ def source_of(caller: Caller) -> str:
 
     The identifier changes whenever the caller's realm, permissions, confinement or ``authrole`` change.
     """
-    # Stored sessions have an identifier without ``enqueue``, which a key has for the same names as ``push``.
+    # Stored by relay 1.0: a session's identifier has no ``enqueue``, which a key has for the same names as ``push``.
     permit = msgspec.structs.replace(caller.name_permissions.permit, enqueue=msgspec.UNSET)
     parts = [caller.source, caller.realm, sorted(caller.permissions), permit]
-    if caller.authrole:  # Without one, the identifier must be the same as in earlier versions.
+    if caller.authrole:  # Stored by relay 0.4: a session's identifier has no place for an empty one.
         parts.append(caller.authrole)
     if caller.is_confined:
         parts.append({"confined": True})

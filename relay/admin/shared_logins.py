@@ -4,7 +4,7 @@ A copy has the hash of the temporary key and names the original credential, like
 grants nothing by itself: whoever uses it must check that credential again, so logouts and removed keys apply.
 
 The issuer sends each new login to its peers, and a process fetches the logins of each peer that it meets. Copies are
-held only in memory. Processes of version 0.4 hold none, and ask the issuer.
+held only in memory.
 
 A login's token travels encrypted between nodes.
 """
@@ -20,7 +20,7 @@ from twisted.internet.defer import Deferred, gatherResults
 from relay.admin.key_redemption import KeyHolder
 from relay.config.api import Api
 from relay.core.internode.interfaces import PeerRequests
-from relay.errors import NotFound, RelayError, Unavailable
+from relay.errors import RelayError, Unavailable
 from relay.util.node_ids import NodeId
 from relay.util.timer_wheel import TimerCall, TimerWheel
 
@@ -120,8 +120,6 @@ class SharedLogins:
         while len(self._copies) < self._config().logins_max:
             try:
                 page = await self._requests.call(peer, LIST, after, list[Login])
-            except NotFound:  # The peer runs version 0.4.
-                break
             except RelayError:
                 return False
             for key_hash, holder in page:

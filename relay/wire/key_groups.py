@@ -1,8 +1,7 @@
 """The names of key groups, and of the procedures through which clients use them.
 
-The group is part of the procedure's name, as in ``$keys.orders.put``, and not an argument. A node that does not know
-about groups would ignore an argument and use its ordinary keys, so two clients could hold the same lock. The name also
-lets a permission cover one group.
+The group is part of the procedure's name, as in ``$keys.orders.put``, and not an argument, so that a permission can
+cover one group.
 """
 
 from __future__ import annotations

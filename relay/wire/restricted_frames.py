@@ -1,7 +1,7 @@
 """The stored form of a last value that is only for certain receivers.
 
 A frame has no field for its audience, so both are wrapped together. Stores and backups carry the result like any frame.
-It starts with a header whose name is not UTF-8, so an earlier version takes it for damage, and gives it to nobody.
+It starts with a header whose name is not UTF-8, so it can never be mistaken for a plain frame.
 """
 
 from __future__ import annotations

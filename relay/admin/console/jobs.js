@@ -112,10 +112,9 @@ export class JobBrowser {
     if (Date.now() >= this.countAt) await this.#count();
   }
 
-  /** Count the jobs by state. An earlier version refuses, or lists them instead. The search has shown any other error. */
+  /** Count the jobs by state. The search has shown any error. */
   async #count() {
-    const page = await ask("queue.jobs", { ...this.#target, only_counts: true }).catch(() => undefined);
-    this.counted = page?.jobs.length ? undefined : page;
+    this.counted = await ask("queue.jobs", { ...this.#target, only_counts: true }).catch(() => undefined);
     this.countAt = Date.now() + COUNT_MS_PER_JOB * (this.counted?.examined ?? 0);
     this.#drawStates();
   }

@@ -26,7 +26,7 @@ const PATHS = {
   node: ["relayed by the nodes", "dot away"],
   unknown: ["unknown", "dot unknown"],
 };
-const NOT_REPORTED = "Not reported: the conversation has just begun, or its clients are older than 0.5.";
+const NOT_REPORTED = "Not reported: the conversation has just begun, or its clients do not report their path.";
 const TUNNEL_STATES = {
   up: ["up", "dot"],
   down: ["service down", "dot bad"],

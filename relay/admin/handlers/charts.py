@@ -10,8 +10,6 @@ from relay.admin.monitoring.chart_archive import Event, Run, add_up, to_columns
 from relay.admin.monitoring.chart_recorder import ChartRecorder
 from relay.admin.schema.base import Missing
 from relay.admin.schema.charts import CHARTS, MARKS_MAX, AskCharts, ChartsShown, Mark, Series
-from relay.errors import NotFound, RelayError
-from relay.util.node_ids import NodeId
 from relay.wire.internode import node_of
 
 DELAY_S: Final = 3
@@ -47,6 +45,7 @@ class ChartOperations:
         slots = range(max(end - resolution.width, min(totals, default=end)), end)
         marks = [mark for mark in _find_marks(runs, current_runs) if mark[0] in slots and caller.is_node_wide]
         marks.sort(key=lambda mark: mark[0])  # Within a slot, a node's stop must stay before its next start.
+        reasons = {node_of(peer): str(error) for peer, error in failures.items()}
         return ChartsShown(
             step_s=step_s,
             end_at_ms=(end - 1) * step_s * 1000,
@@ -55,13 +54,8 @@ class ChartOperations:
             marks=tuple(
                 Mark(at_ms=slot * step_s * 1000, event=event, of_node=name) for slot, event, name in marks[-MARKS_MAX:]
             ),
-            silent=tuple({node_of(peer): _describe_failure(peer, error) for peer, error in failures.items()}.values()),
+            silent=tuple(Missing(node=str(node), why=why) for node, why in reasons.items()),
         )
-
-
-def _describe_failure(peer: NodeId, error: RelayError) -> Missing:
-    why = "it runs an earlier version" if isinstance(error, NotFound) else str(error)
-    return Missing(node=str(node_of(peer)), why=why)
 
 
 def _runs_of_node(runs: dict[str, Run], node: str, by_name: bool) -> dict[str, Run]:

@@ -142,7 +142,7 @@ class ChartRecorder:
                 self.archive.add(reply.chunks)
                 if sum(len(chunk.rows) for chunk in reply.chunks) < REPLY_ROWS_MAX * ROW.size:
                     return
-        except RelayError as error:  # The peer is lost, or runs an older version. It is asked again in its next turn.
+        except RelayError as error:  # The peer is lost. It is asked again in its next turn.
             log.debug("process {peer} did not send the charts' figures: {error}", peer=peer, error=str(error))
         finally:
             self._pending.discard(peer)

@@ -296,7 +296,7 @@ class Reader:
 
         params = self._params
         topics = [self._config.topic, *(topic for _, topic in params.former_bindings if topic)]
-        if not params.multi_node:  # earlier versions of relay shared a subscription between the nodes' own sessions
+        if not params.multi_node:  # Stored by relay 0.2: the broker's session can have a shared subscription.
             topics += [f"$share/{params.shared_name}/{topic}" for topic in topics]
         for topic in topics:
             # Most no longer exist, so the result does not matter. An invalid one would end the connection.

@@ -38,7 +38,7 @@ T = TypeVar("T")
 LOCK_CLASS: Final = int.from_bytes(b"rlay")
 """The first half of the advisory lock's key. The second half is the table's OID.
 
-The locks of sessions and of transactions exclude each other. Version 0.4 takes only the former, with the same key.
+The locks of sessions and of transactions exclude each other.
 """
 IDLE_SESSION_TIMEOUT_VERSION: Final = 140_000
 BATCH_BYTES_MAX: Final = 8 << 20

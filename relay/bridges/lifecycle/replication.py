@@ -110,7 +110,7 @@ class TableReplicator:
         self._met_nodes.add(node)
 
     def stop_awaiting_tables(self) -> None:
-        """Give up on the missing tables. Nodes of version 0.3 or earlier never send one."""
+        """Give up on the missing tables."""
         self._met_nodes = self._other_nodes()
 
     def _other_nodes(self) -> set[NodeId]:

@@ -36,7 +36,7 @@ SHARED_OPENINGS: Final = ("occupied", "user_online")
 """The events that a node also reports about the clients of other nodes."""
 CLOSE_EVENTS: Final = "lifecycle.close_events"
 CLOSE_EVENTS_FOR_SINKS: Final = "lifecycle.close_events_for_sinks"
-"""The same request, which a node serves only if it also passes the counterpart to sinks. Version 0.8 does not."""
+"""The same request, which a node serves only if it has sinks, to which it passes the counterpart too."""
 COUNTERPART_ID_SUFFIX: Final = "-end"
 LOST_SESSION_REASON: Final = "its node stopped or was lost"
 TICK_S: Final = 0.5

@@ -12,7 +12,7 @@
 A filter that starts with a wildcard does not match topics that start with ``$``.
 
 A client sees the channel ``a+b`` only through a wildcard, as ``a%2Bb``, and its publication to that topic goes to the
-channel ``a%252Bb``. That stays because existing programs may rely on it.
+channel ``a%252Bb``.
 """
 
 from __future__ import annotations

@@ -43,7 +43,7 @@ class NetworkPageTests(SynchronousTestCase):
         return client
 
     def open_conversation(self, caller_name, callee_name):
-        """Set up a call as clients before 0.5 do, and return the caller with the call's ID."""
+        """Set up a call between clients that report no path, and return the caller with the call's ID."""
         caller = self.connect(caller_name)
         callee = self.connect(callee_name)
         caller.tell(kind="pull", seq=100, name="$direct.call", body={"user": callee_name})

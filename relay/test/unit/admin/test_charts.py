@@ -19,7 +19,7 @@ from relay.admin.monitoring.chart_recorder import ChartRecorder, Peers, new_toke
 from relay.admin.monitoring.timeseries import Sample
 from relay.admin.schema.charts import CHARTS, AskCharts
 from relay.config import Config
-from relay.errors import NotFound
+from relay.errors import Unavailable
 from relay.node.assembly import service_classes
 from relay.node.charts import ChartService
 from relay.node.core import CoreService
@@ -55,7 +55,7 @@ class Process:
     def call(self, node, method, content, result_type):
         handler = self.case.processes[node].handler
         if handler is None:
-            return fail(NotFound("no such method"))
+            return fail(Unavailable("no answer"))
         return succeed(msgspec.msgpack.decode(msgspec.msgpack.encode(handler(content)), type=result_type))
 
     def call_each(self, nodes, *request):
@@ -171,12 +171,10 @@ class ClusterTests(ChartCase):
     def test_key_of_one_realm_cannot_probe_for_a_name(self):
         self.assertEqual(self.values(1, realm="tenant", of_node="n2"), [])
 
-    def test_older_node_is_reported(self):
+    def test_silent_node_is_reported(self):
         self.processes[3].handler = None
         self.run_for(4)
-        self.assertEqual(
-            [(each.node, each.why) for each in self.charts(1).silent], [("3", "it runs an earlier version")]
-        )
+        self.assertEqual([(each.node, each.why) for each in self.charts(1).silent], [("3", "no answer")])
 
     def test_one_node_reports_the_departed(self):
         del self.processes[1]
