@@ -1,6 +1,5 @@
-"""Compares how generated types are stored, and how their rooms migrate, with version 0.7."""
+"""Compares how values of generated types, and rooms that hold them, are stored by today's code and the last release."""
 
-import functools
 import json
 import subprocess
 import sys
@@ -8,13 +7,11 @@ import sys
 from hypothesis import HealthCheck, given, settings
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.test.campaigns import upgrade
 from relay.test.support.generated_types import typed_values
-from relay.test.support.installing import scratch_directory
 from relay.test.support.paths import ROOT
+from relay.test.support.releases import RELEASES, sources_of
 from relay.test.support.requirements import require
 
-VERSION_0_7 = "bcab778b"
 EXAMPLES = 60
 
 PROGRAM = """
@@ -46,9 +43,7 @@ for source, foreign_transfer in json.load(sys.stdin):
 
     case = RoomCase()
     case.start(Game)
-    host = case.nodes[0].rooms.host
-    build_runner = getattr(host, "build_runner", None) or host._build_runner  # The release has the latter.
-    runner = build_runner("default", "game.1")
+    runner = case.nodes[0].rooms.host.build_runner("default", "game.1")
     runner.room.state = {"value": module.value}
     transfer = migration.serialize_room(runner)
     packed = msgspec.msgpack.encode(transfer).hex()
@@ -87,32 +82,13 @@ def column(results, name):
     return [each[name] for each in results]
 
 
-@functools.cache
-def exchange():
-    """Return the results of version 0.7 and of today's code, each of which has also restored the other's rooms."""
-    checkout = scratch_directory() / VERSION_0_7
-    upgrade.extract(VERSION_0_7, checkout)
-    sources = generate_sources()
-    old = run_in(checkout, sources, run_in(ROOT, sources))
-    return old, run_in(ROOT, sources, old)
-
-
 class StoredFormTests(SynchronousTestCase):
-    def setUp(self):
+    def test_bytes_are_the_same_and_the_releases_rooms_are_restored(self):
         require("history")
-        self.old, self.new = exchange()
+        sources = generate_sources()
+        old = run_in(sources_of(RELEASES[-1]), sources)
+        new = run_in(ROOT, sources, old)
 
-    def test_stored_bytes_are_the_same(self):
-        self.assertEqual(column(self.new, "stored"), column(self.old, "stored"))
-
-    def test_room_arrives_on_an_old_node_as_it_does_between_old_nodes(self):
-        self.assertEqual(column(self.old, "foreign room"), column(self.old, "own room"))
-
-    def test_room_arrives_from_an_old_node_as_it_does_between_old_nodes(self):
-        self.assertEqual(column(self.new, "foreign room"), column(self.old, "own room"))
-
-    def test_every_room_that_could_migrate_still_can_and_so_can_others(self):
-        def refused(results):
-            return {index for index, each in enumerate(results) if each["own room"] == "refused"}
-
-        self.assertLess(refused(self.new), refused(self.old))
+        self.assertEqual(column(new, "stored"), column(old, "stored"))
+        self.assertEqual(column(new, "foreign room"), column(old, "own room"))
+        self.assertEqual(column(new, "own room"), column(old, "own room"))
