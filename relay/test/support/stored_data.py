@@ -62,6 +62,11 @@ def dump(data: Path) -> list[Written]:
     return [json.loads(line) for line in relay("store", "dump", str(data)).splitlines()]
 
 
+def webhook_frames(rows):
+    """Return the webhook events that wait in these rows of a store."""
+    return [base64.b64decode(row["frame"]) for row in rows if row.get("queue") == "$webhook.told"]
+
+
 class StoredDataCase(SynchronousTestCase):
     """Offers checks against ``written``, which says what was stored. They keep their own files in ``folder``."""
 
@@ -90,8 +95,7 @@ class StoredDataCase(SynchronousTestCase):
 
     def check_webhooks(self, rows: list[Written]) -> None:
         """Every webhook event that was waiting in these rows of a store is delivered."""
-        frames = [base64.b64decode(row["frame"]) for row in rows if row.get("queue") == "$webhook.told"]
-        self.check_webhook_frames(frames)
+        self.check_webhook_frames(webhook_frames(rows))
 
     def check_webhook_frames(self, frames):
         waiting = {re.search(rb'"id":"[^"]+"', frame)[0] for frame in frames}
@@ -219,12 +223,7 @@ class StoredDataCase(SynchronousTestCase):
         now = await ask("range", prefix="")
         recorded = was["pairs"]
         self.assertEqual(now["pairs"], [pair for pair in recorded["pairs"] if not is_internal(pair["key"])])
-        # The only writes since the recording created internal keys, such as the one for the revoked token.
-        status = await ask("status")
-        created_keys = status["keys"] - was["status"]["keys"]
-        other_writes = status["revision"] - recorded["revision"] - created_keys
-        # The leader raises the stored feature level once, at any time after the start.
-        self.assertIn(other_writes, (0, 1) if self.has_level_key else (0,))
+        self.check_revision(await ask("status"))
         self.assertEqual((await ask("lease_keep", leases=[was["lease"]]))["lost"], [])
         duty = await ask("election", election="chief", candidate="c1")
         self.assertEqual({key: duty[key] for key in was["duty"]}, was["duty"])
@@ -236,6 +235,14 @@ class StoredDataCase(SynchronousTestCase):
         self.assertGreater(status["committed"], was["status"]["committed"])
         self.assertGreaterEqual(status["snapshot"], was["status"]["snapshot"])
         self.assertEqual((status["cluster"], status["voters"]), ("kept", voters))
+
+    def check_revision(self, status):
+        """The only writes since the recording created internal keys, such as the one for the revoked token."""
+        was = self.written["cluster"]
+        created_keys = status["keys"] - was["status"]["keys"]
+        other_writes = status["revision"] - was["pairs"]["revision"] - created_keys
+        # The leader raises the stored feature level once, at any time after the start.
+        self.assertIn(other_writes, (0, 1) if self.has_level_key else (0,))
 
     def check_mqtt(self) -> None:
         """Sessions keep their subscriptions, waiting messages and packet ids, at whichever node they reconnect."""
