@@ -1,8 +1,8 @@
 """Upgrades two nodes that share a Redis, one at a time and under load, and then moves their data into that Redis.
 
-    python -m relay.test.campaigns.redis_upgrade --revision 74fe0f7d
+    python -m relay.test.campaigns.redis_upgrade --revision COMMIT
     python -m relay.test.campaigns.redis_upgrade --python /opt/old/.venv/bin/python
-    python -m relay.test.campaigns.redis_upgrade --revision d7422b0b --store redis
+    python -m relay.test.campaigns.redis_upgrade --revision COMMIT --store redis
 
 The producers retry with idempotency keys. Half of their channels have their history in Redis from the start, and a
 subscriber must receive all of their publications once and in order. The others have a copy on each node. Half of the
@@ -11,8 +11,8 @@ queues have no consumer until after the move.
 After the move, the nodes start with empty disks. They must have every acknowledged publication and job, and the
 revocation, last value, inbox message and MQTT session that each old node stored.
 
-With ``--store redis``, which needs 0.4 or later, all data is in Redis from the start, so nothing has to be moved. While
-the versions are mixed, each node must also serve the state that is stored through the other.
+With ``--store redis``, all data is in Redis from the start, so nothing has to be moved. While the versions are mixed,
+each node must also serve the state that is stored through the other.
 """
 
 from __future__ import annotations
@@ -39,10 +39,9 @@ from relay.test.support.deployment import run_relay
 from relay.test.support.fixtures import mqtt
 from relay.test.support.fixtures.mqtt_socket import MqttSocket
 from relay.test.support.polling import TIMEOUT_S, holds_within, until
-from relay.test.support.servers.node_process import NodeProcess, report, twistd_command
+from relay.test.support.servers.node_process import NodeProcess, report
 from relay.test.support.servers.redis_process import RedisProcess, linked
 from relay.test.support.settings import ALL_PERMISSIONS
-from relay.testing._process import responds_ok
 
 SECRET = secrets.token_hex(32)
 USERS = ("ann", "bob")
@@ -52,19 +51,6 @@ QUEUES = [f"jobs.{number}" for number in range(8)]
 SHARED_CHANNELS = CHANNELS[::2]
 CONSUMED_QUEUES = QUEUES[::2]
 MUST_BE_ZERO = ("publications lost", "channels out of order", "subscriptions that differ", "jobs lost")
-
-
-class UpgradableNode(NodeProcess):
-    """A node that runs the installation of the interpreter ``python``."""
-
-    def __init__(self, config, python):
-        super().__init__(config)
-        self.python = python
-        self.inside = lambda command: twistd_command(self.file, self.python)
-
-    def ready(self):
-        """Exclude no problems, because earlier versions do not know all of today's kinds."""
-        return responds_ok(self.web, "/readyz")
 
 
 def create_token(user, **claims):
@@ -228,8 +214,9 @@ def campaign(old_python, hold_s, store_kind):
             "api": {"this_machine": "admin"},
             "channels": rules,
         }
-        nodes = [stack.enter_context(contextlib.closing(UpgradableNode(config, old_python))) for _ in USERS]
+        nodes = [stack.enter_context(contextlib.closing(NodeProcess(config))) for _ in USERS]
         for node in nodes:
+            node.python = old_python
             node.start()
 
         figures = asyncio.run(exercise(nodes, hold_s))

@@ -1,6 +1,8 @@
 """Upgrades a three-node cluster from an earlier version, one node at a time and under load.
 
-    python -m relay.test.campaigns.upgrade --revision f7e17f4
+Both versions need a common link version (see ``relay.interfaces.link_version``).
+
+    python -m relay.test.campaigns.upgrade --revision COMMIT
         install that revision of this repository into a temporary virtual environment
     python -m relay.test.campaigns.upgrade --python /opt/old/.venv/bin/python
         use an existing installation
@@ -57,9 +59,7 @@ class Upgrade(Campaign):
     def create_deployment(self) -> RaftCluster:
         """Create a cluster of old nodes on loopback."""
         cluster = RaftCluster(self.options, namespaces=False)
-        cluster.workloads = ("keys", "messages", "mqtt", "terms")  # Every earlier version supports these.
-        if self.options.last_values:
-            cluster.workloads += ("retained",)
+        cluster.workloads = ("keys", "messages", "mqtt", "terms", "retained")
         return cluster
 
     def plan(self) -> list[Fault]:
@@ -177,7 +177,6 @@ def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add_version_options(parser)
     add_load_options(parser)
-    parser.add_argument("--last-values", action="store_true", help="also check last values and views; from version 1.0")
     parser.set_defaults(how=())  # It has steps of its own instead of the catalog's faults.
     parser.set_defaults(rate=600.0, workers=2)
     options = parser.parse_args(arguments)
