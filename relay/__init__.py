@@ -26,8 +26,6 @@ From the socket inwards:
     bridges, nat             brokers and registries; tunnels, files and direct paths
 
 Support:
-    util, _aliases           general helpers, and former import paths
+    util                     general helpers
     bench, test              ``relay bench``, and the tests
 """
-
-from relay import _aliases  # noqa: F401 - installs the importer for old module names

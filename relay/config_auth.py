@@ -1,15 +1,5 @@
-"""Authentication settings. This is the public import path for the classes in ``relay.config.auth``."""
+"""A second import path for ``relay.config.auth.Permit``."""
 
-from relay.config.auth import EVERYTHING, Anonymous, Auth, CallOut, DuplicateDevice, Jwt, KeyUser, Permit, StaticUser
+from relay.config.auth import Permit
 
-__all__ = [
-    "EVERYTHING",
-    "Anonymous",
-    "Auth",
-    "CallOut",
-    "DuplicateDevice",
-    "Jwt",
-    "KeyUser",
-    "Permit",
-    "StaticUser",
-]
+__all__ = ["Permit"]

@@ -45,10 +45,7 @@ from relay.hosting.error_log import ErrorKind
 from relay.hosting.host import Host
 from relay.hosting.invocation import Invocation, discard_reported
 from relay.hosting.limits import RunningLimit
-from relay.hosting.plugin_hook import PluginHook as PluginHook
-from relay.hosting.plugin_hook import ReadHook, SelectiveHook, create_hook_entry
-from relay.hosting.plugin_hook import Result as Result
-from relay.hosting.plugin_hook import ScopedHook as ScopedHook
+from relay.hosting.plugin_hook import PluginHook, ReadHook, Result, ScopedHook, SelectiveHook, create_hook_entry
 from relay.interfaces import INode, IPeer
 from relay.util.coroutines import APPLICATION_EXCEPTIONS, start_coroutine
 from relay.wire import kinds
@@ -467,10 +464,6 @@ class Hooks:
             return None
         background.add(result, step.label)
         return result.addErrback(discard_reported)
-
-
-# Former names, kept for compatibility.
-Step = PluginHook
 
 
 def _replace(message: Message, replacement: Message | None) -> Message:

@@ -20,18 +20,13 @@ from relay.errors import ConfigError
 from relay.node.checks.config import check
 from relay.node.checks.preflight import check_ports, unwritable_directories
 from relay.node.command_line import CommandLineOverrides
-from relay.node.process.banner import banner
 from relay.node.process.directories import Directories, keep_all_paths, keep_written_paths
-from relay.node.process.garbage_collection import GC_THRESHOLDS
 from relay.node.process.kept_sockets import KeptListener, claim, close_unclaimed, without_listeners
-from relay.node.process.main import Node, log
+from relay.node.process.main import Node
 from relay.node.process.reactor import choose_reactor, track_application_threads
 from relay.node.process.restart import Launch, take_restart_state
-from relay.node.service import TICK_S
 from relay.util import platforms
 from relay.util.escaping import escape
-
-__all__ = ["GC_THRESHOLDS", "TICK_S", "TWISTD_LOG", "Node", "Options", "banner", "choose_reactor", "log", "makeService"]
 
 TWISTD_LOG: Final = "twistd.log"
 """twistd's default log file."""

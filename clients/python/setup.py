@@ -21,7 +21,6 @@ SOURCE = HERE if (HERE / "PKG-INFO").exists() else HERE.parents[1]
 # test_packaging checks that these modules import nothing else from relay.
 INCLUDED = (
     "relay/__init__.py",
-    "relay/_aliases.py",
     "relay/errors.py",
     "relay/py.typed",
     "relay/backend/*.py",

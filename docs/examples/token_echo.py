@@ -17,7 +17,7 @@ import os
 from collections.abc import AsyncIterator
 
 from relay.app import Context, Reply, call, route, unknown
-from relay.config_auth import Permit
+from relay.config.auth import Permit
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.errors import Unauthenticated

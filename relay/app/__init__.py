@@ -37,42 +37,23 @@ Modules:
     tasks        the ``@singleton`` decorator
 """
 
-from relay.app.application import HANDLER_EXCEPTIONS, Application
-from relay.app.arguments import ArgumentDecoder
-from relay.app.arguments import encode as encode
+from relay.app.application import Application
 from relay.app.context import Context
-from relay.app.context import check_plain as check_plain
-from relay.app.decorators import Decorated, F, alias, call, pull, push, route, unknown
-from relay.app.providers import Method, Route, UnknownRoutes
-from relay.app.replies import BEHIND_CHECK_S, GIVE_WAY_S, QUEUED_BYTES_MAX, REPLIES_PER_TURN_MAX, Reply
-from relay.app.routing import RouteSpec
-from relay.app.routing import marks_of as marks_of
-from relay.app.routing import routes_of as routes_of
+from relay.app.decorators import alias, call, pull, push, route, unknown
+from relay.app.providers import Method
+from relay.app.replies import Reply
 from relay.app.settings import PluginSettings, Secret
 from relay.app.tasks import singleton
 from relay.hosting.asyncio_choice import use_asyncio
 from relay.hosting.threads import run_in_thread
-from relay.interfaces import INode as INode
 
-# The names that are imported "as" themselves are here for programs from the time when the whole module was public.
 __all__ = [
-    "BEHIND_CHECK_S",
-    "GIVE_WAY_S",
-    "HANDLER_EXCEPTIONS",
-    "QUEUED_BYTES_MAX",
-    "REPLIES_PER_TURN_MAX",
     "Application",
-    "Arguments",
     "Context",
-    "Decorated",
-    "F",
-    "Found",
     "Method",
     "PluginSettings",
     "Reply",
-    "Route",
     "Secret",
-    "UnknownRoutes",
     "alias",
     "call",
     "pull",
@@ -83,7 +64,3 @@ __all__ = [
     "unknown",
     "use_asyncio",
 ]
-
-# The names in 0.1 and 0.2.
-Arguments = ArgumentDecoder
-Found = RouteSpec

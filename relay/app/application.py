@@ -30,7 +30,7 @@ from relay.hosting.host import CLEANUP_S_MAX, Host
 from relay.hosting.invocation import Invocation
 from relay.hosting.limits import RunningLimit
 from relay.hosting.start_gate import StartGate
-from relay.interfaces import ILocalProvider, INode, IResponder
+from relay.interfaces import ICountingNode, ILocalProvider, IResponder
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
 from relay.wire import kinds
 from relay.wire._call_fields import FROM_WAMP
@@ -68,7 +68,7 @@ class Application:
 
     def __init__(
         self,
-        node: INode,
+        node: ICountingNode,
         config: Handlers,
         clock: IReactorTime,
         metrics: Metrics,

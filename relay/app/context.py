@@ -143,10 +143,7 @@ class Context:
             message.flags |= kinds.NO_COUNT
         node = self._application.node
         realm = self.session.realm.name
-        if not hasattr(node, "push_user_and_count"):  # Other implementations have only the released interface.
-            return node.push_user(realm, user, device, message)
-        counts: tuple[int, int] = await node.push_user_and_count(realm, user, device, message)
-        return counts
+        return await node.push_user_and_count(realm, user, device, message)
 
     def bind(self, user: str) -> None:
         """Bind the caller's session to ``user``, or unbind it with "". Raises ``RelayError`` if that is not allowed."""

@@ -1,7 +1,4 @@
-"""The ``Backend`` class, which signs tokens and sends messages through the HTTP API.
-
-The names that this module exports again were defined here in earlier versions. Programs and pickles use them.
-"""
+"""The ``Backend`` class, which signs tokens and sends messages through the HTTP API."""
 
 from __future__ import annotations
 
@@ -14,21 +11,11 @@ from typing import Any, Self
 from relay.backend import _operations
 from relay.backend._http import HttpSettings
 from relay.backend._operations import JobFollower, Operation, ResultT
-from relay.backend._tokens import SECRET_BYTES_MIN as SECRET_BYTES_MIN
-from relay.backend._tokens import TOKEN_LIFETIME_S as TOKEN_LIFETIME_S
 from relay.backend._tokens import TokenSigner
-from relay.backend.results import CreatedRoom as CreatedRoom
-from relay.backend.results import Enqueued as Enqueued
-from relay.backend.results import LoggedOut as LoggedOut
-from relay.backend.results import Published as Published
-from relay.backend.results import Pushed as Pushed
-from relay.backend.results import RoomList as RoomList
-from relay.backend.results import RoomSummary as RoomSummary
-from relay.backend.results import _Tracked as _Tracked
+from relay.backend.results import CreatedRoom, Enqueued, LoggedOut, Published, Pushed, RoomList
 from relay.backend.transport import HttpTransport
 from relay.errors import RelayError
-from relay.wire.job_tracking import WAIT_S_MAX, JobStatus
-from relay.wire.job_tracking import Cancellation as Cancellation
+from relay.wire.job_tracking import WAIT_S_MAX, Cancellation, JobStatus
 
 
 class Backend(TokenSigner):

@@ -131,8 +131,3 @@ class RoomList(list[RoomSummary]):
     """
 
     missing: tuple[str, ...] = ()
-
-
-# A pickle names its class's module. During a rolling deploy, it may be loaded by a version that lacks this one.
-for _class in (LoggedOut, Published, Pushed, Enqueued, _Tracked, CreatedRoom, RoomSummary, RoomList):
-    _class.__module__ = "relay.backend.api"

@@ -27,11 +27,7 @@ from relay.util.ports import free_port
 START_S: Final = 30.0
 STOP_S: Final = 10.0
 JWT_SECRET: Final = "bench-secret-of-thirty-two-bytes!!"
-ECHO_PLUGIN: Final = "relay.bench.serving:plugin"
-"""The plugin that ``relay.bench.echo_server`` defines.
-
-It is named by the module's former path, so that older revisions of relay can also be benchmarked with it.
-"""
+ECHO_PLUGIN: Final = "relay.bench.echo_server:plugin"
 
 
 def divide_cores() -> tuple[set[int], set[int]]:

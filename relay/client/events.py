@@ -7,14 +7,11 @@ from typing import Any
 
 import msgspec
 
-from relay.wire.events import INFLATE_BYTES_MAX as INFLATE_BYTES_MAX
-from relay.wire.events import INFLATE_RATIO_MAX as INFLATE_RATIO_MAX
 from relay.wire.events import Event as Event
 from relay.wire.events import Extras as Extras
 from relay.wire.events import History as History
 from relay.wire.events import compose as compose
 from relay.wire.events import encode as encode
-from relay.wire.events import fields_of as fields_of
 from relay.wire.message import Message
 
 
@@ -63,9 +60,6 @@ class Call(Event):
     def __init__(self, message: Message, deadline: float) -> None:
         Event.__init__(self, message)
         self.deadline = deadline
-
-
-Pull = Call  # The protocol's name for a call.
 
 
 class Answer(msgspec.Struct, frozen=True):

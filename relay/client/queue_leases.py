@@ -243,9 +243,3 @@ class LeaseTracker:
                 delivery.until = now + self._lease_s
 
         self._schedule_renewal(now)
-
-
-# Former names, kept for compatibility.
-IN_HAND: Final = YIELDED
-AT_WORK: Final = PROCESSING
-LOOSE: Final = UNATTENDED

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Unpack
 
 import msgspec
 
-from relay.client.consumption import REASON_CHARS_MAX, Consumption, Delivery
+from relay.client.consumption import Consumption, Delivery
 from relay.client.events import Extras, compose
 from relay.client.job_attempt import JobPolicy
 from relay.client.job_following import JobCalls
@@ -39,7 +39,7 @@ INBOX: Final = "$inbox"
 """The name of the current user's inbox queue."""
 CREDITS: Final = 8
 
-__all__ = ["INBOX", "REASON_CHARS_MAX", "Consumption", "Delivery", "QueueCalls", "Queued"]
+__all__ = ["INBOX", "Consumption", "Delivery", "QueueCalls", "Queued"]
 
 
 class Queued(msgspec.Struct, frozen=True):

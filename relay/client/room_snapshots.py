@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import deque
 from typing import Final, NamedTuple
 
-from relay._aliases import renamed_parameters
 from relay.wire.rooms import UNCONFIRMED_MAX, State, StateUpdate, apply_delta
 
 KEPT: Final = 2 * UNCONFIRMED_MAX
@@ -36,7 +35,6 @@ class SnapshotBuffer:
 
     def __init__(self) -> None:
         self.recent: deque[RoomSnapshot] = deque(maxlen=KEPT)
-        self.stills = self.recent  # The name in earlier releases.
         self.input = 0
         self._lag = float("inf")
 
@@ -66,8 +64,6 @@ class SnapshotBuffer:
         else:
             self._lag += (lag - self._lag) * DRIFT
         return True
-
-    add = renamed_parameters(picture="update")(apply)
 
     def time(self, now: float) -> float:
         """Estimate the time on the room's clock.

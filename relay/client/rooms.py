@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Final, TypedDict, Unpack
 import msgspec
 
 from relay import errors
-from relay._aliases import renamed_parameters
 from relay.client._room_requests import HeldRequests
 from relay.client.events import Event
 from relay.client.room_snapshots import SnapshotBuffer
@@ -139,7 +138,6 @@ class Rooms:
         listings.incomplete = rooms.INCOMPLETE in reply.metadata
         return listings
 
-    @renamed_parameters(wish="criteria")
     async def seat(self, criteria: JoinCriteria, seated: Callable[[Seat], JoinedRoom]) -> JoinedRoom:
         """Request a seat, and call ``seated`` to create the ``JoinedRoom``.
 
@@ -383,8 +381,6 @@ class JoinedRoom:
             event = self._events.popleft()
             call(self._options.get("on_event"), event.name, event.value)
 
-    take = renamed_parameters(said="payload")(_receive)
-
     def end(self, reason: str) -> None:
         """End the membership locally."""
         if self.reason:
@@ -519,8 +515,3 @@ class JoinedRoom:
                 self.end("expired")
         self._session = session
         self._release_requests()
-
-
-# Former names, kept for compatibility.
-Joined = JoinedRoom
-Joining = JoinOptions

@@ -137,8 +137,6 @@ class OneShotEvent:
             for waiter in waiters:
                 waiter.succeed(None)
 
-    happen = fire  # The name in earlier releases.
-
     async def wait(self) -> None:
         """Wait for the event, and raise its error if it has one."""
         if not self._fired:
@@ -151,7 +149,3 @@ class OneShotEvent:
                     self._waiters.remove(waiter)
         if self._error is not None:
             raise copy_error(self._error)
-
-
-# Former names, kept for compatibility.
-Moment = OneShotEvent

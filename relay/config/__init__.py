@@ -54,13 +54,11 @@ from relay.config.store import Store
 from relay.config.timing import Timing
 from relay.config.tls import Tls
 from relay.config.tracing import Tracing
-from relay.config.types import NAME_BYTES_MAX, Count, Name, Positive, PositiveSeconds, Seconds, Section, Text
 from relay.config.udp import Udp
 from relay.config.wamp import Wamp
 from relay.config.webhooks import Webhook
 
 __all__ = [
-    "NAME_BYTES_MAX",
     "Api",
     "Auth",
     "Centrifuge",
@@ -68,7 +66,6 @@ __all__ = [
     "ChannelRule",
     "Cluster",
     "Config",
-    "Count",
     "Handlers",
     "HistoryLimits",
     "Http",
@@ -79,23 +76,17 @@ __all__ = [
     "Listener",
     "Log",
     "Mqtt",
-    "Name",
-    "Positive",
-    "PositiveSeconds",
     "Proxies",
     "PushRule",
     "QueueLimits",
     "QueueRule",
     "Quic",
     "Redis",
-    "Seconds",
-    "Section",
     "Secure",
     "Slow",
     "SlowPolicy",
     "Store",
     "StoredSessions",
-    "Text",
     "Timing",
     "Tls",
     "Tracing",

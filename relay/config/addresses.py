@@ -33,7 +33,3 @@ def multicast_group(text: str) -> tuple[str, int]:
 def format_host_port(host: str, port: int) -> str:
     """Format a host and port as ``HOST:PORT``, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-
-
-# The name in earlier releases.
-written = format_host_port

@@ -1,7 +1,4 @@
-"""``Config``, the root of a node's configuration, and the sections that are too small for a module of their own.
-
-A listener's subsections are defined in ``relay.config.listener`` and re-exported here for compatibility.
-"""
+"""``Config``, the root of a node's configuration, and the sections that are too small for a module of their own."""
 
 from typing import Annotated, Any, Final, Literal
 
@@ -25,12 +22,7 @@ from relay.config.history import ChannelHistory, HistoryLimits
 from relay.config.key_groups import KEY_GROUPS_MAX, KeyGroup
 from relay.config.last_values import LastValues
 from relay.config.limits import Limits, Slow, SlowPolicy
-from relay.config.listener import Http as Http
 from relay.config.listener import Listener
-from relay.config.listener import Proxies as Proxies
-from relay.config.listener import Secure as Secure
-from relay.config.listener import Spoken as Spoken
-from relay.config.listener import WebSocket as WebSocket
 from relay.config.log_export import OtlpLogs, Syslog
 from relay.config.majula import Majula
 from relay.config.mesh import Mesh

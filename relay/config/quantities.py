@@ -69,7 +69,3 @@ def _units(name: str) -> Mapping[str, Fraction]:
     if "s" in words or "seconds" in words:
         return _SECONDS
     return {}
-
-
-# The name in earlier releases.
-quantity = parse_quantity

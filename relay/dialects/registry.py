@@ -277,7 +277,3 @@ def conflicts(enabled: Iterable[str]) -> list[tuple[str, str]]:
 
 def _are_ambiguous(prefixes: tuple[bytes, ...], other_prefixes: tuple[bytes, ...]) -> bool:
     return any(one.startswith(other) or other.startswith(one) for one in prefixes for other in other_prefixes)
-
-
-# The name in earlier releases.
-ROWS = SPECS_BY_NAME

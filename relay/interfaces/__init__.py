@@ -28,7 +28,6 @@ from zope.interface import Attribute, Interface
 from relay.interfaces.cluster import ILocalNode as ILocalNode
 from relay.interfaces.cluster import IQueueRouting as IQueueRouting
 from relay.interfaces.cluster import IRemoteAdmin as IRemoteAdmin
-from relay.interfaces.cluster import IRemoteNodes as IRemoteNodes
 from relay.interfaces.cluster import IRooms as IRooms
 from relay.interfaces.cluster import ISharedTables as ISharedTables
 from relay.interfaces.cluster import ISignaling as ISignaling
@@ -38,12 +37,10 @@ from relay.interfaces.plugin import INode as INode
 from relay.interfaces.plugin import IRelayPlugin as IRelayPlugin
 from relay.interfaces.raft import ICandidacy as ICandidacy
 from relay.interfaces.raft import IElections as IElections
-from relay.interfaces.raft import IFileBackedStateMachine as IFileBackedStateMachine
 from relay.interfaces.raft import IFileReplicaMachine as IFileReplicaMachine
 from relay.interfaces.raft import INodeTransport as INodeTransport
 from relay.interfaces.raft import IRaftGroup as IRaftGroup
 from relay.interfaces.raft import IRaftReceiver as IRaftReceiver
-from relay.interfaces.raft import IRaftTransport as IRaftTransport
 from relay.interfaces.raft import IStateMachine as IStateMachine
 from relay.interfaces.storage import IEventHistory as IEventHistory
 from relay.interfaces.storage import IHistory as IHistory
@@ -157,15 +154,3 @@ class IRegistry(Interface):
 
     def stop() -> None:
         """Stop discovering nodes."""
-
-
-# Former names, kept for compatibility.
-IAnswer = IResponder
-ICalls = ISignaling
-IElsewhere = IRemoteNodes
-IFiledMachine = IFileBackedStateMachine
-IGate = IAdmission
-IHere = ILocalNode
-IOperators = IRemoteAdmin
-IQueueNodes = IQueueRouting
-IShared = ISharedTables

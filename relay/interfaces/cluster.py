@@ -1,11 +1,11 @@
 """Interfaces between a node's core and the other nodes. ``relay.interfaces`` re-exports them.
 
-core ── IRemoteNodes ─▶ links or another message transport ── ILocalNode ─▶ core of another node
+core ── Peers ─▶ links or another message transport ── ILocalNode ─▶ core of another node
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from typing import TYPE_CHECKING, Any
 
 from zope.interface import Attribute, Interface
@@ -13,196 +13,9 @@ from zope.interface import Attribute, Interface
 if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
-    from relay.errors import RelayError
-    from relay.interfaces.links import CallRoute, LinkRoute
     from relay.util.node_ids import NodeId, NodeMask
-    from relay.wire.internode import Done, MessageOrigin, NodeInfo, PresenceQuery, QueueRequest, Target
-    from relay.wire.message import Fields, Message
-
-
-class IStartupSync(Interface):
-    """The start-up phase in which a node waits to learn about the other nodes before it serves clients."""
-
-    over: bool = Attribute("Whether the phase has finished, so that clients may be served.")
-
-    def after(function: Callable[[], object]) -> None:
-        """Call ``function`` when the phase finishes. Do not call this method once ``over`` is True."""
-
-
-class IRemoteNodes(Interface):
-    """The core's interface to the other nodes. ``Hub.remote_nodes`` is None on a standalone node.
-
-    These names remain for compatibility. relay itself uses the private ``relay.core.internode.peers.Peers``.
-
-    Messages arrive in the order in which they were sent. A node also receives all earlier changes to this node's
-    subscriptions, users and providers (see ``IDirectory``) before it receives a message. Messages are lost if the link
-    between the nodes fails.
-
-    A set of nodes is represented as a bitmask with one bit per node.
-
-    Methods that take a ``done`` callback return the number of nodes involved. If that is 0, ``done`` is never called.
-    Otherwise it is called once, after the method has returned.
-    """
-
-    node: NodeId = Attribute("This node's number on its links.")
-    reports: bool = Attribute("Whether this is the one node that reports cluster-wide events, like occupied channels.")
-    meeting: IStartupSync = Attribute("The start-up synchronization with the other nodes.")
-    grouped: bool = Attribute("Whether another node has members of a shared subscription.")
-
-    def publish(realm: str, event: Message, sender: Any, done: Done | None, mark: str = "") -> int:
-        """Forward ``event`` to the nodes with subscribers to its channel.
-
-        Args:
-            sender: The publishing ``Session``, or None. It is paused if a receiving node cannot keep up.
-            mark: The trace ID. On the link, it is sent in the field ``way`` of the message's ``Target``.
-        """
-
-    def tell(realm: str, target: Target, message: Message, sender: Any, done: Done | None) -> int:
-        """Send ``message`` to the recipients that ``target`` describes."""
-
-    def event_route(realm: str, channel: str) -> LinkRoute | None:
-        """Return a route with which the C fast path can forward publications, as ``publish`` would.
-
-        Return None if no other node has subscribers to ``channel``.
-        """
-
-    def push_route(realm: str, user: str) -> LinkRoute | None:
-        """Return a route with which the C fast path can forward messages to ``user``, as ``tell`` would.
-
-        Return None if the user has no sessions on other nodes.
-        """
-
-    def call_route(
-        node: NodeMask, realm: str, target: Target, sender: Any, plan: object, fields: Fields | None, is_only: bool
-    ) -> CallRoute:
-        """Return a route with which the C fast path can forward calls to ``node``, as ``pull`` would.
-
-        ``plan``, ``fields`` and ``is_only`` are stored unchanged in the route; see ``CallRoute``.
-        """
-
-    def await_counts(nodes: NodeMask, done: Done) -> int:
-        """Arrange for ``done`` to be called when ``nodes`` have reported how many sessions a message reached.
-
-        Return the request number that the caller must send with the message.
-        """
-
-    def others() -> Sequence[NodeInfo]:
-        """Return the other nodes, including recently lost ones."""
-
-    def groups(realm: str, name: str) -> dict[str, tuple[NodeMask, ...]]:
-        """Return the shared subscriptions that match channel ``name``.
-
-        For each shared subscription, the result also identifies the nodes on which it has subscribers.
-        """
-
-    def find(realm: str, target: Target, passed: NodeMask = 0) -> NodeMask:
-        """Return a bitmask of the nodes that host ``target``, or 0 if there are none.
-
-        Args:
-            passed: Bitmask of nodes to skip because they reported that they do not host the target.
-        """
-
-    def choose(realm: str, name: str, own: tuple[str, int, int] | None, message: Message, passed: NodeMask) -> NodeMask:
-        """Choose the node that should handle a call.
-
-        Args:
-            own: This node's providers, as returned by ``ProcedureRouter.summarize_providers``.
-            passed: Bitmask of nodes to skip because they turned out to have no provider.
-
-        Returns:
-            A bitmask that contains only the chosen node. It is 0 if this node was chosen or there is no provider.
-        """
-
-    def candidates(realm: str, name: str) -> NodeMask:
-        """Return a bitmask of the other nodes that ``choose`` considers for a call without a label or key."""
-
-    def policy(realm: str, name: str) -> str:
-        """Return the load-balancing policy of the providers of procedure ``name`` on other nodes.
-
-        Return "" if no other node provides the procedure.
-        """
-
-    def prevails(realm: str, name: str) -> bool:
-        """Return whether a node with a higher number provides the procedure ``name``.
-
-        If two nodes register an exclusive provider at the same time, the node with the higher number wins.
-        """
-
-    def pull(
-        node: NodeMask,
-        realm: str,
-        target: Target,
-        message: Message,
-        sender: Any,
-        on_reply: Callable[[Message | None], object],
-    ) -> Callable[..., None]:
-        """Forward a call to ``node``. ``on_reply`` receives each reply, or None if the node is lost.
-
-        Returns:
-            A function that controls the call. Without an argument, it cancels the call. With a message, it sends that
-            message as the call's next part. Multi-part calls may be used only if ``knows(PARTS)`` is true.
-        """
-
-    def when_told(function: Callable[[], object]) -> None:
-        """Call ``function`` once the other nodes have received all ``IDirectory`` updates made so far.
-
-        If some node does not confirm this within a short timeout, ``function`` is called anyway.
-        """
-
-    def expect(
-        realm: str, user: str, device: str, refuse: bool, function: Callable[[RelayError | None], object]
-    ) -> None:
-        """Announce that ``user`` is about to start a session, and call ``function`` once the other nodes know.
-
-        ``function`` then decides whether to start the session. ``device`` is the session's device name, or "" if it has
-        none.
-
-        If the same device already has sessions on other nodes, those sessions are ended. If ``refuse`` is true, they
-        are kept instead, and ``function`` receives an error.
-        """
-
-    def moved(session: str, here: bool) -> None:
-        """Record whether this node hosts a session that started on another node.
-
-        ``here`` is true when the session migrates to this node, and false when the session leaves this node or ends.
-
-        A session is normally located by its ID, which names the node on which it started. A session that has migrated
-        has to be tracked explicitly.
-        """
-
-    def knows(what: str) -> bool:
-        """Return whether all other nodes support the feature ``what``. Nodes that run an older release may not."""
-
-    def was_paused() -> bool:
-        """Return whether this process has just resumed after being suspended or stalled.
-
-        If so, the data that is waiting in its sockets may be out of date.
-        """
-
-    def crowded(node: NodeMask) -> bool:
-        """Return whether the link to ``node`` is congested, so that non-urgent traffic should wait."""
-
-    def ask(question: PresenceQuery, done: Callable[[Callable[[], Sequence[Any]], int], object]) -> int:
-        """Send a presence query to the other nodes.
-
-        ``done`` receives two arguments. The first is a function that returns the responses received so far. The second
-        is the number of nodes that did not respond.
-        """
-
-    def watched(realm: str, name: str, watched: bool) -> None:
-        """Start or stop receiving ``joined`` and ``left`` events for a channel or pattern."""
-
-    def members(realm: str, name: str) -> Sequence[Any]:
-        """Return the members that a watched channel has on other nodes, as those nodes have reported them."""
-
-    def occupied(realm: str, name: str, occupied: bool) -> bool:
-        """Report that a channel gained its first local member or lost its last.
-
-        When a user comes online or goes offline, this is called with the channel name ``$user.NAME``.
-
-        Returns:
-            False if the channel has members on other nodes.
-        """
+    from relay.wire.internode import MessageOrigin, PresenceQuery, QueueRequest, Target
+    from relay.wire.message import Message
 
 
 class IQueueRouting(Interface):

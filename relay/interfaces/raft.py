@@ -104,27 +104,6 @@ class IFileReplicaMachine(IStateMachine):
         """Stop using the state, because it was built from entries that the cluster has since replaced."""
 
 
-class IFileBackedStateMachine(IStateMachine):
-    """A state machine whose snapshots are copies of its file.
-
-    It is kept for compatibility. relay's own state machines implement ``IFileReplicaMachine`` instead.
-    """
-
-    size_bytes: int = Attribute("The approximate size of a snapshot.")
-
-    def settle(done: Callable[[], object]) -> None:
-        """Call ``done`` once all entries applied so far are in the file."""
-
-    def takes(again: Callable[[], object]) -> bool:
-        """Return whether ``apply`` may be called now.
-
-        If too many writes are pending, return False, and call ``again`` when the disk has caught up.
-        """
-
-    def copy() -> None:
-        """Copy the state for the next call to ``snapshot``."""
-
-
 class IRaftGroup(Interface):
     """The local API of a Raft group. Unless noted, its methods work on followers as well as on the leader.
 
@@ -233,10 +212,6 @@ class INodeTransport(Interface):
 
     def drop(node: int) -> None:
         """Close the link to a node that was removed from the cluster, and stop reconnecting to it."""
-
-
-IRaftTransport = INodeTransport
-"""The name of ``INodeTransport`` up to version 0.3."""
 
 
 class ICandidacy(Interface):

@@ -17,7 +17,6 @@ from twisted.internet.interfaces import IListeningPort, IProtocolFactory, IStrea
 from zope.interface import implementer
 
 from relay.protocols.systemd import leave_socket_intact
-from relay.util.unix_records import RECORD_BYTES_MAX as RECORD_BYTES_MAX
 from relay.util.unix_records import send_records
 
 

@@ -60,8 +60,3 @@ class SuspendCounter:
         if measured_s > self._latest_s + _SUSPEND_S_MIN:
             self._latest_s = measured_s
         return self._latest_s - self._initial_s
-
-
-# The names under which earlier releases exported these functions.
-asleep = suspended_s
-awake_or_asleep = monotonic_with_suspend

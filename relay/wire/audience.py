@@ -103,7 +103,3 @@ class Audience(msgspec.Struct, array_like=True, frozen=True):
 
 UNRESTRICTED: Final = (None, Audience(lists=()))
 """The values of the ``AUDIENCE`` field that select everybody. The second only keeps a publication out of a history."""
-
-# Former names, kept for compatibility.
-Listed = AudienceList
-Speaker = HasIdentity

@@ -147,7 +147,3 @@ def check_nesting(value: T, depth_max: int = DEPTH_MAX) -> T:
         for container in containers:
             level += container.values() if isinstance(container, dict) else container
     raise msgspec.DecodeError(f"at most {depth_max} levels of JSON are allowed")
-
-
-# The name in earlier releases.
-shallow = check_nesting

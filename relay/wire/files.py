@@ -171,9 +171,3 @@ def safe_file_name(name: str) -> str:
 
 def _is_control(character: str) -> bool:
     return character in _BIDI_CONTROLS or unicodedata.category(character) in ("Cc", "Cs", "Zl", "Zp")
-
-
-# Former names, kept for compatibility.
-Accepted = OfferAccepted
-Piece = ChunkPart
-Stored = StoredFileInfo

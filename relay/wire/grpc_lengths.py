@@ -39,8 +39,3 @@ def pop_messages(held: bytearray, bytes_max: int, limit_name: str = "a fixed lim
         message = bytes(held[start:end])
         del held[:end]
         yield message
-
-
-# The names in earlier releases.
-framed = add_length_prefix
-taken = pop_messages

@@ -14,11 +14,8 @@ from relay.errors import BadBody
 from relay.wire import kinds
 from relay.wire._masked_repr import masked_repr
 from relay.wire.control import EPOCH_MAX as EPOCH_MAX
-from relay.wire.control import LABELS_MAX as LABELS_MAX
-from relay.wire.control import WHOLE_MAX as WHOLE_MAX
 from relay.wire.control import HistoryEnd as HistoryEnd
 from relay.wire.control import HistoryOptions as HistoryOptions
-from relay.wire.control import Label as Label
 from relay.wire.control import LastValuesEnd as LastValuesEnd
 from relay.wire.control import LastValuesOptions as LastValuesOptions
 from relay.wire.control import Member as Member

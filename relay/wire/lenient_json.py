@@ -26,7 +26,3 @@ def repair_json(data: bytes, replacement: bytes = rb"\ufffd") -> bytes:
     if b"NaN" in data or b"Infinity" in data:
         data = _STRING_OR_CONSTANT.sub(lambda match: b"null" if match[1] else match[0], data)
     return data
-
-
-# The name in earlier releases.
-repaired = repair_json

@@ -125,7 +125,3 @@ def is_loose(message: Message, apart: int = UNRELIABLE) -> bool:
     flags that make the transport send a message out of band. For a lossy transport, it is ``UNRELIABLE``.
     """
     return bool(message.flags & apart) and not message.seq and message.kind >= SESSION_KIND_MIN
-
-
-# The name in earlier releases.
-counted = for_ordered_stream

@@ -18,8 +18,6 @@ from typing import Final, Generic, TypeVar
 
 from relay.wire.names import is_pattern
 
-DEPTH: Final = 4
-"""The depth of the trie in earlier versions. The name is kept for compatibility."""
 _BUCKET_NAMES_MAX: Final = 16
 _NAMES_PER_STEP: Final = 2000
 

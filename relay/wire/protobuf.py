@@ -250,8 +250,3 @@ def _add_field(message_proto: Any, field: Field, package: str, scope: str, is_en
 def _camel_case(name: str) -> str:
     first, *others = name.split("_")
     return first + "".join(word.capitalize() for word in others)
-
-
-# Former names, kept for compatibility.
-Classes = GeneratedClasses
-Shape = MessageDefinition

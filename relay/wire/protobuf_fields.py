@@ -104,12 +104,3 @@ def encode_flat_message(*fields: tuple[int, int | bytes]) -> bytes:
         else:
             parts.append(varint(field << 3 | LENGTH) + prefix_with_length(value))
     return b"".join(parts)
-
-
-# Former names, kept for compatibility.
-Flat = FlatMessage
-
-
-# The names in earlier releases.
-flat = encode_flat_message
-sized = prefix_with_length

@@ -265,16 +265,3 @@ class Reassembler:
             return None
         name = STATE if is_snapshot else EVENT
         return name, body
-
-
-# Former names, kept for compatibility.
-Listed = RoomListing
-Picture = StateUpdate
-Pieces = Reassembler
-Told = RoomEvent
-Wish = JoinCriteria
-
-
-# The names in earlier releases.
-changed = apply_delta
-changes = compute_delta

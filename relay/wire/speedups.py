@@ -44,7 +44,3 @@ mask: Callable[[bytes, bytes], bytes | None] | None = _module and _module.mask
 messages: Callable[[bytes, int, int, list[tuple[int, bytes]]], int] | None = _module and _module.messages
 decrypt: Callable[[bytes, bytes], tuple[bytes, int]] = _module and _module.decrypt
 encrypt: Callable[[bytes, bytes], tuple[bytes, int]] = _module and _module.encrypt
-
-
-# The name in earlier releases.
-compiled = import_extension

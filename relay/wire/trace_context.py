@@ -107,7 +107,3 @@ def with_trace_context_of(fields: Fields | None, cause: Fields | None) -> Fields
         return fields
     trace: Fields = {number: cause[number] for number in (kinds.TRACEPARENT, kinds.TRACESTATE) if number in cause}
     return {**(fields or {}), **trace}
-
-
-# The name in earlier releases.
-continued = with_trace_context_of

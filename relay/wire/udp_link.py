@@ -258,11 +258,6 @@ class UdpLink:
         self._pending_ack_packets: list[bytes] = []  # acknowledgements that could not wait for ``transmit``
 
     @property
-    def under_way(self) -> dict[int, InflightFrame]:
-        """The name of ``in_flight`` in 0.1 and 0.2."""
-        return self.in_flight
-
-    @property
     def frame_bytes_max(self) -> int:
         """The size of the largest frame that fits in a packet."""
         return self.content_bytes_max - CONTENT_BYTES
@@ -530,8 +525,3 @@ def _oldest_unacked(link: UdpLink) -> InflightFrame | None:
 
 def _first_sent_at(sent: InflightFrame) -> float:
     return sent.first_at
-
-
-# Former names, kept for compatibility.
-Received = ReceiveState
-Sent = InflightFrame

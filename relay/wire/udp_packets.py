@@ -41,7 +41,6 @@ This ensures that no reply is larger than its request, so the server cannot be u
 """
 MTU_BYTES_DEFAULT: Final = 1200
 """The default datagram size. It fits every network path that can carry QUIC (RFC 9000 section 14)."""
-MTU_BYTES_MAX: Final = 65_507
 
 SEAL_BYTES: Final = 24
 """The bytes that the secure channel adds to a packet (``relay.wire.secure_records.OVERHEAD_BYTES``)."""

@@ -88,8 +88,3 @@ class RetransmitHistory:
                 acknowledged.append((sent, sent.earlier[ack - distance]))
                 self.forget(sent)
         return acknowledged
-
-
-# Former names, kept for compatibility.
-Earlier = RetransmitHistory
-Sent = InflightFrame

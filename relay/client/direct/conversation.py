@@ -8,7 +8,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Self
 
-from relay._aliases import renamed_parameters
 from relay.client.direct._rejoin import _Rejoiner
 from relay.client.direct.interfaces import AttemptResult, DirectPath, PathOwner
 from relay.client.direct.path_selection import PathSelector
@@ -50,7 +49,6 @@ class Direct:
         calling: Whether this client started the conversation.
     """
 
-    @renamed_parameters(ring="invite")
     def __init__(
         self,
         driver: Driver,
@@ -202,7 +200,6 @@ class Direct:
 class ConversationListener:
     """The ``PathListener`` of a conversation. It dispatches incoming messages and tracks pending calls and sends."""
 
-    @renamed_parameters(ring="invite")
     def __init__(
         self, driver: Driver, invite: CallInvite, form: FrameEncoding, paths: Callable[[], PathSelector]
     ) -> None:
@@ -416,7 +413,3 @@ class ConversationListener:
         reply = compose(kinds.REPLY, "", answer.value, extras, answer.codec)
         reply.seq = request.seq
         return reply
-
-
-# Former names, kept for compatibility.
-Talk = ConversationListener

@@ -28,7 +28,6 @@ from typing import Annotated, Any, Final, Protocol
 import msgspec
 from msgspec import Meta
 
-from relay._aliases import renamed_parameters
 from relay.client.direct import kcp_link
 from relay.client.direct.interfaces import _DOUBTFUL_BEATS, BEAT_S, SILENT_BEATS, AttemptResult, PathOwner
 from relay.client.direct.sequencing import Line
@@ -126,7 +125,6 @@ class PunchSockets:
 class HolePunchPath:
     """A ``DirectPath`` that punches a hole through NATs and then runs an encrypted KCP (reliable UDP) link over it."""
 
-    @renamed_parameters(guide="signaling")
     def __init__(
         self, runtime: Runtime, signaling: PunchSignaling, owner: PathOwner, *, _loopback_only: bool = False
     ) -> None:

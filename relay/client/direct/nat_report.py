@@ -118,7 +118,3 @@ async def _tick_until(runtime: Runtime, tick: Callable[[int], object], is_done: 
         waiter = runtime.waiter()
         runtime.call_at(runtime.now() + TICK_S, partial(waiter.succeed, None))
         await waiter
-
-
-# The name in earlier releases.
-examine = probe_nat

@@ -116,7 +116,3 @@ class RelayedPath:
         else:
             self._records.clear()
             self._on_failure(error)
-
-
-# The name in earlier releases.
-ask = request_from_node

@@ -174,8 +174,6 @@ class SequencedChannel:
         """True unless frames are waiting for space in the send window."""
         return not self._waiting
 
-    roomy = has_room  # The name in earlier releases.
-
     def send(self, frame: bytes) -> int:
         """Send a frame as soon as the window allows, and return its sequence number."""
         self.sent += 1

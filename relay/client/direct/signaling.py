@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
-from relay._aliases import renamed_parameters
 from relay.client.direct.nat_report import StunServers
 from relay.client.direct.relayed_path import request_from_node
 from relay.client.direct.sockets import stun_servers
@@ -36,7 +35,6 @@ def node_host(driver: Driver) -> str:
 class NodeSignaling:
     """Implements ``relay.client.direct.hole_punch.PunchSignaling`` for one conversation."""
 
-    @renamed_parameters(ring="invite")
     def __init__(self, driver: Driver, pull: Pulling, invite: CallInvite, calling: bool) -> None:
         self.calling = calling
         self.seen = invite.address

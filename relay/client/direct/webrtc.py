@@ -271,7 +271,3 @@ class WebRtcPath:
             self._owner.tried(
                 AttemptResult(opened=False, method="webrtc", seconds=self._runtime.now() - self._started_at)
             )
-
-
-# Former names, kept for compatibility.
-WebRtc = WebRtcPath

@@ -11,7 +11,6 @@ from typing import Final
 
 import msgspec
 
-from relay._aliases import renamed_parameters
 from relay.client.protocol.deadlines import Deadlines
 from relay.client.protocol.requests import Requests
 from relay.errors import BadBody, RelayError, RemoteProtocolError
@@ -130,7 +129,6 @@ class HistoryBackfill:
         self._active_count = 0
         self._waiting.clear()
 
-    @renamed_parameters(track="cursor")
     def begin(self, cursor: BackfillCursor, now: float) -> None:
         """Queue a backfill of the events after the cursor's position."""
         cursor.filling = True

@@ -157,5 +157,3 @@ class ConnectRace:
             reasons = list(dict.fromkeys(self._failure_reasons))
             return "; ".join(reasons) if len(reasons) > 1 else reasons[0].removeprefix(f"{self.way}: ")
         return ""
-
-    go_on = proceed  # The name in 0.1 and 0.2.

@@ -26,7 +26,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
-from relay._aliases import renamed_parameters
 from relay.client.options import ClientOptions, Identity
 from relay.client.protocol._probe_timeout import _ProbeTimeout
 from relay.client.protocol.connect_race import ConnectRace
@@ -107,7 +106,6 @@ class ConnectionDelegate(Protocol):
 class ClientConnection:
     """Keeps one client connected. ``state`` is one of the states that the module's docstring lists."""
 
-    @renamed_parameters(plan="policy", upper="delegate")
     def __init__(
         self,
         policy: ReconnectPolicy,

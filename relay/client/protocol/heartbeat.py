@@ -81,8 +81,6 @@ class HeartbeatMonitor:
         """Reset the ping interval, because a session frame arrived rather than just a heartbeat."""
         self._ping_interval_s = self._initial_interval_s
 
-    happened = reset_ping_interval  # The name in earlier releases.
-
     def next(self) -> float:
         """Return when ``ask`` should next be called."""
         if self.is_probe_wanted:

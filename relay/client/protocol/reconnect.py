@@ -356,7 +356,3 @@ class ReconnectPolicy:
         if "form=" in url or any(candidate.scheme == "udp" for candidate in address.ways):
             return address
         return msgspec.structs.replace(address, form=encoding)
-
-
-# The name in earlier releases.
-preferred = address_with_fallbacks

@@ -69,8 +69,6 @@ class SendQueue:
         options = self._options
         return self.queued_frames * 2 < options.queue_frames_max and self.queued_bytes * 2 < options.queue_bytes_max
 
-    roomy = has_room  # The name in earlier releases.
-
     def offer(self, outgoing: UnackedFrame, now: float, *, forced: bool = False) -> None:
         """Send ``outgoing`` now, or queue it.
 

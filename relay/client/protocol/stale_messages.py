@@ -56,7 +56,3 @@ def find_stale_frames(frames: Reversible[UnackedFrame], now: float) -> set[Unack
         if key is not None:
             newer_keys.add(key)
     return stale_frames
-
-
-# The name in earlier releases.
-stale = find_stale_frames

@@ -26,7 +26,6 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
 
-from relay._aliases import renamed_parameters
 from relay.client.options import ClientOptions
 from relay.client.protocol.deadlines import Deadline, Deadlines
 from relay.client.protocol.effects import Effect, Ended, Notice, Reject, Renewed, Resolve, TokenExpired
@@ -163,7 +162,6 @@ class InterestRegistry(Generic[Options]):
     listener joins.
     """
 
-    @renamed_parameters(follower="get_observer")
     def __init__(
         self,
         join_kind: int,
@@ -621,7 +619,6 @@ class InterestRegistry(Generic[Options]):
             self._release(entry, None, now)
 
 
-@renamed_parameters(follower="get_observer")
 def subscriptions(
     requests: Requests,
     deadlines: Deadlines,

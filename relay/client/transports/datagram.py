@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
-from relay._aliases import renamed_parameters
 from relay.client.options import ClientOptions
 from relay.client.protocol.reconnect import Address
 from relay.client.runtime import Runtime, Task, Transport
@@ -64,7 +63,6 @@ Make = Callable[[Callable[[Sequence[bytes]], object], Callable[[], object]], Dat
 """A connection factory. Its arguments are a function that sends datagrams and one that closes the socket."""
 
 
-@renamed_parameters(line="adapter")
 def connection_factory_for(
     address: Address, options: ClientOptions, runtime: Runtime, adapter: TransportAdapter
 ) -> Make:
@@ -90,7 +88,3 @@ def connection_factory_for(
     from relay.client.transports.udp import UdpConnection
 
     return lambda send, close: UdpConnection(address, options.secure, runtime, adapter, send, close)
-
-
-# The name in earlier releases.
-maker = connection_factory_for

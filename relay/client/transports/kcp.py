@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from relay._aliases import renamed_parameters
 from relay.client.options import KcpSettings
 from relay.client.runtime import Runtime, Task
 from relay.errors import ConfigError
@@ -41,7 +40,6 @@ def cipher_for(settings: KcpSettings) -> DatagramCipher:
 class KcpConnection:
     """A ``DatagramConnection`` over KCP. ``send`` transmits datagrams, and ``shut`` closes the socket."""
 
-    @renamed_parameters(line="adapter")
     def __init__(
         self,
         settings: KcpSettings,

@@ -22,7 +22,6 @@ from aioquic.quic.configuration import QuicConfiguration
 from aioquic.tls import SessionTicket
 from cryptography.x509 import load_pem_x509_certificates
 
-from relay._aliases import renamed_parameters
 from relay.client.options import TlsFiles
 from relay.client.protocol.reconnect import Address
 from relay.client.protocol.stale_messages import outgoing_latest_key
@@ -125,7 +124,6 @@ class QuicConnection:
     After the handshake, ``resumed`` and ``early`` say whether it used a session ticket and 0-RTT data.
     """
 
-    @renamed_parameters(line="adapter")
     def __init__(
         self,
         address: Address,

@@ -11,7 +11,6 @@ import zlib
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from relay._aliases import renamed_parameters
 from relay.client.options import SecureChannel
 from relay.client.protocol.reconnect import FIRST_USE, Address
 from relay.client.protocol.stale_messages import outgoing_latest_key
@@ -39,7 +38,6 @@ TIMER_S_MIN: Final = 0.001
 class UdpConnection:
     """A ``DatagramConnection`` over UDP. ``send`` transmits datagrams, and ``shut`` closes the socket."""
 
-    @renamed_parameters(line="adapter")
     def __init__(
         self,
         address: Address,

@@ -364,7 +364,3 @@ class _AcceptedConnection(asyncio.Protocol):
 
 def _matches_user(user: str, users: Iterable[str]) -> bool:
     return "**" in users or (bool(user) and user in users)
-
-
-# Former names, kept for compatibility.
-Joined = DirectMuxSession

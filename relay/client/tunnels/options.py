@@ -196,7 +196,3 @@ class TunnelsFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     forward: tuple[Forward, ...] = ()
     allow: tuple[str | int, ...] = ()
     receive: Receiving | None = None
-
-
-# The name in earlier releases.
-mistake = describe_validation_error

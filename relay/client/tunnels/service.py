@@ -197,8 +197,3 @@ def reason_of(error: OSError) -> str:
     if error.errno and error.errno > 0 and isinstance(error, ConnectionError | TimeoutError):
         return os.strerror(error.errno)
     return error.strerror or str(error) or "no answer in time"
-
-
-# Former names, kept for compatibility.
-Service = LocalService
-Visit = AccessRecord

@@ -29,7 +29,6 @@ When a node pauses or returns:
 ======================  ================================================================================================
 ``exchange``            Creates the components below and connects them.
 ``outbound``            Sends the messages of local clients to other nodes.
-``released_names``      Gives ``outbound`` the method names of earlier releases.
 ``inbound``             Handles the records that other nodes send.
 ``fastpath``            Passes the common kinds of incoming message to compiled code.
 ``remote_calls``        Carries RPC calls and their replies between nodes.

@@ -15,11 +15,8 @@ from typing import Final
 
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
-from zope.interface import implementer
 
 from relay.cluster.routing.peers import PeerNodes
-from relay.cluster.routing.released_names import alias
-from relay.interfaces.cluster import IStartupSync
 from relay.wire.internode import Done
 
 log = Logger()
@@ -38,7 +35,6 @@ SLOW_PEER_FACTOR: Final = 3
 """The timeout for a peer that is sending data, as a multiple of the timeout for a silent peer."""
 
 
-@implementer(IStartupSync)
 class StartupSync:
     """Waits for the peer nodes at start-up.
 
@@ -51,10 +47,6 @@ class StartupSync:
     Attributes:
         is_finished: Whether clients may be served. It is also True before ``begin`` is called.
     """
-
-    # The names in the released ``IStartupSync``.
-    over = alias("is_finished")
-    after = alias("when_finished")
 
     def __init__(self, peers: PeerNodes, clock: IReactorTime, send_barrier: Callable[[Done], bool]) -> None:
         self.is_finished = True

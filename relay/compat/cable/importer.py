@@ -323,7 +323,3 @@ def _convert_log(old: ForeignConfig) -> Json:
     level = old.take("logger.level", old.take("logLevel", ""))
     is_json = old.take("logger.format", old.take("logFormat", "")) == "json"
     return _non_empty(level=LEVELS.get(level), format="json" if is_json else "")
-
-
-# A name from earlier releases.
-SECRET_BYTES_MIN: Final = 32

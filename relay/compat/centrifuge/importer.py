@@ -17,8 +17,6 @@ from typing import Final
 from relay.compat.centrifuge.import_consumers import convert_consumers
 from relay.compat.centrifuge.import_namespaces import NamespaceImporter
 from relay.compat.centrifuge.import_proxies import ProxyImporter
-from relay.compat.centrifuge.import_source import V5_NAMES as V5_NAMES
-from relay.compat.centrifuge.import_source import V6_SECTIONS as V6_SECTIONS
 from relay.compat.centrifuge.import_source import CentrifugoFile
 from relay.compat.centrifuge.import_tokens import convert_issuers
 from relay.compat.centrifuge.protocol.channels import name_of
@@ -288,7 +286,3 @@ def _expand_braces(pattern: str) -> list[str]:
     for alternative in group[1].split(","):
         expanded += _expand_braces(pattern[: group.start()] + alternative + pattern[group.end() :])
     return expanded
-
-
-# A name from earlier releases.
-SYNTAX: Final = {"private_prefix": "$", "namespace_boundary": ":", "user_boundary": "#", "user_separator": ","}

@@ -180,7 +180,3 @@ def _overlap(one: str, other: str) -> bool:
             return False
     shorter, longer = sorted((first, second), key=len)
     return longer[len(shorter) :] in ([], ["#"])
-
-
-# The name in earlier releases.
-common = intersect_permissions

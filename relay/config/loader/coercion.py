@@ -147,7 +147,3 @@ _ENDPOINTS: Final[dict[type, tuple[str, Callable[[str, dict[str, Tree]], str]]]]
     Redis: ("address", _client_endpoint),
 }
 """Maps each section that has a Twisted endpoint string to that setting's name and its conversion function."""
-
-
-# The name in earlier releases.
-coerced = coerce_to_type

@@ -233,11 +233,3 @@ def _invalid_key(values: dict[str, object], type_info: inspect.Type | None) -> s
         return next((key for key, value in values.items() if not isinstance(value, dict) or _non_text_keys(value)), "…")
     allowed = expected.values if isinstance(expected, inspect.LiteralType) else ()
     return next((key for key, value in values.items() if value not in allowed), "…")
-
-
-# The names in earlier releases.
-follows = is_caused_by_placeholder
-mend = insert_placeholder
-nearest = suggest_closest
-shown = format_for_error
-sourced = prefix_with_source

@@ -45,12 +45,11 @@ from relay.config.registry import Registry
 from relay.config.types import SecretRef, Sent
 from relay.dialects.registry import protocols
 from relay.errors import BadBody, ConfigError
-from relay.util.redaction import redact_url
+from relay.util.redaction import MASK, redact_url
 
 SECRET_BYTES_MAX: Final = 64 * 1024
 ERRORS_MAX: Final = 100
 """Maximum number of errors to report for one file."""
-MASK: Final = redaction.MASK
 SENT: Final = "configuration"
 """The name that error messages use for a configuration that did not come from a file."""
 

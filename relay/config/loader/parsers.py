@@ -318,7 +318,3 @@ _PARSERS: Final[dict[str, Callable[[str], tuple[Tree, Line]]]] = {
     ".toml": _read_toml,
     ".xml": _read_xml,
 }
-
-
-# The name in earlier releases.
-said = describe_yaml_error

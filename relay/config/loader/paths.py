@@ -144,8 +144,3 @@ def expand_all_paths(value: Section, environ: Mapping[str, str], folder: str = "
         if new != old:
             changes[name] = new
     return msgspec.structs.replace(value, **changes) if changes else value
-
-
-# The names in earlier releases.
-found = resolve_file_path
-located = expand_all_paths

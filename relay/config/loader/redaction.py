@@ -10,8 +10,7 @@ from typing import Any, Final
 import msgspec.inspect as inspect
 
 from relay.config.loader import schema
-from relay.util.redaction import MASK as MASK
-from relay.util.redaction import is_secret_name, redact
+from relay.util.redaction import MASK, is_secret_name, redact
 
 _COMMON_SECRET_NAMES: Final = frozenset(("passwd", "password", "secret", "token"))
 """Common names for secrets, which are masked even where they are not valid settings."""

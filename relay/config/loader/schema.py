@@ -266,7 +266,3 @@ def _describe_text_constraints(type_info: inspect.StrType) -> str:
     if type_info.max_length is not None:
         return f" of {type_info.min_length or 0} to {type_info.max_length} characters"
     return " that is not empty" if type_info.min_length else ""
-
-
-# The name in earlier releases.
-bare = strip_metadata

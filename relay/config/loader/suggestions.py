@@ -48,11 +48,8 @@ def line_for(name: str, value: object) -> str:
     return "" if "\n" in line or len(line) > LINE_CHARACTERS_MAX else line
 
 
-def corrected_value(path: Path, shape: inspect.Type, value: object, around: object = None) -> str:
-    """Return a corrected line for the invalid ``value`` at ``path``, or "" if there is no obvious correction.
-
-    ``around`` is ignored. It is accepted for callers that were written for 0.2.
-    """
+def corrected_value(path: Path, shape: inspect.Type, value: object) -> str:
+    """Return a corrected line for the invalid ``value`` at ``path``, or "" if there is no obvious correction."""
     name = next((step for step in reversed(path) if isinstance(step, str)), "")
     if not name or schema.accepts_reference(shape):
         return ""

@@ -26,7 +26,6 @@ from relay.test.support.source_tree import (
 )
 
 LAYERS = {
-    "relay._aliases": 0,
     "relay.errors": 0,
     "relay.config": 1,
     "relay.config_auth": 1,

@@ -6,8 +6,6 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.core.collaborators import HubCollaborators
 from relay.core.hub import Hub
-from relay.core.internode.peers import Peers
-from relay.interfaces import IRemoteNodes
 from relay.test.support.paths import ROOT
 
 
@@ -24,13 +22,3 @@ class PeersInterfaceTests(SynchronousTestCase):
 
     def test_core_does_not_use_the_shared_table(self):
         self.assertEqual(files_matching(r"internode\.lookups import", "core"), [])
-
-    def test_released_interface_is_imported_only_to_declare_it(self):
-        self.assertEqual(
-            files_matching(r"import .*\bIRemoteNodes\b"),
-            ["cluster/routing/outbound.py", "interfaces/__init__.py"],
-        )
-
-    def test_aliases_are_not_used(self):
-        aliases = "|".join(name for name in IRemoteNodes if not hasattr(Peers, name))
-        self.assertEqual(files_matching(rf"remote_nodes\.({aliases})\b|startup\.(over|after)\b"), [])

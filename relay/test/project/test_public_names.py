@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import importlib
 import inspect
 import json
 import re
@@ -14,7 +13,6 @@ from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay._aliases import MOVED_MODULES, RENAMED_CLASSES
 from relay.config.loader.retired import RETIRED
 from relay.test.support.installing import scratch_directory
 from relay.test.support.paths import ROOT
@@ -27,9 +25,8 @@ BROKEN_ON_PURPOSE = ("before_subscribe",)
 RETIRED_NAMES = {row.rpartition(".")[2] for row in RETIRED}
 LOAD_PROGRAMS = """
 import importlib.util, sys
-from relay._aliases import MOVED_MODULES
 for program in sys.argv[1:]:
-    name = MOVED_MODULES.get(program, program)
+    name = program
     if importlib.util.find_spec(name).submodule_search_locations:
         name += ".__main__"
     spec = importlib.util.find_spec(name)
@@ -205,46 +202,6 @@ class RecorderTests(SynchronousTestCase):
 
     def test_current_code_satisfies_its_own_record(self) -> None:
         self.assertEqual(list(lost(current_api(), available(current_api()), "")), [])
-
-
-class AliasTests(SynchronousTestCase):
-    """Old module paths."""
-
-    def test_modules_are_shared(self) -> None:
-        """An old path offers the very same objects as the new one, under both their old and their new names."""
-        for old, new in MOVED_MODULES.items():
-            if not old.startswith("relay.test."):
-                alias, module = importlib.import_module(old), importlib.import_module(new)
-                for old_name, name in RENAMED_CLASSES.get(old, {}).items():
-                    self.assertIs(getattr(alias, old_name), getattr(module, name))
-                    self.assertIs(getattr(alias, name), getattr(module, name))
-
-    def test_old_path_offers_moved_function(self) -> None:
-        """An old path still offers a function that did not move with the rest of its module."""
-        from relay.config.load import check
-        from relay.node.checks import config
-
-        self.assertIs(check, config.check)
-
-    def test_old_module_imports_from_its_package(self) -> None:
-        """An old module can be imported from its package, and an old package still has its submodules."""
-        from relay.client import link
-        from relay.client.protocol.connection import ClientConnection
-        from relay.core.lane import check
-
-        self.assertIs(link.Link, ClientConnection)
-        self.assertIs(check.main, importlib.import_module("relay.core.fastpath.check").main)
-
-    def test_old_path_runs_as_program(self) -> None:
-        """``python -m`` with an old path runs the new module and passes on the arguments."""
-        command = [sys.executable, "-m", "relay.test.soak", "--help"]
-        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60)
-        self.assertEqual(done.returncode, 0, done.stderr)
-        self.assertIn("usage:", done.stdout)
-
-    def test_unknown_module_is_import_error(self) -> None:
-        """A path that never existed is still an import error."""
-        self.assertRaises(ModuleNotFoundError, importlib.import_module, "relay.client.no_such_module")
 
 
 class RuleTests(SynchronousTestCase):

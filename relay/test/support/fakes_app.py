@@ -145,7 +145,7 @@ class FakeNode:
 
     pull_session = call_session
 
-    def push_user(self, realm: str, user: str, device: str, message: Message) -> tuple[int, int]:
+    async def push_user_and_count(self, realm: str, user: str, device: str, message: Message) -> tuple[int, int]:
         self.pushed_to_users.append((realm, user, device, message))
         return 2, 1
 

@@ -242,7 +242,3 @@ class Xor(CrcCipher):
 def _xor(left: bytes, right: bytes) -> bytes:
     size = min(len(left), len(right))
     return (int.from_bytes(left[:size], "little") ^ int.from_bytes(right, "little")).to_bytes(size, "little")
-
-
-# Former names, kept for compatibility.
-Checked = CrcCipher

@@ -145,7 +145,3 @@ class Pacer:
     def again_at(self, now: int, budget: int) -> int:
         """Return the time at which ``budget`` will be positive again."""
         return now + 1 + -budget * 1000 // self._rate
-
-
-# Former names, kept for compatibility.
-Pace = Pacer

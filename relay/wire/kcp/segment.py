@@ -95,7 +95,3 @@ def first_of(payload: bytes) -> tuple[int, int, int, int] | None:
             return None
         offset += HEADER_BYTES + length
     return first if offset == size else None
-
-
-# The name in earlier releases.
-near = expand_sequence_number

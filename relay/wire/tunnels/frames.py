@@ -64,7 +64,3 @@ class StreamOpenInfo(msgspec.Struct, frozen=True, array_like=True):
 
 write_opening: Final = msgspec.msgpack.Encoder().encode
 read_opening: Final = msgspec.msgpack.Decoder(StreamOpenInfo).decode
-
-
-# Former names, kept for compatibility.
-Opening = StreamOpenInfo

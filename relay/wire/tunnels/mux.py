@@ -338,7 +338,3 @@ class Mux:
 def _decode_reason(payload: bytes) -> str:
     """Decode the peer's close reason. The result is never empty."""
     return payload[: frames.WHY_BYTES_MAX].decode("utf-8", "replace") or "the other side gave no reason"
-
-
-# Former names, kept for compatibility.
-Listening = StreamAcceptor

@@ -295,8 +295,3 @@ class Stream:
             self.sink.ended()
         if self._final_kind_sent == CLOSE or (self._final_kind_sent and self._end_delivered):
             self.finish("")
-
-
-# Former names, kept for compatibility.
-Nobody = NullSink
-Owner = StreamOwner

@@ -19,7 +19,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from relay._aliases import renamed_parameters
 from relay.errors import RemoteProtocolError
 from relay.wire.protobuf_fields import prefix_with_length, read_varint
 
@@ -71,9 +70,6 @@ def encode_properties(values: Properties) -> bytes:
     """Encode properties, dropping any after the first ``PROPERTIES_MAX``."""
     limited = list(values.items())[:PROPERTIES_MAX]
     return b"%c%b" % (len(limited), b"".join([b"%c%b" % (key, encode_text(value)) for key, value in limited]))
-
-
-encode_properties = renamed_parameters(found="values")(encode_properties)
 
 
 def decode_direct_message(data: bytes) -> tuple[int, str, bytes] | None:
@@ -137,10 +133,3 @@ class Reader:
     def read_payload(self) -> bytes:
         """Return the rest of the packet, which is its payload."""
         return self._data[self._offset :]
-
-    # Version 0.2 released these names as part of ``relay.wire.cable``.
-    byte = read_byte
-    data = read_bytes
-    properties = read_properties
-    rest = read_payload
-    text = read_text

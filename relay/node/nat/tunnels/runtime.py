@@ -35,7 +35,7 @@ from relay.nat.tunnels.remote_sessions import REQUEST_TIMEOUT_S, CarrierSession
 from relay.node.admission import AdmissionService
 from relay.node.auth import AuthService
 from relay.node.core import CoreService
-from relay.node.endpoints import parse_endpoint as parse_endpoint
+from relay.node.endpoints import parse_endpoint
 from relay.node.nat.proxy.service import ProxyService
 from relay.node.nat.tunnels.sharing import TunnelSharing
 from relay.node.nat.tunnels.tcp import IngressConnection, TcpIngress

@@ -19,6 +19,7 @@ from relay.config.quantities import parse_quantity
 from relay.core.auth.passwords import parse
 from relay.errors import ConfigError, DeadlineExceeded, Denied, RelayError
 from relay.test.support.scenarios.config_commands import CommandCase
+from relay.util.redaction import MASK
 
 
 class ConfigCommandTests(CommandCase):
@@ -108,7 +109,7 @@ class ConfigCommandTests(CommandCase):
         output = self.run_command("show", path).stdout
         self.assertNotIn("hunter2", output)
         issuers = yaml.safe_load(output)["auth"]["jwt"]
-        self.assertEqual([issuer["secret"] for issuer in issuers], [config_load.MASK, {"file": "/a/b"}])
+        self.assertEqual([issuer["secret"] for issuer in issuers], [MASK, {"file": "/a/b"}])
 
     def test_show_reports_invalid_configuration(self):
         self.assertIsInstance(self.run_command("show", self.file("limts: 3")).exception, ConfigError)

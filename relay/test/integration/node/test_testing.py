@@ -43,7 +43,7 @@ def relay_settings():
 
 def test_unused_plugin_imports_nothing():
     loaded = {name for name in sys.modules if name.partition(".")[0] in ("relay", "twisted")}
-    assert loaded == {"relay", "relay._aliases", "relay._pytest_plugin"}
+    assert loaded == {"relay", "relay._pytest_plugin"}
 
 def test_fails(relay_server):
     print("pid", relay_server.pid, relay_server.url)

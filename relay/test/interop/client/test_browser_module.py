@@ -15,22 +15,13 @@ from twisted.internet.utils import getProcessOutputAndValue
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 
 from relay import errors
-from relay.admin.site import BROWSER_CLIENT, STATIC
 from relay.config import ChannelHistory, ChannelRule, Timing
-from relay.test.support.paths import JS, PACKAGE
+from relay.test.support.paths import JS
 from relay.test.support.requirements import require
 from relay.test.support.servers.client_node import ClientNode
 from relay.test.support.servers.conda import conda_prefix
 from relay.test.support.servers.node_process import WAIT_S, NodeProcess, running
 from relay.test.tools.check_vectors import BROWSER_MODULE
-
-
-class ModuleLocationTests(SynchronousTestCase):
-    def test_modules_are_linked_from_old_location(self) -> None:
-        """Version 0.1 had them in ``admin/static``."""
-        static = PACKAGE / "admin" / "static"
-        for path in [PACKAGE / name for name, _ in STATIC.values() if name.startswith(BROWSER_CLIENT)]:
-            self.assertEqual((static / path.name).read_bytes(), path.read_bytes(), path.name)
 
 
 class ErrorCodeTests(SynchronousTestCase):

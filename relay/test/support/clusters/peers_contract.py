@@ -1,7 +1,6 @@
 """The tests that every implementation of ``relay.core.internode.peers.Peers`` must pass."""
 
 from twisted.internet.defer import Deferred
-from zope.interface.verify import verifyObject
 
 from relay.admin.dispatcher import Caller
 from relay.admin.monitoring.message_trace import MessageTracer, TraceSubscriber
@@ -10,7 +9,6 @@ from relay.cluster.routing.codec import message_record
 from relay.config.api import Api
 from relay.core.internode.peers import Hosts
 from relay.core.observers import ObservedRemoteNodes
-from relay.interfaces import IRemoteNodes
 from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
 from relay.wire.internode import ALL, CHOSEN, MEMBERS, SESSION, USER, DeliveryTally, PresenceQuery, Target
@@ -61,14 +59,6 @@ class PeersContract:
         return Hosts(known=self.bits[node], possible=self.bits[node])
 
     # --- the peers themselves ---------------------------------------------------------------------------------------
-
-    def test_released_interface_is_provided(self):
-        verifyObject(IRemoteNodes, self.peers)
-
-    async def test_released_name_sends_a_message(self):
-        self.assertEqual(self.peers.tell(REALM, BOB, NOTE, None, None), 1)
-        await self.settle()
-        self.assertEqual(len(self.bob.receive(kinds.PUSH)), 1)
 
     def test_features(self):
         self.assertTrue(self.peers.all_support("moves"))

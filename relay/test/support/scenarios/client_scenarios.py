@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, ClassVar, Protocol
 
 from relay.client.api import Client
-from relay.client.events import Answer, Event, Pull
+from relay.client.events import Answer, Call, Event
 from relay.client.options import ClientOptions
 from relay.client.protocol.effects import Changed
 from relay.errors import (
@@ -204,24 +204,24 @@ async def procedures(shell: Shell) -> None:
     caller = await shell.connect(shell.url(), user="caller")
     stopped = shell.future()
 
-    async def later(pull: Pull) -> Answer:
+    async def later(pull: Call) -> Answer:
         await provider.presence("c")
         return Answer({"from": pull.sender_user, "got": pull.value}, metadata={"k": "v"})
 
-    async def forever(pull: Pull) -> None:
+    async def forever(pull: Call) -> None:
         try:
             await shell.future()
         finally:
             stopped.succeed(pull.name)
 
-    async def several(pull: Pull) -> AsyncIterator[int]:
+    async def several(pull: Call) -> AsyncIterator[int]:
         for number in range(pull.value):
             yield number
 
-    def given_up(pull: Pull) -> None:
+    def given_up(pull: Call) -> None:
         raise asyncio.CancelledError  # as result() does on a cancelled task
 
-    def broken(pull: Pull) -> None:
+    def broken(pull: Call) -> None:
         if pull.value:
             raise ApplicationError("no such thing", app_code=1404, data={"id": pull.value}, outcome="not_done")
         raise ValueError("a handler of the test fails")
@@ -256,7 +256,7 @@ async def leaving_a_stream_early(shell: Shell) -> None:
     caller = await shell.connect(shell.url("ws"))
     stopped = shell.future()
 
-    async def endless(pull: Pull) -> AsyncIterator[int]:
+    async def endless(pull: Call) -> AsyncIterator[int]:
         number = 0
         try:
             while True:
@@ -352,7 +352,7 @@ async def a_broken_connection_is_invisible(shell: Shell) -> None:
         ann = await shell.connect(shell.url(scheme), user="ann", on_state=watched(states, ready))
         bob = await shell.connect(shell.url("unix"), user="bob")
 
-        async def wait(pull: Pull, called: Any = called, go: Any = go) -> str:
+        async def wait(pull: Call, called: Any = called, go: Any = go) -> str:
             called.succeed(None)
             await go
             return "done"
@@ -455,7 +455,7 @@ async def closing(shell: Shell) -> None:
     started = shell.future()
     go = shell.future()
 
-    async def slowly(pull: Pull) -> str:
+    async def slowly(pull: Call) -> str:
         started.succeed(None)
         await go
         return "in time"

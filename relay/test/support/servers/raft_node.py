@@ -33,8 +33,8 @@ from relay.config.cluster import Cluster
 from relay.errors import ConfigError
 from relay.interfaces import IStateMachine
 from relay.node.cluster.builder import make_cluster
+from relay.node.process.garbage_collection import GC_THRESHOLDS
 from relay.node.process.reactor import choose_reactor
-from relay.tap import GC_THRESHOLDS
 
 
 class Load:

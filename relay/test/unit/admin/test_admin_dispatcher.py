@@ -25,8 +25,8 @@ from relay.admin.schema.sessions import EndSessions, ListSessions, RefreshSessio
 from relay.app import Application
 from relay.cli.main import ALIASES, COMMANDS
 from relay.config import Config, Handlers
+from relay.config.auth import Auth, Permit
 from relay.config.loader.schema import description, strip_metadata
-from relay.config_auth import Auth, Permit
 from relay.core.auth.revocation_entries import Revocation
 from relay.core.auth.revocation_file import FILE, encode_lines
 from relay.core.auth.revocation_sync import RevocationSync

@@ -10,8 +10,8 @@ from typing import Any
 import attrs
 from twisted.internet.defer import CancelledError, Deferred
 
-from relay.app import GIVE_WAY_S, QUEUED_BYTES_MAX, REPLIES_PER_TURN_MAX, Context
-from relay.app.replies import FORWARDED_CALLER_ID
+from relay.app import Context
+from relay.app.replies import FORWARDED_CALLER_ID, GIVE_WAY_S, QUEUED_BYTES_MAX, REPLIES_PER_TURN_MAX
 from relay.errors import (
     ApplicationError,
     BadBody,

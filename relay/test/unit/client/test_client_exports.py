@@ -8,7 +8,7 @@ import sys
 from twisted.trial.unittest import SynchronousTestCase
 
 import relay.client
-from relay.client import aio, events
+from relay.client import aio
 from relay.client.direct.conversation import Direct
 
 
@@ -42,6 +42,6 @@ class ExportTests(SynchronousTestCase):
     def test_pull_is_an_alias_of_call(self):
         client = relay.client.Client
         self.assertEqual(
-            [client.pull, client.pull_stream, client.on_pull, Direct.pull, events.Pull],
-            [client.call, client.call_stream, client.on_call, Direct.call, events.Call],
+            [client.pull, client.pull_stream, client.on_pull, Direct.pull],
+            [client.call, client.call_stream, client.on_call, Direct.call],
         )

@@ -11,7 +11,7 @@ from relay.cluster.routing.codec import EVENT, TARGETED
 from relay.config import ChannelRule, Config
 from relay.config.auth import Auth, Permit
 from relay.core.permissions import permissions_for
-from relay.interfaces import IDirectory, ILocalNode, INodeTransport, IRaftReceiver, IRemoteNodes
+from relay.interfaces import IDirectory, ILocalNode, INodeTransport, IRaftReceiver
 from relay.test.support.clusters.admin_requests import ClusterDispatchers
 from relay.test.support.clusters.message_cases import HISTORY_CONFIG, MessageTestCase
 from relay.test.support.fixtures.core import FakeClient
@@ -26,7 +26,6 @@ class PublishTests(MessageTestCase):
 
     def test_components_provide_their_interfaces(self):
         messages = self.cluster(2).messages[1]
-        verifyObject(IRemoteNodes, messages.remote_nodes)
         verifyObject(IDirectory, messages.announcer)
         verifyObject(ILocalNode, messages.local_node)
         verifyObject(IRaftReceiver, messages.peers)

@@ -24,6 +24,7 @@ from relay.node.checks.config import check
 from relay.test.support.fixtures.config import PROPERTY, ConfigCase, configs
 from relay.test.support.paths import EXAMPLES
 from relay.test.support.requirements import require
+from relay.util.redaction import MASK
 
 
 class FileTests(ConfigCase):
@@ -284,7 +285,7 @@ class SecretTests(ConfigCase):
 
     def test_secrets_are_masked_for_display(self):
         shown = config_load.mask_secrets(config_load.read(self.file(self.config("hunter2")), {}))
-        self.assertEqual(shown.auth.jwt[0].secret, config_load.MASK)
+        self.assertEqual(shown.auth.jwt[0].secret, MASK)
 
         shown = config_load.mask_secrets(config_load.read(self.file(self.config("{env: KEY}")), {}))
         self.assertEqual(shown.auth.jwt[0].secret, SecretRef(env="KEY"))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
-from relay.config_auth import Permit
+from relay.config.auth import Permit
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.procedures import error_code_of, receive_call
 from relay.wire import kinds

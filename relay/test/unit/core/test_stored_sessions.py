@@ -425,8 +425,8 @@ class LargeBatcheTests(SynchronousTestCase):
     """A broadcast has changed three offline sessions, and an iteration has time to collect only one of them."""
 
     def setUp(self):
-        registry.ROWS[ROW.name] = ROW
-        self.addCleanup(registry.ROWS.pop, ROW.name)
+        registry.SPECS_BY_NAME[ROW.name] = ROW
+        self.addCleanup(registry.SPECS_BY_NAME.pop, ROW.name)
         self.disk = FakeSessionStore()
         self.clock = BusyClock()
         self.node = Node(self.disk, clock=self.clock)

@@ -73,8 +73,8 @@ class PureTests(SynchronousTestCase):
     def test_room_time_follows_fastest_snapshot(self):
         pictures = SnapshotBuffer()
         for tick, arrives in ((1, 101.3), (2, 102.1), (4, 104.1), (3, 104.2)):
-            pictures.add(StateUpdate("r", "m", tick, tick, {"at": tick}), arrives)
-        self.assertFalse(pictures.add(StateUpdate("r", "m", 5, 5, {}, base=3), 105))
+            pictures.apply(StateUpdate("r", "m", tick, tick, {"at": tick}), arrives)
+        self.assertFalse(pictures.apply(StateUpdate("r", "m", 5, 5, {}, base=3), 105))
         self.assertAlmostEqual(pictures.time(104.6), 4.5)
         samples = [pictures.around(time) for time in (0, 2.5, 9)]
         self.assertEqual([(a["at"], b["at"], part) for a, b, part in samples], [(1, 1, 0), (2, 4, 0.25), (4, 4, 0)])
