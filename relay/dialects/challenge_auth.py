@@ -4,6 +4,7 @@ Verifying a response is deterministic and fast, because it involves no key deriv
 
     wampcra      HMAC-SHA256 of a string, keyed by a secret or by a key derived from a password with PBKDF2
     cryptosign   an Ed25519 signature of 32 bytes
+    cryptosign2  the same keys, but each side signs a digest of both public keys and both nonces, as in autobahn-python
     scram        RFC 5802 as in autobahn-python: Argon2id, nonces joined as bytes, and an empty channel binding
 """
 
@@ -14,7 +15,7 @@ import binascii
 import hashlib
 import hmac
 import re
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import msgspec
 from cryptography.exceptions import InvalidSignature
@@ -25,9 +26,11 @@ from relay.wire._masked_repr import masked_repr
 
 WAMPCRA: Final = "wampcra"
 CRYPTOSIGN: Final = "cryptosign"
+CRYPTOSIGN2: Final = "cryptosign2"
 SCRAM: Final = "scram"
 KDF: Final = "argon2id-13"
 CHALLENGE_BYTES: Final = 32
+PUBLIC_KEY_BYTES: Final = 32
 NONCE_BYTES: Final = 16
 SIGNATURE_BYTES: Final = 64
 CHALLENGE_PLACEHOLDER: Final = "\0to be proved"
@@ -95,16 +98,36 @@ def salted_key(password: str, salt: str, iterations: int, keylen: int) -> str:
     return base64.b64encode(key).decode()
 
 
-def verify_cryptosign(public_key: str, challenge: bytes, signature: str) -> bool:
-    """Verify a cryptosign response: the Ed25519 signature followed by ``challenge``, in hexadecimal."""
+def configured_method(method: str) -> str:
+    """Return the name under which settings, procedures and identities know a client's login method.
+
+    Both versions of cryptosign prove the same credential, so whatever decides about one decides about the other.
+    """
+    return CRYPTOSIGN if method == CRYPTOSIGN2 else method
+
+
+def verify_cryptosign(public_key: str, signed: bytes, response: str, suffix: bytes = b"") -> bool:
+    """Verify a response in hexadecimal: the Ed25519 signature of ``signed``, followed by ``suffix``."""
     try:
-        data = bytes.fromhex(signature)
-        if data[SIGNATURE_BYTES:] != challenge:
+        data = bytes.fromhex(response)
+        if data[SIGNATURE_BYTES:] != suffix:
             return False
-        Ed25519PublicKey.from_public_bytes(bytes.fromhex(public_key)).verify(data[:SIGNATURE_BYTES], challenge)
+        Ed25519PublicKey.from_public_bytes(bytes.fromhex(public_key)).verify(data[:SIGNATURE_BYTES], signed)
     except (ValueError, InvalidSignature):
         return False
     return True
+
+
+def cryptosign2_digest(
+    signer: Literal["client", "router"], router_key: bytes, client_key: bytes, router_nonce: bytes, client_nonce: bytes
+) -> bytes:
+    """Return what ``signer`` signs in a cryptosign2 login without channel binding."""
+    label = f"wamp.auth.cryptosign2.sig.{signer}".encode()
+    channel = (b"", b"")  # the type of the binding, and the channel's ID
+    identity = (b"", b"", b"")  # the realm, authid and authrole, which Autobahn leaves empty
+    fields = (label, CRYPTOSIGN2.encode(), *channel, router_key, client_key, router_nonce, client_nonce, *identity)
+    transcript = b"".join(len(field).to_bytes(2) + field for field in fields)
+    return hashlib.sha256(transcript).digest()
 
 
 def scram_keys(salted: bytes) -> tuple[bytes, bytes]:

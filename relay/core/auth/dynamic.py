@@ -45,6 +45,7 @@ from relay.core.sessions.internal_session import SEQ, InternalSession, helper_id
 from relay.core.wamp.crossbar_details import authenticator_details, authorizer_details, expects_crossbar_messages
 from relay.core.wamp.meta_objects import session_details
 from relay.core.wamp.request_options import options_of
+from relay.dialects.challenge_auth import configured_method
 from relay.dialects.wamp import payload
 from relay.dialects.wamp.crossbar import format_peer
 from relay.dialects.wamp.errors import AUTHENTICATION_FAILED, NO_SUCH_ROLE, LoginRefused
@@ -158,7 +159,7 @@ class ProcedureAuthenticator:
         requested = challenge_request(hello)
         if requested is not None:
             method, extra = requested
-            self._check_method(method, hello, peer)
+            self._check_method(configured_method(method), hello, peer)
             return self._authenticate_by_challenge(hello, peer, method, extra)
 
         ticket = hello.password or hello.token
@@ -196,7 +197,9 @@ class ProcedureAuthenticator:
     async def _authenticate_by_challenge(
         self, hello: Hello, peer: IPeer, method: str, extra: dict[str, Any]
     ) -> Identity:
-        principal, identity = await self._call_authenticator(hello, peer, method, {"authextra": extra})
+        principal, identity = await self._call_authenticator(
+            hello, peer, configured_method(method), {"authextra": extra}
+        )
         credentials = principal.challenge_credentials(identity, public_key_of(extra))
         return await self._challenger.challenge_client(method, credentials, hello.user, extra, peer)
 

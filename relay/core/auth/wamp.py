@@ -11,11 +11,13 @@ import hashlib
 import hmac
 import json
 import os
+import re
 from collections.abc import Callable, Coroutine
 from datetime import UTC, datetime
 from typing import Any, Final
 
 import attrs
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 from zope.interface import implementer
 
@@ -31,7 +33,16 @@ from relay.core.auth.grant import (
 )
 from relay.core.identity import Identity
 from relay.dialects import challenge_auth
-from relay.dialects.challenge_auth import CRYPTOSIGN, SCRAM, WAMPCRA, AuthChallenge, SaltedPassword, ScramPassword
+from relay.dialects.challenge_auth import (
+    CRYPTOSIGN,
+    CRYPTOSIGN2,
+    SCRAM,
+    WAMPCRA,
+    AuthChallenge,
+    SaltedPassword,
+    ScramPassword,
+    configured_method,
+)
 from relay.dialects.mqtt import scram
 from relay.errors import BadName, ConfigError, Unauthenticated
 from relay.interfaces import IAuthenticator, IPeer
@@ -81,6 +92,8 @@ class WampAuthenticator:
         self._unix_time = unix_time
         self._has_fallback = has_fallback
         self._decoy_key = os.urandom(16)
+        # In cryptosign2, the router signs too. Without channel binding, a lasting key would prove no more than this.
+        self._router_key = Ed25519PrivateKey.generate()
         self._users: dict[str, list[WampCredentials]] = {}
         for user in users:
             setting = f"auth.wamp, user {user.name!r}"
@@ -115,11 +128,11 @@ class WampAuthenticator:
 
         method, extra = requested
         candidates = self._users.get(hello.user, [])
-        if method == CRYPTOSIGN and not hello.user:
+        if configured_method(method) == CRYPTOSIGN and not hello.user:
             key = public_key_of(extra)
             candidates = [account for account in self._all_accounts() if key in account.keys]
         credentials = _choose_account(candidates, hello, peer)
-        if credentials is None and self._has_fallback(method, peer.listener):
+        if credentials is None and self._has_fallback(configured_method(method), peer.listener):
             return None
         return self.challenge_client(method, credentials, hello.user, extra, peer)
 
@@ -147,6 +160,7 @@ class WampAuthenticator:
         challenges = {
             WAMPCRA: self._challenge_cra,
             CRYPTOSIGN: self._challenge_cryptosign,
+            CRYPTOSIGN2: self._challenge_cryptosign2,
             SCRAM: self._challenge_wamp_scram,
             scram.METHOD: self._challenge_scram_sha,
         }
@@ -194,21 +208,31 @@ class WampAuthenticator:
     async def _challenge_cryptosign(
         self, credentials: WampCredentials | None, user: str, extra: Extra, peer: IPeer
     ) -> Identity:
-        key = public_key_of(extra)
-        if extra.get("channel_binding"):
-            raise Unauthenticated("channel_binding: not supported on this transport")
-
         challenge = os.urandom(challenge_auth.CHALLENGE_BYTES)
-        signature = await peer.challenge(
-            AuthChallenge(CRYPTOSIGN, {"challenge": challenge.hex(), "channel_binding": None})
+        prompt = AuthChallenge(CRYPTOSIGN, {"challenge": challenge.hex(), "channel_binding": None})
+        return await _require_signature(credentials, extra, peer, prompt, signed=challenge, suffix=challenge)
+
+    async def _challenge_cryptosign2(
+        self, credentials: WampCredentials | None, user: str, extra: Extra, peer: IPeer
+    ) -> Identity:
+        client_key = _read_hex(extra, "pubkey", challenge_auth.PUBLIC_KEY_BYTES)
+        client_nonce = _read_hex(extra, "nonce", challenge_auth.CHALLENGE_BYTES)
+        router_key = self._router_key.public_key().public_bytes_raw()
+        router_nonce = os.urandom(challenge_auth.CHALLENGE_BYTES)
+        transcript = (router_key, client_key, router_nonce, client_nonce)
+
+        router_signature = self._router_key.sign(challenge_auth.cryptosign2_digest("router", *transcript))
+        prompt = AuthChallenge(
+            CRYPTOSIGN2,
+            {
+                "nonce": router_nonce.hex(),
+                "pubkey": router_key.hex(),
+                "signature": router_signature.hex(),
+                "channel_binding": None,
+            },
         )
-        if (
-            credentials is None
-            or key not in credentials.keys
-            or not challenge_auth.verify_cryptosign(key, challenge, str(signature))
-        ):
-            raise Unauthenticated(LOGIN_FAILED)
-        return credentials.identity
+        signed = challenge_auth.cryptosign2_digest("client", *transcript)
+        return await _require_signature(credentials, extra, peer, prompt, signed)
 
     async def _challenge_wamp_scram(
         self, credentials: WampCredentials | None, user: str, extra: Extra, peer: IPeer
@@ -262,6 +286,37 @@ class WampAuthenticator:
             raise Unauthenticated(LOGIN_FAILED)
         prompt.welcome["data"] = server_final
         return credentials.identity
+
+
+async def _require_signature(
+    credentials: WampCredentials | None,
+    extra: Extra,
+    peer: IPeer,
+    prompt: AuthChallenge,
+    signed: bytes,
+    suffix: bytes = b"",
+) -> Identity:
+    """Send ``prompt``, and return the identity if the client signs ``signed`` with one of the user's keys."""
+    if extra.get("channel_binding"):
+        raise Unauthenticated("channel_binding: not supported on this transport")
+
+    key = public_key_of(extra)
+    response = str(await peer.challenge(prompt))
+    if (
+        credentials is None
+        or key not in credentials.keys
+        or not challenge_auth.verify_cryptosign(key, signed, response, suffix)
+    ):
+        raise Unauthenticated(LOGIN_FAILED)
+    return credentials.identity
+
+
+def _read_hex(extra: Extra, name: str, size: int) -> bytes:
+    """Return the ``size`` bytes that the client has sent as ``name``. Raises ``Unauthenticated``."""
+    text = extra.get(name)
+    if not isinstance(text, str) or not re.fullmatch(f"[0-9a-fA-F]{{{2 * size}}}", text):
+        raise Unauthenticated(f"{name}: expected {2 * size} hexadecimal digits in authextra")
+    return bytes.fromhex(text)
 
 
 def _choose_account(accounts: list[WampCredentials], hello: Hello, peer: IPeer) -> WampCredentials | None:

@@ -9,7 +9,15 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from relay.dialects.challenge_auth import CHALLENGE_PLACEHOLDER, CRYPTOSIGN, SCRAM, WAMPCRA, AuthChallenge, is_token
+from relay.dialects.challenge_auth import (
+    CHALLENGE_PLACEHOLDER,
+    CRYPTOSIGN,
+    SCRAM,
+    WAMPCRA,
+    AuthChallenge,
+    configured_method,
+    is_token,
+)
 from relay.dialects.wamp import crossbar, errors
 from relay.dialects.wamp.broker import ANONYMOUS
 from relay.dialects.wamp.features import roles
@@ -110,7 +118,7 @@ class Handshake:
             raise HandshakeAborted(errors.PROTOCOL_VIOLATION, "HELLO needs at least one role")
         offered = hello.details.authmethods or [ANONYMOUS]
         accepted = self._listener.wamp.methods or METHODS
-        self.method = next((method for method in offered if method in accepted), "")
+        self.method = next((method for method in offered if configured_method(method) in accepted), "")
         self._offers_cookie = COOKIE in offered and self._listener.wamp.cookie is not None
         if not self.method and self._offers_cookie:
             self.method = COOKIE
@@ -126,7 +134,7 @@ class Handshake:
             return None
 
         details = hello.details
-        if self.method not in SIGNED:
+        if configured_method(self.method) not in SIGNED:
             return self._build_login()
         info = {"wamp": {"method": self.method, "extra": details.authextra or {}}}
         return self._build_login(details.authid or "", CHALLENGE_PLACEHOLDER, info=info)
@@ -161,7 +169,9 @@ class Handshake:
             "roles": roles(),
         }
         if is_exact or (welcome.resumed and not by_cookie):
-            details["authmethod"] = identity.wamp_method or self.method
+            # Autobahn expects the name that it has sent, which for cryptosign2 is not the identity's.
+            is_same_method = identity.wamp_method in ("", configured_method(self.method))
+            details["authmethod"] = self.method if is_same_method else identity.wamp_method
         if is_exact:
             details["authprovider"] = crossbar.authprovider_of(identity)
             details |= crossbar.router_extra(address)
@@ -196,7 +206,7 @@ class Handshake:
 
         is_default_alias = self._is_alias(self.realm, listener.realm)
         wamp = WampHello(
-            method=self.method,
+            method=configured_method(self.method),
             realm=self.realm,
             realm_alias=TUTORIAL_REALM if self._is_alias(TUTORIAL_REALM, listener.realm) else "",
             listener_realm=listener.realm,

@@ -25,7 +25,7 @@ from relay.compat.fabrica.protocol import packets as fabrica
 from relay.compat.teleport.protocol import frames as teleport
 from relay.dialects.mqtt import codec
 from relay.dialects.mqtt.framing import PacketFramer
-from relay.test.support.fixtures import mqtt
+from relay.test.support.fixtures import cryptosign2, mqtt
 from relay.test.support.polling import TIMEOUT_S
 from relay.test.support.samples import teleport_frames
 from relay.test.support.samples import wamp_codes as wamp
@@ -360,7 +360,7 @@ class MqttClient(WebSocketClient):
 
 
 class WampClient(WebSocketClient):
-    credentials = ("token", "password", "cookie", "nothing", "wampcra", "cryptosign")
+    credentials = ("token", "password", "cookie", "nothing", "wampcra", "cryptosign", "cryptosign2")
     reserved = "#"
 
     def log_in(self, node, login):
@@ -375,16 +375,21 @@ class WampClient(WebSocketClient):
             details["authextra"] = dict(login.authextra)
         if method == "cryptosign":
             details["authextra"] = {"pubkey": public_key(login.password), **dict(login.authextra)}
+        if method == "cryptosign2":
+            details["authextra"] = {**cryptosign2.authextra(signing_key(login.password)), **dict(login.authextra)}
 
         self._send([wamp.HELLO, login.realm or "default", details | dict(login.hello)])
         reply = self._next_reply()
         if reply[0] == wamp.CHALLENGE:
-            self._send([wamp.AUTHENTICATE, self._sign(login, reply[2].get("challenge")), {}])
+            self._send([wamp.AUTHENTICATE, self._sign(login, reply[2]), {}])
             reply = self._next_reply()
         self._welcome = reply[2]
         return reply[0] == wamp.WELCOME
 
-    def _sign(self, login, challenge):
+    def _sign(self, login, extra):
+        challenge = extra.get("challenge")
+        if login.challenge == "cryptosign2":
+            return cryptosign2.answer(signing_key(login.password), extra)
         if login.challenge == "wampcra":
             return base64.b64encode(hmac.digest(login.password.encode(), challenge.encode(), "sha256")).decode()
         if login.challenge == "cryptosign":

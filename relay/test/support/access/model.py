@@ -80,7 +80,7 @@ class Credential:
     """What a client presents.
 
     Attributes:
-        kind: ``token``, ``password``, ``cookie``, ``wampcra``, ``cryptosign`` or ``nothing``.
+        kind: ``token``, ``password``, ``cookie``, ``wampcra``, ``cryptosign``, ``cryptosign2`` or ``nothing``.
         flaw: ``forged`` for a wrong secret, ``expired``, or "".
         secret: The number of its key or password.
         serial: Counts credentials in the order in which they are issued.
@@ -101,7 +101,7 @@ class Credential:
 
     @property
     def method(self):
-        return "ticket" if self.kind == "password" else self.kind
+        return {"password": "ticket", "cryptosign2": "cryptosign"}.get(self.kind, self.kind)
 
     def __repr__(self):
         return repr({name: value for name, value in vars(self).items() if value})
@@ -272,7 +272,7 @@ class Model:
 
     def authenticate(self, credential):
         """Return the identity that the first authenticator to handle ``credential`` gives it, or None."""
-        is_challenge = credential.kind in ("wampcra", "cryptosign")
+        is_challenge = credential.method in ("wampcra", "cryptosign")
         if is_challenge and not self._asks_procedure(credential.method):
             return None  # auth.wamp handles it, and knows none of these users.
         handlers = [name for name in self.configuration.order if self._handles(name, credential)]

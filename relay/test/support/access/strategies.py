@@ -121,7 +121,7 @@ tokens = st.builds(
 def credentials(kinds):
     """Return a strategy for right and wrong credentials of these kinds."""
     by_kind = {"token": tokens, "nothing": st.just(Credential("nothing"))}
-    for kind in ("password", "cookie", "wampcra", "cryptosign"):
+    for kind in ("password", "cookie", "wampcra", "cryptosign", "cryptosign2"):
         by_kind[kind] = st.builds(Credential, st.just(kind), choice("ann", *USERS), choice("", "", "forged"))
     return choice("token", *kinds).flatmap(by_kind.get)
 

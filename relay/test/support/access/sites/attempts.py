@@ -96,6 +96,8 @@ def attempts(draw, model):
     visit = draw(visits)
     listener = model.logins.listeners.get(visit.listener, {})
     fields = {"realm": draw(choice("", "", *REALMS)), **draw(choice(*_accounts(model, visit.listener)))}
+    if fields["method"] == "cryptosign":
+        fields["prefers_cryptosign2"] = draw(st.booleans())
     if "token" in fields:
         fields["token"] = draw(tokens(model, fields["token"]))
     attempt = Attempt(visit, **fields)

@@ -127,7 +127,8 @@ class SiteComparison(Comparison):
             headers["X-Session"] = secret_of(WEBHOOK_USER)
         headers["Cookie"] = "; ".join(f"{name}={value}" for name, value in cookies.items())
         token = self.issue(attempt.token) if attempt.token else ""
-        login = Login(attempt.user, attempt.secret, token, "", attempt.method, attempt.realm, tuple(headers.items()))
+        method = "cryptosign2" if attempt.method == "cryptosign" and attempt.prefers_cryptosign2 else attempt.method
+        login = Login(attempt.user, attempt.secret, token, "", method, attempt.realm, tuple(headers.items()))
         return login._replace(authextra=tuple(CLAIMS.items()))
 
     def issue(self, token):

@@ -110,6 +110,7 @@ class Attempt(Record):
     token: Token | None = None
     carrier: str = ""
     cookie: "Cookie | None" = None
+    prefers_cryptosign2: bool = False
 
     @property
     def has_credential(self):

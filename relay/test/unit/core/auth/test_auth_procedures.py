@@ -7,6 +7,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.config.auth import EVERYTHING, Anonymous, Auth, Procedures
 from relay.dialects.challenge_auth import cra_signature, salted_key
 from relay.node.workers.control_channel import config_from_fd, config_to_fd
+from relay.test.support.fixtures import cryptosign2
 from relay.test.support.fixtures.centrifuge import CentrifugeClient
 from relay.test.support.fixtures.credentials import token
 from relay.test.support.fixtures.logins import JWT, LoginNode, identity_of, refusal_of, succeeds
@@ -35,6 +36,7 @@ USERS = [
 STAFF = {"name": "staff", "permissions": ALL_PERMISSIONS}
 GUESTS = {"allow_anonymous": True, "anonymous": {"permissions": {}}}
 REFUSE = object()
+KEY_METHODS = ["cryptosign", "cryptosign2"]
 
 
 def answer_challenge(method, password, details):
@@ -42,6 +44,8 @@ def answer_challenge(method, password, details):
         return password
     if method == "cryptosign":
         return KEYS[password].sign(bytes.fromhex(details["challenge"])).hex() + details["challenge"]
+    if method == "cryptosign2":
+        return cryptosign2.answer(KEYS[password], details)
     if "salt" in details:
         password = salted_key(password, details["salt"], details["iterations"], details["keylen"])
     return cra_signature(password, details["challenge"])
@@ -69,7 +73,7 @@ class ProcedureTestCase(SynchronousTestCase):
     def log_in(self, method, password="right", user="ann"):
         """Return a WAMP client that has joined, or None if it was refused."""
         client = WampClient(self.node)
-        extra = {"pubkey": PUBLIC_KEYS.get(password)}
+        extra = {"pubkey": PUBLIC_KEYS.get(password), "nonce": cryptosign2.NONCE.hex()}
         client.send(HELLO, "default", {"roles": ROLES, "authmethods": [method], "authid": user, "authextra": extra})
         self.serve()
         ((code, _, details),) = client.receive()
@@ -86,7 +90,8 @@ class ProcedureTestCase(SynchronousTestCase):
 class ReturnedCredentialTests(ProcedureTestCase):
     def assert_admits(self, credential, expected_methods, **procedures):
         self.start({"role": "staff", **credential}, **procedures)
-        attempts = [(method, password) for method in ("ticket", "wampcra", "cryptosign") for password in KEYS]
+        methods = ("ticket", "wampcra", "cryptosign", "cryptosign2")
+        attempts = [(method, password) for method in methods for password in KEYS]
         admitted = [attempt for attempt in attempts if self.log_in(*attempt)]
         self.assertEqual(admitted, [(method, "right") for method in expected_methods])
 
@@ -102,10 +107,10 @@ class ReturnedCredentialTests(ProcedureTestCase):
         self.assert_admits({"ticket": "right"}, ["ticket"])
 
     def test_pubkey(self):
-        self.assert_admits({"pubkey": PUBLIC_KEYS["right"].upper()}, ["cryptosign"])
+        self.assert_admits({"pubkey": PUBLIC_KEYS["right"].upper()}, KEY_METHODS)
 
     def test_authorized_keys_override_pubkey(self):
-        self.assert_admits({"authorized_keys": [PUBLIC_KEYS["right"]], "pubkey": PUBLIC_KEYS["wrong"]}, ["cryptosign"])
+        self.assert_admits({"authorized_keys": [PUBLIC_KEYS["right"]], "pubkey": PUBLIC_KEYS["wrong"]}, KEY_METHODS)
         self.assert_admits({"authorized_keys": [], "pubkey": PUBLIC_KEYS["wrong"]}, [])
 
     def test_scram_key(self):
@@ -119,6 +124,10 @@ class ReturnedCredentialTests(ProcedureTestCase):
     def test_unlisted_method_is_refused(self):
         for method in ("ticket", "wampcra"):
             self.assert_admits({"secret": "right"}, [method], methods=[method])
+
+    def test_cryptosign_in_the_list_of_methods_decides_about_both_versions(self):
+        self.assert_admits({"pubkey": PUBLIC_KEYS["right"]}, KEY_METHODS, methods=["cryptosign"])
+        self.assert_admits({"pubkey": PUBLIC_KEYS["right"]}, [], methods=["ticket"])
 
     def test_unlisted_role_is_refused(self):
         self.assert_admits({"secret": "right"}, [], roles=[{"name": "other"}])

@@ -8,15 +8,17 @@ from hashlib import sha256
 from typing import Any
 
 from cryptography.hazmat.primitives import serialization
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config.auth import WampUser
+from relay.config.wamp import Wamp
 from relay.core.auth import wamp
 from relay.core.auth.wamp import WampAuthenticator
 from relay.dialects import challenge_auth
 from relay.errors import ConfigError
+from relay.test.support.fixtures import cryptosign2
 from relay.test.support.fixtures.wamp import ROLES, WampClient, WampNode
 from relay.test.support.samples.wamp_codes import ABORT, AUTHENTICATE, CHALLENGE, HELLO
 
@@ -43,11 +45,22 @@ class VectorTests(SynchronousTestCase):
             challenge_auth.cra_signature(key, CRA_CHALLENGE), "t2hgsy5edE6a/xOrIih1U7hV2Na3BB+vcK1kr7//ND0="
         )
 
+    def test_cryptosign2_matches_the_signatures_of_autobahn(self):
+        signatures = {
+            "client": "7f4d800b35d3b293ac75d47f23c1eb9740fc3edc0e2ca8c64d46a9be3b340d4e"
+            "09860615217aadf6d585d620c4f0ca2a30869457bf3a8551defce90ecb67b700",
+            "router": "5cc4f74972c75eac390eac2f4904e8f3984ebe8a01fe26bdabd09f8d643227b3"
+            "880d4e9e6a5046b1c881676cad08e3c831ccde2e33756ac267c30acb3f484806",
+        }
+        for signer, signature in signatures.items():
+            digest = challenge_auth.cryptosign2_digest(signer, b"r" * 32, bytes.fromhex(KEY), b"R" * 32, b"C" * 32)
+            self.assertTrue(challenge_auth.verify_cryptosign(KEY, digest, signature), signer)
+
     def test_cryptosign_checks_signature_and_challenge(self) -> None:
         challenge = b"\xff" * 32
-        self.assertTrue(challenge_auth.verify_cryptosign(KEY, challenge, SIGNED + "ff" * 32))
+        self.assertTrue(challenge_auth.verify_cryptosign(KEY, challenge, SIGNED + "ff" * 32, challenge))
         for wrong in (SIGNED + "fe" * 32, SIGNED, "00" * 96, "x", ""):
-            self.assertFalse(challenge_auth.verify_cryptosign(KEY, challenge, wrong))
+            self.assertFalse(challenge_auth.verify_cryptosign(KEY, challenge, wrong, challenge))
 
     def test_scram_matches_autobahn(self) -> None:
         raw = Argon2id(salt=bytes(range(16)), length=32, iterations=2, lanes=1, memory_cost=512).derive(b"secret3")
@@ -153,3 +166,73 @@ class SigningTests(SynchronousTestCase):
         for user in (WampUser(name="x"), WampUser(name="x", scram="scrypt$1"), WampUser(name="x\n", secret="y")):
             with self.assertRaises(ConfigError):
                 WampAuthenticator((user,), lambda: 0)
+
+
+class Cryptosign2Tests(SynchronousTestCase):
+    def setUp(self):
+        self.key = Ed25519PrivateKey.generate()
+        self.start_node()
+
+    def start_node(self, **settings):
+        self.node = WampNode(wamp=Wamp(**settings))
+        users = (WampUser(name="eve", public_keys=(cryptosign2.authextra(self.key)["pubkey"],)),)
+        self.node.core.identify = WampAuthenticator(users, lambda: 1e9).authenticate
+
+    def hello(self, key=None, user="eve", **extra):
+        """Send HELLO, and return the client and the router's answer."""
+        client = WampClient(self.node)
+        details = {"authid": user, "authextra": cryptosign2.authextra(key or self.key) | extra}
+        client.send(HELLO, "default", {"roles": ROLES, "authmethods": ["cryptosign2"], **details})
+        (answer,) = client.receive()
+        return client, answer
+
+    def log_in(self, sign=cryptosign2.answer, key=None, user="eve"):
+        """Return the authid and authmethod in WELCOME, or None if the login is refused."""
+        client, (_, _, challenge) = self.hello(key, user)
+        client.send(AUTHENTICATE, sign(key or self.key, challenge), {})
+        ((code, _, details),) = client.receive()
+        return None if code == ABORT else (details["authid"], details["authmethod"])
+
+    def test_login_by_name(self):
+        self.assertEqual(self.log_in(), ("eve", "cryptosign2"))
+
+    def test_login_by_key_alone(self):
+        self.assertEqual(self.log_in(user=None), ("eve", "cryptosign2"))
+
+    def test_router_signs_its_challenge(self):
+        _, (_, _, challenge) = self.hello()
+        router_key = Ed25519PublicKey.from_public_bytes(bytes.fromhex(challenge["pubkey"]))
+        router_key.verify(bytes.fromhex(challenge["signature"]), cryptosign2.digest("router", self.key, challenge))
+
+    def test_key_that_is_not_the_users_is_refused(self):
+        self.assertIsNone(self.log_in(key=Ed25519PrivateKey.generate()))
+
+    def test_unknown_user_is_refused(self):
+        self.assertIsNone(self.log_in(user="nobody"))
+
+    def test_signature_of_another_login_is_refused(self):
+        _, (_, _, earlier) = self.hello()
+        self.assertIsNone(self.log_in(lambda key, _: cryptosign2.answer(key, earlier)))
+
+    def test_signature_made_as_a_router_is_refused(self):
+        self.assertIsNone(self.log_in(lambda key, sent: key.sign(cryptosign2.digest("router", key, sent)).hex()))
+
+    def test_malformed_authextra_is_named(self):
+        for name, value in (("nonce", None), ("nonce", "00"), ("nonce", "x" * 64), ("pubkey", 5)):
+            _, (code, details, _) = self.hello(**{name: value})
+            self.assertEqual(code, ABORT)
+            self.assertIn(f"{name}: expected 64 hexadecimal digits", details["message"])
+
+    def test_channel_binding_is_refused(self):
+        _, (code, details, _) = self.hello(channel_binding="tls-exporter")
+        self.assertEqual(code, ABORT)
+        self.assertIn("channel_binding", details["message"])
+
+    def test_listener_that_lists_cryptosign_accepts_it(self):
+        self.start_node(methods=("cryptosign",))
+        self.assertEqual(self.log_in(), ("eve", "cryptosign2"))
+
+    def test_listener_that_omits_cryptosign_refuses_it(self):
+        self.start_node(methods=("ticket",))
+        _, (code, _, reason) = self.hello()
+        self.assertEqual((code, reason), (ABORT, "wamp.error.no_auth_method"))
