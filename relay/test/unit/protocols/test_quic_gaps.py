@@ -1,11 +1,13 @@
 """Tests that aioquic limits the gaps that a peer may leave in a stream, since relay has no limit of its own."""
 
+import tracemalloc
+
 from aioquic.quic.packet import QuicFrameType
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.fixtures.listener import publication
 from relay.test.support.fixtures.quic import Client, QuicHarness
-from relay.wire.quic_connection import SESSION_STREAM
+from relay.wire.quic_connection import SESSION_STREAM, WINDOW_BYTES
 
 GAPS_MAX = 1024
 STREAM_WITH_OFFSET_AND_LENGTH = QuicFrameType.STREAM_BASE | 0x06
@@ -18,9 +20,9 @@ class GapTests(SynchronousTestCase):
         self.world = QuicHarness()
         self.client = Client(self.world).connect()
 
-    def leave_gaps(self, count, frame_type, *stream_id, spacing=2):
+    def leave_gaps(self, count, frame_type, *stream_id, spacing=2, start=10_000):
         """Send ``count`` single bytes, none of which touches another or the start of the stream."""
-        offsets = [10_000 + spacing * number for number in range(count)]
+        offsets = [start + spacing * number for number in range(count)]
 
         def write_frames(builder, space):
             while offsets and builder.remaining_flight_space > FRAME_BYTES_MAX:
@@ -45,6 +47,15 @@ class GapTests(SynchronousTestCase):
 
     def test_handshake_stream(self):
         self.assert_limited(QuicFrameType.CRYPTO)
+
+    def test_wide_gap_takes_no_memory(self):
+        tracemalloc.start()
+        self.addCleanup(tracemalloc.stop)
+        self.leave_gaps(1, STREAM_WITH_OFFSET_AND_LENGTH, SESSION_STREAM, start=WINDOW_BYTES - 10_000)
+
+        _, peak_bytes = tracemalloc.get_traced_memory()
+        self.assertIsNone(self.client.over)
+        self.assertLess(peak_bytes, WINDOW_BYTES // 4)
 
     def test_client_at_the_limit_is_served(self):
         # These gaps are about as wide as lost packets. aioquic allows fewer narrow ones.
