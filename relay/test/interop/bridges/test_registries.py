@@ -164,6 +164,7 @@ class RealRegistryTests(WithServers):
             self.server.ask("POST", "/v3/auth/role/add", {"name": "root"})
             self.server.ask("POST", "/v3/auth/user/grant", {"user": "root", "role": "root"})
             self.server.ask("POST", "/v3/auth/enable", {})
+            self.renewed = {}  # Their catalogs have no login.
             user = self.catalog(username="root", password="right")
             for _ in range(2):
                 await self.answered(partial(user.register, "relay", SECOND))
