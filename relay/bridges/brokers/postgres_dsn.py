@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import re
 from typing import Final
-from urllib.parse import parse_qsl, quote, unquote, unquote_plus, unquote_to_bytes
+from urllib.parse import parse_qsl, quote, unquote, unquote_to_bytes
 
 import attrs
 import psycopg
@@ -96,13 +95,13 @@ def _parse_url(location: str, is_jdbc: bool) -> Dsn:
 def _plus_means_space(name: str, value: str) -> bool:
     """Return whether a parameter's value is encoded as in a form, which is how SQLAlchemy and JDBC write a space.
 
-    For libpq, a plus is a plus. It stays one wherever that can be right, as in a password.
+    For libpq, a plus is a plus. It stays one wherever that must be right, as in a password. Raises ``ConfigError`` for
+    a plus in a path: libpq ignores some missing files, so the wrong reading could leave the server unverified.
     """
-    literal = unquote(value)
-    if "+" not in value or " " in literal:
+    if "+" not in value or " " in unquote(value):
         return False
     if name in _FILE_PARAMETERS:
-        return not os.path.exists(literal) and os.path.exists(unquote_plus(value))
+        raise ConfigError(f"the plus in the parameter {name!r} is ambiguous; write %20 for a space, or %2B for a plus")
     return name == "options" and _PLUS_BETWEEN_OPTIONS.search(value) is not None
 
 

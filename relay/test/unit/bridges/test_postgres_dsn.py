@@ -78,16 +78,12 @@ class PlusTests(SynchronousTestCase):
         self.assertEqual(parse_dsn("postgresql://ann:a+-b@db").parameters["password"], "a+-b")
         self.assertEqual(self.value_of("password", "a+-b"), "a+-b")
 
-    def test_path_with_a_space(self):
-        file = Path(self.mktemp()).with_name("my ca.pem")
-        file.touch()
-        self.assertEqual(self.value_of("sslrootcert", quote_plus(str(file))), str(file))
+    def test_percent_encoded_path(self):
+        self.assertEqual(self.value_of("sslrootcert", "/my%20ca%2B.pem"), "/my ca+.pem")
 
-    def test_path_with_a_plus_comes_first(self):
-        file = Path(self.mktemp()).with_name("my+ca.pem")
-        file.touch()
-        file.with_name("my ca.pem").touch()
-        self.assertEqual(self.value_of("sslrootcert", file), str(file))
+    def test_plus_in_a_path_is_refused(self):
+        with self.assertRaisesRegex(ConfigError, "'sslrootcert' is ambiguous; write %20"):
+            self.value_of("sslrootcert", "/my+ca.pem")
 
 
 class TrustTests(SynchronousTestCase):
