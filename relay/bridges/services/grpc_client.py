@@ -11,9 +11,8 @@ Source: https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md.
 from __future__ import annotations
 
 import math
-from collections.abc import Container
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 from urllib.parse import unquote
 
 import attrs
@@ -24,22 +23,16 @@ from h2.errors import ErrorCodes
 from h2.exceptions import H2Error, StreamClosedError
 from twisted.internet import defer
 from twisted.internet.defer import Deferred
-from twisted.internet.endpoints import connectProtocol
-from twisted.internet.protocol import Protocol, connectionDone
+from twisted.internet.protocol import connectionDone
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
 from relay import errors
+from relay.bridges.services.connections import InstanceConnection, MultiplexingClient
 from relay.bridges.services.grpc_headers import LongHeadersBuffer, ShorteningDecoder
 from relay.bridges.services.provider import InstanceUnreachable
-from relay.config._server_address import ServerAddress
-from relay.config.addresses import host_and_port
-from relay.config.registry import OutsideService
 from relay.http2 import status
 from relay.util.backoff import Backoff
-from relay.util.client_tls import TlsContext
-from relay.util.dialer import dialer_for
-from relay.util.reactor_interface import IReactor
 from relay.wire import kinds
 from relay.wire.grpc_lengths import PREFIX, add_length_prefix, pop_messages
 from relay.wire.message import Message
@@ -78,15 +71,13 @@ class _IgnoreGoaway(H2ConnectionStateMachine):
         return [] if input_ is ConnectionInputs.RECV_GOAWAY else super().process_input(input_)
 
 
-class _Connection(Protocol):
+class _Connection(InstanceConnection):
     """An HTTP/2 connection to one instance.
 
     Calls wait in a queue until the server's SETTINGS frame has arrived and a stream is available.
     """
 
     def __init__(self, bytes_max: int) -> None:
-        self.ending = False  # whether it has stopped accepting calls
-        self.connecting: Deferred[Any] | None = None
         self._bytes_max = bytes_max
         # h2 would end the connection over one call's invalid header, such as an error's text that ends with a space.
         self._h2 = H2Connection(H2Configuration(validate_inbound_headers=False))
@@ -104,12 +95,7 @@ class _Connection(Protocol):
         self._flush()
         return call.done
 
-    def end(self) -> None:
-        """Close the connection once its calls have finished."""
-        self.ending = True
-        self._flush()
-
-    def fail_all(self, reason: str) -> None:
+    def _fail_all(self, reason: str) -> None:
         """Fail all calls and close the connection."""
         self.ending = True
         calls = [*self._waiting, *self._calls.values()]
@@ -134,7 +120,7 @@ class _Connection(Protocol):
         try:
             received_events = self._h2.receive_data(data)
         except H2Error as error:
-            self.fail_all(f"it does not speak HTTP/2: {error}")
+            self._fail_all(f"it does not speak HTTP/2: {error}")
             return
         for event in received_events:
             self._handle_event(event)
@@ -143,7 +129,7 @@ class _Connection(Protocol):
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """Fail all outstanding calls."""
         self.transport = None
-        self.fail_all(reason.getErrorMessage())
+        self._fail_all(reason.getErrorMessage())
 
     def _handle_event(self, event: events.Event) -> None:
         call = self._calls.get(getattr(event, "stream_id", 0))
@@ -247,14 +233,8 @@ def _message_of(call: _Call, bytes_max: int) -> bytes:
     return message
 
 
-class GrpcServiceClient:
-    """A ``ServiceClient`` for gRPC. ``trust`` comes from ``registries.http_client.optional_trust_root``."""
-
-    def __init__(self, service: OutsideService, tls: TlsContext, reactor: IReactor) -> None:
-        self._service = service
-        self._tls = tls
-        self._reactor = reactor
-        self._connections: dict[str, _Connection] = {}
+class GrpcServiceClient(MultiplexingClient[_Connection]):
+    """A ``ServiceClient`` for gRPC."""
 
     async def call(self, address: str, path: str, headers: dict[bytes, bytes], message: Message) -> tuple[bytes, int]:
         """Call the gRPC method ``path``, and return the response body and its codec."""
@@ -269,15 +249,8 @@ class GrpcServiceClient:
         except (InstanceUnreachable, errors.RelayError):
             return False
 
-    def retain(self, addresses: Container[str]) -> None:
-        """Gracefully close the connections to all instances not in ``addresses``."""
-        obsolete = [address for address in self._connections if address not in addresses]
-        for address in obsolete:
-            self._connections.pop(address).end()
-
-    async def close(self) -> None:
-        """Gracefully close all connections."""
-        self.retain(())
+    def _create_connection(self) -> _Connection:
+        return _Connection(self._service.reply_bytes_max)
 
     async def _request(self, address: str, path: str, metadata: dict[bytes, bytes], body: bytes) -> bytes:
         """Make a call, retrying with backoff while the server declines to process it.
@@ -307,23 +280,4 @@ class GrpcServiceClient:
             (b"grpc-timeout", b"%dS" % math.ceil(service.timeout_s)),
             *metadata.items(),
         ]
-
-        connection = self._connections.get(address)
-        needs_connection = connection is None or connection.ending
-        if connection is None or needs_connection:
-            connection = self._connections[address] = _Connection(service.reply_bytes_max)
-        response = connection.call(headers, body).addTimeout(service.timeout_s, self._reactor)
-        if needs_connection:
-            self._connect(address, connection)
-
-        try:
-            return await response
-        except defer.TimeoutError:
-            connection.end()  # the connection may have died silently
-            raise errors.ProviderLost("the service has not answered in time") from None
-
-    def _connect(self, address: str, connection: _Connection) -> None:
-        tls = self._tls if self._service.tls else None
-        endpoint = dialer_for(self._reactor, ServerAddress(*host_and_port(address)), tls)
-        connecting = connection.connecting = connectProtocol(endpoint, connection)
-        connecting.addErrback(lambda failure: connection.fail_all(failure.getErrorMessage()))
+        return await self._exchange(address, lambda connection: connection.call(headers, body))

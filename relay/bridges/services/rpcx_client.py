@@ -14,27 +14,21 @@ Source: protocol/message.go in https://github.com/smallnest/rpcx.
 from __future__ import annotations
 
 import math
-from collections.abc import Container, Iterable
+from collections.abc import Iterable
 from itertools import chain
 from struct import Struct
 from typing import Any, Final
 
-from twisted.internet import defer
 from twisted.internet.defer import Deferred
-from twisted.internet.endpoints import connectProtocol
 from twisted.internet.interfaces import IHandshakeListener
-from twisted.internet.protocol import Protocol, connectionDone
+from twisted.internet.protocol import connectionDone
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay import errors
+from relay.bridges.services.connections import InstanceConnection, MultiplexingClient
 from relay.bridges.services.provider import InstanceUnreachable
-from relay.config._server_address import ServerAddress
-from relay.config.addresses import host_and_port
 from relay.config.registry import OutsideService
-from relay.util.client_tls import TlsContext
-from relay.util.dialer import dialer_for
-from relay.util.reactor_interface import IReactor
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -57,14 +51,8 @@ ENVELOPE_BYTES_MAX: Final = 65_536
 """The space that a response may use for names and metadata, in addition to ``reply_bytes_max``."""
 
 
-class RpcxServiceClient:
-    """A ``ServiceClient`` for rpcx. ``trust`` comes from ``registries.http_client.optional_trust_root``."""
-
-    def __init__(self, service: OutsideService, tls: TlsContext, reactor: IReactor) -> None:
-        self._service = service
-        self._tls = tls
-        self._reactor = reactor
-        self._connections: dict[str, _Connection] = {}
+class RpcxServiceClient(MultiplexingClient["_Connection"]):
+    """A ``ServiceClient`` for rpcx."""
 
     async def call(self, address: str, path: str, headers: dict[bytes, bytes], message: Message) -> tuple[bytes, int]:
         """Call ``/SERVICE/METHOD``, and return the reply and its codec. The reply has the same codec as the request."""
@@ -83,53 +71,22 @@ class RpcxServiceClient:
             return False
         return True
 
-    def retain(self, addresses: Container[str]) -> None:
-        """Gracefully close the connections to all instances not in ``addresses``."""
-        obsolete = [address for address in self._connections if address not in addresses]
-        for address in obsolete:
-            self._connections.pop(address).end()
-
-    async def close(self) -> None:
-        """Gracefully close all connections."""
-        self.retain(())
+    def _create_connection(self) -> _Connection:
+        return _Connection(self._service)
 
     async def _request(self, address: str, flags: int, serialization: int, parts: bytes) -> bytes:
-        service = self._service
-        connection = self._connections.get(address)
-        needs_connection = connection is None or connection.ending
-        if connection is None or needs_connection:
-            connection = self._connections[address] = _Connection(service)
-        response = connection.call(flags, serialization, parts).addTimeout(service.timeout_s, self._reactor)
-        if needs_connection:
-            self._connect(address, connection)
-
-        try:
-            return await response
-        except defer.TimeoutError:
-            connection.end()  # the connection may have died silently
-            raise errors.ProviderLost("the service has not answered in time") from None
-
-    def _connect(self, address: str, connection: _Connection) -> None:
-        tls = self._tls if self._service.tls else None
-        endpoint = dialer_for(self._reactor, ServerAddress(*host_and_port(address)), tls)
-        connection.connecting = connectProtocol(endpoint, connection)
-        connection.connecting.addErrback(connection.connectionLost)
+        return await self._exchange(address, lambda connection: connection.call(flags, serialization, parts))
 
 
 @implementer(IHandshakeListener)
-class _Connection(Protocol):
+class _Connection(InstanceConnection):
     """A connection to one instance.
 
     Calls are not written until the connection is established. If connecting fails, they can therefore be retried on
     another instance.
-
-    Attributes:
-        ending: Whether the connection has stopped accepting calls.
     """
 
     def __init__(self, service: OutsideService) -> None:
-        self.ending = False
-        self.connecting: Deferred[Any] | None = None
         self._service = service
         self._established = False
         self._paused = False
@@ -147,11 +104,6 @@ class _Connection(Protocol):
         self._unsent[sequence] = HEADER.pack(MAGIC, 0, flags, serialization, sequence, len(parts)) + parts
         self._flush()
         return response
-
-    def end(self) -> None:
-        """Close the connection once its calls have finished."""
-        self.ending = True
-        self._flush()
 
     # --- Protocol, IHandshakeListener and IPushProducer ---------------------------------------------------------------
 

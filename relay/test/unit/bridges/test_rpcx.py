@@ -10,7 +10,7 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
-from relay.bridges.services import rpcx_client
+from relay.bridges.services import connections, rpcx_client
 from relay.bridges.services.provider import InstanceUnreachable
 from relay.config.registry import OutsideService, ServiceProcedure
 from relay.wire import kinds
@@ -30,8 +30,8 @@ class RpcxTests(SynchronousTestCase):
     def setUp(self):
         self.clock = Clock()
         self.attempts = []
-        self.patch(rpcx_client, "connectProtocol", self.dial)
-        self.patch(rpcx_client, "dialer_for", lambda *_: None)
+        self.patch(connections, "connectProtocol", self.dial)
+        self.patch(connections, "dialer_for", lambda *_: None)
         self.use()
 
     def use(self, **settings):
