@@ -11,7 +11,7 @@ import hashlib
 import sys
 import zlib
 from collections.abc import Iterable
-from typing import Final
+from typing import Any, Final
 
 import crc32c
 
@@ -44,17 +44,7 @@ class GzipFilter:
 
     def unwrap(self, body: bytes, bytes_max: int) -> bytes:
         """Decompress ``body``. Raises ``FilterError`` if it is corrupt or too large."""
-        decompressor = zlib.decompressobj(GZIP_WINDOW)
-        try:
-            # One extra byte reveals that the limit is exceeded, and avoids 0, which means "no limit".
-            decompressed = decompressor.decompress(body, bytes_max + 1)
-        except zlib.error as error:
-            raise FilterError(f"gzip: {error}") from None
-        if len(decompressed) > bytes_max:
-            raise _too_large_error(bytes_max)
-        if not decompressor.eof or decompressor.unused_data:
-            raise FilterError("gzip: not exactly one whole member")
-        return decompressed
+        return _decompress(self.name, zlib.decompressobj(GZIP_WINDOW), body, bytes_max)
 
 
 class ZstdFilter:
@@ -71,15 +61,7 @@ class ZstdFilter:
     def unwrap(self, body: bytes, bytes_max: int) -> bytes:
         """Decompress ``body``. Raises ``FilterError`` if it is corrupt or too large."""
         decompressor = zstd.ZstdDecompressor(options={zstd.DecompressionParameter.window_log_max: ZSTD_WINDOW_LOG_MAX})
-        try:
-            decompressed: bytes = decompressor.decompress(body, bytes_max + 1)
-        except zstd.ZstdError as error:
-            raise FilterError(f"zstd: {error}") from None
-        if len(decompressed) > bytes_max:
-            raise _too_large_error(bytes_max)
-        if not decompressor.eof or decompressor.unused_data:
-            raise FilterError("zstd: not exactly one whole frame")
-        return decompressed
+        return _decompress(self.name, decompressor, body, bytes_max)
 
 
 class Crc32cFilter:
@@ -117,6 +99,19 @@ class Md5Filter:
         if hashlib.md5(payload, usedforsecurity=False).digest() != body[:16]:
             raise FilterError("md5: the digest is wrong")
         return payload
+
+
+def _decompress(name: str, decompressor: Any, body: bytes, bytes_max: int) -> bytes:
+    try:
+        # One extra byte reveals that the limit is exceeded, and avoids 0, which means "no limit" to zlib.
+        decompressed: bytes = decompressor.decompress(body, bytes_max + 1)
+    except (zlib.error, zstd.ZstdError) as error:
+        raise FilterError(f"{name}: {error}") from None
+    if len(decompressed) > bytes_max:
+        raise _too_large_error(bytes_max)
+    if not decompressor.eof or decompressor.unused_data:
+        raise FilterError(f"{name}: not exactly one whole frame")
+    return decompressed
 
 
 def _too_large_error(bytes_max: int) -> FilterError:
