@@ -159,6 +159,13 @@ class ListenerAnonymous(Section, frozen=True, kw_only=True):
         )
 
 
+UserRealm = Annotated[Name, Meta(description="the user's realm")]
+UserPermissions = Annotated[Permit, Meta(description="permissions of the user's sessions")]
+UserSubscriptions = Annotated[
+    tuple[Name, ...], Meta(description="channels to which the user's sessions are subscribed automatically")
+]
+
+
 class StaticUser(Section, frozen=True, kw_only=True):
     """A user who logs in with a password. `relay config password` creates the hash."""
 
@@ -170,11 +177,9 @@ class StaticUser(Section, frozen=True, kw_only=True):
             "`relay config device-password`, or Mosquitto's `$6$…` or `$7$…`"
         ),
     ]
-    realm: Annotated[Name, Meta(description="the user's realm")] = "default"
-    permissions: Annotated[Permit, Meta(description="permissions of the user's sessions")] = NOTHING
-    subscriptions: Annotated[
-        tuple[Name, ...], Meta(description="channels to which the user's sessions are subscribed automatically")
-    ] = ()
+    realm: UserRealm = "default"
+    permissions: UserPermissions = NOTHING
+    subscriptions: UserSubscriptions = ()
     authrole: AuthRole = ""
 
 
@@ -185,11 +190,9 @@ class KeyUser(Section, frozen=True, kw_only=True):
     key: Annotated[
         str, Meta(pattern="^[A-Za-z0-9+/]{43}=$", description="the user's public key: 32 bytes of Ed25519 in base64")
     ]
-    realm: Annotated[Name, Meta(description="the user's realm")] = "default"
-    permissions: Annotated[Permit, Meta(description="permissions of the user's sessions")] = NOTHING
-    subscriptions: Annotated[
-        tuple[Name, ...], Meta(description="channels to which the user's sessions are subscribed automatically")
-    ] = ()
+    realm: UserRealm = "default"
+    permissions: UserPermissions = NOTHING
+    subscriptions: UserSubscriptions = ()
     authrole: AuthRole = ""
 
 
@@ -206,11 +209,9 @@ class WampUser(Section, frozen=True, kw_only=True):
         tuple[Annotated[str, Meta(pattern="^[0-9a-fA-F]{64}$")], ...],
         Meta(description="for `cryptosign`: Ed25519 public keys, 64 hex digits each"),
     ] = ()
-    realm: Annotated[Name, Meta(description="the user's realm")] = "default"
-    permissions: Annotated[Permit, Meta(description="permissions of the user's sessions")] = NOTHING
-    subscriptions: Annotated[
-        tuple[Name, ...], Meta(description="channels to which the user's sessions are subscribed automatically")
-    ] = ()
+    realm: UserRealm = "default"
+    permissions: UserPermissions = NOTHING
+    subscriptions: UserSubscriptions = ()
     authrole: AuthRole = ""
     ticket: Annotated[Secret | None, Meta(description="for `ticket`: the ticket itself")] = None
     salting: Annotated[
