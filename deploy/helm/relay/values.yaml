@@ -15,6 +15,8 @@ redis:
 # With Redis, any number. Without it, 1 is a single node, and 3, 5 or 7 is a cluster.
 replicas: 3
 
+stopped: false                          # true stops all pods and keeps their data, as a new major version requires
+
 # For replacing a node or resizing a cluster; follow the steps in the manual.
 nodes: []                               # the node number of each pod; empty: 1, 2, 3 and so on
 currentVoters: []                       # set only during a change; no pod is restarted while it is set
@@ -101,9 +103,7 @@ resources:                              # buffers get a quarter of the memory li
   requests: {cpu: 500m, memory: 512Mi}
 
 readinessPath: ""                       # empty: /readyz, or /readyz?exclude=disk outside a cluster
-# The time for a stop. If the image's tag names a release from 0.7.0 to the chart's appVersion, the chart derives timing.stop_max_s from it.
-# With a tag of your own, set config.timing.stop_max_s to 5 seconds less.
-terminationGracePeriodSeconds: 60
+terminationGracePeriodSeconds: 60       # the time for a stop; the chart derives timing.stop_max_s from it
 
 podAnnotations: {}
 nodeSelector: {}

@@ -27,6 +27,7 @@ from relay.protocols.listener import shared_socket
 from relay.test.support.deployment import COMPOSE, HELM, RELAY, run_relay, status_of
 from relay.test.support.paths import DEPLOY, DOCS, ROOT
 from relay.test.support.polling import wait_until
+from relay.test.support.releases import RELEASES, sources_of
 from relay.test.support.requirements import require
 from relay.test.support.servers.conda import conda_prefix
 from relay.test.support.servers.kubernetes import KubernetesApiServer
@@ -230,12 +231,12 @@ class DockerTests(DeployCase):
 
 
 class ChartCase(DeployCase):
-    def helm(self, *command, **values):
+    def helm(self, *command, chart=CHART, **values):
         """Run helm on the chart with the required values, and return the completed process."""
         file = self.folder / "values.yaml"
         file.write_text(json.dumps({"image": {"repository": "relay"}, "secrets": self.secrets, **values}))
         helm = conda_prefix(HELM) / "bin" / "helm"
-        arguments = [helm, *command, CHART, f"--namespace={NAMESPACE}", f"--values={file}"]
+        arguments = [helm, *command, chart, f"--namespace={NAMESPACE}", f"--values={file}"]
         return subprocess.run(arguments, capture_output=True, text=True, timeout=120)
 
     def render(self, **values):
@@ -339,12 +340,13 @@ class ChartTests(ChartCase):
         for grace_s, deadline_s in ((60, 55), (300, 295), (10, 9)):
             self.assertEqual(self.stop_deadline_s(terminationGracePeriodSeconds=grace_s), (str(deadline_s), None))
 
-    def test_image_that_may_be_older_gets_no_stop_deadline(self):
-        self.assertEqual(self.stop_deadline_s(image={"repository": "relay", "tag": "0.6.0"}), (None, None))
+    def test_image_with_any_tag_gets_the_stop_deadline(self):
+        self.assertEqual(self.stop_deadline_s(image={"repository": "relay", "tag": "shop-7"}), ("55", None))
 
-    def test_images_of_the_releases_with_a_stop_deadline_keep_it(self):
-        for tag in ("0.7.0", "0.8.0", "1.0.0rc1", "1.0.0", "1.1.0"):
-            self.assertEqual(self.stop_deadline_s(image={"repository": "relay", "tag": tag}), ("55", None))
+    def test_stopped_cluster_has_no_pods_and_keeps_its_peers(self):
+        objects = self.render(stopped=True)
+        self.assertEqual(objects["StatefulSet", "relay"]["spec"]["replicas"], 0)
+        self.assertEqual(config_text(objects), config_text(self.render()))
 
     def test_configured_stop_deadline_is_kept(self):
         self.assertEqual(self.stop_deadline_s(config={"timing": {"stop_max_s": 20}}), (None, 20))
@@ -421,6 +423,8 @@ class ApiServerTests(ChartCase):
         self.assertIn("unknown field", self.create(pod | {"spec": spec | {"misspelled": True}}))
         self.assertIn("PodSecurity", self.create(pod | {"spec": spec | {"securityContext": {}}}))
         self.check_upgrades()
+        self.check_linked_pods_are_stopped_for_a_major_version()
+        self.check_single_pod_is_replaced_for_a_major_version()
 
     def check_upgrades(self):
         """A release can change its nodes, but only in the steps of the manual."""
@@ -437,11 +441,55 @@ class ApiServerTests(ChartCase):
             self.assertEqual(result.returncode != 0, bool(error), result.stderr)
             self.assertIn(error, result.stderr)
 
+    def upgrade(self, release, *options, **values):
+        result = self.helm("upgrade", "--install", *self.api.helm_options(), *options, release, **values)
+        self.assertEqual(result.returncode, 0, result.stderr)
+
+    def install_last_release(self, release, **values):
+        """Install the last release's chart, and return the path of the object that has the pods."""
+        require("history")
+        self.upgrade(release, chart=sources_of(RELEASES[-1]) / CHART.relative_to(ROOT), **values)
+        kind = "deployments" if "redis" in values else "statefulsets"
+        return f"/apis/apps/v1/namespaces/{NAMESPACE}/{kind}/{release}"
+
+    def check_linked_pods_are_stopped_for_a_major_version(self):
+        for release, values, replicas in (("relay-cluster", {}, 3), ("relay-redis", redis_values(), 1)):
+            path = self.install_last_release(release, **values)
+            is_autoscaled = "autoscaling" in values
+            if is_autoscaled:
+                scale = self.api.ask("GET", f"{path}/scale") | {"spec": {"replicas": 2}}
+                self.api.ask("PUT", f"{path}/scale?fieldManager=autoscaler", scale)
+            before = self.api.ask("GET", path)
+
+            result = self.helm("upgrade", *self.api.helm_options(), release, **values)
+            self.assertIn("--set stopped=true", result.stderr)
+            self.assertEqual(self.api.ask("GET", path), before)
+
+            self.upgrade(release, *["--force-conflicts"] * is_autoscaled, stopped=True, **values)
+            self.assertEqual(self.api.ask("GET", path)["spec"]["replicas"], 0)
+            # An autoscaler would leave a Deployment without pods alone.
+            self.upgrade(release, **values)
+            self.assertEqual(self.api.ask("GET", path)["spec"]["replicas"], replicas)
+
+    def check_single_pod_is_replaced_for_a_major_version(self):
+        self.install_last_release("relay-one", replicas=1)
+        self.upgrade("relay-one", replicas=1)
+
+        values = {"redis": redis_values()["redis"], "replicas": 1}
+        path = self.install_last_release("relay-one-redis", **values)
+        for strategy in ("Recreate", "RollingUpdate"):
+            self.upgrade("relay-one-redis", **values)
+            self.assertEqual(self.api.ask("GET", path)["spec"]["strategy"]["type"], strategy)
+
 
 class RenderedClusterTests(ChartCase):
     def setUp(self):
         super().setUp()
         self.cluster_ports = defaultdict(free_port)
+        # In the place of the image's tini, this leaves the node as the process that the test signals.
+        tini = self.folder / "tini"
+        tini.write_text('#!/bin/sh\n[ "$1 $2" = "-s --" ] && shift 2 && exec "$@"\n')
+        tini.chmod(0o755)
 
     def start_pods(self, ordinals, data=None, **values):
         """Start some pods of a release as local processes. ``data`` is the data directory of an earlier pod."""
@@ -453,7 +501,7 @@ class RenderedClusterTests(ChartCase):
         nodes = []
         for ordinal in ordinals:
             host, (container, environment) = pods[ordinal - 1]
-            environment["PATH"] = f"{Path(RELAY).parent}:{os.defpath}"
+            environment["PATH"] = f"{self.folder}:{Path(RELAY).parent}:{os.defpath}"
             command = container.get("command", [RELAY])
             node = self.node(text, container["args"], environment, self.cluster_ports[host], command)
             node.container = container
@@ -523,6 +571,11 @@ class RedisChartTests(ChartCase):
         target = objects["HorizontalPodAutoscaler", "relay"]["spec"]["scaleTargetRef"]
         self.assertNotIn("replicas", objects[target["kind"], target["name"]]["spec"])
         self.assertNotIn(("StatefulSet", "relay"), objects)
+
+    def test_stopped_release_is_not_scaled_up_again(self):
+        objects = self.render(stopped=True, **redis_values())
+        self.assertEqual(objects["Deployment", "relay"]["spec"]["replicas"], 0)
+        self.assertNotIn(("HorizontalPodAutoscaler", "relay"), objects)
 
     def test_even_number_of_replicas_is_accepted(self):
         objects = self.render(redis=redis_values()["redis"], replicas=2)

@@ -32,6 +32,25 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- if and (gt (int .Values.replicas) 1) (not .Values.redis.address) }}true{{ end -}}
 {{- end -}}
 
+{{/*
+"true" if this upgrade replaces a running pod of another major version, and otherwise empty. Nodes of different major
+versions do not run together, so it is rejected if there are several.
+*/}}
+{{- define "relay.replacesMajorVersion" -}}
+{{- $kind := ternary "StatefulSet" "Deployment" (empty .Values.redis.address) -}}
+{{- with lookup "apps/v1" $kind .Release.Namespace (include "relay.name" .) -}}
+  {{- $installed := get .metadata.labels "app.kubernetes.io/version" -}}
+  {{- $isSameMajor := eq (first (splitList "." $installed)) (first (splitList "." $.Chart.AppVersion)) -}}
+  {{- if not (or $isSameMajor $.Values.stopped) -}}
+    {{- if gt (int .spec.replicas) 1 -}}
+      {{- $steps := "Make a backup, upgrade with --set stopped=true, wait until the pods are gone, and upgrade with --set stopped=false" -}}
+      {{- fail (printf "relay %s does not run beside %s, so nothing was changed. %s; see \"Upgrading\" in docs/deployment/kubernetes.md" $.Chart.AppVersion $installed $steps) -}}
+    {{- end -}}
+    true
+  {{- end -}}
+{{- end -}}
+{{- end -}}
+
 {{/* relay.yaml, which is the same for all pods. Each pod gets its node number from the environment. */}}
 {{- define "relay.config" -}}
 {{- $name := include "relay.name" . -}}

@@ -26,9 +26,7 @@
 {{/* Rejects an upgrade whose voters would contradict those that are recorded in the nodes' data. */}}
 {{- define "relay.checkMembership" -}}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (include "relay.name" .) -}}
-  {{- /* Earlier charts recorded only the number of voters. */ -}}
-  {{- $annotations := .metadata.annotations -}}
-  {{- $installed := get $annotations "relay/nodes" | default (seq (int (get $annotations "relay/voters"))) -}}
+  {{- $installed := get .metadata.annotations "relay/nodes" -}}
   {{- $installedNodes := splitList " " $installed -}}
   {{- if and (gt (len $installedNodes) 1) (ne $installed (include "relay.nodes" $)) -}}
     {{- if not (include "relay.clustered" $) -}}

@@ -42,11 +42,11 @@ spec:
       image: {{ printf "%s:%s" $repository (include "relay.imageTag" .) | quote }}
       imagePullPolicy: {{ .Values.image.pullPolicy }}
       {{- if and $clustered .Values.nodes }}
-      # Replaces the pod's ordinal by its node number. Like the image's entry point, it runs tini, which images before 1.0 lack.
+      # Replaces the pod's ordinal by its node number. Like the image's entry point, it runs tini.
       command:
         - sh
         - -c
-        - RELAY_CLUSTER__NODE=`echo {{ include "relay.nodes" . }} | cut -d " " -f "$RELAY_CLUSTER__NODE"` exec `command -v tini && echo -s --` relay "$@"
+        - RELAY_CLUSTER__NODE=`echo {{ include "relay.nodes" . }} | cut -d " " -f "$RELAY_CLUSTER__NODE"` exec tini -s -- relay "$@"
         - relay
       {{- end }}
       args: [run, --config=/etc/relay/relay.yaml]
@@ -64,10 +64,7 @@ spec:
             fieldRef:
               fieldPath: metadata.name
         {{- end }}
-        {{- /* This is not in the shared file, which the pods of an older version still read during an upgrade. */}}
-        {{- /* Another tag may name an image of an older version, which would refuse to start with this setting. */}}
-        {{- $hasStopDeadline := has (include "relay.imageTag" .) (list "0.7.0" "0.8.0" "1.0.0rc1" "1.0.0" "1.1.0" .Chart.AppVersion) }}
-        {{- if and $hasStopDeadline (not (hasKey (.Values.config.timing | default dict) "stop_max_s")) }}
+        {{- if not (hasKey (.Values.config.timing | default dict) "stop_max_s") }}
         {{- $grace := int .Values.terminationGracePeriodSeconds }}
         - name: RELAY_TIMING__STOP_MAX_S
           value: {{ max 1 (sub $grace (ternary 5 1 (ge $grace 30))) | quote }}

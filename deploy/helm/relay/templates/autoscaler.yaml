@@ -1,4 +1,4 @@
-{{- if .Values.autoscaling.enabled }}
+{{- if and .Values.autoscaling.enabled (not .Values.stopped) }}
 {{- if not .Values.redis.address }}
 {{- fail "autoscaling needs redis.address, because a cluster is resized by hand" }}
 {{- end -}}

@@ -9,12 +9,20 @@ metadata:
   namespace: {{ .Release.Namespace | quote }}
   labels: {{- include "relay.labels" . | nindent 4 }}
 spec:
-  {{- if not .Values.autoscaling.enabled }}
+  {{- if .Values.stopped }}
+  replicas: 0
+  {{- else if not .Values.autoscaling.enabled }}
   replicas: {{ int .Values.replicas }}
   {{- end }}
-  # A pod stops only once its replacement is ready, so that its sessions have somewhere to go.
   strategy:
+    {{- if include "relay.replacesMajorVersion" . }}
+    # The new pod would not start while the old one runs.
+    type: Recreate
+    {{- else }}
+    # A pod stops only once its replacement is ready, so that its sessions have somewhere to go.
+    type: RollingUpdate
     rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+    {{- end }}
   selector:
     matchLabels: {{- include "relay.selector" . | nindent 6 }}
   template: {{- include "relay.pod" . | nindent 4 }}

@@ -6,6 +6,8 @@
 {{- if lookup "apps/v1" "Deployment" .Release.Namespace $name }}
 {{- fail "this release keeps its data in Redis; set redis.address" }}
 {{- end }}
+{{- /* A StatefulSet always stops a pod before it starts its replacement, so only the rejection matters here. */}}
+{{- $_ := include "relay.replacesMajorVersion" . }}
 {{- include "relay.checkMembership" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -17,7 +19,7 @@ metadata:
     relay/nodes: {{ include "relay.nodes" . | quote }}
 spec:
   serviceName: {{ $name }}-nodes
-  replicas: {{ int .Values.replicas }}
+  replicas: {{ if .Values.stopped }}0{{ else }}{{ int .Values.replicas }}{{ end }}
   # By default, a pod's ordinal is its node number, and those start at 1.
   ordinals: {start: 1}
   # The cluster forms only once all founding voters are connected.
