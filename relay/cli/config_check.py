@@ -63,6 +63,10 @@ def examine(
     ``embedded_plugins`` names the plugins that only an embedding program has, whose settings are therefore skipped.
     """
     try:
+        if for_reload:
+            from relay.cli.production.deploy_script import refuse_outdated_scripts  # It imports this module.
+
+            refuse_outdated_scripts(file)
         config, errors, bad_paths, source = review(file, environ)
         if for_reload and not errors:
             reject_file_without_settings(file)

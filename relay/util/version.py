@@ -11,3 +11,8 @@ def installed_version() -> str:
         return version("relay-messaging")
     except PackageNotFoundError:
         return "0"
+
+
+def installed_major_version() -> int:
+    """Return the first number of the installed version."""
+    return int(installed_version().partition(".")[0])

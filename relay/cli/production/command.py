@@ -97,7 +97,7 @@ def _write_setup(file: Path, reset: bool, new_secrets: bool, force: bool, **opti
 
 
 def _spare_own_scripts(files: dict[str, str], directory: Directory, project: Project) -> None:
-    """Take out of ``files`` the scripts whose names the user has taken. Version 1.0.0 left those names free."""
+    """Take out of ``files`` the scripts whose names the user has taken."""
     for name in filter(directory.has_own_file, ("deploy.sh", "install-nginx.sh")):
         files.pop(name)
         files.pop("deploy.sh", None)  # It would run the user's script in the place of relay's.

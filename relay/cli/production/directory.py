@@ -13,6 +13,7 @@ from relay.cli.production.project import OVERRIDES_FILE
 from relay.cli.production.site import DIRECTORY, Site
 from relay.config.loader.parsers import FILE_BYTES_MAX, read_text
 from relay.errors import ConfigError
+from relay.util.version import installed_major_version
 
 RECORD_FILE: Final = "site.json"
 HEADER: Final = f'# Written by "relay production". Make changes in the project\'s file or in {OVERRIDES_FILE}.\n'
@@ -26,11 +27,13 @@ class Record(msgspec.Struct, forbid_unknown_fields=True):
     Attributes:
         digests: The SHA-256 of each generated file.
         secrets: The paths of the generated secrets.
+        major_version: The major version of relay that has written the files.
     """
 
     site: Site = msgspec.field(default_factory=Site)
     digests: dict[FileName, str] = {}
     secrets: list[str] = []
+    major_version: int = 1  # Stored by relay 1.1: there is no version.
 
 
 class Directory:
@@ -66,7 +69,7 @@ class Directory:
 
     def write(self, files: Mapping[str, str], site: Site, secrets: list[str]) -> None:
         """Write ``files``, delete those of hosts that have left, and record the run."""
-        record = Record(site, secrets=secrets)
+        record = Record(site, secrets=secrets, major_version=installed_major_version())
         for name, text in files.items():
             content = _content(text)
             (self.path / name).write_bytes(content)

@@ -1,7 +1,7 @@
 """Makes the decisions of ``install.sh`` and ``deploy.sh`` that need a host's files or its running node.
 
 ``relay production`` copies this module to ``production/on_host.py``. It runs with the Python of the host's relay, which
-may be an older release, and so imports nothing from relay. It reaches the node only through the admin port on loopback.
+may be another release, and so imports nothing from relay. It reaches the node only through the admin port on loopback.
 The commands that read or change the voters take the operator's API key from the variable ``OPERATOR_KEY``.
 """
 
@@ -14,6 +14,7 @@ import re
 import sys
 import time
 from collections.abc import Callable, Iterator
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Final
 
@@ -45,13 +46,21 @@ class Refusal(Exception):
 
 
 class Installation:
-    """A project as it lies on a host, with its node's configuration in ``relay.yaml``. It may not exist yet."""
+    """A project as it lies on a host, with its node's configuration in ``relay.yaml``. It may not exist yet.
+
+    Attributes:
+        record: The content of ``production/site.json``.
+        major_version: The major version of relay that the files were written for.
+    """
 
     def __init__(self, directory: str) -> None:
         self.directory = Path(directory)
         self.file = self.directory / "relay.yaml"
         self.settings: Tree = yaml.safe_load(self.file.read_bytes()) if self.file.exists() else {}
         self.cluster: Tree = self.settings.get("cluster") or {}
+        record_file = self.directory / "production/site.json"
+        self.record: Tree = json.loads(record_file.read_bytes()) if record_file.exists() else {}
+        self.major_version: int = self.record.get("major_version", 1)  # Stored by relay 1.1: there is no version.
 
     def peers(self, *, voting: bool) -> set[int]:
         """Return the numbers of the voters, or of the nodes that are joining."""
@@ -74,6 +83,7 @@ class Installation:
             [self.resolve(redis.get(name)) for name in _REDIS_IDENTITY],
         )
         return {
+            "relay's major version": self.major_version,
             "the store": store,
             "the voters": self.peers(voting=True),
             "the cluster's secret": self.resolve(self.cluster.get("secret")),
@@ -175,17 +185,10 @@ def running_voters() -> set[int]:
     """Return the voters of the running node's cluster. The set is empty if they cannot be found out."""
     try:
         _, metrics = request("/metrics")
-        voters = re.findall(r'^relay_cluster_voters\{.*node="(\d+)".*\} 1', metrics, re.MULTILINE)
-        if not voters and os.environ.get("OPERATOR_KEY"):  # Version 1.0.0 has no such metric.
-            status, text = request("/api/v1/cluster.show", {})
-            voters = _voters_in(json.loads(text)) if status == http.HTTPStatus.OK else []
     except ConnectionRefusedError:
         return set()
+    voters = re.findall(r'^relay_cluster_voters\{.*node="(\d+)".*\} 1', metrics, re.MULTILINE)
     return set(map(int, voters))
-
-
-def _voters_in(cluster: Tree) -> list[str]:
-    return next((group.get("voters", []) for group in cluster.get("groups", ())), [])
 
 
 def _role_of(number: str) -> str:
@@ -211,6 +214,18 @@ def _listed(numbers: set[int]) -> str:
 
 
 # --- commands for install.sh ------------------------------------------------------------------------------------------
+
+
+def check_version(shipped: str) -> None:
+    """Refuse files for another major version of relay than the host has, which could read them differently."""
+    update = Installation(shipped)
+    host_version = version("relay-messaging")
+    if host_version.partition(".")[0] != str(update.major_version):
+        raise Refusal(
+            f"the files are for relay {update.major_version}.x, but this host has {host_version} in /opt/relay; "
+            'install the same version on each host and on your own machine, as "Upgrading relay" in '
+            "docs/deployment/production.md describes"
+        )
 
 
 def check_modules(installed: str, shipped: str) -> None:
@@ -245,11 +260,10 @@ def check_voters(shipped: str) -> None:
 def prepare_to_join(shipped: str, *voters: str) -> None:
     """Rewrite the shipped configuration for a node that joins a cluster whose voters are now ``voters``."""
     update = Installation(shipped)
-    site = json.loads((update.directory / "production/site.json").read_bytes())["site"]
     addresses = {peer["node"]: peer["address"] for peer in update.cluster["peers"]}
     own_number = update.cluster["node"]
     _, _, port = addresses[own_number].rpartition(":")
-    for number, host in site["cluster"]["lost"].items():
+    for number, host in update.record["site"]["cluster"]["lost"].items():
         escaped_host = host.replace(":", "\\:")
         addresses[int(number)] = f"tcp:{escaped_host}:{port}"
 
@@ -316,6 +330,12 @@ def print_state(installed: str, store: str = "") -> None:
     print("founding" if is_growing else state)
 
 
+def print_running_version(installed: str) -> None:
+    """Print the major version of relay with which the running node was deployed, or nothing if none runs."""
+    if node_state() != "stopped":
+        print(Installation(installed).major_version)
+
+
 def print_has_joined(installed: str, number: str) -> None:
     """Print ``yes`` if the host has the final files of node ``number``, which a voter gets once it has joined."""
     installation = Installation(installed)
@@ -326,7 +346,8 @@ def print_has_joined(installed: str, number: str) -> None:
 
 def print_voters() -> None:
     """Print the numbers of the voters."""
-    print(*_voters_in(operate("cluster.show")))
+    first_group = operate("cluster.show")["groups"][0]
+    print(*first_group["voters"])
 
 
 def check_lost(*numbers: str) -> None:
@@ -357,6 +378,7 @@ def remove(*numbers: str) -> None:
 
 
 COMMANDS: Final[dict[str, Callable[..., None]]] = {
+    "check-version": check_version,
     "check-modules": check_modules,
     "check-voters": check_voters,
     "prepare-to-join": prepare_to_join,
@@ -365,6 +387,7 @@ COMMANDS: Final[dict[str, Callable[..., None]]] = {
     "wait": lambda: wait_until_ready(PROBLEM_S_MAX),
     "wait-patiently": lambda: wait_until_ready(WAIT_S_MAX),
     "state": print_state,
+    "running-version": print_running_version,
     "has-joined": print_has_joined,
     "voters": print_voters,
     "check-lost": check_lost,

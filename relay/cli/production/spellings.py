@@ -69,7 +69,7 @@ def respell_host(text: str, option: str, known: Iterable[str]) -> str:
         return text
     host = normalize_host(text, option)
     for spelling in spellings:
-        with suppress(ConfigError):  # Version 1.0.0 accepted a few spellings that are refused now.
+        with suppress(ConfigError):  # Stored by relay 1.0: a few spellings that are refused as options.
             if normalize_host(spelling, option) == host:
                 return spelling
     return host

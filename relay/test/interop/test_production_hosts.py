@@ -6,6 +6,7 @@ The generated configurations run unchanged, on their own ports. The test and its
 import contextlib
 import socket
 import subprocess
+import sys
 import tempfile
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from relay.cli.main import cli
 from relay.test.support.deployment import status_of
 from relay.test.support.faults.network import Network
 from relay.test.support.polling import wait_until
+from relay.test.support.releases import RELEASES, previous_python
 from relay.test.support.requirements import require
 from relay.test.support.servers.browsers import Tab
 from relay.test.support.servers.front_proxy import start_nginx
@@ -46,7 +48,10 @@ window.chatting = (async () => {
 """
 
 
-class HostTests(SynchronousTestCase):
+class HostCase(SynchronousTestCase):
+    python = sys.executable
+    """The interpreter of the hosts' first installation."""
+
     def setUp(self):
         require("namespaces", "nginx", "curl")
         self.folder = Path(self.enterContext(tempfile.TemporaryDirectory(prefix="relay-hosts-")))
@@ -72,13 +77,25 @@ class HostTests(SynchronousTestCase):
         self.assertIn(old, file.read_text())
         file.write_text(file.read_text().replace(old, new))
 
+    def break_plugin(self):
+        with Path("chat.py").open("a") as plugin:
+            plugin.write("\n    def start(self, node):\n        open('depots.csv').close()\n")
+
     def go_live(self, count, *options):
-        self.hosts = [self.enterContext(contextlib.closing(Host(self.network, n))) for n in range(1, count + 1)]
+        self.hosts = [
+            self.enterContext(contextlib.closing(Host(self.network, n, self.python))) for n in range(1, count + 1)
+        ]
         addresses = [f"--host={host.address}" for host in self.hosts] if count > 1 else []
         self.relay("production", f"--name={NAME}", f"--certificates={self.folder}", *addresses, *options)
         self.install()
         with self.network.entered(1):
             start_nginx(self, Path("production/nginx.conf").read_text(), {}, 443)
+
+    def go_live_on_redis(self):
+        redis = self.enterContext(contextlib.closing(ServerProcess("redis")))
+        command = [require("redis-server"), "--requirepass", "swordfish", "--appendonly", "yes"]
+        redis.launch(command, lambda: is_listening(6379))
+        self.go_live(2, f"--redis=redis://:swordfish@{self.network.address(VISITOR)}/1")
 
     def install(self):
         """Install each host in turn. The output includes that of ``relay config check``, which must have no warning."""
@@ -167,6 +184,8 @@ class HostTests(SynchronousTestCase):
         ann.driver.refresh()
         wait_until(lambda: ann.texts("#messages p") == shown[-20:], "the history", interval_s=0.2)
 
+
+class HostTests(HostCase):
     def test_three_nodes_lose_nothing_in_a_kill_and_a_rolling_restart(self):
         self.go_live(3)
         self.check_privacy()
@@ -206,7 +225,7 @@ class HostTests(SynchronousTestCase):
         self.assertEqual(self.installed_files()[secret], Path(secret).read_bytes())
         self.publish("the others carry the site")
 
-    def test_commands_of_1_0_0_replace_the_clusters_secret(self):
+    def test_script_of_the_user_replaces_the_clusters_secret(self):
         self.go_live(3)
         Path("production/secrets/cluster.secret").unlink()
         self.relay("production", "--new-secrets")
@@ -215,7 +234,7 @@ class HostTests(SynchronousTestCase):
             self.assertEqual(status, 0, lines)
         self.publish("the cluster has formed again")
 
-    def test_command_of_1_0_0_only_names_a_deleted_file_that_could_hide_a_module(self):
+    def test_script_of_the_user_is_only_warned_of_a_deleted_file_that_could_hide_a_module(self):
         Path("tools.py").touch()
         self.go_live(1)
         Path("tools").mkdir()
@@ -231,8 +250,7 @@ class HostTests(SynchronousTestCase):
         key = Path("production/api-keys/backend")
         old_key = key.rename(self.folder / "old-key")
         Path("extra.txt").touch()
-        with Path("chat.py").open("a") as plugin:
-            plugin.write("\n    def start(self, node):\n        open('depots.csv').close()\n")
+        self.break_plugin()
         self.relay("production", "--new-secrets")
 
         self.assert_update_fails("runs its previous files again", "valid again: api.keys[backend].hash")
@@ -271,12 +289,93 @@ class HostTests(SynchronousTestCase):
         self.assert_last_message("hello")
 
     def test_two_nodes_share_a_history_in_redis(self):
-        redis = self.enterContext(contextlib.closing(ServerProcess("redis")))
-        command = [require("redis-server"), "--requirepass", "swordfish", "--appendonly", "yes"]
-        redis.launch(command, lambda: is_listening(6379))
-        self.go_live(2, f"--redis=redis://:swordfish@{self.network.address(VISITOR)}/1")
+        self.go_live_on_redis()
         self.check_privacy()
 
         self.publish("hello")
         self.hosts[0].kill()
         self.assert_last_message("hello")
+
+
+class LastReleaseTests(HostCase):
+    """The last release has written the project and its scripts, and runs on the hosts until today's is installed."""
+
+    def setUp(self):
+        require("history")
+        self.python = previous_python(RELEASES[-1])
+        super().setUp()
+
+    def relay(self, *arguments):
+        command = [Path(self.python).with_name("relay"), *arguments]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=120)
+        self.assertEqual(result.returncode, 0, result.stderr)
+        return result.stdout.strip()
+
+    def test_its_script_upgrades_a_single_host(self):
+        self.go_live(1)
+        self.publish("hello")
+        self.hosts[0].python = sys.executable
+
+        status, lines = self.hosts[0].install("--in-turn")
+
+        self.assertEqual(status, 0, lines)
+        self.assert_last_message("hello")
+
+    def test_its_script_goes_back_to_files_that_open_the_converted_data(self):
+        self.go_live(1)
+        self.publish("hello")
+        self.hosts[0].python = sys.executable
+        self.break_plugin()
+
+        self.assert_update_fails("runs its previous files again")
+
+        self.assert_last_message("hello")
+
+    def test_new_script_does_not_go_back_to_its_files(self):
+        self.go_live(1)
+        self.python = self.hosts[0].python = sys.executable
+        self.break_plugin()
+        self.relay("production")
+
+        self.assert_update_fails("changes relay's major version, so it was not undone")
+
+    def test_its_script_leaves_a_cluster_running_and_gives_the_steps(self):
+        self.go_live(2)
+        host = self.hosts[0]
+        pid = host.pid
+        host.python = sys.executable
+
+        status, lines = host.install("--in-turn")
+
+        self.assertEqual((status, host.pid, host.running), (2, pid, True), lines)
+        for step in ("relay production", "deploy.sh --stop-all"):
+            self.assertIn(step, "\n".join(lines))
+
+    def test_nodes_on_redis_start_together_once_all_have_stopped(self):
+        self.go_live_on_redis()
+        self.publish("hello")
+        self.python = sys.executable
+        self.relay("production")
+        for host in self.hosts:
+            host.python = sys.executable
+            host.end()
+
+        for host in self.hosts:
+            status, lines = host.install("--together")
+            self.assertEqual(status, 0, lines)
+
+        self.publish("again")
+        self.assertIn("hello", self.request("/events?channel=chat&format=poll&last=2", self.token("ann"))[1])
+
+    def test_new_files_are_refused_until_the_host_has_the_new_version(self):
+        self.go_live(1)
+        before = self.installed_files()
+        self.python = sys.executable
+        self.relay("production")
+
+        self.assert_update_fails("install the same version on each host")
+
+        self.hosts[0].python = sys.executable
+        status, lines = self.hosts[0].install("--check")
+        self.assertEqual(status, 0, lines)
+        self.assertEqual(self.installed_files(), before)

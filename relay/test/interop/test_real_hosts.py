@@ -15,16 +15,17 @@ from twisted.logger import Logger
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support.polling import wait_until
-from relay.test.support.releases import previous_python
+from relay.test.support.releases import RELEASES, previous_python
 from relay.test.support.requirements import require
 from relay.test.support.shipped.machines import AUTHORITY, OPERATOR, SITE_NAME, SUDO_USER, Machines
 from relay.test.support.shipped.project import HOLD_FILE, RELEASE_FILE, VERSION_FILE, Project
 from relay.test.support.shipped.writer import Writer
 
 DEPLOY = "sh production/deploy.sh"
-RELEASE_WITHOUT_DEPLOY_SCRIPT = "43d07bcbd"
-"""The commit of 1.0.0."""
+STOP_ALL = f"{DEPLOY} --stop-all"
 UPDATE_TIMEOUT_S = 300
+UFW_CONNECTIONS_MAX = 5
+"""How many connections ``ufw limit ssh`` admits in 30 seconds."""
 LIST_INSTALLED_FILES = """
 find /etc/relay /etc/systemd/system/relay.service -printf '%p %y %m %u:%g %l\\n' -type f -exec sha256sum {} ';' | sort
 """
@@ -274,29 +275,48 @@ class RedisTests(SiteTestCase):
 
 
 class UpgradeTests(SiteTestCase):
-    def test_site_without_deploy_script_is_updated_without_a_pause_or_a_new_secret(self):
+    def test_cluster_of_the_last_release_is_upgraded_only_by_stopping_all_nodes(self):
         require("history")
-        self.start_machines(3, previous_python(RELEASE_WITHOUT_DEPLOY_SCRIPT))
+        self.start_machines(3, previous_python(RELEASES[-1]))
         self.go_live(*self.host_options())
-        self.assertNotIn("deploy.sh", self.project.run("ls production"))
-        self.assertEqual(self.running_versions(), {"1.0.0"})
         secrets = self.secrets()
 
-        self.machines.laptop.install_relay()
-        with self.operation("an update with 1.0.0 on the hosts"):
-            self.update("second")
-        self.assertEqual(self.running_versions(), {"1.0.0"})
+        with self.operation("the last release's script"):
+            self.hosts[1].install_relay()
+            self.assert_refused(DEPLOY, "relay production")
+        with self.operation("the new script without its option"):
+            self.machines.laptop.install_relay()
+            self.project.generate()
+            self.assert_refused(DEPLOY, "--stop-all")
+        with self.operation("forgetting a host"):
+            self.hosts[2].install_relay()
+            self.assert_refused(STOP_ALL, "install the same version on each host")
 
-        with self.operation("upgrading relay"):
-            for host in self.hosts.values():
-                host.install_relay()
-            self.project.run(DEPLOY)
+        self.hosts[3].install_relay()
+        with self.operation("an upgrade that fails midway, and is repeated", may_pause=True):
+            self.project.release("broken", is_broken=True)
+            self.assertIn("Give --stop-all again", self.project.attempt(STOP_ALL).stdout)
+            self.project.release("second")
+            self.project.run(STOP_ALL)
+        self.assert_running("second")
         self.assertEqual(self.running_versions(), {version("relay-messaging")})
         with self.operation("an update after the upgrade"):
+            logins = self.count_logins()
             self.update("third")
+            self.assertIn(self.count_logins() - logins, range(1, UFW_CONNECTIONS_MAX + 1))
 
         self.assertEqual(self.secrets(), secrets)
         self.assert_nothing_is_lost()
+
+    def assert_refused(self, command, remedy):
+        before = self.node_processes()
+        result = self.project.attempt(command)
+        self.assertNotEqual(result.returncode, 0, result.stdout)
+        self.assertIn(remedy, result.stdout)
+        self.assertEqual(self.node_processes(), before)
+
+    def count_logins(self):
+        return int(self.hosts[1].run("journalctl --sync; journalctl | grep --count 'Accepted publickey'"))
 
     def running_versions(self):
         return set(self.on_each_host(f"cat {VERSION_FILE}").values())

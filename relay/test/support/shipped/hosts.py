@@ -22,16 +22,21 @@ journalctl() { :; }
 systemctl() { [ "$1" != restart ] || { echo restart; read -r status; return "$status"; }; }
 """
 UNPACK = "rm -rf /etc/relay-next && mkdir /etc/relay-next && cd /etc/relay-next && tar -xof -"
-"""The first part of the command that 1.0.0 printed for each host, and that operators have put into their scripts."""
+"""What an operator's own script runs on each host before ``install.sh``."""
 
 
 class Host(ServerProcess):
-    """One host, whose process is its node."""
+    """One host, whose process is its node.
+
+    Attributes:
+        python: The interpreter of the installation that stands for ``/opt/relay``.
+    """
 
     wait_s = 120.0
 
-    def __init__(self, network, number):
+    def __init__(self, network, number, python=sys.executable):
         super().__init__("host")
+        self.python = python
         self._network = network
         self.number = number
         network.add(number)
@@ -78,4 +83,4 @@ class Host(ServerProcess):
 
     def _relocate(self, text):
         text = re.sub(r"/etc/(relay|systemd)|/var/(lib|log)/relay", lambda match: f"{self.folder}{match[0]}", text)
-        return text.replace("/opt/relay/bin", str(Path(sys.executable).parent))
+        return text.replace("/opt/relay/bin", str(Path(self.python).parent))

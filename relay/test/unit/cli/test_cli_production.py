@@ -383,7 +383,7 @@ class RepeatedRunTests(ProductionCase):
 
 
 class OwnScriptTests(ProductionCase):
-    """Version 1.0.0 wrote no ``deploy.sh``, so operators have their own."""
+    """Operators may have a ``deploy.sh`` of their own."""
 
     def write_script(self, name):
         Path("production").mkdir()

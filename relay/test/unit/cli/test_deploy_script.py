@@ -5,6 +5,7 @@ A script takes the place of ``ssh``, and answers as the test has told each host 
 
 import contextlib
 import os
+import re
 import subprocess
 import tempfile
 from pathlib import Path
@@ -13,9 +14,10 @@ from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cli.main import cli
+from relay.util.version import installed_major_version
 
 SSH = """#!/bin/sh
-shift 4
+while [ "$1" = -o ]; do shift 2; done
 host=${1#*@}
 host=${host##*.}
 read -r key
@@ -24,6 +26,7 @@ printf '%s\\n' "$*" >>"$HOSTS/commands"
 [ -f "$HOSTS/$host" ] || exit 255
 case $2 in
     *"if [ -f /etc/nginx"*) exit ;;
+    *"systemctl stop relay"*) action=stop ;;
     *install-nginx.sh*) action="nginx${key:+ with the key}" ;;
     *) action=$(printf '%s' "$2" | sed "s/.*production.install.sh/install/; s/.*python -I - //; s/ *'$//") ;;
 esac
@@ -31,12 +34,17 @@ action=${action% --in-turn}
 case $action in
     state*) cat "$HOSTS/$host"; exit ;;
     has-joined*) cat "$HOSTS/has-joined"; exit ;;
+    running-version*) [ "$(cat "$HOSTS/$host")" = stopped ] || cat "$HOSTS/version"; exit ;;
     voters) cat "$HOSTS/voters"; exit ;;
     wait | remove) exit ;;
 esac
 echo "$host: $action" >>"$HOSTS/actions"
 [ "$host: $action" != "$(cat "$HOSTS/failing")" ] || exit 1
-case $action in install*) echo ready >"$HOSTS/$host" ;; esac
+case $action in
+    *--check) ;;
+    install*) echo ready >"$HOSTS/$host" ;;
+    stop) echo stopped >"$HOSTS/$host" ;;
+esac
 """
 
 
@@ -48,7 +56,7 @@ class DeployCase(SynchronousTestCase):
         self.hosts = Path(self.enterContext(tempfile.TemporaryDirectory()))
         (self.hosts / "ssh").write_text(SSH)
         (self.hosts / "ssh").chmod(0o755)
-        self.answer(failing="", voters="1 2 3", has_joined="no")
+        self.answer(failing="", voters="1 2 3", has_joined="no", version=installed_major_version())
         self.enterContext(contextlib.chdir(self.enterContext(tempfile.TemporaryDirectory())))
         self.relay("new", ".")
 
@@ -124,9 +132,69 @@ class UpdateTests(DeployCase):
         logins = {line.partition(" flock")[0] for line in (self.hosts / "commands").read_text().splitlines()}
         self.assertEqual(logins, {f"admin@{name} sudo -n" for name in ("10.0.0.1", "web.2", "10.0.0.3")})
 
+    def test_project_is_unpacked_where_no_other_user_can_read_it(self):
+        self.deploy("ready ready ready")
+        unpack = re.search(r"rm -rf /etc/relay-next .*?(?= && sh )", (self.hosts / "commands").read_text())[0]
+        target = self.hosts / "relay-next"
+        Path().chmod(0o755)
+
+        subprocess.run(["sh", "-ec", f"tar -czf - . | ({unpack.replace('/etc/relay-next', str(target))})"], check=True)
+
+        self.assertTrue((target / "relay.yaml").exists())
+        self.assertEqual(target.stat().st_mode & 0o777, 0o700)
+
     def test_key_is_on_no_command_line(self):
         self.deploy("ready ready ready")
         self.assertNotIn(Path("production/api-keys/operator").read_text(), (self.hosts / "commands").read_text())
+
+
+class MajorVersionTests(DeployCase):
+    """The running nodes have the previous major version."""
+
+    CHECKS = ("1: install 1 --check", "2: install 2 --check", "3: install 3 --check")
+    STOPS = ("1: stop", "2: stop", "3: stop")
+    STARTS = ("1: install 1 --together", "2: install 2 --together", "3: install 3 --together")
+
+    def setUp(self):
+        super().setUp()
+        self.answer(version=installed_major_version() - 1)
+        self.generate(3)
+
+    def test_update_in_turn_is_refused(self):
+        for options in ([], ["--accept-pause"]):
+            self.assertEqual(self.deploy("stopped stopped ready", *options, status=1), [])
+            self.assertIn("deploy.sh --stop-all", self.errors)
+
+    def test_new_node_does_not_join(self):
+        self.relay("production", "--join=10.0.0.4")
+        self.assertEqual(self.deploy("ready ready ready stopped", status=1), [])
+
+    def test_single_node_needs_no_option(self):
+        self.generate(1, "--reset")
+        self.assertEqual(self.deploy("ready"), ["1: install 1", "1: nginx"])
+
+    def test_all_are_checked_then_stopped_then_started(self):
+        actions = self.deploy("ready ready ready", "--stop-all")
+        self.assertEqual(actions, [*self.CHECKS, *self.STOPS, *self.STARTS, "1: nginx"])
+
+    def test_bad_release_stops_nothing(self):
+        self.answer(failing=self.CHECKS[2])
+        self.assertEqual(self.deploy("ready ready ready", "--stop-all", status=1), [*self.CHECKS])
+        self.assertNotIn("may be down", self.errors)
+
+    def test_none_starts_unless_all_have_stopped(self):
+        self.answer(failing="3: stop")
+        self.assertEqual(self.deploy("ready ready ready", "--stop-all", status=1), [*self.CHECKS, *self.STOPS])
+
+    def test_failure_midway_says_how_to_go_on(self):
+        self.answer(failing=self.STARTS[1])
+        self.deploy("ready ready ready", "--stop-all", status=1)
+        for line in ("Give --stop-all again", "10.0.0.1: has the new files", "10.0.0.3: was told to stop"):
+            self.assertIn(line, self.errors)
+
+    def test_unfinished_join_stops_nothing(self):
+        self.relay("production", "--join=10.0.0.4")
+        self.assertEqual(self.deploy("ready ready ready stopped", "--stop-all", status=1), [])
 
 
 class SizeTests(DeployCase):

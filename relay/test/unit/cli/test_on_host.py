@@ -2,6 +2,7 @@
 
 import contextlib
 import io
+import json
 import shutil
 import tempfile
 from pathlib import Path
@@ -11,6 +12,7 @@ from click.testing import CliRunner
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.cli.config_check import examine
 from relay.cli.main import cli
 from relay.cli.production import on_host
 from relay.config.loader.load import load
@@ -64,6 +66,42 @@ class LastingChangeTests(FilesCase):
         self.assertIn("the store", self.compare("lasting-changes", "--redis=redis://one/1"))
         self.ship("previous")
         self.assertEqual(self.compare("lasting-changes", "--redis=redis://two/1"), "the store")
+
+
+class MajorVersionTests(FilesCase):
+    def ship_outdated(self, name):
+        """Ship the project with the record of relay 1.1, which has no version."""
+        directory = self.ship(name)
+        file = Path(directory, "production/site.json")
+        record = json.loads(file.read_text())
+        del record["major_version"]
+        file.write_text(json.dumps(record))
+        return directory
+
+    def check_configuration(self, directory):
+        errors, _ = examine(f"{directory}/relay.yaml", {}, for_reload=True)
+        return "\n".join(errors)
+
+    def test_host_needs_the_version_of_the_files(self):
+        self.patch(on_host, "version", lambda _: "1.1.0")
+        with self.assertRaisesRegex(SystemExit, "but this host has 1.1.0"):
+            on_host.main("check-version", self.previous)
+
+    def test_upgrade_is_not_undone(self):
+        self.ship_outdated("previous")
+        self.assertEqual(self.compare("lasting-changes"), "relay's major version")
+
+    def test_only_a_running_node_has_a_version(self):
+        installed = self.ship_outdated("relay")
+        for state, expected in (("unready", "1"), ("stopped", "")):
+            self.patch(on_host, "node_state", lambda state=state: state)
+            self.assertEqual(self.output_of("running-version", installed), expected)
+
+    def test_outdated_scripts_may_not_restart_one_of_several_hosts(self):
+        self.assertIn("--stop-all", self.check_configuration(self.ship_outdated("relay-next")))
+
+    def test_node_that_was_upgraded_by_hand_may_reload(self):
+        self.assertNotIn("--stop-all", self.check_configuration(self.ship_outdated("relay")))
 
 
 class WithdrawnCredentialTests(FilesCase):
@@ -126,7 +164,7 @@ class WaitTests(SynchronousTestCase):
         with self.assertRaisesRegex(SystemExit, "not ready: no Redis"):
             on_host.main("wait")
 
-    def test_command_of_1_0_0_outlasts_it(self):
+    def test_script_of_the_user_outlasts_it(self):
         on_host.main("wait-patiently")
         self.assertEqual(self.clock.seconds(), 120)
 
