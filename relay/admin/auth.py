@@ -24,7 +24,6 @@ import secrets
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
-from functools import partial
 from hashlib import sha256
 from http import HTTPStatus
 from typing import Final, TypeVar
@@ -36,8 +35,7 @@ from twisted.internet.defer import CancelledError, Deferred
 
 from relay.admin.dispatcher import Caller
 from relay.admin.key_redemption import (
-    REDEEM_PLAIN,
-    REDEEM_SEALED,
+    REDEEM,
     KeyHolder,
     original_caller,
     redeem_at_issuer,
@@ -115,14 +113,13 @@ class TemporaryKey:
     single_use: bool
     sealed_token: bytes = attrs.field(repr=False)
 
-    def describe_holder(self, sealed: bool = True) -> KeyHolder | None:
+    def describe_holder(self) -> KeyHolder | None:
         """Describe the caller for another node, or return None if the key is valid only on this one."""
         caller = self.caller
         # The start-up link has no credential from which the other node could derive its permissions.
         if not (caller.source or caller.token):
             return None
-        token = "" if sealed else caller.token
-        return KeyHolder(caller.name, caller.source, token, caller.expires_at, caller.realm, self.sealed_token)
+        return KeyHolder(caller.name, caller.source, caller.expires_at, caller.realm, self.sealed_token)
 
 
 def reject_token(token: str, realm: str) -> Identity:
@@ -164,8 +161,7 @@ class ApiKeyAuthenticator:
         self.configure(config)
         if peer_requests is not None:
             self._shared_logins = SharedLogins(peer_requests, lambda: self._config, wheel, wall)
-            peer_requests.register(REDEEM_SEALED, tuple[bytes, bool], partial(self._redeem_for_peer, sealed=True))
-            peer_requests.register(REDEEM_PLAIN, tuple[bytes, bool], partial(self._redeem_for_peer, sealed=False))
+            peer_requests.register(REDEEM, tuple[bytes, bool], self._redeem_for_peer)
 
     def configure(self, config: Api) -> None:
         """Apply a new configuration. A temporary key gets the new permissions of the key for which it was issued."""
@@ -296,9 +292,9 @@ class ApiKeyAuthenticator:
         result = self._refresh_caller(original, address, client) or self._refuse(address, rejection)
         return result if isinstance(result, Caller) else await result
 
-    def _redeem_for_peer(self, request: tuple[bytes, bool], sealed: bool) -> KeyHolder | None:
+    def _redeem_for_peer(self, request: tuple[bytes, bool]) -> KeyHolder | None:
         issued = self._redeem(*request)
-        return None if issued is None else issued.describe_holder(sealed)
+        return None if issued is None else issued.describe_holder()
 
     def _redeem(self, key_hash: bytes, tickets_only: bool) -> TemporaryKey | None:
         """Look up a key that this node issued, and delete it if it is a ticket."""

@@ -17,31 +17,28 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from relay.admin.dispatcher import Caller
 from relay.core.internode.interfaces import PeerRequests
-from relay.errors import NotFound, RemoteProtocolError
+from relay.errors import RemoteProtocolError
 from relay.util.node_ids import NodeId
 from relay.wire._masked_repr import masked_repr
 
-REDEEM_SEALED: Final = "api.redeem_sealed"
-REDEEM_PLAIN: Final = "api.redeem"
-"""The only request that version 0.4 knows. Its response has the token in the clear."""
+REDEEM: Final = "api.redeem_sealed"
 NONCE_BYTES: Final = 12
 
 
 class KeyHolder(msgspec.Struct, frozen=True):
     """Tells another node for which credential a temporary key was issued.
 
-    The fields are those of ``Caller``, except that ``sealed_token`` usually takes the place of ``token``.
+    The fields are those of ``Caller``, except that ``sealed_token`` takes the place of ``token``.
     """
 
     name: str
     source: bytes
-    token: str
     expires_at: float | None
     realm: str = "default"
     sealed_token: bytes = b""
 
     def __repr__(self) -> str:
-        return masked_repr(self, "token", "sealed_token")
+        return masked_repr(self, "sealed_token")
 
 
 def seal_token(token: str, key: bytes) -> bytes:
@@ -69,12 +66,7 @@ async def redeem_at_issuer(
 
     The result only names the original credential, which must be checked again to learn its permissions.
     """
-    request = (key_hash, tickets_only)
-    holder: KeyHolder | None
-    try:
-        holder = await requests.call(issuer, REDEEM_SEALED, request, KeyHolder | None)
-    except NotFound:  # The issuer runs version 0.4.
-        holder = await requests.call(issuer, REDEEM_PLAIN, request, KeyHolder | None)
+    holder: KeyHolder | None = await requests.call(issuer, REDEEM, (key_hash, tickets_only), KeyHolder | None)
     return original_caller(holder, key)
 
 
@@ -83,7 +75,7 @@ def original_caller(holder: KeyHolder | None, key: bytes) -> Caller | None:
     if holder is None:
         return None
 
-    token = _unseal_token(holder.sealed_token, key) if holder.sealed_token else holder.token
+    token = _unseal_token(holder.sealed_token, key) if holder.sealed_token else ""
     if not (token or holder.source):  # Such a caller would have all permissions, like the start-up link.
         return None
     return Caller(name=holder.name, source=holder.source, token=token, expires_at=holder.expires_at, realm=holder.realm)

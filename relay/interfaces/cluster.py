@@ -41,9 +41,6 @@ class IQueueRouting(Interface):
     def reachable_nodes() -> Collection[NodeId]:
         """Return the nodes to which requests can be sent now, including this one."""
 
-    def supports(node: NodeId, feature: str) -> bool:
-        """Return whether a node's version has a feature. A node that has not introduced itself is assumed to."""
-
     def was_paused_since(time_s: float) -> bool:
         """Return whether this process has been suspended at any point after the reactor time ``time_s``."""
 
@@ -115,12 +112,6 @@ class IRemoteAdmin(Interface):
 
     def pull(message: Message, reply: Callable[[Message], object]) -> Callable[[], None]:
         """Run the admin operation in ``message``, and return a function that cancels it. Raises ``RelayError``."""
-
-    def tell(realm: str, name: str, text: str) -> Deferred[int]:
-        """Run a JSON admin request from a node that runs an older version of relay.
-
-        Returns a Deferred that fires with the number of sessions changed.
-        """
 
 
 class ISignaling(Interface):

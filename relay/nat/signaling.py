@@ -582,7 +582,7 @@ class SignalingService:
         set.
         """
         remote_nodes = self._hub.remote_nodes
-        if remote_nodes is None or not remote_nodes.all_support(internode.CALLS):
+        if remote_nodes is None:
             return []
         if target.what == internode.SESSION and target.name in self._hub.sessions:
             return []

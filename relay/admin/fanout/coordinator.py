@@ -18,18 +18,17 @@ import msgspec
 from msgspec import structs
 from twisted.internet.defer import Deferred, fail
 from twisted.internet.task import deferLater
-from twisted.python.failure import Failure
 
 from relay import errors
 from relay.admin.fanout.merge import merge_replies, set_origin
 from relay.admin.fanout.merge_pages import merge_node_pages
-from relay.admin.fanout.remote_requests import call_legacy_node, encode_request, send_request
+from relay.admin.fanout.remote_requests import encode_request, send_request
 from relay.admin.schema.base import NO_LINK, FromNodes, Missing, Operation, Reply, Request
 from relay.admin.schema.sessions import RevokeToken, Sessions
 from relay.admin.schema.status import ClusterStatus
 from relay.util.node_ids import NodeId
 from relay.util.redaction import is_jwt
-from relay.wire.internode import ERRANDS, NodeInfo, node_of, worker_of
+from relay.wire.internode import NodeInfo, node_of, worker_of
 
 if TYPE_CHECKING:
     from relay.admin.dispatcher import Caller
@@ -225,7 +224,7 @@ def _requested_node(request: Request) -> str:
 
 
 def _unreachable(node: NodeId) -> NodeInfo:
-    return NodeInfo(node, 0, ())
+    return NodeInfo(node, 0)
 
 
 def _runs_on_every_worker(operation: Operation[Any, Any]) -> bool:
@@ -317,20 +316,9 @@ class FanoutRequest:
         caller = self._caller
         if not peer.bit:
             return fail(errors.Unavailable(NO_LINK))
-        if ERRANDS not in peer.knows:
-            return call_legacy_node(self._hub, peer.bit, operation, request, caller.realm)
 
         message = encode_request(operation, request, caller, only_rows)
-        sent = send_request(self._hub, peer.bit, message, self._timeout_s, run_to_completion=not operation.is_read_only)
-        older_request = request.for_older_nodes()
-        if older_request is None:
-            return sent
-
-        def send_older_request(failure: Failure) -> Deferred[Any]:
-            failure.trap(errors.BadBody)
-            return self._send(peer, older_request, only_rows)
-
-        return sent.addErrback(send_older_request)
+        return send_request(self._hub, peer.bit, message, self._timeout_s, run_to_completion=not operation.is_read_only)
 
     async def _decode_reply(self, node: NodeId, deferred: Deferred[Any]) -> Reply | errors.RelayError:
         try:

@@ -181,7 +181,7 @@ class _PageMerger:
     def _decode_request_cursor(self) -> SortKey:
         rank, name = decode_cursor(self._request.after, self._is_ranked, self._pages.tie_breaker)
         if self._is_ranked and not rank:
-            # An older version's cursor, which the nodes interpret themselves.
+            # A malformed cursor, which the nodes reject or interpret themselves.
             return decode_cursor("", self._is_ranked, self._pages.tie_breaker)
         return rank, name
 

@@ -5,10 +5,6 @@
 
 The node that receives the original request checks that the caller may run the operation. The forwarded request includes
 the caller's realm, and the channels, procedures and queues that the caller may use.
-
-A node that supports this protocol lists the feature ``ERRANDS`` in its handshake. Older nodes support only the
-operations that change sessions, which are sent to them in an older format (see ``call_legacy_node`` and
-``RemoteRequestHandler.tell``).
 """
 
 from __future__ import annotations
@@ -24,9 +20,8 @@ from zope.interface import implementer
 
 from relay import errors
 from relay.admin.dispatcher import AdminDispatcher, Caller
-from relay.admin.schema.base import Operation, Reply, Request
+from relay.admin.schema.base import Operation, Request
 from relay.admin.schema.catalog import OPERATIONS
-from relay.admin.schema.sessions import SessionsChanged
 from relay.core.auth.grant import pattern_lists, permit_from_lists
 from relay.core.hub import error_message
 from relay.core.permissions import permissions_for
@@ -241,66 +236,6 @@ class RemoteRequestHandler:
             for start in range(0, last_start + 1, CHUNK_BYTES):
                 flags = kinds.MORE if start < last_start else 0
                 reply(Message(kinds.REPLY, "", body[start : start + CHUNK_BYTES], kinds.MSGPACK, flags))
-
-    def tell(self, realm: str, name: str, text: str) -> Deferred[int]:
-        """Run a request from a node with an older version of relay, and return the number of sessions changed.
-
-        ``name`` is the operation's name, and ``text`` is the request as JSON.
-        """
-
-        async def change() -> int:
-            operation = OPERATIONS.get(name)
-            if operation is None or operation.reply is not SessionsChanged:
-                raise errors.Unsupported(f"this node's version does not support {name!r} from other nodes")
-            request = msgspec.json.decode(text, type=operation.request)
-            reply: SessionsChanged = await self._dispatcher.execute(
-                operation, request, Caller(name="another node", realm=realm, forwarded=True)
-            )
-            return reply.sessions
-
-        return start_coroutine(change())
-
-
-def call_legacy_node(
-    hub: Hub, node_mask: NodeMask, operation: Operation[Any, Any], request: Request, realm: str
-) -> Deferred[Reply]:
-    """Send an operation that changes sessions to a node with an older version of relay.
-
-    If ``realm`` is "", send one request per realm.
-    """
-
-    async def change() -> Reply:
-        if operation.reply is not SessionsChanged:
-            raise errors.Unsupported(
-                f"it runs an earlier version, which does not support {operation.name} from other nodes"
-            )
-
-        text = msgspec.json.encode(request).decode()
-        realm_names = {realm} if realm else {"default", *hub.realms}
-        changed = 0
-        for realm_name in realm_names:
-            changed += await _send_legacy(hub, realm_name, Target.for_operation(operation.name, text, node_mask))
-        return SessionsChanged(sessions=changed)
-
-    return start_coroutine(change())
-
-
-def _send_legacy(hub: Hub, realm: str, target: Target) -> Deferred[int]:
-    result: Deferred[int] = Deferred()
-
-    def on_reply(tally: internode.DeliveryTally) -> None:
-        if tally.error is not None:
-            result.errback(tally.error)
-        elif tally.unsure:
-            result.errback(errors.DeadlineExceeded("no answer in time"))
-        else:
-            result.callback(tally.reached)
-
-    assert hub.remote_nodes is not None
-    # Sent as a push, because an overloaded node rejects pushes but silently drops other kinds.
-    if not hub.remote_nodes.send_message(realm, target, Message(kinds.PUSH, target.name), None, on_reply):
-        result.errback(errors.Unavailable("it cannot be reached"))
-    return result
 
 
 def _ignore_cancel() -> None:

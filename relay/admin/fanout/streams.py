@@ -12,7 +12,7 @@ from relay.admin.fanout.remote_requests import encode_request, start_remote_stre
 from relay.admin.schema.base import Operation, Request
 from relay.errors import NotFound, RelayError
 from relay.util.node_ids import NodeId, NodeMask
-from relay.wire.internode import ERRANDS, NodeInfo
+from relay.wire.internode import NodeInfo
 
 if TYPE_CHECKING:
     from relay.admin.dispatcher import Caller
@@ -73,7 +73,7 @@ class FanoutStream:
                 continue
             is_responding = node not in self._failed_nodes
             if node not in self._running:
-                if peer.bit and ERRANDS in peer.knows:
+                if peer.bit:
                     self._start(node, peer.bit)
                 else:
                     is_responding = False

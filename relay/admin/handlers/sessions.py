@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import heapq
 import math
+import re
 from bisect import insort
 from collections.abc import AsyncIterator, Callable, Iterable
 from itertools import islice
@@ -16,6 +17,7 @@ from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.handlers import session_filters
 from relay.admin.pagination import SortKey, decode_cursor, encode_cursor
 from relay.admin.schema import sessions as schema
+from relay.admin.schema.base import SESSION_CURSOR_PATTERN
 from relay.admin.schema.sessions import (
     AskSession,
     EndSessions,
@@ -241,13 +243,8 @@ class NewestSessionsPage:
         self._newest: list[tuple[SortKey, str, Session]] = []
         self._oldest_started_at = -math.inf
         self._has_cursor = after != ""
-        self._legacy_cursor = 0
-        if " " not in after and after:
-            # Older versions used a session ID as the cursor.
-            self._legacy_cursor, _ = session_counter(after)
-            if not self._legacy_cursor:
-                raise errors.BadBody(f"after: {after!r} is not the `next` of a page")
-            after = ""
+        if not re.search(SESSION_CURSOR_PATTERN, after):
+            raise errors.BadBody(f"after: {after!r} is not the `next` of a page")
         self._cursor = decode_cursor(after, ranked=True, tie_breaker=session_counter)
 
     def eligible(self, sessions: Iterable[Session]) -> list[Session]:
@@ -256,8 +253,6 @@ class NewestSessionsPage:
         candidates = [session for session in sessions if session.started_at >= oldest]
         if self._has_cursor:
             candidates = [session for session in candidates if self._cursor < _sort_key(session)]
-        if self._legacy_cursor:
-            candidates = [session for session in candidates if session_counter(session.id)[0] > self._legacy_cursor]
         return candidates
 
     def add(self, session: Session) -> None:

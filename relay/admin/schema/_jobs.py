@@ -36,10 +36,6 @@ class FindJobs(OneQueue, frozen=True, kw_only=True):
     only_counts: Annotated[bool, field(7, "count the matching jobs by state instead of listing them")] = False
     node: Annotated[str, _ASKED_NODE] = ""
 
-    def for_older_nodes(self) -> Request | None:
-        """Leave out ``search_errors``, because such a node keeps no errors."""
-        return structs.replace(self, search_errors=False) if self.search_errors else None
-
 
 class JobPage(Reply, frozen=True, kw_only=True):
     """A page of jobs. One request examines at most 10,000, so a page can be empty although more follow."""

@@ -58,11 +58,8 @@ SAMPLES_MAX: Final = 120
 """The number of samples in a channel's or queue's time series: one every ``STEP_S`` seconds, for ten minutes."""
 TEXT_LETTERS_MAX: Final = 1000
 BASE64_PATTERN: Final = r"^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{3}=|[A-Za-z0-9+/]{2}==)?$"
-SESSION_CURSOR_PATTERN: Final = r"^$|(^|-)0*[1-9a-f][0-9a-f]*$"
-"""A regular expression for a cursor of ``session.list``.
-
-A cursor ends with the last part of a session ID, which is a non-zero hexadecimal counter.
-"""
+SESSION_CURSOR_PATTERN: Final = r"^$|^[0-9]+ "
+"""A regular expression for a cursor of ``session.list``: a session's start time, a space, and its ID."""
 _BYTE: Final = "(25[0-5]|2[0-4][0-9]|1[0-9]{2}|[1-9]?[0-9])"
 NETWORK: Final = rf"^({_BYTE}\.){{3}}{_BYTE}/(3[0-2]|[12]?[0-9])$"
 PATTERN_PATTERN: Final = r"^(?!(.*\.)?\*\*\.)[^\u0000-\u001f\u007f-\u009f]+$"
@@ -112,10 +109,6 @@ class Request(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, for
     def reaches_all_realms(self) -> bool:
         """Return whether this request reads the data of all realms, or creates a way to do so."""
         return False
-
-    def for_older_nodes(self) -> Request | None:
-        """Return a request without the newer fields, for a node that has rejected them, or None if there is none."""
-        return None
 
     def session_needs(self) -> tuple[SessionNeed, ...]:
         """Return what a session must be allowed to do by itself, because a permission for ``$admin`` does not say."""

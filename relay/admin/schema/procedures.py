@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Annotated, Final, Literal
 
-from msgspec import structs
-
 from relay.admin.schema.base import (
     NODE,
     NODE_FILTER_FIELD,
@@ -34,10 +32,6 @@ class ListProcedures(Request, frozen=True, kw_only=True):
     ] = "name"
     plugins: Annotated[bool, field(6, "also list the procedures of plugins")] = False
     node: Annotated[str, NODE_FILTER_FIELD] = ""
-
-    def for_older_nodes(self) -> Request | None:
-        """Leave out ``plugins``, so that such a node still lists the procedures of its clients."""
-        return structs.replace(self, plugins=False) if self.plugins else None
 
 
 class ProcedureShown(Reply, frozen=True, kw_only=True):

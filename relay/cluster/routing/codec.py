@@ -51,8 +51,7 @@ defines the ops 64 to 67.
 ``origin`` is ``length u8 · realm``, followed by the encoded ``from_…`` fields that identify the sending client. The
 receiver uses these bytes as a cache key, to avoid parsing them again.
 
-A node skips any record whose ``op`` it does not know. A later release can therefore add ops, and use them with each
-peer that lists them in its PEER_INFO record.
+A node skips any record whose ``op`` it does not know, so a later release can add ops.
 """
 
 from __future__ import annotations
@@ -338,7 +337,7 @@ class PeerInfo(msgspec.Struct, array_like=True, frozen=True):
         link: The number of links that the sender has had to the receiver, including this one.
         prefix: The prefix of the sender's session IDs.
         frame_bytes_max: The largest frame that the sender accepts.
-        knows: The optional ops and queries that the sender supports.
+        uses_shared_table: Whether the sender lists its names in a shared table, instead of announcing them.
         reports: Whether the sender is configured to report lifecycle events anywhere.
     """
 
@@ -346,7 +345,7 @@ class PeerInfo(msgspec.Struct, array_like=True, frozen=True):
     link: int
     prefix: str = ""
     frame_bytes_max: int = 0
-    knows: tuple[str, ...] = ()
+    uses_shared_table: bool = False
     reports: bool = False
 
 

@@ -10,7 +10,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay.cluster.routing.codec import PEER_REQUEST, PEER_RESPONSE
-from relay.cluster.routing.exchange import PEER_REQUESTS, MessageExchange
+from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.routing.internal_rpc import Answer, InternalRpc
 from relay.errors import InternalError, RelayError
 from relay.util.coroutines import AcyclicDeferred, unwrap_first_error
@@ -51,9 +51,9 @@ class PeerRpc:
         self._rpc.register(method, content_type, handle)
 
     def peers(self, node_mask: NodeMask = -1) -> list[NodeId]:
-        """Return the linked processes in ``node_mask`` that accept requests."""
+        """Return the linked processes in ``node_mask`` that have introduced themselves."""
         linked = self._peers.in_mask(node_mask & self._peers.usable_mask)
-        return [peer.node for peer in linked if peer.info is not None and PEER_REQUESTS in peer.info.knows]
+        return [peer.node for peer in linked if peer.info is not None]
 
     def call(
         self, node: NodeId, method: str, content: object, result_type: Any, timeout_s: float | None = None

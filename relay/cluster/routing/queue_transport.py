@@ -47,10 +47,7 @@ With the default settings, the resulting limit is twice ``queue_limits.pending_b
 """
 NO_SESSION: Final = "-"
 RESET: Final = message_record(b"-", Message(kinds.UNCONSUME), NO_SESSION.encode(), 0, QUEUE_REPLY)
-"""A record that tells a peer that this node has dropped all of the peer's requests and consumers.
-
-Earlier releases ignore it.
-"""
+"""A record that tells a peer that this node has dropped all of the peer's requests and consumers."""
 
 _REQUEST: Final = msgspec.msgpack.Decoder(QueueRequest)
 _CLAIMS: Final = msgspec.msgpack.Decoder(list[tuple[int, bool]])
@@ -114,11 +111,6 @@ class QueueTransport:
     def reachable_nodes(self) -> Collection[NodeId]:
         """Return the nodes to which requests can be sent now, including this one."""
         return [self._node, *(peer.node for peer in self._peers.in_mask(self._peers.usable_mask))]
-
-    def supports(self, node: NodeId, feature: str) -> bool:
-        """Return whether a node's version has a feature. A node that has not introduced itself is assumed to."""
-        peer = self._peers.by_node.get(node)
-        return peer is None or peer.info is None or feature in peer.info.knows
 
     def ask(self, node: NodeId, realm: str, ask: QueueRequest, message: Message) -> bool:
         """Send a local session's request to ``node``. Return False if it could not be sent."""

@@ -33,7 +33,6 @@ from relay.interfaces import ISharedHistory
 from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult
 from relay.util.node_ids import NodeId
 from relay.util.timer_wheel import TimerWheel
-from relay.wire.internode import LED
 
 POLL_INTERVAL_S: Final = 0.02
 LEADER_WAIT_S: Final = 2.0
@@ -271,7 +270,7 @@ class LeaderHostedHistory:
         peer = peers.by_node.get(node)
         if peer is None or peer.info is None:
             return False
-        return bool(peer.interest.bit & peers.usable_mask) and LED in peer.info.knows
+        return bool(peer.interest.bit & peers.usable_mask)
 
     def _when_ready(self, proceed: Callable[[], None], failed: Callable[[RelayError], object]) -> None:
         """Call ``proceed`` once this node knows which Raft group owns each name.

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 
 from relay.core.channels.last_value_copies import Page, TablePages, TablePart, read_pages
 from relay.core.channels.replicated_last_values import ReplicatedLastValues
-from relay.errors import NotFound, RelayError, Unavailable, Unsupported
+from relay.errors import RelayError, Unavailable
 from relay.interfaces.records import LastValue
 
 if TYPE_CHECKING:
@@ -120,7 +120,7 @@ class MemoryValues:
         """Return the values that any process has, oldest first. Otherwise an empty leader would empty them all."""
         values = []
         for node in (self._node, *self._peer_nodes()):
-            with suppress(RelayError):  # That process has gone, or is of an earlier version.
+            with suppress(RelayError):  # That process has gone.
                 values += await read_pages(partial(self._ask, node, group, ANY_TERM))
         self._searches[group] += 1
         if not values and self._searches[group] < SEARCHES_MAX:
@@ -129,10 +129,7 @@ class MemoryValues:
 
     async def _ask_leader(self, group: int, token: str | None) -> Page:
         leader, term = self._leaders.leader(group)
-        try:
-            return await self._ask(leader, group, term, token)
-        except NotFound:
-            raise Unsupported("a node of an earlier version leads the in-memory histories; upgrade it") from None
+        return await self._ask(leader, group, term, token)
 
     async def _ask(self, node: int, group: int, term: int, token: str | None) -> Page:
         page: Page = await self._rpc.call(node, READ, (group, term, token), Page)

@@ -12,7 +12,7 @@ also follow a session that migrates, or that a login elsewhere replaces. Watcher
 Invariant:
     Only one process lets a session take an absent member's ID. The old process gives up that right when it sends the
     member, and regains it only if the new process refuses. Without an answer, it lists the member until the grace
-    period ends. Processes of earlier versions are neither asked nor sent anything.
+    period ends.
 
 A login without a device takes all such members of its user, because its channels are not known yet. If several pages
 return together on different processes, only those on one continue as former members. A device also joins as a new
@@ -56,9 +56,8 @@ class AbsenceHandover:
         assert self._hub.remote_nodes is not None
         return self._hub.remote_nodes
 
-    def _keep_capable(self, node_mask: NodeMask) -> NodeMask:
-        peers = self._peers.describe_peers()
-        return node_mask & sum(peer.bit for peer in peers if internode.ABSENT_MEMBERS in peer.knows)
+    def _keep_reachable(self, node_mask: NodeMask) -> NodeMask:
+        return node_mask & sum(peer.bit for peer in self._peers.describe_peers())
 
     # --- the new process --------------------------------------------------------------------------------------------
 
@@ -72,7 +71,7 @@ class AbsenceHandover:
 
         def request(found: list[Hosts]) -> None:
             of_user, of_absences = found
-            node_mask = self._keep_capable(of_user.known | of_absences.known)
+            node_mask = self._keep_reachable(of_user.known | of_absences.known)
             target = Target(internode.ABSENT_OF, user, device, node=node_mask)
             if not self._peers.send_message(realm, target, Message(0), None, lambda _: then()):
                 then()
@@ -121,7 +120,7 @@ class AbsenceHandover:
 
     def _send_all(self, absences: Iterable[AbsentMember], node: NodeMask) -> Deferred[object] | None:
         movable = [absence for absence in absences if not absence.is_handed_over]
-        if not movable or not self._keep_capable(node):
+        if not movable or not self._keep_reachable(node):
             return None
         finished: Deferred[object] = Deferred()
         sent = gatherResults([self._send(absence, node) for absence in movable])

@@ -47,7 +47,6 @@ HANDLED_LOCALLY: Final = frozenset(
     (
         internode.GROUP,
         internode.PROCEDURE,
-        internode.OPERATE,
         internode.COMMANDS,
         internode.OLDER,
         internode.ABSENT_MEMBER,
@@ -215,10 +214,6 @@ class LocalNode:
         if self._hub.rooms is not None:
             self._hub.rooms.told(origin_mask, realm, target, message)
         return 0, 0
-
-    def _operate(self, realm: str, target: Target, message: Message) -> Outcome:
-        remote_admin = self._hub.remote_admin
-        return (0, 0) if remote_admin is None else remote_admin.tell(realm, target.name, target.request)
 
     def _run_commands(self, realm: str, target: Target, message: Message) -> Outcome:
         accepted = int(run_commands(self._hub, realm, target, message.body))
@@ -444,7 +439,6 @@ _HANDLERS: Final[dict[int, Callable[[LocalNode, str, Target, Message], Outcome]]
     internode.KEPT: LocalNode._store_and_publish,
     internode.WATCHERS: LocalNode._notify_watchers,
     internode.ROOM: LocalNode._notify_room,
-    internode.OPERATE: LocalNode._operate,
     internode.COMMANDS: LocalNode._run_commands,
     internode.DEVICE: LocalNode._yield_device,
     internode.ABSENT_OF: LocalNode._send_absent_members,

@@ -41,7 +41,7 @@ class PeerRequests(Protocol):
         """Serve ``method``. The handler receives the content, and returns a result, a Deferred or a coroutine."""
 
     def peers(self, node_mask: NodeMask = -1) -> list[NodeId]:
-        """Return the linked processes that accept requests. Those that run version 0.3 or earlier do not."""
+        """Return the linked processes that have introduced themselves."""
 
     def call(
         self, node: NodeId, method: str, content: object, result_type: Any, timeout_s: float | None = None

@@ -8,7 +8,7 @@ from relay import errors
 from relay.core.rooms.messages import BackendCall, BackendRequest, CloseRequest, FindRequest
 from relay.core.rooms.runner import RoomRunner
 from relay.core.rooms.transport import LOCAL, RoomTransport
-from relay.wire import internode, kinds
+from relay.wire import kinds
 from relay.wire._handler_errors import for_caller
 from relay.wire.message import Message
 from relay.wire.rooms import JoinCriteria
@@ -16,9 +16,6 @@ from relay.wire.rooms import JoinCriteria
 
 async def send_backend_request(nodes: RoomTransport, realm: str, request: BackendRequest) -> bytes:
     """Find the room, send it the request once, and return the result as JSON. Raises ``RelayError``."""
-    if not nodes.all_nodes_support(internode.ROOM_CALLS):
-        raise errors.Unsupported("calling or closing a room needs relay 0.8 or later on all nodes")
-
     responses = await nodes.search.locate(realm, FindRequest(JoinCriteria(request.room)))
     # If no node lists the room, this node's host can tell whether it is gone or is being recovered.
     running = [node for node, response in responses.items() if response.rooms]

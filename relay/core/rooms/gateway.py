@@ -29,7 +29,7 @@ from relay.core.rooms.transport import LOCAL, RoomTransport
 from relay.hosting.portable_deferred import PortableDeferred
 from relay.util.coroutines import start_coroutine
 from relay.util.node_ids import NodeId, NodeMask
-from relay.wire import internode, kinds, rooms
+from relay.wire import kinds, rooms
 from relay.wire._masked_repr import masked_repr
 from relay.wire.bodies import check_nesting
 from relay.wire.internode import ROOM, Target
@@ -569,10 +569,7 @@ class RoomProcedures:
 
     async def _request_seat(self, realm: str, pattern: str, match: messages.MatchRequest) -> Seat:
         """Ask the matchmaker for a seat, and retry if a node that handles the join leaves meanwhile."""
-        retries_left = JOIN_RETRIES_MAX
-        # Clients retry with a seat key themselves, and nodes before 0.4 would take a retry for another join.
-        if match.wish.key or not self._nodes.all_nodes_support(internode.EMPTY_ROOMS):
-            retries_left = 0
+        retries_left = 0 if match.wish.key else JOIN_RETRIES_MAX  # Clients retry with a seat key themselves.
 
         while True:
             nodes_before = set(self._nodes.node_ids_by_mask().values())

@@ -31,7 +31,7 @@ from relay.hosting.call_timing import CallTimer
 from relay.interfaces import IConnectableNode, IRooms
 from relay.util.coroutines import shield
 from relay.util.node_ids import NodeMask
-from relay.wire import internode, rooms
+from relay.wire import rooms
 from relay.wire.internode import Target
 from relay.wire.message import Message
 
@@ -139,9 +139,6 @@ class RoomManager:
     async def create_empty_room(self, realm: str, criteria: rooms.JoinCriteria, wait_s: float) -> messages.RoomAccess:
         """Create a room on any node, which waits ``wait_s`` seconds for its first player. Raises ``RelayError``."""
         pattern = self._room_types.of(criteria.room).pattern
-        if not self._nodes.all_nodes_support(internode.EMPTY_ROOMS):
-            raise errors.Unsupported("creating a room without a player needs relay 0.4 or later on all nodes")
-
         match = messages.MatchRequest(criteria, session="", user="", wait_s=wait_s)
         matchmaker = self._nodes.matchmaker_for(realm, pattern)
         creation = self._nodes.request(matchmaker, realm, match, messages.RoomAccess, MATCH_TIMEOUT_FACTOR)

@@ -60,24 +60,17 @@ class RoomTransport:
         self.search = RoomSearch(self, hub.clock)
 
     def node_ids_by_mask(self) -> dict[int, int]:
-        """Return a mapping from node bit to node number, for this node and each reachable node that supports rooms."""
+        """Return a mapping from node bit to node number, for this node and each reachable node."""
         remote_nodes = self._hub.remote_nodes
         if remote_nodes is None:
             return {LOCAL: 0}
-        others = {
-            peer.bit: peer.node for peer in remote_nodes.describe_peers() if peer.bit and internode.ROOMS in peer.knows
-        }
+        others = {peer.bit: peer.node for peer in remote_nodes.describe_peers() if peer.bit}
         return {LOCAL: remote_nodes.node_id, **others}
 
     def are_all_reachable(self) -> bool:
         """Return whether this node is linked to every node that may still be running."""
         reachability = self._hub.reachability
         return reachability is None or not reachability.count_unreachable()
-
-    def all_nodes_support(self, feature: str) -> bool:
-        """Return whether every reachable node has a feature flag."""
-        remote_nodes = self._hub.remote_nodes
-        return remote_nodes is None or all(feature in peer.knows for peer in remote_nodes.describe_peers() if peer.bit)
 
     def matchmaker_for(self, realm: str, pattern: str, excluded: Container[NodeMask] = ()) -> NodeMask:
         """Choose a room class's matchmaking node by rendezvous hashing. Nodes that see the same cluster agree on it."""
@@ -120,9 +113,7 @@ class RoomTransport:
         while other_node := remote_nodes.find_known(realm, session_target, excluded=node_mask):
             node_mask |= other_node
 
-        if node_mask == target.node or not remote_nodes.all_support(internode.ROOM_EVENT_COPIES):
-            return target
-        return target.copied_to(node_mask)
+        return target if node_mask == target.node else target.copied_to(node_mask)
 
     def send(self, node: NodeMask, realm: str, target: Target, message: Message, sender: Session | None = None) -> None:
         """Send a one-way message to ``node``. It is lost if the link fails."""

@@ -243,8 +243,6 @@ class RemoteCallRouter:
             return False
 
         local_offer = self._procedures.summarize_providers(realm, name, message) if include_local else None
-        if message.flags & kinds.MORE and local_offer is not None and not remote_nodes.all_support(internode.PARTS):
-            return False
         node_mask = remote_nodes.choose_provider(realm.name, name, local_offer, message, tried_mask)
         if not node_mask:
             return False
@@ -353,10 +351,6 @@ class RemoteCallRouter:
     def _start_call(
         self, session: Session, message: Message, plan: CallPlan, node_mask: NodeMask, tried_mask: NodeMask = 0
     ) -> None:
-        remote_nodes = self._hub.remote_nodes
-        if message.flags & kinds.MORE and remote_nodes is not None and not remote_nodes.all_support(internode.PARTS):
-            raise errors.Unsupported("a node of the cluster runs an older version that does not support streamed calls")
-
         call_class = OutboundRemoteCall if self._hub.on_accepted is None else ObservedOutboundCall
         call = call_class(session, message, plan, tried_mask)
         try:

@@ -22,8 +22,6 @@ from relay.util.timer_wheel import TimerWheel
 from relay.wire.tunnels.stream import NullSink, Sink
 
 CHUNK: Final = "tunnels.chunk"
-DATA: Final = "tunnels.data"
-"""The only request for data that version 0.4 knows. It has no offset, so only one may be in flight."""
 END: Final = "tunnels.end"
 RESUME: Final = "tunnels.resume"
 CLOSE: Final = "tunnels.close"
@@ -55,7 +53,6 @@ class PeerStreams:
         self.send_slots = DeferredSemaphore(CHUNKS_IN_FLIGHT_MAX)
         self.held_bytes = 0
         requests.register(CHUNK, tuple[bytes, int, bytes], self._chunk_received)
-        requests.register(DATA, tuple[bytes, bytes], lambda chunk: self._find(chunk[0]).data_received(chunk[1]))
         requests.register(END, bytes, lambda stream_id: self._find(stream_id).peer_ended())
         requests.register(RESUME, bytes, lambda stream_id: self._find(stream_id).peer_resumed())
         requests.register(CLOSE, tuple[bytes, str], lambda notice: self._find(notice[0]).finish(notice[1]))
@@ -108,7 +105,6 @@ class PeerStream:
         self._received_bytes = 0
         self._chunks_in_flight = 0
         self._window_chunks = 1
-        self._is_peer_old = False
         self._is_probe_due = False
         self._is_paused = False
         self._is_peer_paused = False
@@ -166,14 +162,11 @@ class PeerStream:
     # --- requests from the other end --------------------------------------------------------------------------------
 
     def chunk_received(self, offset: int, data: bytes) -> bool:
-        """Like ``data_received``, but raise ``Unavailable`` if the chunk does not follow the previous one."""
+        """Deliver or hold data, and return whether the other end must wait. Raises ``Unavailable`` after a gap."""
         if offset != self._received_bytes:
             raise Unavailable("data was lost on the link between two nodes; connect again")
         self._received_bytes += len(data)
-        return self.data_received(data)
 
-    def data_received(self, data: bytes) -> bool:
-        """Deliver or hold data, and return whether the other end must wait."""
         if self._is_paused and not self._is_closing:
             self._undelivered += data
             self._streams.held_bytes += len(data)
@@ -265,20 +258,8 @@ class PeerStream:
         requests = self._streams.requests
         offset = self._sent_bytes
         self._sent_bytes += len(chunk)
-        if not self._is_peer_old:
-            try:
-                state: ReaderState = await requests.call(
-                    self.node, CHUNK, (self._id, offset, chunk), ReaderState, TIMEOUT_S
-                )
-            except NotFound:
-                if offset:
-                    raise
-                # The peer runs version 0.4. If it has closed the stream instead, the next request fails too.
-                self._is_peer_old = True
-            else:
-                return state
-        is_paused = await requests.call(self.node, DATA, (self._id, chunk), bool, TIMEOUT_S)
-        return is_paused, 1
+        state: ReaderState = await requests.call(self.node, CHUNK, (self._id, offset, chunk), ReaderState, TIMEOUT_S)
+        return state
 
     async def _wait(self) -> None:
         self._idle = Deferred()

@@ -1,7 +1,7 @@
 """Feeds the views of last values from Redis, which lists the changed channels while any process reads that list.
 
 Live publications cannot feed them: they can be lost, can overtake their write, and are delivered even if Redis refuses
-them. A node of version 1.0 adds nothing to the list, so while one runs, the feeds are reloaded and are not current.
+them.
 """
 
 from __future__ import annotations
@@ -12,17 +12,13 @@ from twisted.internet.defer import DeferredLock, gatherResults
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from relay.cluster.routing.peers import PeerNodes
-from relay.errors import RelayError, Unsupported
+from relay.errors import RelayError
 from relay.node.core import CoreService
 from relay.redis.state.last_values import PARTITION_BY_TAG, PARTITIONS, ChangePosition, RedisLastValues
 from relay.util.coroutines import start_coroutine, unwrap_first_error
-from relay.wire import internode
 
 log = Logger()
 
-RELOAD_S: Final = 5.0
-"""How often the feeds are reloaded beside a node of an earlier version."""
 GATHER_S: Final = 0.01
 """How long announcements are gathered before a partition's changes are read."""
 
@@ -33,16 +29,14 @@ class ChangeFollower:
     It reads a partition's changes when Redis announces one, and those of all partitions for each confirmation.
     """
 
-    def __init__(self, core: CoreService, store: RedisLastValues, peers: PeerNodes) -> None:
+    def __init__(self, core: CoreService, store: RedisLastValues) -> None:
         self._clock = core.hub.clock
         self._table = core.router.last_values
         self._feeds = core.router.channels.views.feeds
         self._store = store
-        self._peers = peers
         self._positions = [ChangePosition(b"", 0)] * PARTITIONS
         self._locks = [DeferredLock() for _ in range(PARTITIONS)]
         self._announced: set[int] = set()
-        self._reloaded_s: float | None = None
         self._table.completeness.add(self)
 
     def store_changed(self, tag: str) -> None:
@@ -56,19 +50,6 @@ class ChangeFollower:
         """Raise ``RelayError`` unless the feeds have been given every change that Redis has acknowledged so far."""
         reads = [start_coroutine(self._read(partition)) for partition in range(PARTITIONS)]
         await gatherResults(reads, consumeErrors=True).addErrback(unwrap_first_error)
-
-        if self._has_earlier_version():
-            if self._reloaded_s is None or self._clock.seconds() >= self._reloaded_s + RELOAD_S:
-                self._reloaded_s = self._clock.seconds()
-                self._feeds.reload(unless_loading=True)
-            raise Unsupported("a node of an earlier version shares this Redis; upgrade it")
-        if self._reloaded_s is not None:
-            self._reloaded_s = None
-            self._feeds.reload()
-
-    def _has_earlier_version(self) -> bool:
-        infos = [peer.info for peer in self._peers.all if peer.info is not None and not peer.is_expired]
-        return any(internode.VALUE_CHANGES not in info.knows for info in infos)
 
     def _read_announced(self, partition: int) -> None:
         start_coroutine(self._read(partition)).addErrback(_log_unless_outage)

@@ -15,7 +15,7 @@ from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.routing.interest import KEYS_PER_STEP, Key
 from relay.cluster.routing.lookups.announcer import ListingAnnouncer
 from relay.cluster.routing.lookups.forwarding import RoundForwarder
-from relay.cluster.routing.lookups.hosts import LOOKUPS, HostResolver
+from relay.cluster.routing.lookups.hosts import HostResolver
 from relay.cluster.routing.lookups.occupancy import OccupancyReporter, OnOccupancy
 from relay.cluster.routing.lookups.outbound import LookupRemoteNodes
 from relay.cluster.routing.lookups.reconciler import OccupancyReconciler
@@ -36,7 +36,7 @@ class LookupExchange(MessageExchange):
         on_peers_changed: Functions to call after a peer has appeared or expired.
     """
 
-    extra_features = (LOOKUPS,)
+    uses_shared_table = True
     announcer: ListingAnnouncer
     remote_nodes: LookupRemoteNodes
 

@@ -11,8 +11,6 @@ from relay.core.authorization import USER_CHANNEL_PREFIX
 from relay.core.internode.lookups import ENTRY, LinkedPeer, Listings, process_id_of
 from relay.util.node_ids import NodeMask
 
-LOOKUPS: Final = "lookups"
-"""Feature flag: the process uses the shared table."""
 CACHED_MASKS_MAX: Final = 4096
 
 
@@ -67,7 +65,7 @@ class HostResolver:
             if peer.info is None or not (peer.interest.boot or peer.interest.bit & self._peers.usable_mask):
                 continue
             self.bits_by_process[process_id_of(peer.info.prefix)] = peer.interest.bit
-            if LOOKUPS not in peer.info.knows:
+            if not peer.info.uses_shared_table:
                 self.announcing_mask |= peer.interest.bit
 
     @property

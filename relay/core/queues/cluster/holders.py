@@ -126,8 +126,6 @@ class JobHolders:
                 await self._ask(node, queue.realm, question)
 
     async def _ask(self, node: NodeId, realm: str, question: QueueRequest) -> None:
-        if not self._nodes.supports(node, internode.JOB_HOLDERS):
-            return  # It runs an earlier version, so its claims are all that can be known.
         answered: Deferred[Message] = Deferred()
         self._requests.ask_node(node, realm, question, answered.callback)
         answer = await answered

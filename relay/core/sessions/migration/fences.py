@@ -37,7 +37,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from relay.util.node_ids import NodeMask
 from relay.wire import kinds
-from relay.wire.internode import FENCES, OFFER, DeliveryTally, Target
+from relay.wire.internode import OFFER, DeliveryTally, Target
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -113,24 +113,14 @@ class MigrationFences:
 
     def announce(self, session: Session, number: int) -> None:
         """Tell all nodes that a session has migrated to this node. ``number`` must increase with each migration."""
-        # Start announcing only if all nodes support it. If the session later moved to an older node, that node would
-        # not announce it, and the other nodes would drop its messages.
-        if number > 1 or all(FENCES in peer.knows for peer in self._migrations.remote_nodes.describe_peers()):
-            self.announcement_numbers[session] = number
-            self.record_owner(session.id, LOCAL, number)
-            self._send(session, self._migrations.others_mask())
+        self.announcement_numbers[session] = number
+        self.record_owner(session.id, LOCAL, number)
+        self._send(session, self._migrations.others_mask())
 
     def _send(self, session: Session, nodes_mask: NodeMask) -> None:
-        remote_nodes = self._migrations.remote_nodes
-        nodes_mask &= sum(peer.bit for peer in remote_nodes.describe_peers() if FENCES in peer.knows)
         if nodes_mask:
-            remote_nodes.send_message(
-                "-",
-                Target.for_owner(session.id, self.announcement_numbers[session], nodes_mask),
-                Message(0),
-                None,
-                None,
-            )
+            target = Target.for_owner(session.id, self.announcement_numbers[session], nodes_mask)
+            self._migrations.remote_nodes.send_message("-", target, Message(0), None, None)
 
     def record_owner(self, session: str, node: NodeMask, number: int) -> None:
         """Record that ``node`` has a session, unless a later announcement has already arrived."""

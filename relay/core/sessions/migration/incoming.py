@@ -20,12 +20,9 @@ import msgspec
 from twisted.logger import Logger
 
 from relay import errors
-from relay.config.auth import Permit
 from relay.core.channel_access import SubscriptionGrant
-from relay.core.identity import Identity
 from relay.core.internode.outbound import POSSIBLE_COPY, age_of, is_replicated
 from relay.core.journal.cursor import covered_by_journal
-from relay.core.permissions import Permissions
 from relay.core.queues.migration import import_consumers
 from relay.core.realm import procedure_key
 from relay.core.rpc.pending_calls import RoutedCall, error_of
@@ -319,7 +316,7 @@ class IncomingMigration:
         ):
             return
 
-        uncleared = final_state.clears and not (self._cleared or self._origin.lost)
+        uncleared = not (self._cleared or self._origin.lost)
         now_s = self._hub.clock.seconds()
         if (uncleared or self._migrations.others_mask() & ~self._markers.mask) and now_s < self._soft_deadline_s:
             return
@@ -468,13 +465,6 @@ def _restore_interests(router: Router, session: Session, initial_state: messages
         subscription.is_requested = record.is_requested
         if record.token is not None:
             router.channels.grants.set(session, record.name, SubscriptionGrant.of(record.token.identity(), record.name))
-        elif record.ends_at is not None:
-            # An older node sends only the token's expiry, so the grant covers the subscription and nothing else.
-            permit = Permit(subscribe=(record.name,), presence=(record.name,) if options.presence else ())
-            token = Identity(
-                session.user, session.realm.name, Permissions(permit), "migrated", expires_at=record.ends_at
-            )
-            router.channels.grants.set(session, record.name, SubscriptionGrant.of(token, record.name))
 
     for name in initial_state.groups:
         router.channels.shared_subscriptions.join(session, name)

@@ -36,7 +36,7 @@ from relay.core.sessions.migration.outgoing import POLL_S
 from relay.core.sessions.migration.pacing import TARGET_S
 from relay.util.node_ids import NodeMask
 from relay.wire import kinds, pinned_errors
-from relay.wire.internode import HOLDS, ORDER, SESSION, TAKE, Target
+from relay.wire.internode import SESSION, TAKE, Target
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -263,7 +263,6 @@ class SessionLookup:
                 self._request,
                 move=migrations.new_migration_name(),
                 waited_s=self._age_s(),
-                confirms=True,
                 challenged_s=self._challenges.get(node_mask),
             )
             if self._connection is not None:
@@ -289,7 +288,7 @@ class SessionLookup:
 
     def _hold_session(self) -> None:
         """Ask the old node to keep the session until its client has had time to try again."""
-        if self._node > 0 and self._migrations.remote_nodes.all_support(HOLDS):
+        if self._node > 0:
             hold_s = RETRY_WITHIN_S + self._migrations.hub.config.timing.resume_window_s
             self._notify_old_node(self._node, msgspec.structs.replace(self._request, hold_s=hold_s))
 
@@ -326,7 +325,7 @@ class SessionLookup:
             reason=self._obstacle,
         )
 
-        if node_mask > 0 and self._migrations.remote_nodes.all_support(ORDER):
+        if node_mask > 0:
             request = msgspec.structs.replace(self._request, waited_s=self._age_s(), given_up=True)
             self._notify_old_node(node_mask, request)
         self._done(None)

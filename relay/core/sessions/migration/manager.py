@@ -148,7 +148,7 @@ class MigrationManager:
         If it is already known that no other node has the session, return False and do not call ``done``.
         """
         lookup = SessionLookup(self, request, done, connection)
-        if not (lookup.locate() or lookup.needs_table) or not self.remote_nodes.all_support("moves"):
+        if not (lookup.locate() or lookup.needs_table):
             return False
         lookup.proceed()
         return True
@@ -166,7 +166,7 @@ class MigrationManager:
 
         The name keeps late messages of one migration from being mistaken for those of the session's next migration.
         """
-        return f"{self.prefix}.{next(self._numbers)}" if self.remote_nodes.all_support(internode.ORDER) else ""
+        return f"{self.prefix}.{next(self._numbers)}"
 
     # --- requests from other nodes ----------------------------------------------------------------------------------
 
@@ -226,7 +226,7 @@ class MigrationManager:
             return
         if request.given_up:
             raise errors.Conflict(SESSION_OVERTAKEN)  # the request may have been delayed, and is never repeated
-        if request.confirms and not is_confirmed(request, connection):
+        if not is_confirmed(request, connection):
             raise errors.Unavailable(format_challenge(self.hub.clock.seconds()))
 
     def can_migrate(self, session: Session) -> bool:
@@ -253,7 +253,7 @@ class MigrationManager:
         elif kind == internode.MARKED:
             session = self.hub.sessions.get(target.name)
             moving = None if session is None else session.migration
-            if moving is None or (departed and target.move):
+            if moving is None or departed:
                 moving = departed
             if isinstance(moving, OutgoingMigration | IncomingMigration) and moving.name == target.move:
                 moving.on_marker(origin_mask, target.linked_nodes)

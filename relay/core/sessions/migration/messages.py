@@ -60,10 +60,8 @@ class TakeoverRequest(msgspec.Struct, frozen=True):
         move: The unique name of this migration attempt.
         waited_s: The age of the client's hello.
         given_up: Whether to close the session instead, because its client is starting a new one.
-        confirms: Whether the requesting node supports challenges. A challenge asks the requesting node to repeat the
-            request, as confirmation that the client is still waiting (see ``lookup``).
-        challenged_s: If this request answers a challenge, the time that the challenge contained. It was measured on the
-            clock of the challenging node.
+        challenged_s: If this request answers a challenge (see ``lookup``), the time that the challenge contained. It
+            was measured on the clock of the challenging node.
         hold_s: If not 0, the session stays where it is for at least this long, because its client will try again.
     """
 
@@ -74,7 +72,6 @@ class TakeoverRequest(msgspec.Struct, frozen=True):
     move: str = ""
     waited_s: float = 0.0
     given_up: bool = False
-    confirms: bool = False
     challenged_s: float | None = None
     hold_s: float = 0.0
 
@@ -99,17 +96,14 @@ class SubscriptionRecord(msgspec.Struct, frozen=True):
     """One of the session's subscriptions.
 
     Attributes:
-        ends_at: The expiry of the subscription's token in Unix seconds. Older nodes use this field instead of
-            ``token``.
         token: The identity in the subscription's token, or None if it was made without a token.
-        is_requested: See ``Subscription``. A node of version 0.8 or earlier does not send it.
+        is_requested: See ``Subscription``.
     """
 
     name: str
     options: SubscribeOptions
     since: int
     id: str
-    ends_at: float | None
     token: IdentityRecord | None = None
     is_requested: bool = False
 
@@ -135,7 +129,7 @@ class InitialState(msgspec.Struct, frozen=True):
         dialect: The protocol that holds state for the session, or "" for relay's own.
         has_positions: Whether the final state will have a position for every history. If so, the new node need not
             catch up with the histories.
-        reasons: The result of ``dump_reasons``, or None from a node of version 0.4 or earlier.
+        reasons: The result of ``dump_reasons``.
     """
 
     id: str
@@ -153,7 +147,7 @@ class InitialState(msgspec.Struct, frozen=True):
     registrations: tuple[RegistrationRecord, ...]
     dialect: str = ""
     has_positions: bool = False
-    reasons: dict[str, GrantRecord] | None = None
+    reasons: dict[str, GrantRecord] = {}
 
     def __repr__(self) -> str:
         return masked_repr(self, "secret")
@@ -190,7 +184,6 @@ class FinalState(msgspec.Struct, frozen=True):
         window_s: The remaining resume window.
         memory: The protocol adapter's state.
         seen: The members of each channel whose presence the session watches, as its client knows them.
-        clears: Whether a ``CLEAR`` step follows.
         positions: For each subscription to a shared history, the epoch and offset of the last event sent.
         lagging: Whether the old node could not confirm that it was up to date with the shared histories.
         announced: The number with which the session's location was last announced to all nodes (see ``fences``), or 0
@@ -212,7 +205,6 @@ class FinalState(msgspec.Struct, frozen=True):
     window_s: float
     memory: dict[str, bytes] | None = None
     seen: dict[str, Members] = {}
-    clears: bool = False
     positions: dict[str, tuple[str, int]] = {}
     lagging: bool = False
     announced: int = 0

@@ -28,7 +28,6 @@ from relay.core.sessions.session import Session, buffered_bytes
 from relay.dialects.base import PersistentSessionState
 from relay.util.node_ids import NodeMask
 from relay.wire import kinds
-from relay.wire.internode import ORDER
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -307,7 +306,6 @@ class OutgoingMigration:
             window_s=self._window_s,
             memory={**state.hand_over(), **parts} if isinstance(state, PersistentSessionState) else None,
             seen=presence.seen_members(migrations, session, self._missed),
-            clears=migrations.remote_nodes.all_support(ORDER),
             positions=positions.of(session),
             lagging=not caught_up or session in migrations.router.histories.pattern_gaps.unannounced,
             announced=migrations.fences.announcement_numbers.get(session, 0),
@@ -329,8 +327,7 @@ class OutgoingMigration:
         self._reply(messages.step(messages.LEFT, final_state))
         self._send_buffer(messages.pack(buffered, migrations.hub.clock.seconds()))
         migrations.departures.end(self._ticket)
-        if final_state.clears:
-            self._send_clear()
+        self._send_clear()
         self._finish_when_idle()
 
     def _may_have_missed_events(self) -> bool:
@@ -454,7 +451,6 @@ def _export_services(session: Session) -> dict[str, bytes]:
 
 def _subscription_record(session: Session, name: str, token: IdentityRecord | None) -> messages.SubscriptionRecord:
     subscription = session.subscriptions[name]
-    ends_at = None if token is None else token.said["expires_at"]
     return messages.SubscriptionRecord(
-        name, subscription.options, subscription.since, subscription.id, ends_at, token, subscription.is_requested
+        name, subscription.options, subscription.since, subscription.id, token, subscription.is_requested
     )

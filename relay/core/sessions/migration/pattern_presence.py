@@ -180,7 +180,7 @@ class PatternRepairs:
     def _query_next(self) -> None:
         key, waiting = next(iter(self._waiting.items()))
         peers = self._migrations.remote_nodes
-        if self._hub.clock.seconds() >= waiting.until_s or not peers.all_support(internode.MATCHING_CHANNELS):
+        if self._hub.clock.seconds() >= waiting.until_s:
             self._continue(key, is_finished=True)
         elif waiting.views and self.has_lost_peer():
             self._continue(key, is_finished=False)

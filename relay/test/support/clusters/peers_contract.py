@@ -60,10 +60,6 @@ class PeersContract:
 
     # --- the peers themselves ---------------------------------------------------------------------------------------
 
-    def test_features(self):
-        self.assertTrue(self.peers.all_support("moves"))
-        self.assertFalse(self.peers.all_support("time travel"))
-
     async def test_isolated_process_finds_and_sends_nothing(self):
         self.assertTrue(self.peers.has_peers)
         self.cluster.partition(1)

@@ -52,10 +52,6 @@ class Nodes:
         """Return the living nodes."""
         return [node for node in self.cluster.nodes if node not in self.cluster.dead]
 
-    def supports(self, node: int, feature: str) -> bool:
-        """Return True."""
-        return True
-
     def was_paused_since(self, time_s: float) -> bool:
         """Return False."""
         return False

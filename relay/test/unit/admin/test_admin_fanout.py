@@ -19,7 +19,7 @@ from relay.admin.dispatcher import Caller
 from relay.admin.fanout.coordinator import FanoutCoordinator
 from relay.admin.fanout.merge import merge_replies
 from relay.admin.fanout.merge_pages import Answers, merge_node_pages
-from relay.admin.fanout.remote_requests import RemoteRequest, RemoteRequestHandler
+from relay.admin.fanout.remote_requests import RemoteRequestHandler
 from relay.admin.pagination import keys_to_scan, select_page
 from relay.admin.schema.base import FromNodes
 from relay.admin.schema.catalog import OPERATIONS
@@ -31,7 +31,7 @@ from relay.admin.schema.traces import ReplyShown, TraceShown
 from relay.admin.schema.users import UserSeen
 from relay.config.auth import Permit
 from relay.core.permissions import permissions_for
-from relay.test.support.clusters.admin_requests import OPERATOR, ClusterDispatchers
+from relay.test.support.clusters.admin_requests import ClusterDispatchers
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
@@ -321,46 +321,6 @@ class MissingTests(ClusterCase):
         _, missing = self.missing(1, "session.list")
         self.assertEqual(list(missing), ["2"])
         self.assertEqual(len(self.flushLoggedErrors()), 1)
-
-
-class NewerFieldTests(ClusterCase):
-    def test_node_that_does_not_know_plugins_still_lists_the_procedures_of_its_clients(self):
-        older = msgspec.defstruct("Older", [("limit", int, 100)], forbid_unknown_fields=True)
-        pull = RemoteRequestHandler.pull
-
-        def pull_as_older_node(handler, message, reply):
-            try:
-                msgspec.msgpack.decode(msgspec.msgpack.decode(message.body, type=RemoteRequest).request, type=older)
-            except msgspec.ValidationError as error:
-                raise errors.BadBody(str(error)) from None
-            return pull(handler, message, reply)
-
-        self.patch(RemoteRequestHandler, "pull", pull_as_older_node)
-        self.guest(3, "ann").send(kinds.REGISTER, "price")
-        page = self.desks.ask(1, "procedure.list", plugins=True)
-        self.assertEqual(([row.procedure for row in page.procedures], page.missing), (["price"], ()))
-
-
-class OlderTests(ClusterCase):
-    def setUp(self) -> None:
-        super().setUp()
-        peers = self.cluster.messages[3].peers
-        about = peers._local_info
-        self.patch(peers, "_local_info", lambda link: msgspec.structs.replace(about(link), knows=()))
-        self.cluster.partition(3)
-        self.cluster.join(3)
-        self.cluster.settle(1)
-
-    def test_older_node_is_reported_but_still_ends_sessions(self):
-        users = [self.guest(node, "eve") for node in (1, 2, 3)]
-        page = self.desks.ask(1, "session.list")
-        self.assertEqual([row.node for row in page.sessions], ["2", "1"])
-        self.assertEqual([row.node for row in page.missing], ["3"])
-        self.assertIn("earlier version", page.missing[0].why)
-        for caller, count in ((OPERATOR, 3), (Caller(name="of all realms"), 0)):
-            reply = self.desks.ask(1, "session.end", caller, user="eve")
-            self.assertEqual((reply.sessions, reply.missing), (count, ()))
-        self.assertEqual([client.goodbye().reason for client in users], [kinds.KICKED] * 3)
 
 
 class TraceTests(ClusterCase):

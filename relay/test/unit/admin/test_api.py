@@ -286,11 +286,11 @@ class DocumentTests(ApiCase):
         )
 
     def test_session_cursor_matches_documented_format(self):
-        for after in ("", "1", "n-0a"):
+        for after in ("", "1700000000000 n-0a"):
             self.assertEqual(
                 (bool(re.search(SESSION_CURSOR_PATTERN, after)), NewestSessionsPage(after, 1).page), (True, [])
             )
-        for after in ("0", "00", "n-0", "x"):
+        for after in ("1", "n-0a", "x n-0a"):
             self.assertIsNone(re.search(SESSION_CURSOR_PATTERN, after))
             self.assertRaises(BadBody, NewestSessionsPage, after, 1)
 

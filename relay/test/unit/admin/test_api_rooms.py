@@ -18,8 +18,7 @@ from relay.core.permissions import permissions_for
 from relay.core.rooms.room_types import RoomType
 from relay.rooms import backend_method
 from relay.test.support.fixtures.api import ApiCase
-from relay.test.support.fixtures.rooms import Game, Links, RoomCase
-from relay.wire import internode
+from relay.test.support.fixtures.rooms import Game, RoomCase
 from relay.wire.protobuf import GeneratedClasses
 
 BACK_END = Caller(name="shop", realm="default")
@@ -87,10 +86,6 @@ class CreateTests(OperationsCase):
         surplus = self.begin(self.nodes[0], "room.create", room="game.*")
         self.wait(0.1)
         self.failureResultOf(surplus, errors.Unavailable)
-
-    def test_older_node_prevents_creation(self):
-        self.patch(Links, "features", (internode.ROOMS,))
-        self.assert_fails(errors.Unsupported, "room.create", room="game.a")
 
     def test_invalid_requests(self):
         self.assert_fails(errors.NotFound, "room.create", room="other.a")
@@ -221,10 +216,6 @@ class CallAndCloseTests(OperationsCase):
         caller = Caller(name="tenant", realm="other")
         self.assertIsInstance(self.error_of("room.call", caller, method="award"), errors.NotFound)
         self.assertIsInstance(self.error_of("room.close", caller), errors.NotFound)
-
-    def test_older_node_prevents_requests(self):
-        self.patch(Links, "features", (internode.ROOMS,))
-        self.assertIsInstance(self.error_of("room.close"), errors.Unsupported)
 
     def test_unsuitable_methods_are_refused_at_the_start(self):
         async def waits(self):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import msgspec
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.auth import WRONG_KEY_DELAY_S, ApiKeyAuthenticator, hash_of
@@ -22,15 +21,6 @@ from relay.wire.handshake import Welcome, read
 TOKEN = token("ann", role="admin", jti="one")
 
 
-class OldKeyHolder(msgspec.Struct):
-    """The response as version 0.4 reads and writes it."""
-
-    name: str
-    source: bytes
-    token: str
-    expires_at: float | None
-
-
 def record_traffic(case):
     """Return a buffer that collects everything that nodes send to each other."""
     traffic = bytearray()
@@ -45,18 +35,18 @@ def record_traffic(case):
 
 
 class RemoteTicketTests(ApiCase):
-    """Node 1 redeems the tickets of node 2. Node 3 plays version 0.4."""
+    """Node 1 redeems the tickets of node 2."""
 
     def make_core(self):
         self.traffic = record_traffic(self)
-        self.cluster = MessageCluster(3, CONFIG)
+        self.cluster = MessageCluster(2, CONFIG)
         return self.cluster.cores[1]
 
     def setUp(self):
         super().setUp()
         hub = self.core.hub
         self.node = Credentials(self.mktemp(), self.core)
-        own, other, self.old_node = (PeerRpc(exchange, hub.wheel) for exchange in self.cluster.messages.values())
+        own, other = (PeerRpc(exchange, hub.wheel) for exchange in self.cluster.messages.values())
         keys = ApiKeyAuthenticator(
             CONFIG.api, hub.wheel, identify=self.node.chain.identify_token, wall=hub.unix_time, peer_requests=own
         )
@@ -86,15 +76,6 @@ class RemoteTicketTests(ApiCase):
     def test_ticket_ends_with_its_revoked_token(self):
         self.node.revoke(token="one")
         self.assertEqual(self.status(self.ticket), 401)
-
-    def test_ticket_of_an_old_node_is_accepted(self):
-        self.old_node.register("api.redeem", tuple[bytes, bool], lambda request: OldKeyHolder("ann", b"", TOKEN, None))
-        self.assertEqual(self.status(f"relay_{'k' * 43}-3"), 200)
-
-    def test_old_node_can_redeem_a_ticket(self):
-        response = self.old_node.call(2, "api.redeem", (hash_of(self.ticket).encode(), True), OldKeyHolder | None)
-        self.cluster.settle()
-        self.assertEqual(self.successResultOf(response).token, TOKEN)
 
 
 class OtherTrafficTests(SynchronousTestCase):

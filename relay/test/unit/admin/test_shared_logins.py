@@ -155,7 +155,7 @@ class RefusalTests(LoginCase):
 
     def test_copy_without_a_credential_grants_nothing(self):
         key = f"relay_{'k' * 43}-2"
-        holder = KeyHolder("nobody", b"", "", self.core.hub.unix_time() + 10)
+        holder = KeyHolder("nobody", b"", self.core.hub.unix_time() + 10)
         self.requests[2].call(1, ADD, (hash_of(key).encode(), holder), None)
         self.cluster.settle()
         self.assertEqual(self.status(key), 401)
@@ -165,7 +165,7 @@ class RefusalTests(LoginCase):
         response = self.requests[3].call(1, LIST, b"", list[tuple[bytes, KeyHolder]])
         self.cluster.settle()
         ((key_hash, holder),) = self.successResultOf(response)
-        self.assertEqual((key_hash, holder.token), (hash_of(key).encode(), ""))
+        self.assertEqual(key_hash, hash_of(key).encode())
         self.assertNotIn(TOKEN.encode(), holder.sealed_token)
 
     def test_invalid_keys_share_one_search(self):

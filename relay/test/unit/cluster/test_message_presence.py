@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 
-from relay.cluster.routing import codec, exchange
+from relay.cluster.routing import codec
 from relay.config import Config, Limits
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.errors import Unsupported
@@ -14,7 +14,7 @@ from relay.test.support.clusters.message_cases import MessageTestCase
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.centrifuge import CentrifugeNode
 from relay.test.support.fixtures.core import FakeClient
-from relay.wire import internode, kinds
+from relay.wire import kinds
 from relay.wire.handshake import Member, Members, UserPresence, read
 from relay.wire.message import Message
 
@@ -76,12 +76,6 @@ class UpdateTests(MessageTestCase):
     def test_watchers_that_did_not_ask_receive_nothing(self):
         self.cluster()
         self.assertEqual(self.change_info([self.watch(1, updates=False), self.watch(2, updates=False)]), [[], []])
-
-    def test_nodes_of_earlier_versions_receive_nothing(self):
-        features = tuple(name for name in exchange.FEATURES if name != internode.PRESENCE_UPDATES)
-        self.patch(exchange, "FEATURES", features)
-        self.cluster()
-        self.assertEqual(self.change_info([self.watch(1), self.watch(2)]), [[(kinds.UPDATED, "away")], []])
 
 
 class UserCountTests(MessageTestCase):

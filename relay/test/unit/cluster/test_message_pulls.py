@@ -261,13 +261,6 @@ class PartsTests(CallTestCase):
         self.assertEqual([self.received_by(callee) for callee in callees.values()], [[], [], [], []])
         self.assert_no_pending_calls()
 
-    def test_older_node_receives_no_streamed_calls(self) -> None:
-        self.patch(self.all.messages[1].remote_nodes, "all_support", lambda what: False)
-        self.caller.send(CALL, 7, {"progress": True}, "p")
-        self.assertEqual(self.received_by(self.caller)[0][4], "wamp.error.feature_not_supported")
-        self.assertEqual(self.received_by(self.callee), [])
-        self.assert_no_pending_calls()
-
 
 class PolicyTests(CallTestCase):
     def distribution(self, providers: dict[int, FakeClient], pulls: int = 60, **more: Any) -> list[int]:

@@ -2,7 +2,6 @@
 
 from msgspec import structs
 
-from relay.cluster.routing import exchange
 from relay.config import ChannelRule, Config, Limits
 from relay.config.auth import EVERYTHING, DeniedChannels
 from relay.core.channels import presence_matches
@@ -10,7 +9,7 @@ from relay.core.sessions.migration import pattern_presence
 from relay.test.support.clusters.message_cases import MessageTestCase
 from relay.test.support.clusters.migration import MigratingClient
 from relay.test.support.fixtures.presence import WATCHED, config, presence_events
-from relay.wire import internode, kinds
+from relay.wire import kinds
 from relay.wire.handshake import Member, Members, read
 
 GRACE_S = 8
@@ -150,14 +149,6 @@ class ReloadTests(HandoverTestCase):
         self.assertEqual(self.events(), [])
         members = read(self.ask(bob.client, kinds.PRESENCE, "room"), Members).members
         self.assertEqual([member.user for member in members].count("bob"), 1)
-
-    def test_node_of_an_earlier_version_is_sent_nothing(self):
-        self.patch(exchange, "FEATURES", tuple(set(exchange.FEATURES) - {internode.ABSENT_MEMBERS}))
-        self.start()
-        self.open_page(2)
-        self.assertEqual(len(self.listed()), 2)
-        self.all.settle(3 * GRACE_S)
-        self.assertEqual(self.events(), ["joined", "left"])
 
     def test_member_stays_if_the_new_node_has_no_room(self):
         self.start(config(GRACE_S, limits=Limits(absent_members_max=1)))
@@ -367,13 +358,5 @@ class PatternWatcherTests(MessageTestCase):
         for number in range(5):
             self.enter(f"user{number}", "room.0")
         self.patch(presence_matches, "LISTED_BYTES_MAX", 300)
-        self.migrate()
-        self.assertEqual(self.events(), [])
-
-    def test_nodes_of_earlier_versions_are_not_asked(self):
-        self.patch(exchange, "FEATURES", tuple(set(exchange.FEATURES) - {internode.MATCHING_CHANNELS}))
-        self.start()
-        self.cut()
-        self.ann.disconnect()
         self.migrate()
         self.assertEqual(self.events(), [])

@@ -21,7 +21,6 @@ from relay.test.support.clusters.migration import MigratingClient, RaceTestCase,
 from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
 from relay.wire.handshake import Member, Members, Resume, read
-from relay.wire.internode import HOLDS
 
 
 def send_resume(client, node):
@@ -453,13 +452,3 @@ class RefusalTests(RaceTestCase):
     def test_session_expires_if_the_client_does_not_return(self):
         self.all.settle(9.0)
         self.assertNotIn(self.ann.welcome.session, self.all.cores[1].hub.sessions)
-
-    def test_earlier_release_is_not_asked_to_hold_a_session(self):
-        """It would ignore ``hold_s``, and start to hand the session over to a node that is not waiting for it."""
-        self.all.settle(1.0)
-        clients = [MigratingClient(self.all, 1, user) for user in ("lee", "max", "ned")]
-        self.patch(self.all.cores[2].hub.remote_nodes, "all_support", lambda feature: feature != HOLDS)
-        *_, refused = [send_resume(client, 2) for client in clients]
-        self.assertEqual(refused.goodbye().reason, kinds.UNAVAILABLE)
-        self.all.settle(4.0)
-        self.assertNotIn(clients[-1].welcome.session, self.all.cores[1].hub.sessions)

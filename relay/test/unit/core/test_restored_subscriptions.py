@@ -423,8 +423,8 @@ class MigrationTests(RaceTestCase):
     def publish(self, body):
         self.ask(self.bob, kinds.PUBLISH, "private.1", body)
 
-    def arrive_from_old_node(self):
-        self.patch(outgoing, "dump_reasons", lambda session: None)
+    def arrive_without_approval(self):
+        self.patch(outgoing, "dump_reasons", lambda session: {})
         self.subscribe()
         self.ann.disconnect()
         self.publish(b"queued")
@@ -490,14 +490,14 @@ class MigrationTests(RaceTestCase):
         self.publish(b"after")
         self.assertEqual(self.ann.bodies(), [])
 
-    def test_session_from_an_old_node_is_rejected(self):
-        self.arrive_from_old_node()
+    def test_session_without_approval_is_rejected(self):
+        self.arrive_without_approval()
         self.answer(2, 403)
         self.assertEqual(self.resumed(self.ann.client), [True])
         self.assertEqual([message.kind for message in self.ann.read()], [kinds.UNSUBSCRIBE])
 
-    def test_session_from_an_old_node_waits_for_a_failing_hook(self):
-        self.arrive_from_old_node()
+    def test_session_without_approval_waits_for_a_failing_hook(self):
+        self.arrive_without_approval()
         self.answer(2, 500)
         self.assertEqual(self.ann.client.goodbye().reason, kinds.UNAVAILABLE)
         self.start_resume(3)

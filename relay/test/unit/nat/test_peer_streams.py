@@ -164,23 +164,3 @@ class WindowTests(StreamCase):
         self.far.by_id.clear()
         self.cluster.settle(2 * PROBE_S)
         self.assertEqual(writer.reason, "the other node has closed the stream")
-
-
-class OldPeerTests(StreamCase):
-    """Like version 0.4, the nodes do not serve the request with an offset."""
-
-    def setUp(self):
-        register = PeerRpc.register
-        self.patch(PeerRpc, "register", lambda rpc, method, *rest: method == CHUNK or register(rpc, method, *rest))
-        super().setUp()
-
-    def test_one_chunk_is_in_flight(self):
-        writer, reader = self.connect()
-        self.send_without_responses(writer)
-        self.assertEqual(len(reader.received), CHUNK_BYTES)
-
-    def test_all_data_arrives(self):
-        writer, reader = self.connect()
-        writer.stream.write(DATA)
-        self.cluster.settle()
-        self.assertTrue(reader.received == DATA)

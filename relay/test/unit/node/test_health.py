@@ -190,7 +190,7 @@ class HealthTests(SynchronousTestCase):
         self.assertFalse(problem.at_start)
 
     def test_unreachable_member_is_listed_once_it_is_back(self):
-        peers = [NodeInfo(2, 1, ())]
+        peers = [NodeInfo(2, 1)]
         startup = SimpleNamespace(is_finished=True)
         remote_nodes = SimpleNamespace(node_id=1, startup=startup, describe_peers=lambda: peers)
         self.patch(self.node[CoreService].hub, "remote_nodes", remote_nodes)
@@ -199,7 +199,7 @@ class HealthTests(SynchronousTestCase):
         health = self.node[HealthService]
 
         health.tick(10)
-        peers.append(NodeInfo(3, 2, ()))
+        peers.append(NodeInfo(3, 2))
         health.tick(30)
 
         (problem,) = health.ended_problems()

@@ -57,10 +57,6 @@ class TargetEncodingTests(SynchronousTestCase):
     def test_migrated_member(self):
         self.assert_encoding(Target.for_migrated_member(), {"what": 5, "text": "moved"}, migrated=True)
 
-    def test_operation(self):
-        target = Target.for_operation("kick", "{}", 2)
-        self.assert_encoding(target, {"what": 6, "name": "kick", "text": "{}", "node": 2}, request="{}")
-
     def test_device_claim(self):
         target = Target.for_device_claim("ann", "tv", check_only=True, instance="i")
         elements = {"what": 8, "name": "ann", "device": "tv", "user": "i", "text": "refuse"}
@@ -114,5 +110,5 @@ class TargetEncodingTests(SynchronousTestCase):
 
     def test_copies_of_a_room_event(self):
         target = Target(ROOM, "r", text="s").copied_to(6)
-        elements = {"what": 40, "name": "r", "text": "s", "node": 6, "move": "room event copies"}
-        self.assert_encoding(target, elements, session_id="s", event_copies="room event copies")
+        elements = {"what": 40, "name": "r", "text": "s", "node": 6, "move": "copies"}
+        self.assert_encoding(target, elements, session_id="s", event_copies="copies")

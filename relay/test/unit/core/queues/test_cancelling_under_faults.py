@@ -10,7 +10,6 @@ from relay import errors
 from relay.admin.dispatcher import Caller
 from relay.admin.handlers.queues import run_queue_command
 from relay.admin.handlers.router_requests import RouterRequester
-from relay.cluster.routing import exchange
 from relay.core.queues.cluster.freshness import FRESH_S
 from relay.core.queues.cluster.holders import MIGRATION_S
 from relay.core.queues.cluster.leader import PROXY_GRACE_S
@@ -24,7 +23,7 @@ from relay.interfaces.records import ACKED, RETRY, QueuePut, QueueSettlement
 from relay.test.support.clusters.elected_queues import LEASE_S, RULE, Cluster
 from relay.test.support.fixtures.queue import DelayedQueueStore
 from relay.util import monotonic_clock
-from relay.wire import internode, kinds
+from relay.wire import kinds
 from relay.wire.handshake import read
 from relay.wire.job_tracking import JobHandle, create_key, handle_digest, with_tracking
 
@@ -372,14 +371,6 @@ class RollCallTests(FaultCase):
         self.cluster.elect(2)
         self.cancel(waiting)
         self.assertGreaterEqual(self.cluster.clock.seconds() - exported_at, MIGRATION_S)
-
-    def test_node_of_an_earlier_version_is_not_asked(self):
-        self.patch(exchange, "FEATURES", tuple(set(exchange.FEATURES) - {internode.JOB_HOLDERS}))
-        self.cluster = Cluster()
-        self.patch(self.cluster.cores[3].queues.proxy.holders, "answer", lambda *arguments: None)
-        offset = self.enqueue()
-        self.cluster.elect(2)
-        self.assertEqual(self.cancel(offset), "cancelled")
 
 
 class TrackedJobTests(FaultCase):
