@@ -13,7 +13,8 @@ bodies, filters, events     body codecs; compression and checksums; the applicat
 map_keys                    limits map keys whose hashes a sender can choose
 lenient_json                repairs the invalid JSON that common serializers write
 size_limits                 the names of the limits on a message's size, for errors
-pinned_errors               the errors that released nodes and clients recognize by their text
+pinned_errors               the errors that clients recognize by their text
+error_cases                 the errors that a dialect tells apart from others with their code
 _handler_errors             prepares a handler's error for its caller
 _masked_repr                keeps credentials out of the ``repr`` of structs
 _http_hooks                 the requests and responses of HTTP hooks

@@ -28,15 +28,6 @@ The node sets the key's value to the sender's role.
 """
 PUBLISHER_INFO: Final = "centrifuge.info"
 """The metadata key under which a publication carries its publisher's info for Centrifuge clients, as JSON."""
-OTHER_POLICY: Final = "share it by the policy"
-"""A phrase in the ``Conflict`` error that is raised when a procedure's providers disagree on the sharing policy.
-
-Some client protocols have a specific error for this case. Their adapters recognize the case by this phrase.
-"""
-ALL_BUSY: Final = "all providers answer as many calls as they take at a time"
-"""A phrase in the ``LimitExceeded`` error that is raised when every provider is at its concurrency limit."""
-ALL_DECLINED: Final = "all its providers have said that they cannot answer now"
-"""A phrase in the ``NoProvider`` error that is raised when every provider has declined the call."""
 
 Frame = Any
 """An encoded message, as returned by ``Dialect.encode`` and passed to ``IPeer.send``.

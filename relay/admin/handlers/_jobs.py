@@ -26,9 +26,8 @@ from relay.admin.schema._jobs import (
 )
 from relay.admin.schema.queues import PURGE_RESULTS, MessagesChanged, OneQueue
 from relay.core.authorization import require
-from relay.errors import BadBody, NotFound, Unsupported
+from relay.errors import NotFound
 from relay.wire.job_tracking import HANDLE_REQUESTS, JobHandle, key_digest
-from relay.wire.pinned_errors import is_unknown_queue_command
 
 if TYPE_CHECKING:
     from relay.admin.dispatcher import AdminDispatcher, Caller
@@ -120,11 +119,4 @@ class JobOperations:
         return MessagesChanged(messages=result["removed"])
 
     async def _ask_leader(self, caller: Caller, queue: str, op: str, **arguments: Any) -> dict[str, Any]:
-        try:
-            return await run_queue_command(self._requester, self._queues, caller, queue, {"op": op, **arguments})
-        except BadBody as error:
-            if not is_unknown_queue_command(error):
-                raise
-            raise Unsupported(
-                f"the node that leads queue {queue} runs an earlier version of relay; finish the upgrade first"
-            ) from None
+        return await run_queue_command(self._requester, self._queues, caller, queue, {"op": op, **arguments})

@@ -25,7 +25,7 @@
     8   PEER_INFO   MessagePack ``PeerInfo``: the first record on a link.
     9   PULL        Like TARGETED, always with a ``number``: a call to a procedure, user or session.
     10  REPLY       Like EVENT: a reply to the call ``number``. If the client frame has the flag ``more``, further
-                    replies follow.
+                    replies follow. ``target`` is empty, or the case of an error (``relay.wire.error_cases``).
     11  CALL_PART   Like EVENT: the next part of a call, or its cancellation.
     12  QUEUE_REQUEST
                     Like TARGETED: a client's frame for a queue's leader, with a ``relay.wire.internode.QueueRequest``.

@@ -35,6 +35,7 @@ from relay.errors import RemoteProtocolError
 from relay.interfaces import ILocalNode
 from relay.util.node_ids import NodeId
 from relay.wire import internode, kinds
+from relay.wire.error_cases import restore_case
 from relay.wire.handshake import Members, UserPresence
 from relay.wire.internode import PresenceQuery, Target
 from relay.wire.message import Message
@@ -248,7 +249,8 @@ class InboundDispatcher:
         self._calls.call_received(peer, number, realm, target, message)
 
     def _handle_reply(self, peer: PeerNode, frame: bytes, flags: int, start: int, end: int) -> None:
-        number, _, reply, _ = self._origins.read(frame, start, end)
+        number, _, reply, error_case = self._origins.read(frame, start, end)
+        restore_case(reply, error_case)
         self._calls.reply_received(peer, number, reply)
 
     def _handle_call_part(self, peer: PeerNode, frame: bytes, flags: int, start: int, end: int) -> None:

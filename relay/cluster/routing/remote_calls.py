@@ -29,6 +29,7 @@ from relay.interfaces.links import ANY_SIZE, LinkRoute, LoadKey, NodeLink, OnRep
 from relay.util.node_ids import NodeMask
 from relay.util.request_table import RequestTable
 from relay.wire import kinds
+from relay.wire.error_cases import encode_case
 from relay.wire.internode import MessageOrigin, Target
 from relay.wire.message import Message
 
@@ -63,7 +64,7 @@ class PeerLink(NodeLink):
         """Send a reply or error for an incoming call."""
         if reply.kind != kinds.REPLY or not reply.flags & kinds.MORE:
             self.incoming.pop(number, None)
-        self._batcher.send(self.peer, message_record(NO_REALM, reply, b"", number, REPLY))
+        self._batcher.send(self.peer, message_record(NO_REALM, reply, encode_case(reply), number, REPLY))
 
     def send_counts(self, counts: list[tuple[int, int, int]], are_events: bool) -> None:
         """Acknowledge pushes or events that the peer sent.

@@ -20,7 +20,7 @@ from twisted.logger import Logger
 
 from relay.core.channels.last_values import ChannelKey, record_of
 from relay.core.channels.replicated_last_values import VALUES_PER_ITERATION, ReplicatedLastValues
-from relay.errors import RelayError, Unavailable, Unsupported
+from relay.errors import RelayError, Unavailable
 from relay.interfaces.records import LastValue
 from relay.util.bounded_table import BoundedTable
 from relay.util.coroutines import start_coroutine
@@ -56,10 +56,10 @@ class TablePart:
     """Keeps the last values of the channels that ``covers`` selects complete.
 
     Args:
-        read: Returns all their values. It is repeated if it raises ``RelayError``, unless that is ``Unsupported``.
+        read: Returns all their values. It is repeated if it raises ``RelayError``.
 
     Attributes:
-        has_loaded: Whether a first copy has been adopted, or has turned out to be unsupported.
+        has_loaded: Whether a first copy has been adopted.
     """
 
     def __init__(
@@ -73,13 +73,11 @@ class TablePart:
         self._read = read
         self._is_outdated = True
         self._is_copying = False
-        self._unsupported_reason = ""
         self._pause: Deferred[None] | None = None
 
     def invalidate(self) -> None:
         """Note that changes may have been missed, and fetch a new copy."""
         self._is_outdated = True
-        self._unsupported_reason = ""
         if not self._is_copying:
             self._is_copying = True
             copying = start_coroutine(self._copy_until_current())
@@ -88,8 +86,6 @@ class TablePart:
 
     def check(self) -> None:
         """Raise ``RelayError`` unless the part is complete."""
-        if self._unsupported_reason:
-            raise Unsupported(self._unsupported_reason)
         if self._is_outdated or self._is_copying:
             raise Unavailable("this node is still fetching last values")
 
@@ -100,8 +96,6 @@ class TablePart:
             self._is_outdated = False
             try:
                 await self._copy()
-            except Unsupported as error:
-                self._unsupported_reason = "" if self._is_outdated else str(error)
             except RelayError:
                 # The node reports the outage that is behind this.
                 if not self._is_outdated:

@@ -28,7 +28,6 @@ from relay.interfaces.records import REMOVED, REVIVED, QueueItem, QueueSettlemen
 from relay.wire import kinds
 from relay.wire.handshake import read, write
 from relay.wire.message import Message
-from relay.wire.pinned_errors import UNKNOWN_QUEUE_COMMAND
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -85,7 +84,7 @@ class QueueAdmin:
 
         op = self._ops.get(command.op)
         if op is None:
-            raise errors.BadBody(f"{UNKNOWN_QUEUE_COMMAND} {', '.join(self._ops)}")
+            raise errors.BadBody(f"op must be one of {', '.join(self._ops)}")
         if command.limit < 1 or command.after < 0 or any(offset < 1 for offset in command.offsets):
             raise errors.BadBody("limit and offsets must be 1 or more, after 0 or more")
         if max((command.after, *command.offsets)) > NUMBER_MAX:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from relay import errors
 from relay.wire import kinds
-from relay.wire.contracts import OTHER_POLICY
+from relay.wire.error_cases import PolicyConflict
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -173,4 +173,4 @@ def check_policy(name: str, current: str, requested: str, *, may_be_same_user: b
         remedy = _DEVICE_REMEDY if may_be_same_user else ""
         raise errors.Conflict(f"{name} has a provider, whose policy `single` admits no other{remedy}")
     if current and current != requested:
-        raise errors.Conflict(f"{name} has providers that {OTHER_POLICY} {current}")
+        raise PolicyConflict(f"{name} has providers that share it by the policy {current}")

@@ -48,7 +48,7 @@ from relay.core.sessions.pending_joins import PendingJoin
 from relay.core.sessions.rights import notify_revoked
 from relay.interfaces import ILocalProvider
 from relay.wire import kinds, names
-from relay.wire.contracts import ALL_BUSY, ALL_DECLINED
+from relay.wire.error_cases import AllProvidersBusy, AllProvidersDeclined
 from relay.wire.handshake import RegisterOptions, read
 from relay.wire.message import Fields, Message
 
@@ -94,7 +94,8 @@ def _try_next_provider(
         if remote.try_remote_call(caller, message, request.name, remaining_s, pending.tried_mask, include_local=False):
             pending.finish()
             return
-    pending.refuse(errors.NoProvider(f"procedure {request.name}: {ALL_DECLINED}"))
+    text = f"procedure {request.name}: all its providers have said that they cannot answer now"
+    pending.refuse(AllProvidersDeclined(text))
 
 
 class ProcedureRouter:
@@ -194,7 +195,8 @@ class ProcedureRouter:
     def _no_provider_error(self, realm: Realm, name: str, message: Message) -> errors.RelayError:
         """Return the error for a call that no provider can take, because all are busy or because there is none."""
         if kinds.PROVIDER not in (message.fields or ()) and self.summarize_providers(realm, name, message) is not None:
-            return errors.LimitExceeded(f"procedure {name}: {ALL_BUSY}", temporary=True)
+            text = f"procedure {name}: all providers answer as many calls as they take at a time"
+            return AllProvidersBusy(text, temporary=True)
         label = "" if message.get(kinds.LABEL) is None else f" with the label {message.get(kinds.LABEL)}"
         return errors.NoProvider(f"no provider{label} is registered for procedure {name}")
 

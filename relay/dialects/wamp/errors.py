@@ -16,7 +16,7 @@ from relay import errors
 from relay.dialects.payloads import require_json
 from relay.dialects.wamp.payload import NOTHING, Parts, to_json_value
 from relay.dialects.wamp.uris import is_uri
-from relay.wire import kinds, pinned_errors
+from relay.wire import error_cases, kinds
 from relay.wire.message import Message
 
 ERROR: Final = "wamp.error."
@@ -57,6 +57,11 @@ ESCAPING_HINT: Final = (
     "; this listener turns each % of a URI into %25, so to use a name with %2E, set its wamp.uris to verbatim"
 )
 _ESCAPE: Final = re.compile("%2[5AE]")
+_URI_BY_CASE: Final = {
+    error_cases.CASE_NUMBERS[error_cases.PolicyConflict]: OTHER_POLICY,
+    error_cases.CASE_NUMBERS[error_cases.AllProvidersBusy]: ALL_BUSY,
+    error_cases.CASE_NUMBERS[error_cases.AllProvidersDeclined]: NO_AVAILABLE_CALLEE,
+}
 
 
 class LoginRefused(errors.Unauthenticated):
@@ -144,13 +149,7 @@ def unpack(message: Message, escapes_uris: bool = False) -> tuple[str, Parts]:
                 kwargs = bytes(detail.kwargs)
                 return detail.error, (b"" if args in NOTHING else args, b"" if kwargs in NOTHING else kwargs)
 
-    uri = uri_for(code)
-    if pinned_errors.is_policy_conflict(code, text):
-        uri = OTHER_POLICY
-    elif pinned_errors.are_all_providers_busy(code, text):
-        uri = ALL_BUSY
-    elif pinned_errors.have_all_providers_declined(code, text):
-        uri = NO_AVAILABLE_CALLEE
+    uri = _URI_BY_CASE.get(message.get(kinds.ERROR_CASE)) or uri_for(code)
     if escapes_uris and code in (errors.Denied.code, errors.NoProvider.code) and _ESCAPE.search(text):
         text += ESCAPING_HINT
 

@@ -22,7 +22,6 @@ from relay.wire import kinds
 from relay.wire.handshake import read
 from relay.wire.job_tracking import WAIT_S_MAX, JobHandle, handle_digest
 from relay.wire.message import Message
-from relay.wire.pinned_errors import is_unknown_queue_command
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -82,7 +81,6 @@ class HandleRequests:
         realm = session.realm.name
         client, user = owners_of(session)
         may_wait = self._forwarder.counts.load_of(client, user) < WAITING_LOAD_MAX
-        # An earlier version has neither of these commands, so it cannot run one without checking the handle.
         command = JobCommand(
             op="status" if request.op == "status" else "cancel_tracked",
             offset=handle.offset,
@@ -94,7 +92,7 @@ class HandleRequests:
         try:
             reply = await self._forwarder.ask_leader(client, user, realm, handle.queue, command)
         except errors.RelayError as error:
-            self._hub.send_error(session, message, _explain(error, handle.queue))
+            self._hub.send_error(session, message, error)
             return
 
         epoch = reply.get(kinds.EPOCH)
@@ -103,12 +101,3 @@ class HandleRequests:
             self._parking.jobs.remember(realm, handle, job, LogPosition(epoch, reply.get(kinds.OFFSET, 0)))
         if message.seq:
             session.send(Message(kinds.REPLY, body=reply.body, codec=reply.codec, seq=message.seq))
-
-
-def _explain(error: errors.RelayError, queue: str) -> errors.RelayError:
-    """Return the error that a follower gets for one of the leader."""
-    if is_unknown_queue_command(error):
-        return errors.Unavailable(
-            f"the node that leads queue {queue} runs a version of relay before 0.7; finish the upgrade first"
-        )
-    return error

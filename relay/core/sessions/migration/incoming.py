@@ -165,6 +165,8 @@ class IncomingMigration:
                 self.fail(errors.Unavailable(str(error), temporary=False))
         else:
             self._origin.lost = True
+            if reply.seq == messages.CHALLENGE:
+                self.fail(messages.Challenged(messages.read(reply, float)))
 
     def _on_initial_state(self, reply: Message) -> None:
         """Handle the session's initial state from the old node.

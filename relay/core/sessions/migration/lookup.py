@@ -35,7 +35,7 @@ from relay.core.sessions.migration.incoming import IncomingMigration
 from relay.core.sessions.migration.outgoing import POLL_S
 from relay.core.sessions.migration.pacing import TARGET_S
 from relay.util.node_ids import NodeMask
-from relay.wire import kinds, pinned_errors
+from relay.wire import kinds
 from relay.wire.internode import SESSION, TAKE, Target
 from relay.wire.message import Message
 
@@ -365,10 +365,10 @@ class SessionLookup:
                 ms=self._waited_s() * 1000,
             )
             self._on_found(session)
-        elif pinned_errors.is_session_overtaken(error):
+        elif isinstance(error, errors.Gone):
             self._reject_stale_hello()
-        elif (challenge := pinned_errors.parse_challenge(error)) is not None:
-            self._challenges[self._node] = challenge
+        elif isinstance(error, messages.Challenged):
+            self._challenges[self._node] = error.time_s
             self._request_session()
         else:
             self._read_table(lambda: self._retry_if_possible(error))
@@ -377,7 +377,7 @@ class SessionLookup:
         if (error is not None and error.temporary) or self.locate() not in (0, self._node):
             self._excluded_mask = 0
             self._migrations.hub.wheel.call_later(POLL_S, self.proceed)
-        elif pinned_errors.is_session_not_here(error) and not self._excluded_mask:
+        elif isinstance(error, errors.NotFound) and not self._excluded_mask:
             self._excluded_mask = self._node  # that node may have restarted while taking the session
             self.proceed()
         else:
@@ -402,4 +402,4 @@ class SessionLookup:
         if self._connection is None:
             self._done(None)
         elif self._connection.state == AUTHENTICATING:
-            self._connection.refuse(errors.Unavailable(pinned_errors.SESSION_OVERTAKEN))
+            self._connection.refuse(errors.Unavailable(messages.OVERTAKEN))

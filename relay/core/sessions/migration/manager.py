@@ -39,7 +39,6 @@ from relay.wire import internode, kinds
 from relay.wire.internode import DeliveryTally, Target
 from relay.wire.message import Message
 from relay.wire.names import is_pattern
-from relay.wire.pinned_errors import SESSION_NOT_HERE, SESSION_OVERTAKEN, format_challenge
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -187,7 +186,7 @@ class MigrationManager:
         session = self.find_local(request)
         if session is None:
             moved = request.session in self.departed
-            raise errors.NoReceiver(SESSION_NOT_HERE, temporary=moved)
+            raise errors.NotFound("the session is not here", temporary=moved)
 
         was_offered = self._handing_over is not None and session.id in self._handing_over.offered
         is_trusted = request.device is not None or (was_offered and not request.secret)
@@ -197,7 +196,11 @@ class MigrationManager:
             if isinstance(session.resume_timer, ResumeWindow):
                 session.resume_timer.hold(request.hold_s)
             raise errors.Unavailable("the session waits here for its client")
-        self._check_not_stale(session, request)
+        connection = self.sessions.connections.get(session)
+        self._check_not_stale(session, request, is_connected=connection is not None)
+        if connection is not None and not is_confirmed(request, connection):
+            reply(Message(kinds.REPLY, body=msgspec.json.encode(self.hub.clock.seconds()), seq=messages.CHALLENGE))
+            return lambda: None
 
         if request.given_up:
             self.sessions.close(session, kinds.REPLACED, "it could not move; a new session replaces it")
@@ -216,18 +219,12 @@ class MigrationManager:
         migration = OutgoingMigration(self, session, node, request, reply)
         return migration.stop
 
-    def _check_not_stale(self, session: Session, request: messages.TakeoverRequest) -> None:
-        """Raise ``RelayError`` if the client may have reconnected since it caused ``request``."""
+    def _check_not_stale(self, session: Session, request: messages.TakeoverRequest, *, is_connected: bool) -> None:
+        """Raise ``Gone`` if the client may have reconnected since it caused ``request``."""
         if self.resumes.is_overtaken(session, request.waited_s) or session.has_acked_beyond(request.received):
-            raise errors.Conflict(SESSION_OVERTAKEN)
-
-        connection = self.sessions.connections.get(session)
-        if connection is None:
-            return
-        if request.given_up:
-            raise errors.Conflict(SESSION_OVERTAKEN)  # the request may have been delayed, and is never repeated
-        if not is_confirmed(request, connection):
-            raise errors.Unavailable(format_challenge(self.hub.clock.seconds()))
+            raise errors.Gone(messages.OVERTAKEN)
+        if is_connected and request.given_up:
+            raise errors.Gone(messages.OVERTAKEN)  # the request may have been delayed, and is never repeated
 
     def can_migrate(self, session: Session) -> bool:
         """Return whether a session can migrate. It cannot if it consumes a queue that exists only on this node."""

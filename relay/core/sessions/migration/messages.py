@@ -6,6 +6,7 @@ They are encoded as JSON, like stored subscription options.
 from __future__ import annotations
 
 import math
+import struct
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
@@ -15,9 +16,11 @@ from relay.core.queues.migration import ConsumerRecord
 from relay.core.sessions.grant_records import GrantRecord
 from relay.core.sessions.identity_record import IdentityRecord
 from relay.core.sessions.stale_messages import PLACEHOLDER, with_remaining_ttl
+from relay.errors import Unavailable
 from relay.wire import kinds
 from relay.wire._masked_repr import masked_repr
 from relay.wire.binary import decode_frame, encode_frame
+from relay.wire.error_cases import encode_case, restore_case
 from relay.wire.handshake import Members, SubscribeOptions
 from relay.wire.message import Message
 
@@ -29,7 +32,8 @@ EXACT_S: Final = 2.0
 After this time, the migration proceeds anyway. The client may then miss events, and can detect the gap from the
 offsets. Such a gap is better than losing the session.
 """
-LENGTH_BYTES: Final = 4
+_HEADER: Final = struct.Struct(">I2p")
+"""Precedes each frame in a chunk with its length, and the result of ``encode_case``."""
 
 ENTER: Final = 1
 BUFFER: Final = 2
@@ -37,16 +41,30 @@ LEFT: Final = 3
 LATE: Final = 4
 CLOSE: Final = 5
 CLEAR: Final = 6
+CHALLENGE: Final = 7
 """The migration steps, sent as the ``seq`` of the replies to a takeover request.
 
-    ENTER   the initial state
-    BUFFER  a chunk of the resume buffer
-    LEFT    the final state
-    LATE    a message that arrived after the session left
-    CLOSE   a request to close the session
-    CLEAR   every node has received the session's earlier messages, unless the body is ``UNCONFIRMED``
+    ENTER      the initial state
+    BUFFER     a chunk of the resume buffer
+    LEFT       the final state
+    LATE       a message that arrived after the session left
+    CLOSE      a request to close the session
+    CLEAR      every node has received the session's earlier messages, unless the body is ``UNCONFIRMED``
+    CHALLENGE  the only reply if the request must be repeated with the time in the body (see ``lookup``)
+
+Two refusals have a code of their own: ``NotFound`` if the node does not have the session, and ``Gone`` if the request
+is stale, because the session has been resumed since.
 """
 UNCONFIRMED: Final = b"?"
+OVERTAKEN: Final = "the session has gone on over a later connection"
+
+
+class Challenged(Unavailable):
+    """The old node has sent a ``CHALLENGE`` at ``time_s`` on its clock."""
+
+    def __init__(self, time_s: float) -> None:
+        super().__init__("the session is connected; confirm that its client is still waiting")
+        self.time_s = time_s
 
 
 class TakeoverRequest(msgspec.Struct, frozen=True):
@@ -243,7 +261,7 @@ def pack(messages: Iterable[Message], now_s: float) -> Iterator[bytes]:
     chunk = bytearray()
     for message in messages:
         frame = b"" if message is PLACEHOLDER else encode_frame(with_remaining_ttl(message, now_s))
-        chunk += len(frame).to_bytes(LENGTH_BYTES) + frame
+        chunk += _HEADER.pack(len(frame), encode_case(message)) + frame
         if len(chunk) >= CHUNK_BYTES:
             yield bytes(chunk)
             chunk.clear()
@@ -255,9 +273,11 @@ def unpack(chunk: bytes, now_s: float) -> Iterator[Message]:
     """Decode a chunk produced by ``pack``, converting TTLs back to local expiry times."""
     end = 0
     while end < len(chunk):
-        start = end + LENGTH_BYTES
-        end = start + int.from_bytes(chunk[end:start])
-        message = decode_frame(chunk, start, end) if end > start else PLACEHOLDER
+        length, error_case = _HEADER.unpack_from(chunk, end)
+        start = end + _HEADER.size
+        end = start + length
+        message = decode_frame(chunk, start, end) if length else PLACEHOLDER
+        restore_case(message, error_case)
         if message.fields is not None and kinds.TTL_MS in message.fields and message.kind != kinds.PULL:
             message.fields[kinds.WORTH_UNTIL] = now_s + message.fields[kinds.TTL_MS] / 1000
         yield message

@@ -206,10 +206,6 @@ class CancelTests(JobCase):
             answer = client.reply_to(client.send(kinds.QUEUE_KIND, "jobs", {"op": op, "offset": offset}))
             self.assertEqual(answer.get(kinds.ERROR_CODE), errors.BadBody.code, op)
 
-    def test_leader_of_an_earlier_version_is_named_as_the_cause(self):
-        self.patch(self.core.queues.admin._jobs, "handles", lambda op: False)
-        self.assertIn("finish the upgrade", str(self.failure_of(errors.Unsupported, "queue.cancel", offset=1)))
-
 
 class WithdrawTests(JobCase):
     def withdraw(self, offset, cancel_key):

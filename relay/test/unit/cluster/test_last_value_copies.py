@@ -11,7 +11,7 @@ from relay.core.channels import last_value_completeness, last_value_copies
 from relay.core.channels.last_value_completeness import CATCH_UP_WAIT_S
 from relay.core.channels.last_value_copies import PAGE_WAIT_S, RETRY_S_MIN, TablePages, TablePart, read_pages
 from relay.core.channels.replicated_last_values import QUIET_MS, ReplicatedLastValues, WorkerLastValues
-from relay.errors import Unavailable, Unsupported
+from relay.errors import Unavailable
 from relay.interfaces.records import LastValue, Publication
 from relay.test.support.fixtures.last_values import (
     FakeLastValueStore,
@@ -199,13 +199,6 @@ class CopyTests(TableCase):
         self.core.pass_time(RETRY_S_MIN + 0.2)
         self.reads.pop().callback([])
         self.part.check()
-
-    def test_unsupported_read_is_not_repeated(self):
-        self.begin_copy()
-        self.reads.pop().errback(Unsupported("an earlier version"))
-        self.core.pass_time(10)
-        self.assertEqual(self.reads, [])
-        self.assertRaises(Unsupported, self.part.check)
 
 
 class WorkerCopyTests(TableCase):

@@ -439,11 +439,6 @@ class TrackedJobTests(FaultCase):
         slow_store.restore()  # The takeover's reads stay unanswered, but those of the request succeed.
         self.assertEqual(self.ask(handle, node=2)["state"], "running")
 
-    def test_leader_of_an_earlier_version_is_unavailable(self):
-        handle = self.enqueue_tracked()
-        self.patch(self.cluster.cores[1].queues.admin._jobs, "handles", lambda op: False)
-        self.assertEqual(self.ask(handle), "unavailable")
-
     def test_replaced_leader_does_not_answer_a_cancellation_with_gone(self):
         self.cluster.elect(2, unaware=[1])
         self.assertEqual(self.ask(self.enqueue_tracked(), "cancel", node=1), "unavailable")

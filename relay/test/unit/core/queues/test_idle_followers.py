@@ -460,15 +460,6 @@ class LeaderTests(SiteCase):
         self.site.run(AT_ONCE_S)
         self.assertEqual(follower.seen, ["waiting", "running"])
 
-    def test_new_leader_of_an_earlier_version(self):
-        self.site.follow_idle_jobs(1)
-        older = self.cluster.cores[2].queues
-        self.patch(older.admin._jobs, "handles", lambda op: op == "status")
-        self.patch(older.registry.followers, "mark_idle", lambda *arguments: None)
-        self.cluster.elect(2)
-        self.site.consume().run(AT_ONCE_S)
-        self.assertEqual(self.site.histories(), {("waiting", "running")})
-
     def test_late_claim(self):
         self.site.enqueue().consume()
         self.cluster.elect(2, unaware=[3, 1])
