@@ -609,7 +609,8 @@ class SignalingService:
                 result.errback(error_of(reply))
 
         request = msgspec.structs.replace(message, kind=kinds.PULL)
-        cancel = remote_nodes.send_call(node_mask, realm, Target.for_signaling(session), request, None, on_reply)
+        target = Target(internode.DIRECT, session_id=session)
+        cancel = remote_nodes.send_call(node_mask, realm, target, request, None, on_reply)
         return result
 
 

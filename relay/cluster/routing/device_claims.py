@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator
 from relay import errors
 from relay.util.node_ids import NodeId
 from relay.util.timer_wheel import TimerCall, TimerWheel
+from relay.wire import internode
 from relay.wire.internode import DeliveryTally, Target
 
 Device = tuple[str, str, str]
@@ -106,7 +107,7 @@ class DeviceClaims:
         claim = DeviceClaim(instance, lambda: done(finish))
         self._pending_claims.setdefault(device, {})[claim] = None
         realm, user, device_id = device
-        target = Target.for_device_claim(user, device_id, check_only=refuse, instance=instance)
+        target = Target(internode.DEVICE, user, device_id, check_only=refuse, instance=instance)
 
         def answered(tally: DeliveryTally) -> None:
             is_connected_elsewhere = refuse and tally.reached > 0

@@ -172,7 +172,7 @@ class InboundDispatcher:
                 target = _TARGET.decode(packed)
             except msgspec.DecodeError as error:
                 raise RemoteProtocolError(f"a target that cannot be read: {error}") from None
-            if target.move or target.text:
+            if target.journal_entry or target.session_id or target.move or target.age or target.credential:
                 return target  # used only once, so not worth caching
             if len(self._targets) >= codec.CACHED_ORIGINS_MAX:
                 self._targets.clear()
@@ -319,7 +319,7 @@ def _repeated_claim_record(claims: DeviceClaims, realm: str, device: Target, mes
     A claim says that the device is connecting to this node (see ``device_claims``).
     """
     instance = claims.instance_of((realm, device.name, device.device or ""))
-    claim = Target.for_repeated_claim(device.name, device.device, instance)
+    claim = Target(internode.DEVICE, device.name, device.device, instance=instance, repeated=True)
     return message_record(realm.encode(), message, encode(claim))
 
 

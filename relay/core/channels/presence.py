@@ -41,7 +41,7 @@ from relay.core.channels.user_presence import UserPresenceTracker
 from relay.core.internode.outbound import reports_shared_events
 from relay.core.lifecycle_events import LifecycleEvent, with_current_trace
 from relay.core.sessions.pacing import when_ready
-from relay.wire import kinds
+from relay.wire import internode, kinds
 from relay.wire.handshake import Member, Members, PresenceOptions, read, write
 from relay.wire.internode import MEMBERS, WATCHERS, PresenceQuery, Target
 from relay.wire.message import Message, Sender
@@ -61,7 +61,7 @@ CACHED_MEMBERS_MIN = 50
 MEMBER_OVERHEAD_BYTES = 100
 NO_PRESENCE_RULE = ChannelRule(pattern="**", presence=False)
 """The rule for relay's built-in ``$`` channels, which have no presence."""
-MOVED: Final = Target.for_migrated_member()
+MOVED: Final = Target(internode.WATCHERS, migrated=True)
 
 
 class _MembersQuery(NamedTuple):

@@ -135,7 +135,7 @@ class AbsenceHandover:
 
         event = write(kinds.JOINED, absence.member, 0, absence.channel)
         event.sender = absence.sender
-        target = Target.for_absent_member(remaining_ms, node)
+        target = Target(internode.ABSENT_MEMBER, node=node, grace_ms=remaining_ms)
         answered: Deferred[DeliveryTally] = Deferred()
         if not self._peers.send_message(absence.sender.realm, target, event, None, answered.callback):
             answered.callback(DeliveryTally())

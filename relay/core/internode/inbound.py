@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
@@ -64,10 +65,10 @@ The local connection counts as newer only if it opened more than this many secon
 """
 SESSION_TARGETS: Final = frozenset((internode.USER, internode.SESSION, internode.ALL))
 """Kinds of target that address sessions directly."""
-NEXT_HOPS: Final = {"": "passed once", "passed once": "passed twice", "passed twice": "passed"}
-"""Maps the ``Target.hops`` of a message to its value after one more hop.
+HOPS_MAX: Final = 3
+"""The limit for ``Target.hops``.
 
-A message is forwarded when its receiver has just migrated. The limit of three hops prevents nodes with stale
+A message is forwarded when its receiver has just migrated. The limit prevents nodes with stale
 directories from forwarding it forever.
 """
 
@@ -271,8 +272,7 @@ class LocalNode:
                 self._check_copy(session, target)
                 return 0, 0
             is_in_use = _is_in_use(session)
-            only_one_is_in_use = target.connected is not None and target.connected != is_in_use
-            keep_existing = is_in_use if only_one_is_in_use else age_of(session) > target.age
+            keep_existing = is_in_use if is_in_use != target.connected else age_of(session) > target.age
         elif target.check_only:
             return (1, 1) if session.peer is not None else (0, 0)
         else:
@@ -283,8 +283,13 @@ class LocalNode:
         if keep_existing:
             # The remote session must close. Its node may not know that there was a partition.
             instance = "" if connection is None else connection.instance
-            local_claim = Target.for_older_session(
-                target.name, target.device, age_of(session), connected=_is_in_use(session), instance=instance
+            local_claim = Target(
+                internode.OLDER,
+                target.name,
+                target.device,
+                age=age_of(session),
+                connected=_is_in_use(session),
+                instance=instance,
             )
             self.migrations.remote_nodes.send_message(local_realm.name, local_claim, Message(0), None, None)
             return 0, 0
@@ -300,7 +305,7 @@ class LocalNode:
             return  # It is migrating, and makes a claim of its own when it has arrived.
         replicated.check_ownership(session)
         if target.age == POSSIBLE_COPY:
-            reply = Target.for_older_session(target.name, target.device, POSSIBLE_COPY_REPLY, connected=False)
+            reply = Target(internode.OLDER, target.name, target.device, age=POSSIBLE_COPY_REPLY)
             self.migrations.remote_nodes.send_message(session.realm.name, reply, Message(0), None, None)
 
     def _push_procedure(self, realm: str, target: Target, message: Message) -> Outcome:
@@ -325,7 +330,7 @@ class LocalNode:
         Returns:
             A Deferred for the number of sessions reached, or None if there is no node or the hop limit is reached.
         """
-        if not node_mask or target.hops not in NEXT_HOPS:
+        if not node_mask or target.hops >= HOPS_MAX:
             return None
         reached: Deferred[int] = Deferred()
 
@@ -337,7 +342,7 @@ class LocalNode:
             else:
                 reached.callback(tally.reached)
 
-        next_target = target.forwarded_to(node_mask, NEXT_HOPS[target.hops])
+        next_target = msgspec.structs.replace(target, node=node_mask, hops=target.hops + 1)
         return (
             reached if self.migrations.remote_nodes.send_message(realm, next_target, message, None, counted) else None
         )

@@ -61,7 +61,7 @@ def push_or_store(hub: Hub, queues: Queues, session: Session, message: Message) 
     target = target_of(session, message, "push")
     if not addressed and kinds.LEVEL not in fields:
         # One process has all of the user's sessions (see ``look_up_level``), so it can tell whether the user is away.
-        target = target.only_if_connected()
+        target = msgspec.structs.replace(target, needs_connection=True)
     finish = reply if is_handled else store_if_missed
     done = finish if message.seq or not is_handled else None
     count = not is_handled or needs_counts(session, message, target)

@@ -166,7 +166,7 @@ class RoomGateway:
         session = self._hub.sessions.get(session_id)
         if session is None or session.realm.name != realm or room in self._barred.get(session, ()):
             if action == messages.HEARTBEAT:
-                reply_target = Target(ROOM, room, text=session_id, node=node)
+                reply_target = Target(ROOM, room, session_id=session_id, node=node)
                 self._nodes.send(node, realm, reply_target, Message(kinds.PUSH, messages.AWAY))
             return
 

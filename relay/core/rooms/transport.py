@@ -81,7 +81,8 @@ class RoomTransport:
 
     def to_room(self, node: NodeMask, session: Session, room: str, message: Message) -> None:
         """Send a message from ``session`` to a room on ``node``."""
-        self.send(node, session.realm.name, Target(internode.ROOM, room, text=session.id, node=node), message, session)
+        target = Target(internode.ROOM, room, session_id=session.id, node=node)
+        self.send(node, session.realm.name, target, message, session)
 
     def to_session(self, realm: str, room: str, session: str, message: Message) -> bool:
         """Send a message from a room to ``session``, through the room gateway on the node that has the session.
@@ -98,7 +99,7 @@ class RoomTransport:
         if node == LOCAL:
             return False
 
-        target = Target(internode.ROOM, room, text=session, node=node)
+        target = Target(internode.ROOM, room, session_id=session, node=node)
         if message.name == rooms.EVENT:
             target = self._include_other_hosts(realm, target)
         self.send(target.node, realm, target, message)
@@ -113,7 +114,7 @@ class RoomTransport:
         while other_node := remote_nodes.find_known(realm, session_target, excluded=node_mask):
             node_mask |= other_node
 
-        return target if node_mask == target.node else target.copied_to(node_mask)
+        return msgspec.structs.replace(target, node=node_mask, event_copies=node_mask != target.node)
 
     def send(self, node: NodeMask, realm: str, target: Target, message: Message, sender: Session | None = None) -> None:
         """Send a one-way message to ``node``. It is lost if the link fails."""

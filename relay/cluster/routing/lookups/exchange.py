@@ -26,6 +26,7 @@ from relay.cluster.routing.peers import REPLACED_MAX, PeerNode
 from relay.core.internode.lookups import SharedNameTable
 from relay.util.node_ids import NodeId
 from relay.util.timer_wheel import TimerWheel
+from relay.wire import internode
 from relay.wire.internode import Target
 
 
@@ -128,7 +129,7 @@ class LookupExchange(MessageExchange):
             self._unchecked_devices = None
             return
         for realm, user, device, age, connected in devices:
-            target = Target.for_older_session(user, device, age, connected=connected)
+            target = Target(internode.OLDER, user, device, age=age, connected=connected)
             self.remote_nodes.send_message(realm, target, EMPTY_MESSAGE, sender=None, done=None)
         self.rounds.when_finished(lambda: self._clock.callLater(0, self._check_next_devices))
 

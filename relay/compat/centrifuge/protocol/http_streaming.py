@@ -25,7 +25,7 @@ from relay.compat.centrifuge.protocol.pushes import JsonPush
 from relay.dialects.base import ListenerSettings, SharedEncoding
 from relay.dialects.http_streaming import HttpStreamProtocol
 from relay.errors import RemoteProtocolError
-from relay.wire import kinds
+from relay.wire import internode, kinds
 from relay.wire.handshake import Welcome, read
 from relay.wire.internode import Target
 from relay.wire.message import Message
@@ -41,7 +41,7 @@ def parse_session_address(address: str) -> tuple[str, Target]:
     """Parse a client's session address. Return the realm, and a ``Target`` that routes commands to the session."""
     secret, _, location = address.partition(SEPARATOR)
     session, _, realm = location.partition(SEPARATOR)
-    return realm, Target.for_commands(session, secret)
+    return realm, Target(internode.COMMANDS, session, credential=secret)
 
 
 class HttpStreamCentrifuge(CentrifugeProtocol, HttpStreamProtocol):

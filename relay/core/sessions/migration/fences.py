@@ -37,7 +37,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from relay.util.node_ids import NodeMask
 from relay.wire import kinds
-from relay.wire.internode import OFFER, DeliveryTally, Target
+from relay.wire.internode import OFFER, OWNER, DeliveryTally, Target
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -119,7 +119,7 @@ class MigrationFences:
 
     def _send(self, session: Session, nodes_mask: NodeMask) -> None:
         if nodes_mask:
-            target = Target.for_owner(session.id, self.announcement_numbers[session], nodes_mask)
+            target = Target(OWNER, session.id, node=nodes_mask, announcement=self.announcement_numbers[session])
             self._migrations.remote_nodes.send_message("-", target, Message(0), None, None)
 
     def record_owner(self, session: str, node: NodeMask, number: int) -> None:

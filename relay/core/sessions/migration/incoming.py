@@ -45,7 +45,7 @@ from relay.dialects.registry import SPECS_BY_NAME
 from relay.util.node_ids import NodeMask
 from relay.wire import kinds
 from relay.wire.handshake import RegisterOptions
-from relay.wire.internode import TAKE, Target
+from relay.wire.internode import MARK, MARKED, OLDER, TAKE, Target
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -211,7 +211,7 @@ class IncomingMigration:
         self._send_marker(session, presence.NOT_YET if self.name else presence.describe_links(self._migrations))
 
         def prepared() -> None:
-            self._marker_request = Target.for_mark(session.id, f"{initial_state.node}-", self.name)
+            self._marker_request = Target(MARK, session.id, move=self.name, origin_prefix=f"{initial_state.node}-")
             self._remote_nodes.when_announced(on_announced)
 
         def on_announced() -> None:
@@ -225,7 +225,7 @@ class IncomingMigration:
 
     def _send_marker(self, session: Session, text: str) -> None:
         """Send a marker to the old node. See ``OutgoingMigration.on_marker`` for ``text``."""
-        marked = Target.for_marked(session.id, text, self._old_node_mask, self.name)
+        marked = Target(MARKED, session.id, node=self._old_node_mask, move=self.name, linked_nodes=text)
         self._remote_nodes.send_message("-", marked, EMPTY_MESSAGE, None, None)
 
     def _request_markers(self) -> None:
@@ -377,9 +377,9 @@ class IncomingMigration:
         if session.device:
             # The device may have started another session meanwhile, on a node that could not be notified.
             if is_replicated(session):
-                older = Target.for_older_session(session.user, session.device, POSSIBLE_COPY, connected=False)
+                older = Target(OLDER, session.user, session.device, age=POSSIBLE_COPY)
             else:
-                older = Target.for_older_session(session.user, session.device, age_of(session), connected=True)
+                older = Target(OLDER, session.user, session.device, age=age_of(session), connected=True)
             self._remote_nodes.send_message(session.realm.name, older, EMPTY_MESSAGE, None, None)
         presence.send_changes(self._migrations, session, known_members)
 
