@@ -58,7 +58,7 @@ class SubjectFinder:
 
         peers = requests.peers()
         if not remote_nodes.startup.is_finished or len(peers) < len(remote_nodes.describe_peers()):
-            raise Unavailable("a node was lost only recently, is not linked yet, or runs an earlier version")
+            raise Unavailable("a node was lost only recently, or is not linked yet")
         if remote_nodes.is_partitioned():
             raise Unavailable("a running node cannot be reached")
         absent -= await self._ask_listed_hosts(list(absent), remote_nodes, requests)

@@ -264,7 +264,7 @@ class _RuleWithExceptions(Rule):
         self.all = False
         self.none = self.none and not user_channels
         self._denied = tuple(own_pattern(pattern, user) for pattern in denied)
-        # An expanded placeholder only restricts, so that no token from before version 1.0 gains a channel.
+        # An expanded placeholder only restricts, so that no token gains a channel by it.
         self._granted_user_channels = user_channels
         self._user_channels = _with_expansions(user_channels, user, rooms)
         self._escaped_user = user_segment(user) if user else None
@@ -486,8 +486,7 @@ def permissions_for(permit: Permit, user: str) -> Permissions:
 def backend_permissions(permit: Permit, user: str) -> Permissions:
     """Compile ``permit`` for a session that never has a budget, such as that of an API key.
 
-    The C fast path sees only the compiled rules, so this keeps the session on it. The permit itself stays as it is,
-    because it is sent to other nodes, and those before version 0.8 reject ``unmetered``.
+    The C fast path sees only the compiled rules, so this keeps the session on it. The permit itself stays as it is.
     """
     permissions = Permissions(permit, user)
     permissions.rules = permissions.rules | {"unmetered": _shared_rule(("**",))}

@@ -114,7 +114,7 @@ class Import(msgspec.Struct, array_like=True, tag="import"):
     channel does not exist in the cluster yet, it keeps its epoch and offsets. Otherwise the publications are appended
     to the existing history.
 
-    Stored by relay 0.1: this command, which may still be in a log. ``ImportRecords`` has replaced it.
+    Stored by relay 0.2: this command, which may still be in a log. ``ImportRecords`` has replaced it.
     """
 
     realm: str

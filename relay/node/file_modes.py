@@ -1,4 +1,7 @@
-"""Closes the data files that releases up to 0.8 left open to the machine's other users."""
+"""Closes the data files to the machine's other users.
+
+Stored by relay 0.8: files that they can read.
+"""
 
 from __future__ import annotations
 

@@ -5,7 +5,7 @@
     relay.internal.rooms.state/ROOM/REALM     a ``Checkpoint``
 
 Checkpoints contain hidden state and the keys of seats. Their prefix keeps them from the procedures for keys and from
-the admin API, also on the nodes of earlier versions. Backups and moves copy them with ``checkpoint_records``.
+the admin API. Backups and moves copy them with ``checkpoint_records``.
 
 A stamp has a fixed size, so a room can be claimed, released and finished while the group is full. It begins with the
 host and the serial, so a comparison of bytes checks both the owner and the order of its writes.

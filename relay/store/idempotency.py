@@ -6,8 +6,8 @@
     known key, same content        it is a duplicate, and receives the original's result
     known key, different content   Conflict: the sender has reused the key
 
-Content is compared by digest (``relay.core.idempotency``). A digest of 0 means that the content is unknown, which is
-the case for keys that earlier versions stored. It matches any content.
+Content is compared by digest (``relay.core.idempotency``). A digest of 0 means that the content is unknown, and matches
+any content. Stored by relay 0.2: keys without a digest.
 """
 
 from __future__ import annotations

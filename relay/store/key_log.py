@@ -2,7 +2,8 @@
 
 Each key group has such a file of its own.
 
-Each row has a checksum of its data and position. Format 1, of version 0.4, has no such column and no ``user_version``.
+Each row has a checksum of its data and position. Stored by relay 0.4: format 1, without that column or a
+``user_version``.
 """
 
 from __future__ import annotations
@@ -115,7 +116,7 @@ class KeyLogFile:
                 write_tables(connection, read_tables(connection))
                 connection.execute(f"PRAGMA user_version = {FORMAT}")
 
-            # This field of the header needs no new format, because earlier versions ignore and keep it.
+            # The epoch is in this field of the header, which is 0 until it is set.
             (epoch,) = connection.execute("PRAGMA application_id").fetchone()
             if not epoch:
                 epoch = 1 + secrets.randbelow(EPOCH_MAX)

@@ -199,7 +199,7 @@ class ReplicatedTables:
 
     def _notify(self, key: str, value: bytes | None, before: bytes | None) -> None:
         on_change = self._tables.get(table_of(key))
-        if on_change is not None:  # otherwise the table belongs to a newer version of relay
+        if on_change is not None:  # otherwise the table belongs to a later release
             # Deferred, because entries are being applied right now.
             self._clock.callLater(0, apply_change, on_change, self._mark_damaged, key, value, before)
 

@@ -32,7 +32,7 @@ from relay.config.cluster import MEMBERS
 from relay.util.node_ids import NodeId
 
 REMOVED_FEATURE: Final = "receiver-removed"
-"""In a hello: the sender's log says that the receiver is no longer a member. Versions before 0.8 ignore it."""
+"""In a hello: the sender's log says that the receiver is no longer a member."""
 
 log = Logger()
 

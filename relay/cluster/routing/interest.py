@@ -49,10 +49,7 @@ A member that has disconnected still counts until its grace period ends. On the 
 that the user is online.
 """
 DISCONNECTED: Final = 8
-"""A flag: the shared subscription has members on this node, but none of them is connected.
-
-Releases up to 1.0.0rc1 neither set nor read it, so their members always count as connected.
-"""
+"""A flag: the shared subscription has members on this node, but none of them is connected."""
 
 CHANGES_MAX: Final = 65_536
 """The most changes that the journal retains for reconnecting peers."""

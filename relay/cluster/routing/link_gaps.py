@@ -60,7 +60,7 @@ class LinkGaps:
     def complete_since_ms(self) -> int:
         """Return the Unix time after which no publication is known to have been missed."""
         is_publisher_missing = bool(self._publishers.keys() - self._requests.peers())
-        # This covers peers that are still linking, and those of version 0.3, which do not announce their departure.
+        # This covers peers that are still linking, and those that were lost without announcing their departure.
         is_link_down = any(peer.was_unusable and not peer.is_expired for peer in self._peers.all)
         if is_publisher_missing or is_link_down or self._peers.was_paused():
             self._record_gap()

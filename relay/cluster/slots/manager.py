@@ -577,7 +577,7 @@ def _decode_slot_map(pair: Pair, stored_groups: Collection[int]) -> SlotMap:
 
     The map may name groups that this node does not have yet, because the node may still be joining the cluster.
 
-    Stored by relay 0.1: a map that a client has overwritten.
+    Stored by relay 0.2: a map that a client has overwritten.
     """
     try:
         slot_map = msgspec.json.decode(pair.value, type=SlotMap)

@@ -12,7 +12,7 @@ time and expiry, so that a logout or revocation ends them together. When clients
 sessions may stay a little longer, so the cookies are not revoked; every process forgets them instead.
 
 If a procedure has accepted the login, the token ID ends with a dot and a digest of that procedure's name and realm. Any
-process can therefore tell that it has been replaced. Nodes of release 0.8 add no digest.
+process can therefore tell that it has been replaced. Stored by relay 0.8: an ID without a digest.
 
 A logout's revocation counts towards ``auth.revocations_max`` until the login would have expired.
 """
@@ -303,7 +303,6 @@ class CookieLogins:
         return Revocation(
             realm=identity.realm,
             user=identity.owner,
-            is_logout=True,
             revoked_at=revocations.revocation_time(),
             until=math.ceil(now + max([REVOKED_S_MIN, *self._lifetimes_s()])),
         )
@@ -377,7 +376,7 @@ def _find_cookie(header: bytes, name: str) -> str:
     """Return the value of a login cookie in a Cookie header, or "".
 
     A value ends with the name under which it was issued, and is valid only under that name. Under a former name, it is
-    forwarded like any other cookie, so others may know it. The values that nodes of version 0.5 issue have no name.
+    forwarded like any other cookie, so others may know it. Stored by relay 0.5: a value without a name.
     """
     for cookie in header.decode("latin-1").split(";"):
         cookie_name, _, value = cookie.strip().partition("=")

@@ -58,11 +58,10 @@ class Revocation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One entry. Times are in Unix seconds.
 
     Attributes:
-        in_all_realms: Whether it applies in every realm. ``realm`` is then ``default``, for earlier versions.
-        issued_before, fraction_s: The two parts of ``cutoff``. Earlier versions read only the integer.
+        in_all_realms: Whether it applies in every realm. ``realm`` is then ``default``.
+        issued_before, fraction_s: The two parts of ``cutoff``. Stored by relay 0.3: only the integer.
         revoked_at: The user's logins that began before this time are revoked, whatever their credential.
         until: When the entry can no longer matter, or 0 for never.
-        is_logout: Tells a node of version 0.4 that it may evict the entry.
     """
 
     realm: str
@@ -72,22 +71,18 @@ class Revocation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     issued_before: int = 0
     until: int = 0
     fraction_s: float | None = None
-    is_logout: bool = False
     revoked_at: float | None = None
     bucket: int = 0
     packed: bytes = b""
 
     @classmethod
-    def of_user(
-        cls, realm: str, user: str, cutoff: float, is_logout: bool = False, revoked_at: float | None = None
-    ) -> Revocation:
+    def of_user(cls, realm: str, user: str, cutoff: float, revoked_at: float | None = None) -> Revocation:
         """Return the revocation of the user's tokens that were issued before ``cutoff``."""
         return cls(
             realm=realm,
             user=user,
             issued_before=int(cutoff),
             fraction_s=cutoff % 1 or None,
-            is_logout=is_logout,
             revoked_at=revoked_at,
         )
 
@@ -124,7 +119,6 @@ class Revocation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return structs.replace(
             self if self.cutoff >= other.cutoff else other,
             until=max(self.until, other.until) if self.until and other.until else 0,
-            is_logout=self.is_logout and other.is_logout,
             revoked_at=max(self.revoked_at or 0, other.revoked_at or 0) or None,
             packed=_merge_records(self.packed + other.packed),
         )

@@ -2,7 +2,7 @@
 
     {"crc32c":"1c291ca3","format":2,"realm":"default","token":"b7c1"}
 
-The checksum covers the rest of the line. Format 1, up to version 0.4, has neither of the first two fields.
+The checksum covers the rest of the line. Stored by relay 0.4: format 1, which has neither of the first two fields.
 
 The file is only appended to or replaced atomically, so other workers can read it at any time. Nothing is appended to an
 unfinished line. Only the last line can therefore be a torn write, and any other unreadable line is damage.

@@ -118,7 +118,7 @@ class RevocationSync:
         peers = requests.peers()
         calls = [requests.call(peer, APPLY, revocation, None, REPLICATE_S) for peer in peers]
         results = await DeferredList(calls, consumeErrors=True)
-        # An earlier version does not know this request, and gets the revocation from the table.
+        # A process that is still starting does not serve this request, and gets the revocation from the table.
         failures = {
             peer: result.getErrorMessage()
             for peer, (succeeded, result) in zip(peers, results, strict=True)
@@ -240,7 +240,7 @@ class RevocationSync:
         entry = self.revocations.get(key)
         row = self._rows.get(key)
         if entry is not None and row is None:
-            # A node with an earlier version or a faster clock has deleted a lapsed row, and would do so again.
+            # A node with a faster clock has deleted a lapsed row, and would do so again.
             return not self.revocations.has_lapsed(entry)
         return entry != row
 

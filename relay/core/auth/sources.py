@@ -304,7 +304,7 @@ class CredentialSources:
         elif isinstance(authenticator, WampAuthenticator):
             for signer in config.wamp:
                 secrets: tuple[object, ...] = str(signer.secret), str(signer.scram), sorted(signer.public_keys)
-                if signer.ticket or signer.listeners:  # Other entries keep the source that earlier versions gave them.
+                if signer.ticket or signer.listeners:  # Stored by relay 0.4: sources without these two.
                     secrets += str(signer.ticket), sorted(signer.listeners)
                 source = source_name(name, signer.realm, signer.name, secrets)
                 self._by_user[name, signer.realm, signer.name] = source

@@ -44,7 +44,7 @@ class HistoryPurger:
         await self._discard_last_value(realm, channel)
         peers = self._hub.peer_requests
         if peers is not None:
-            # The history is gone whatever they answer. An older version does not know this request.
+            # The history is gone whatever they answer.
             await peers.call_each(peers.peers(), DISCARD_LAST_VALUE, (realm, channel), None)
 
     async def _discard_last_value(self, realm: str, channel: str) -> None:

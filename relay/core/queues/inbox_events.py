@@ -91,5 +91,5 @@ def _is_absent_elsewhere(hub: Hub, realm: str, user: str, push: Message) -> Defe
         return succeed(True)
     located = hub.remote_nodes.locate(realm, Target(USER, user))
     counted = located.addCallback(lambda hosts: count_remote_receivers(hub, realm, user, push, hosts.known))
-    # A node of version 0.6 rejects the question, and is assumed to have a receiver.
+    # A node that rejects the question is assumed to have a receiver.
     return counted.addCallback(lambda tally: not tally.addressed and tally.error is None)

@@ -5,7 +5,9 @@ settled run is kept in a file. A node that shares its store cannot tell whether 
 table would tell it, but each write to that takes a revision from the history that the keys' watchers rely on.
 
 Only the log depends on these times, so the file is not synced. If they are lost, a skipped run goes unreported. A power
-cut just after a run can get that run reported as skipped, and so can a release up to 1.0.0, which records nothing.
+cut just after a run can get that run reported as skipped.
+
+Stored by relay 1.0: data without these times, for which the same holds.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 Every node keeps the times in a file of its data directory. The nodes of a cluster, or on the Redis store, also keep
 them in a shared table, which a node with an empty data directory learns them from. The earliest known time counts.
 
-Releases up to 0.6 kept no such times, and ignore the file and the table. A node that finds their data assumes that
+Stored by relay 0.6: data without such times. A node that finds it assumes that
 its schedules are as old as that data.
 
 A schedule without a record counts as new. It still makes up for a run within ``missed_s`` if ``schedules.json`` is
@@ -109,7 +109,7 @@ class ScheduleRecords:
         """
         created_s = self.store_created_s()
         if self._is_first_start and not self._shared and created_s is not None:
-            # The earlier nodes may have run a release without records, and have left no directory behind.
+            # Stored by relay 0.6: a shared store without records, whose nodes may have left no directory behind.
             for schedule in started:
                 self._backdate(ScheduleRecord(schedule.name, _digest_of(schedule), created_s))
         self._is_first_start = False
@@ -143,7 +143,7 @@ class ScheduleRecords:
             self._own[other.name] = other
 
     def _save(self) -> None:
-        # Even an empty list is written, because a missing file means that an earlier release has used the directory.
+        # Stored by relay 0.6: a directory without the file. To tell the two apart, even an empty list is written.
         if self._file is None or self._saved == self._own:
             return
         try:

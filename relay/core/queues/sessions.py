@@ -51,7 +51,7 @@ class Settlement(msgspec.Struct, frozen=True):
         released: Do not count this delivery as a failed attempt. The message is redelivered immediately unless
             ``delay_ms`` is set.
         shutdown: With ``released``, the consumer is stopping and has cut the handler short.
-        abandoned: Only free the messages' credits, once their leases have expired. Earlier versions see a plain nack.
+        abandoned: Only free the messages' credits, once their leases have expired.
         message: With ``dead``, a text for the followers of tracked jobs. It replaces ``reason``, which is private.
         result: In an ack, the result of the tracked job in the frame's ``offset`` field.
         progress: In a renew, the progress of that job.

@@ -114,7 +114,7 @@ def _check_attributes(room: Room, initial_summaries: dict[str, str]) -> Iterator
 def _check_overrides(room: Room) -> Iterator[tuple[str, str]]:
     """Yield the kind and the text of a warning for each setting that the room may override by accident.
 
-    Versions before 0.4 read only the class, so a game may keep its own data under the name of a setting.
+    A game may keep its own data under the name of a setting.
     """
     declared = {name for base in type(room).__mro__ if base is not Room for name in vars(base)}
     # The manual assigns ``self.seats`` without declaring it. ``check_seats`` covers its likely misuse.

@@ -2,7 +2,7 @@
 
 A state migrates in its *shown* form, which players get too, and which nodes of every version read. Its *complete* form
 is the input from which the models recreate it: with the excluded fields, without the computed ones, and with each field
-under a key that validation reads. The delta between the two travels as a *supplement*, which earlier versions ignore.
+under a key that validation reads. The delta between the two travels as a *supplement*.
 
 A supplement also has the values behind secrets and serializers. The receiver must be able to restore it, and no
 hidden value may end up in a dictionary or a plain text, where players would see it. The sender therefore restores its

@@ -58,7 +58,7 @@ _get_settings: Final = attrgetter(*RoomSettings._fields)
 def instance_settings(room: Room) -> dict[str, Any]:
     """Return the valid settings that a room has assigned to itself.
 
-    An invalid value is not an error. Versions before 0.4 read only the class, so a game may use one of the names for
+    An invalid value is not an error. A game may use one of the names for
     its own data, as in ``self.changes = []``.
     """
     attributes = vars(room)

@@ -35,7 +35,7 @@ positions, gap_fill         their position in each durable channel, and deliveri
 redo_log                    delivering what they missed if a node with its own store crashes
 identity_record             the stored form of an identity
 grant_records               the stored form of the grants of subscriptions
-record_repair               repairing the records that version 0.4 wrote wrongly
+record_repair               repairing malformed records
 restored_messages           letting restored sessions share their messages in memory
 stored_subscriptions        which publications must wait until such sessions are on the node's disk
 local_writes                that wait, and the retries of failed writes

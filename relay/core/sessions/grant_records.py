@@ -1,6 +1,6 @@
 """The serialized form of subscriptions' grants, used when a session is stored or migrates to another node.
 
-Versions up to 0.4 record only subscription tokens. They disguise an approval that expires as a token, and keep nothing
+Stored by relay 0.4: only subscription tokens. An approval that expires is disguised as a token, and nothing is known
 about other approvals or about the subscriptions that the server made.
 """
 
@@ -39,14 +39,8 @@ def dump_reasons(session: Session) -> dict[str, GrantRecord]:
 
 def dump_tokens(session: Session) -> dict[str, IdentityRecord]:
     """Serialize the subscription tokens, by subscription."""
-    tokens = {}
-    for name, grant in (session.grants or {}).items():
-        if grant.token is not None:
-            tokens[name] = IdentityRecord.of(grant.token)
-        elif grant.expires_at is not None:
-            # Without this, the approval would never expire on a node of version 0.4.
-            tokens[name] = IdentityRecord.of(attrs.evolve(session.identity, expires_at=grant.expires_at))
-    return tokens
+    grants = session.grants or {}
+    return {name: IdentityRecord.of(grant.token) for name, grant in grants.items() if grant.token is not None}
 
 
 def restore_grant(
@@ -61,7 +55,7 @@ def restore_grant(
 
     Args:
         token_grant: The grant for the subscription's entry in ``dump_tokens``, if it has one.
-        reasons: The result of ``dump_reasons``, or None if the session comes from version 0.4 or earlier.
+        reasons: The result of ``dump_reasons``. Stored by relay 0.4: None.
         is_configured: Whether this node subscribes the session to ``name`` by itself.
     """
     if reasons is not None and name in reasons:

@@ -40,7 +40,7 @@ class IdentityRecord(msgspec.Struct, frozen=True):
             if json_key in self.said:
                 fields.setdefault(name, msgspec.json.decode(self.said[json_key]))
         if fields.get("issued_at") is None:
-            # Earlier versions record no time of login. Without a token's time either, any logout may be later.
+            # Stored by relay 0.4: no time of login. Without a token's time either, any logout may be later.
             fields.setdefault("authenticated_at", 0.0)
         fields.setdefault("rules_digest", None)
         for name in ("subscriptions", "configured_subscriptions", "granted_channels"):

@@ -3,7 +3,7 @@
     a login with a will ─▶ a record ─┬─ the will is published or discarded ─▶ the record is deleted
                                      └─ the node crashes ─▶ a placeholder session publishes the will after the restart
 
-The records are those that a cluster keeps (``replication``). A node of an earlier version deletes them when it starts.
+The records are those that a cluster keeps (``replication``).
 The login is acknowledged after the write (``will_confirmations``). Only wills that belong to a device are stored,
 because only then can the node recognize the client when it reconnects. Its new session replaces the placeholder, which
 discards the will.

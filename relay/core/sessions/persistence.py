@@ -96,15 +96,14 @@ class PersistedState(msgspec.Struct, array_like=True):
         away_s: How long the session waits for its client.
         groups: The session's shared subscriptions.
         wills: The result of ``Wills.dump``, with the messages encoded as frames.
-        credential: The identity's fields, as in ``IdentityRecord``. Older versions neither write nor read them.
+        credential: The identity's fields, as in ``IdentityRecord``. Stored by relay 0.1: none.
         grants: The result of ``dump_tokens``.
-        reasons: The result of ``dump_reasons``, or None in a record of version 0.4 or earlier.
+        reasons: The result of ``dump_reasons``. Stored by relay 0.4: None.
         infos: The JSON of each subscription's ``info``. It is apart from the options, because MessagePack cannot
             represent every JSON value.
-        restricted_wills: Like ``wills``, each with its audience, which a frame cannot hold. They are apart so that
-            version 0.8, which does not read them, cannot publish them to everybody.
-        unrequested: The subscriptions without ``Subscription.is_requested``, which are usually few. It is None in a
-            record of version 0.8 or earlier.
+        restricted_wills: Like ``wills``, each with its audience, which a frame cannot hold.
+        unrequested: The subscriptions without ``Subscription.is_requested``, which are usually few. Stored by relay
+            0.8: None.
     """
 
     permit: Permit

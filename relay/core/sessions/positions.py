@@ -4,9 +4,8 @@ If the session's node fails, another node restores the session and reads everyth
 history (see ``gap_fill``). The positions are stored in the same write as the session's messages, so they always
 describe exactly what the stored session has received.
 
-A session is stored as several named *parts*, and the positions are optional parts. An older version of relay cannot
-keep the positions up to date, but it deletes these unknown parts when it first changes the session. A position that is
-still stored is therefore never out of date.
+A session is stored as several named *parts*, and the positions are optional parts. A position that is stored is never
+out of date.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Repairs the session records in which version 0.4 wrote a member's ``info`` as JSON in the middle of MessagePack."""
+"""Repairs malformed session records.
+
+Stored by relay 0.4: a member's ``info`` as JSON in the middle of MessagePack.
+"""
 
 from __future__ import annotations
 

@@ -10,8 +10,7 @@ A record also names the shared subscriptions that had only stored members. Any o
 that is not stored may have received the publication. The process that has the store delivers to the named groups
 itself, even for a publisher on another worker, so that those deliveries are in the second transaction too.
 
-A record has the form of a stored session of an unknown protocol. An earlier version of relay deletes it when it starts,
-so a record is never out of date. Clusters and Redis use ``positions`` instead.
+A record has the form of a stored session of an unknown protocol. Clusters and Redis use ``positions`` instead.
 """
 
 from __future__ import annotations

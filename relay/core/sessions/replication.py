@@ -119,7 +119,7 @@ class ReplicatedSessions:
         """Yield a problem until the cluster has stored or refused the sessions that ``start`` has restored.
 
         A backup would lack them, and no other node could adopt them. A refusal does not keep the node unready, because
-        it can last until the other nodes are upgraded, or until clients have freed space.
+        it can last until clients have freed space.
         """
         if self._importing:
             message = "this node's persistent sessions have not been imported into the cluster yet"

@@ -89,7 +89,7 @@ class RoleChanges:
         """End the rights that the rules of the session's role refuse, if those have changed since ``record_rules``."""
         previous_digest = session.identity.rules_digest
         self.record_rules(session)
-        # An earlier version did not mark the subscriptions that a plugin made despite the rules, so all of them stay.
+        # Stored by relay 0.8: no digest, and no mark on the subscriptions that a plugin made, so all of them stay.
         if previous_digest in (None, session.identity.rules_digest) or self._hub.authorizer is None:
             return
         for right in list(self._rights_of(session, exempt=(Reason.SERVER, Reason.MEMBERSHIP))):

@@ -67,7 +67,7 @@ class _SessionProcedures:
     async def _describe(self, call: MetaCall, session_id: object) -> Answer:
         session = await self.find_visible(call, session_id)
         is_detailed = call.viewer().sees_connection(session.id)
-        return msgspec.Raw(session.crossbar_details if is_detailed and session.crossbar_details else session.details)
+        return msgspec.Raw(session.crossbar_details if is_detailed else session.details)
 
     async def _kill_one(
         self, call: MetaCall, session_id: object, reason: str | None = None, message: str | None = None

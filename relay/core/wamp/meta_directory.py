@@ -1,7 +1,7 @@
 """Collects a realm's sessions, subscriptions and registrations from all processes, for the meta procedures.
 
 Nothing is stored or exchanged between calls. The results are not filtered by any client's permissions. They leave out
-the processes that run 0.4 or earlier, which do not know these requests.
+the processes that do not serve these requests.
 """
 
 from __future__ import annotations
@@ -67,15 +67,15 @@ class SessionDescription(msgspec.Struct, frozen=True):
     """A session with its ``details`` as JSON, as other sessions may see them, and the channels that it has joined.
 
     Attributes:
-        crossbar_details: Its details in Crossbar's form. Like ``role``, it is empty if the process runs 0.5.
+        crossbar_details: Its details in Crossbar's form.
     """
 
     id: int
     name: str
     details: bytes
     channels: list[str]
-    role: str = ""
-    crossbar_details: bytes = b""
+    role: str
+    crossbar_details: bytes
 
 
 class Member(msgspec.Struct, frozen=True):
@@ -105,7 +105,7 @@ class Kill(msgspec.Struct, frozen=True):
     """A request to close the sessions whose attribute ``by`` has ``value``, except for the caller's own.
 
     Attributes:
-        spared_role: A role whose sessions stay open, or "". Processes that run 0.5 ignore it.
+        spared_role: A role whose sessions stay open, or "".
     """
 
     realm: str
@@ -187,15 +187,9 @@ class MetaDirectory:
         return count + sum(remote_counts)
 
     async def kill_and_list_sessions(self, request: Kill) -> list[int]:
-        """Close sessions, and return their IDs. Raises ``Unavailable`` afterwards if a process runs 0.5."""
+        """Close sessions, and return their IDs."""
         ids = self._kill_and_list_locally(request)
-        requests = self._hub.peer_requests
-        if requests is None:
-            return ids
-        results = await requests.call_each(requests.peers(), KILL_AND_LIST, request, list[int])
-        remote_ids = _successes(results)
-        if len(remote_ids) < len(results):
-            raise errors.Unavailable("an older node has kept its sessions; try again when all nodes are upgraded")
+        remote_ids = await self._change_remotely(KILL_AND_LIST, request, list[int])
         return ids + [id_ for of_process in remote_ids for id_ in of_process]
 
     async def remove_member(self, request: Removal) -> bool | None:
@@ -340,7 +334,7 @@ async def _read_pages(
 
 
 def _successes(results: list[Any]) -> list[Any]:
-    """Return the results of the processes that know the request, and raise the first error of any other kind."""
+    """Return the results of the processes that serve the request, and raise the first error of any other kind."""
     known = [result for result in results if not isinstance(result, errors.NotFound)]
     for result in known:
         if isinstance(result, errors.RelayError):

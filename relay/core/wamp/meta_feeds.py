@@ -246,7 +246,7 @@ class FeedReader:
                 if not self._is_stopped:
                     self._apply(source, batch)
         except errors.RelayError as error:
-            # The process is gone or runs 0.4, or the feed was dropped. ``open_feeds`` tries again.
+            # The process is gone or does not serve the request, or the feed was dropped. ``open_feeds`` tries again.
             log.debug("the meta events of node {node} are interrupted: {error}", node=peer, error=str(error))
         finally:
             del self._sources[peer]

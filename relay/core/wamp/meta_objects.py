@@ -16,7 +16,7 @@ from relay.dialects.wamp.dealer import POLICIES
 from relay.dialects.wamp.protocol import WampProtocol
 from relay.dialects.wamp.session_procedures import format_iso_time
 from relay.dialects.wamp.session_state import WampSessionState
-from relay.dialects.wamp.uris import ESCAPED, PREFIX, SPELLINGS, Spelling, entry_id_of, wamp_id_of
+from relay.dialects.wamp.uris import ESCAPED, SPELLINGS, Spelling, entry_id_of, wamp_id_of
 from relay.wire import names
 from relay.wire.audience import authid_of
 
@@ -40,7 +40,7 @@ class ObjectSummary(msgspec.Struct, frozen=True):
         uri: Its URI in the escaped spelling.
         target_name: The channel or procedure, by which permissions are checked.
         invoke: The invocation policy of a registration, or "".
-        prefix: The name prefix for a WAMP prefix match. It is empty if the process runs 0.6 or earlier.
+        prefix: The name prefix for a WAMP prefix match.
     """
 
     id: int
@@ -54,17 +54,11 @@ class ObjectSummary(msgspec.Struct, frozen=True):
 
     def uri_in(self, spelling: Spelling) -> str:
         """Return the URI as a client with this spelling writes it."""
-        return spelling.match_and_uri(self.target_name, self._name_prefix)[1]
+        return spelling.match_and_uri(self.target_name, self.prefix)[1]
 
     def matches(self, name: str) -> bool:
         """Return whether it covers the channel or procedure ``name``."""
-        return names.matches(self.target_name, name) and name.startswith(self._name_prefix)
-
-    @property
-    def _name_prefix(self) -> str:
-        if self.match != PREFIX or self.prefix or self.uri == ESCAPED.match_and_uri(self.target_name)[1]:
-            return self.prefix
-        return ESCAPED.to_prefix(self.uri)  # An older process has not sent it.
+        return names.matches(self.target_name, name) and name.startswith(self.prefix)
 
 
 class SessionChange(msgspec.Struct, frozen=True, tag="session"):
@@ -73,7 +67,7 @@ class SessionChange(msgspec.Struct, frozen=True, tag="session"):
     Attributes:
         name: What a ``presence`` permission must cover: the session's user, or else its ID in relay.
         arguments: The arguments of the meta event, as JSON.
-        crossbar_arguments: Those of ``on_join`` in Crossbar's form. It is empty if the process runs 0.5.
+        crossbar_arguments: Those of ``on_join`` in Crossbar's form.
     """
 
     session: int

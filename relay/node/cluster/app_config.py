@@ -12,7 +12,7 @@ needs the ``subscribe`` permission on ``config.NAME`` to read an entry, and the 
 write it. ``relay.node.config_sources`` mirrors entries from outside.
 
 A text is parsed once, before it is stored, so every replica and every replay of the log has the same value. YAML is
-read as YAML 1.2. Releases up to 1.1.0 could store the value of YAML 1.1 instead, and such an entry keeps that value.
+read as YAML 1.2. Stored by relay 1.1: an entry with the value of YAML 1.1, which it keeps.
 """
 
 from __future__ import annotations
@@ -313,7 +313,7 @@ class AppConfig:
             entry = StoredConfig() if pair is None else msgspec.json.decode(pair.value, type=StoredConfig)
         except (msgspec.MsgspecError, UnicodeDecodeError):
             raise errors.Conflict(f"the key {key} was not written by {PREFIX}.put") from None
-        except RecursionError:  # Earlier versions stored such documents.
+        except RecursionError:  # Stored by relay 0.6: such documents.
             raise errors.Conflict(f"{name} is nested too deeply to be read; replace or delete it") from None
         return {"name": name, "revision": self._revision(key), **msgspec.structs.asdict(entry)}
 

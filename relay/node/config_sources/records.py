@@ -68,8 +68,8 @@ class Content(msgspec.Struct, frozen=True):
 def decode_content(entry: Pair) -> Content:
     """Return the format and text of a stored entry.
 
-    The parsed value, which is the last field, is cut off, because one that an earlier version stored may be nested too
-    deeply to decode. Its name cannot occur in the text, where quotes are escaped.
+    The parsed value, which is the last field, is cut off. Its name cannot occur in the text, where quotes are escaped.
+    Stored by relay 0.6: a value that is nested too deeply to decode.
     """
     head, _, _ = entry.value.partition(b',"value":')
     return msgspec.json.decode(head + b"}", type=Content)

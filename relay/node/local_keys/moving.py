@@ -1,8 +1,9 @@
 """Reads the keys of a single node that is moving to a cluster or to Redis.
 
-A node that became part of a cluster under version 0.8 still has its files of keys, whose contents the cluster may have
-deleted since. Only a node's first start with a ``cluster`` section therefore stages them, by creating the empty file
-``cluster/slots/import.keys``. That file remains until the cluster has the keys, so an interrupted import continues.
+Stored by relay 0.8: a node that became part of a cluster still has its files of keys, whose contents the cluster may
+have deleted since. Only a node's first start with a ``cluster`` section therefore stages them, by creating the empty
+file ``cluster/slots/import.keys``. That file remains until the cluster has the keys, so an interrupted import
+continues.
 """
 
 from __future__ import annotations
@@ -99,7 +100,7 @@ def stage_keys(config: Config) -> StagedKeys | None:
     if any(path.exists() for path in signs_of_a_cluster) or not key_files(store_path):
         return None
     if os.path.exists(store_path + MOVED_SUFFIX) and not os.path.exists(store_path):
-        return None  # Version 0.8 has moved the keys to Redis, and has left their files behind.
+        return None  # Stored by relay 0.8: the files of keys that have been moved to Redis.
 
     staged = StagedKeys(store_path, marker)
     try:

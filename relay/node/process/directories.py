@@ -67,7 +67,6 @@ def old_release_problems(data: str, first: Directories, run_directory_name: str)
         "is in a release that is no longer current, and is lost if that release is deleted; stop the node, move the "
         "directory out of the releases, and set `data` to that absolute path"
     )
-    # This is no kind of its own, because nodes of earlier releases could not decode that.
     yield Problem("application", f"the data directory {path} {advice}", public_message=f"the data directory {advice}")
 
 

@@ -29,5 +29,5 @@ def create_table(connection: sqlite3.Connection) -> None:
 
 
 def has_table(connection: sqlite3.Connection) -> bool:
-    """Return whether a file has the table. One that only an earlier version has opened does not."""
+    """Return whether a file has the table. Stored by relay 0.5: a file without it."""
     return connection.execute("SELECT 1 FROM sqlite_master WHERE name = ?", (TABLE,)).fetchone() is not None

@@ -1,7 +1,7 @@
 """Detects damage to the stored values that no checksum covers: names, epochs, counters and other metadata.
 
 Each of these values is also stored in an index, and SQLite's integrity check compares the two copies. SQLite keeps the
-indexes up to date by itself, even for earlier versions of relay, so they need no new schema version.
+indexes up to date by itself, so they need no schema version of their own.
 """
 
 from __future__ import annotations

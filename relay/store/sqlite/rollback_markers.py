@@ -92,7 +92,7 @@ def describe_missing_wal(connection: sqlite3.Connection, path: str) -> str:
         return ""  # A cluster replica does not record whether it is in use, and gets missing commits from Raft.
 
     row = connection.execute("SELECT value FROM counters WHERE name = 'in use'").fetchone()
-    if row is None:  # earlier versions did not record this
+    if row is None:  # Stored by relay 0.1: no such row.
         if connection.execute("SELECT count(*) FROM realms").fetchone()[0]:
             return ""
         return f"it is empty, probably because it was copied while a node had it open; {_REMEDY}"

@@ -215,7 +215,7 @@ class QueueLeader:
             for name in list(self._queues.hosted.sessions.get(session, ())):
                 session.send(Message(kinds.UNCONSUME, name))
             session.node = node
-        if request.anew or request.held:  # older versions do not send ``anew``
+        if request.anew:
             refuse = partial(self._refuse, node, session.id, message.seq)
             self._queues.hosted.register_consumer(
                 session, message, request.held, refuse, request.doubtful, request.delivery_counts

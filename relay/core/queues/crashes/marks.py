@@ -1,7 +1,6 @@
 """Stores a job's crash mark as a prefix of its last error.
 
-Every store and version keeps that text, and deletes it when the job is settled or requeued. Version 0.8 shows the
-prefix to operators, and otherwise ignores it.
+Every store keeps that text, and deletes it when the job is settled or requeued.
 """
 
 from __future__ import annotations

@@ -96,7 +96,7 @@ class JobEnd(NamedTuple):
     def is_irrevocable(self) -> bool:
         """Whether this is a cancellation that no late acknowledgement can undo.
 
-        Earlier versions do not store ``is_confirmed``, but it is true of every cancellation without deliveries.
+        Stored by relay 0.8: no ``is_confirmed``, which is true of every cancellation without deliveries.
         """
         return self.state == "cancelled" and (self.is_confirmed or self.deliveries == 0)
 

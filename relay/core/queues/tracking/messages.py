@@ -1,8 +1,8 @@
 """Keeps the message that a handler has left for a job's followers, as the reason of its dead letter.
 
-The message is thus stored, requeued and deleted together with the job, by nodes of any version. Every other reason is
-private, so a public one has a suffix. That is a digest of the message, because earlier versions store any reason, and
-an error can quote a sender's text. Whoever could forge the suffix there must already know the whole reason.
+The message is thus stored, requeued and deleted together with the job. Every other reason is
+private, so a public one has a suffix. That is a digest of the message, because a stored reason can be any text, and an
+error can quote a sender's text. Whoever could forge the suffix there must already know the whole reason.
 
 Operators and the dead-letter channel see the suffix, ``[public DIGEST]`` with 16 hexadecimal digits. Followers do not.
 """

@@ -1,7 +1,7 @@
 """Keeps the handles of tracked jobs working when a move gives those jobs new numbers.
 
 A handle contains its job's number. If the job is appended to another store's queue, the end log gets a record under the
-old number that names the new one (``JobEnd.moved_to``). Earlier versions read that record as ``gone``.
+old number that names the new one (``JobEnd.moved_to``).
 
 The new numbers are found by reading the queue, because an import that resumes after a crash has forgotten them.
 

@@ -1,7 +1,7 @@
 """Decides when a room has shared too many crashes to be resumed, and rewrites the checkpoint of such a *held* room.
 
 Each claim after a crash is counted in the room's stamp, before any of the room's code runs. A checkpoint says how many
-of those crashes were recent when it was saved. Version 0.8 counts in the stamp too, but saves no recent crashes.
+of those crashes were recent when it was saved. Stored by relay 0.8: a checkpoint without that number.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ A snapshot starts with ``format u32 · index u64``, where the index is that of t
     format 2   a marker: nothing follows, because the replica's own file durably holds the state up to that index.
 
 A node's own Raft snapshots are always markers, so its data is not stored twice.
-Stored by relay 0.1: full copies as a node's own snapshots, which can still be restored.
+Stored by relay 0.2: full copies as a node's own snapshots, which can still be restored.
 """
 
 from __future__ import annotations

@@ -205,11 +205,7 @@ def _clear_keys(keys_path: str) -> None:
 
 
 def _reset_epochs_in(path: str) -> None:
-    """Give every channel in a restored copy a new epoch.
-
-    A node normally does this at start-up, when it sees from the file ID that its store is a backup. It must be done
-    here as well, because earlier versions of relay do not make that check.
-    """
+    """Give every channel in a restored copy a new epoch."""
     connection = connect(path, CACHE_BYTES)
     try:
         prepare_schema(connection, path)

@@ -97,7 +97,7 @@ def stage_for_import(path: str, directory: str) -> tuple[int, int]:
 
 
 def _migrate(path: str) -> None:
-    """Update the schema of an import file that an earlier version staged."""
+    """Update the schema of a staged import file. Stored by relay 0.2: one with an older schema."""
     try:
         with closing(connect(path, CACHE_BYTES)) as connection:
             if connection.execute("PRAGMA user_version").fetchone()[0] != VERSION:

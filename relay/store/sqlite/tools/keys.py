@@ -1,7 +1,7 @@
 """Checks and repairs a single node's key-value store, and carries each key group in two tables of a backup.
 
-Restoring a plain copy of ``relay.db`` leaves the current keys in place. So does a backup from before version 1.0, if
-keys were first used after it.
+Restoring a plain copy of ``relay.db`` leaves the current keys in place. Stored by relay 0.8: a backup that does the
+same, if keys were first used after it.
 """
 
 from __future__ import annotations
@@ -131,7 +131,7 @@ def _groups_in_backup(backup: sqlite3.Connection) -> list[str]:
 
 
 def _read_file(keys_path: str) -> StoredLog:
-    """Read a file without migrating it, because a node of an earlier version may be using it."""
+    """Read a file without migrating it, because a running node may be using it."""
     with closing(connect(keys_path, CACHE_BYTES, readonly=True)) as connection:
         connection.execute("BEGIN")  # A new snapshot must not replace the commands meanwhile.
         key_log.check_structure(connection)

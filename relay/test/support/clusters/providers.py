@@ -10,17 +10,17 @@ from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.clusters.migration import MigratingClient
 from relay.wire import kinds
 
-OLD_NODE = 4
+STARTING_NODE = 4
 
 
 class ProviderCase(SynchronousTestCase):
-    """Three nodes, and a fourth that does not know the requests. The new session is on ``new_node``."""
+    """Three nodes, and a fourth that does not serve the requests yet. The new session is on ``new_node``."""
 
     def setUp(self):
         self.cluster = MessageCluster(4, Config(timing=Timing(resume_window_s=30)))
         for node, core in self.cluster.cores.items():
             requests = PeerRpc(self.cluster.messages[node], core.hub.wheel)
-            if node != OLD_NODE:
+            if node != STARTING_NODE:
                 core.add_collaborators(peer_requests=requests)
                 core.router.takeover.serve(requests)
 

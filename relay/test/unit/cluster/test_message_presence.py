@@ -121,7 +121,7 @@ class UserCountTests(MessageTestCase):
         self.assertEqual(self.stats(requests=5), [(3, 3)] * 5)
         self.assertEqual(self.all.transports[1].ops[2, codec.ASK], 5 + 2)
 
-    def test_node_of_an_earlier_release_contributes_its_listed_users(self):
+    def test_node_that_refuses_the_query_contributes_its_listed_users(self):
         def refuse(realm, name):
             raise Unsupported("unsupported query")
 

@@ -284,8 +284,8 @@ def _delay(network: Network, seconds: float, pair: Pair) -> None:
 
 
 class EncodingTests(SynchronousTestCase):
-    def test_skipped_by_older_nodes(self):
-        """Each routing frame is a batch of one record, which older nodes skip as unknown."""
+    def test_skipped_by_nodes_that_do_not_forward(self):
+        """Each routing frame is a batch of one record, which such a node skips as unknown."""
         for frame in (codec.forwarded_frame(1, 2, 3, (4, 5, 6), b"inner"), codec.control_frame(codec.ECHO, 1.5)):
             self.assertEqual([(op, end) for op, _, _, end in iter_records(frame)], [(frame[codec.OP_AT], len(frame))])
         self.assertEqual(len(codec.forwarded_frame(1, 2, 3, (4, 5, 6, 7), b"")), codec.FORWARDED_HEADER_BYTES_MAX)

@@ -159,7 +159,7 @@ class SharedTests(SynchronousTestCase):
 
     def logout(self, user, age_s=0):
         time = self.cores[1].hub.unix_time() - age_s
-        return Revocation.of_user("default", user, time, is_logout=True, revoked_at=time)
+        return Revocation.of_user("default", user, time, revoked_at=time)
 
     def stored_row(self, key):
         pair = self.cluster[1].machines[1].state.keys.get(row_key("revoked", key.row_name))

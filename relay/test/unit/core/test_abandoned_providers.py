@@ -2,7 +2,7 @@
 
 from relay.errors import Conflict
 from relay.test.support.clusters.migration import MigratingClient
-from relay.test.support.clusters.providers import OLD_NODE, ProviderCase
+from relay.test.support.clusters.providers import STARTING_NODE, ProviderCase
 from relay.wire import kinds
 
 
@@ -56,8 +56,8 @@ class AbandonedProviderTests(ProviderCase):
         self.provide(1, instance="")
         self.assertEqual(self.register(self.connect(1, instance="")), Conflict.code)
 
-    def test_provider_on_an_old_node_stays(self):
-        self.provide(OLD_NODE)
+    def test_provider_on_a_starting_node_stays(self):
+        self.provide(STARTING_NODE)
         self.assertEqual(self.register(self.connect(1)), Conflict.code)
 
     def test_higher_node_returns(self):

@@ -3,7 +3,7 @@
 from relay.config.auth import Permit
 from relay.core.rpc.takeover import DISPLACE_DISCONNECTED
 from relay.errors import Conflict, Denied
-from relay.test.support.clusters.providers import OLD_NODE, ProviderCase
+from relay.test.support.clusters.providers import STARTING_NODE, ProviderCase
 from relay.wire import kinds
 
 
@@ -140,8 +140,8 @@ class OtherNodeTests(YieldingTestsMixin, ProviderCase):
         self.leave_provider()
         self.provide(self.new_node)
 
-    def test_provider_on_an_old_node_stays(self):
-        self.assert_refused(self.leave_provider(OLD_NODE))
+    def test_provider_on_a_starting_node_stays(self):
+        self.assert_refused(self.leave_provider(STARTING_NODE))
 
     def test_provider_on_a_silent_node_stays(self):
         old = self.leave_provider()

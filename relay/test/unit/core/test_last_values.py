@@ -295,7 +295,7 @@ class OnDiskTests(SynchronousTestCase):
             _, events = subscribe(restarted, restarted.connect(user), "**", retained=True)
             self.assertEqual([event.body for event in events], expected)
 
-    def test_earlier_version_cannot_take_a_restricted_value_for_a_public_one(self):
+    def test_restricted_value_cannot_be_decoded_as_a_public_one(self):
         (value,) = self.store_value_for_bob().values.values()
         self.assertRaises(errors.RemoteProtocolError, decode_frame, value.frame)
 

@@ -10,7 +10,6 @@ from twisted.internet.defer import Deferred, execute, fail, succeed
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
-from relay.admin.fanout.merge import merge_replies
 from relay.admin.handlers.revocations import RevocationOperations
 from relay.admin.monitoring.rejection_log import REVOKED_HINT, WRONG_REALM_HINT, suggest_fix
 from relay.admin.schema.sessions import REVOKE_TOKEN, RevokeToken
@@ -181,7 +180,7 @@ class RealmTests(LogoutCase):
         self.successResultOf(self.revoke_as("", token="t"))
         self.assertEqual(self.refusing_realms(), ["default", "acme"])
 
-    def test_entry_for_all_realms_applies_to_the_default_realm_of_older_nodes(self):
+    def test_entry_for_all_realms_is_stored_under_the_default_realm(self):
         self.successResultOf(self.revoke_as("", user="ann"))
         self.assertEqual([entry.realm for entry in self.reopened()], ["default"])
 
@@ -198,11 +197,6 @@ class RealmTests(LogoutCase):
 
     def test_reply_says_that_all_realms_are_affected(self):
         self.assertEqual(self.successResultOf(self.revoke_as("", user="ann")).realm, "*")
-
-    def test_reply_merges_with_that_of_an_older_node(self):
-        older = msgspec.convert({"sessions": 2}, REVOKE_TOKEN.reply)
-        merged = merge_replies([older, self.successResultOf(self.revoke_as("", user="ann", realm="acme"))])
-        self.assertEqual((merged.sessions, merged.realm), (2, "acme"))
 
     def test_key_cannot_name_another_realm(self):
         self.failureResultOf(self.revoke_as("default", user="ann", realm="acme"), Denied)
@@ -246,7 +240,7 @@ class AccumulationTests(LogoutCase):
         self.assertEqual(sum(entry.packed_count for entry in self.revocations), len(self.users))
         self.assertEqual(self.refusal_of("user3", iat=between), kinds.UNAUTHORIZED)
 
-    def test_recent_logouts_stay_readable_for_earlier_versions(self):
+    def test_recent_logouts_are_not_packed(self):
         self.log_out(*self.users)
         self.sweep(after_s=60)
         self.assertEqual([entry.user for entry in self.revocations], self.users)
@@ -373,7 +367,7 @@ class RetentionTests(LogoutCase):
 
 class ConfirmationTests(LogoutCase):
     def test_only_the_nodes_that_fail_are_reported(self):
-        responses = {2: succeed(None), 3: fail(Unavailable("no link")), 4: fail(NotFound("an older version"))}
+        responses = {2: succeed(None), 3: fail(Unavailable("no link")), 4: fail(NotFound("still starting"))}
         self.core.hub.peer_requests = SimpleNamespace(peers=responses.keys, call=lambda peer, *args: responses[peer])
         missing = self.credentials.revocation_sync.confirm(Revocation(realm="default", token="one"))
         self.assertEqual(self.successResultOf(missing), {3: "no link"})

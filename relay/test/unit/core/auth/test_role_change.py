@@ -90,7 +90,7 @@ class ChangedRulesTests(RoleCase):
         self.reload_rules(STAFF, OPEN)
         self.assertEqual(self.ended(self.ann), set())
 
-    def test_session_of_an_earlier_version_keeps_its_rights_when_it_arrives(self):
+    def test_session_stored_without_a_digest_keeps_its_rights(self):
         record = IdentityRecord.of(self.session.identity)
         del record.said["rules_digest"]
         self.session.identity = record.identity()

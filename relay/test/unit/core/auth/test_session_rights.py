@@ -496,7 +496,7 @@ class StoredSessionTests(SynchronousTestCase):
             self.publish()
             self.assertEqual(len(client.receive()), count)
 
-    def test_format_is_compatible_with_older_versions(self):
+    def test_record_without_a_credential_is_restored(self):
         class Older(msgspec.Struct, array_like=True):
             permit: Permit
             away_s: float

@@ -29,7 +29,7 @@ class EnqueuePermissionTests(SynchronousTestCase):
     def test_malformed_pattern_is_rejected(self):
         self.assertRaises(ConfigError, check_permit, Permit(enqueue=("**.jobs",)), "permissions")
 
-    def test_absent_list_is_invisible_to_older_nodes(self):
+    def test_absent_list_is_neither_encoded_nor_shown(self):
         self.assertNotIn(b"enqueue", msgspec.msgpack.encode(Permit()))
         self.assertNotIn("enqueue", repr(Permit()))
 

@@ -151,13 +151,6 @@ class MissedEndingTests(RoomCase):
         self.gateway.import_session(self.session, self.gateway.export_session(self.session))
         self.test_member_gets_the_final_state_and_the_reason()
 
-    def test_session_from_an_earlier_version_has_no_key(self):
-        self.miss_the_end()
-        self.gateway.export_session(self.session)
-        self.gateway.import_session(self.session, b'{"nodes_by_room": {"game.a": 1}, "barred": []}')
-        self.wait(LIMITS.lost_s + 2)
-        self.assertEqual(self.new_events(), [("lost", None)])
-
     def test_frozen_node_delays_the_ending_only_until_its_timeout(self):
         self.miss_the_end()
         self.begin_slow_search()

@@ -28,7 +28,7 @@ ROOM = wamp_id_of("exact room")
 
 
 class ClusterCase(SynchronousTestCase):
-    """Three nodes, and a fourth that does not know the requests, like one that runs 0.4."""
+    """Three nodes, and a fourth that does not serve the requests, like one that is still starting."""
 
     def setUp(self):
         self.cluster = MessageCluster(4)
@@ -102,7 +102,7 @@ class TakeoverTests(ClusterCase):
         self.assertEqual(self.register(new, force_reregister=True), "wamp.error.not_authorized")
         self.assertEqual(old.receive(), [])
 
-    def test_callee_on_an_old_node_stays(self):
+    def test_callee_on_a_starting_node_stays(self):
         self.start_callee(4)
         new = self.wamp_client(1)
         self.assertEqual(self.register(new, force_reregister=True), "wamp.error.procedure_already_exists")

@@ -9,8 +9,6 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config.wamp import Wamp
 from relay.core.wamp.meta_api import add_procedures
-from relay.core.wamp.meta_objects import ObjectSummary
-from relay.dialects.wamp.uris import VERBATIM
 from relay.test.support.access import spellings as model
 from relay.test.support.fixtures.wamp import WampNode
 from relay.test.support.fixtures.wamp_logins import WampLoginCase, service_in
@@ -93,10 +91,6 @@ class VerbatimTests(SynchronousTestCase):
         self.native.send(kinds.SUBSCRIBE, LOOKALIKE)
         (event,) = self.client.receive()
         self.assertEqual(event[4][1]["uri"], LOOKALIKE)
-
-    def test_prefix_from_an_older_node_is_recovered_from_its_uri(self):
-        summary = ObjectSummary(1, "prefix", "a.100%", "a.**", 0, "", 1)
-        self.assertEqual(summary.uri_in(VERBATIM), "a.100%25")
 
     def test_wildcards_and_reserved_names_are_refused(self):
         for uri, match in itertools.product(
