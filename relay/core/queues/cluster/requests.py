@@ -209,12 +209,6 @@ class LeaderRequests:
         self._pending: RequestTable[PendingRequest] = RequestTable(crc32(incarnation.encode()))
         self._orders: dict[tuple[str, str], PutOrder] = {}
         self._serial = 0
-        self._pipelining_from_s = 0.0
-        """The end of the period after a leader change during which puts are not pipelined straight away.
-
-        During that period, the first put to a queue must be answered before further puts are sent. A leader that runs
-        an earlier release ignores ``QueueRequest.pipelined``, so it might reject one put and accept the next.
-        """
 
     def __len__(self) -> int:
         return self._open
@@ -269,8 +263,7 @@ class LeaderRequests:
         leader = self._nodes.leader(realm, request.queue)
         order = self._orders.get((realm, request.queue))
         if order is None:
-            pipelined_to = leader if pending.since_s >= self._pipelining_from_s else 0
-            order = self._orders[realm, request.queue] = PutOrder(self._send_put, pipelined_to)
+            order = self._orders[realm, request.queue] = PutOrder(self._send_put, leader)
         self._serial += 1
         pending.serial = self._serial
         order.wait(pending)
@@ -405,7 +398,6 @@ class LeaderRequests:
         A request is retried if the node that received it is no longer the leader, or if its consumer is no longer
         registered with that node.
         """
-        self._pipelining_from_s = self._hub.clock.seconds() + ACCEPT_TIMEOUT_S
         for number, pending in list(self._pending.items()):
             if pending.is_question:
                 continue
