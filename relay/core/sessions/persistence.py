@@ -102,8 +102,8 @@ class PersistedState(msgspec.Struct, array_like=True):
         infos: The JSON of each subscription's ``info``. It is apart from the options, because MessagePack cannot
             represent every JSON value.
         restricted_wills: Like ``wills``, each with its audience, which a frame cannot hold.
-        unrequested: The subscriptions without ``Subscription.is_requested``, which are usually few. Stored by relay
-            0.8: None.
+        unrequested: The subscriptions without ``Subscription.is_requested``, which are usually few.
+            Stored by relay 0.8: None.
     """
 
     permit: Permit

@@ -230,6 +230,16 @@ class PartsTests(CallTestCase):
         self.assertEqual([message[0] for message in self.received_by(self.callee)], [INVOCATION, INVOCATION, INTERRUPT])
         self.assert_no_pending_calls()
 
+    def test_call_that_another_nodes_providers_decline_has_its_own_uri(self) -> None:
+        callee = WampNode(self.all.cores[2]).client()
+        callee.send(REGISTER, 1, {"invoke": "roundrobin"}, "q")
+        self.received_by(callee)
+        self.caller.send(CALL, 1, {}, "q")
+        (invocation,) = self.received_by(callee)
+        callee.send(ERROR, INVOCATION, invocation[1], {}, "wamp.error.unavailable")
+        (error,) = self.received_by(self.caller)
+        self.assertEqual(error[4], "wamp.error.no_available_callee")
+
     def test_unavailable_provider_is_skipped(self) -> None:
         callees = {}
         for name, node in (("a", 1), ("b", 1), ("c", 2), ("d", 3)):

@@ -64,8 +64,12 @@ class RestartCase(ChannelAccessCase):
         """Rewrite the stored session as version 0.4 wrote it, with each ``info`` as JSON within the options."""
         (record,) = self.disk.sessions.values()
         fields = msgspec.msgpack.decode(record.parts[CORE_PART])
-        _, _, subscriptions, *_ = fields
-        for name, info in decode_core_state(record.parts[CORE_PART]).infos.items():
+        permit, _, subscriptions, _, _, credential, tokens, *_ = fields
+        state = decode_core_state(record.parts[CORE_PART])
+        for name, reason in state.reasons.items():
+            if reason.expires_at is not None:  # Such an approval was disguised as a token.
+                tokens[name] = {"permit": permit, "said": credential | {"expires_at": reason.expires_at}}
+        for name, info in state.infos.items():
             subscriptions[name] = {"info": msgspec.Raw(info), **subscriptions[name]}
         record.parts[CORE_PART] = msgspec.msgpack.encode(fields[:FIELDS_IN_VERSION_0_4])
 
