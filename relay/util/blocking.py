@@ -54,11 +54,11 @@ def _create_reactor() -> Any:
     if hasattr(select, "poll"):  # Unlike ``select``, it works in a process that has many files open.
         from twisted.internet.pollreactor import PollReactor
 
-        return PollReactor()  # type: ignore[no-untyped-call]  # twisted's is untyped
+        return PollReactor()
 
     from twisted.internet.selectreactor import SelectReactor
 
-    return SelectReactor()  # type: ignore[no-untyped-call]  # as above
+    return SelectReactor()
 
 
 def _run(main: Callable[[IReactor], Coroutine[Any, Any, T]], reactor: IReactor, run: Callable[[], object]) -> T:
