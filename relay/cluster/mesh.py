@@ -19,12 +19,12 @@ from relay.cluster.links.handshake import (
     REFUSED_CLUSTER,
     REFUSED_NODE,
     REFUSED_PROTOCOL,
-    VERSION,
     Hello,
 )
 from relay.cluster.links.transport import HANDSHAKES_PER_SOURCE_MAX, LinkOptions
 from relay.cluster.membership.peer_finder import DialBackTransport, PeerFinder, PeerFinderOptions
 from relay.interfaces import IRegistry
+from relay.interfaces.link_version import LINK_VERSION
 from relay.util.node_ids import NodeId
 from relay.util.reactor_interface import IReactor
 
@@ -101,7 +101,7 @@ class Mesh:
 
     def _build_hello(self, to: NodeId) -> Hello:
         return Hello(
-            version=VERSION,
+            version=LINK_VERSION,
             cluster=self._name,
             node=self.node,
             incarnation=b"",

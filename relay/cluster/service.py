@@ -41,7 +41,6 @@ from relay.cluster.links.handshake import (
     REFUSED_INCARNATION,
     REFUSED_NODE,
     REFUSED_VERSION,
-    VERSION,
     Hello,
     LinkRefused,
 )
@@ -60,6 +59,7 @@ from relay.cluster.routing.peers import MessageOptions
 from relay.config.cluster import MEMBERS, Cluster
 from relay.errors import ConfigError, RelayError
 from relay.interfaces import IRegistry, IStateMachine
+from relay.interfaces.link_version import LINK_VERSION
 from relay.util.fork_descriptors import mark_port
 from relay.util.iteration_end import iteration_end_scheduler
 from relay.util.node_ids import NodeId
@@ -437,7 +437,7 @@ class ClusterService(Service):
 
         own_address = next((peer.address for peer in self.config.peers if peer.node == identity.node), "")
         return Hello(
-            version=VERSION,
+            version=LINK_VERSION,
             cluster=identity.cluster,
             node=identity.node,
             incarnation=identity.incarnation,

@@ -10,7 +10,7 @@ identifies it, and then a *proof* that it knows the cluster's shared secret. The
                                                        ◀─  its own hello, with ``to`` set to the dialler
     [2, proof]  ─▶                                         HMAC-SHA-256 of the role and both hellos, under the secret
                                                        ◀─  [2, proof]: the link is established
-    either side: [3, code, reason] or [3, code, reason, proof]    refuses and closes the link
+    either side: [3, code, reason, proof]                  refuses and closes the link; the proof may be nil
 
 Refusal codes:
 
@@ -21,27 +21,26 @@ Refusal codes:
     5  secret       The proof is wrong, or only one side has a secret.
     6  protocol     Anything else, such as an unknown, misordered or oversized message.
 
-**Versions.** ``version`` is the newest version that the sender supports, and ``least`` is the oldest. The link uses the
-lower of the two nodes' ``version`` values. Unknown trailing fields are ignored, and ``features`` lists optional
-capabilities.
+**Versions.** ``version`` is the newest version that the sender supports, and ``least`` is the oldest (see
+``relay.interfaces.link_version``). The link uses the lower of the two nodes' ``version`` values. The handshake itself
+is the same in all versions: unknown trailing fields are ignored, and ``features`` lists optional capabilities.
 
-Version 2 is a special case. Its hello ends after ``key``, it supports only Raft links, and nodes that use it refuse all
-other versions. A dialler whose version is refused therefore retries with version 2. An acceptor that receives a version
-2 hello replies with version 2.
+The acceptor compares the versions, and refuses an incompatible dialler only after that has proved the secret. Both
+sides can therefore trust what they learn. So that such a dialler goes on to its proof, the acceptor's hello has a
+``least`` of 0. A dialler announces the same if it only wants to learn the acceptor's version, and will send nothing.
 
 **Keys.** ``key`` is an ephemeral X25519 public key. If there is no secret, ``key`` is absent and the link is not
 encrypted. Otherwise the session keys derive from both the key exchange and the secret. The exchange provides forward
 secrecy, and the secret provides authentication. The derivation is below.
 
-**Proofs.** A node shuts down when it is refused with code 4, so that refusal must not be forgeable. If a secret is
-configured, the node ignores the refusal unless it carries a valid proof.
+**Proofs.** A node shuts down when it is refused with code 4, and does not start when it is refused with code 1, so
+those refusals must not be forgeable. If a secret is configured, they have that effect only if they carry a valid proof.
 
 An attacker who obtained a proof could use it to test guesses of the secret. The acceptor therefore sends its own proof
 only after it has verified the dialler's proof.
 
 **Changing the secret.** An acceptor that also has a previous secret checks the dialler's proof against both, and
-continues with the one that matches. A dialler that is refused with code 5 dials again with its previous secret. The
-frames are the same as with one secret, so the other node can be of any version.
+continues with the one that matches. A dialler that is refused with code 5 dials again with its previous secret.
 
 This module generates no randomness. The caller supplies 32 fresh random bytes for each handshake's ephemeral key.
 
@@ -55,8 +54,7 @@ each without its length. X is the key derivation function of ``docs/reference/tr
     secrets = X(S, "link dialler", 32) and X(S, "link acceptor", 32)
 
 The proofs cover both public keys, and records do not help in guessing the secret. Data that arrives together with a
-proof ends the link. ``purpose`` is 1 for Raft, 2 for messages and 100 for a probe. Forging the refusal of a version
-gains nothing, because version 2 has the same security.
+proof ends the link. ``purpose`` is 1 for Raft, 2 for messages and 100 for a probe.
 """
 
 from __future__ import annotations
@@ -70,12 +68,12 @@ import msgspec
 from msgspec import Meta
 
 from relay.errors import RemoteProtocolError
+from relay.interfaces.link_version import LINK_VERSION, LINK_VERSION_MIN, REMEDY, is_compatible
 from relay.util.node_ids import NodeId
 from relay.wire.secure import AES_256_GCM, KEY_BYTES, ChannelKeys, agree, ephemeral_public, expand
 
-VERSION: Final = 3
-VERSION_MIN: Final = 2
-"""The oldest protocol version, supported for rolling upgrades. Its hello has no ``purpose`` or ``features``."""
+ANY_VERSION: Final = 0
+"""The value of ``Hello.least`` that lets a node of any version go on with the handshake."""
 RAFT: Final = 1
 """The value of ``Hello.purpose`` for a link that carries Raft traffic."""
 MESSAGES: Final = 2
@@ -120,7 +118,7 @@ class Hello(msgspec.Struct, array_like=True, tag=1, frozen=True):
     founders: Annotated[tuple[int, ...], Meta(max_length=64)]
     nonce: Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
     key: Annotated[bytes, Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)] | None = None
-    least: Annotated[int, Meta(ge=0)] = VERSION_MIN
+    least: Annotated[int, Meta(ge=0)] = LINK_VERSION_MIN
     purpose: Annotated[int, Meta(ge=1)] = RAFT
     features: Annotated[tuple[Annotated[str, Meta(max_length=40)], ...], Meta(max_length=32)] = ()
 
@@ -139,16 +137,8 @@ class Refusal(msgspec.Struct, array_like=True, tag=3, frozen=True, forbid_unknow
     proof: Annotated[bytes, Meta(min_length=32, max_length=32)] | None = None
 
 
-class _OtherHello(msgspec.Struct, array_like=True, tag=1, frozen=True):
-    """The part of a hello that all protocol versions share."""
-
-    version: Annotated[int, Meta(ge=0)]
-
-
-_KEY_AT: Final = 10
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Hello | Proof | Refusal).decode
-_decode_other = msgspec.msgpack.Decoder(_OtherHello).decode
 
 
 class LinkRefused(RemoteProtocolError):
@@ -157,7 +147,7 @@ class LinkRefused(RemoteProtocolError):
     Attributes:
         refusal: One of the ``REFUSED_…`` codes.
         by_peer: Whether the peer sent the refusal.
-        trusted: Whether the peer's refusal can be trusted, because it has a valid proof or no secret is configured.
+        trusted: Whether the peer has proved the secret, or none is configured.
         proof: The MAC that authenticates this node's refusal to the peer.
     """
 
@@ -182,7 +172,6 @@ class Handshake:
         make: Builds this node's hello for the given peer.
         check: Examines the peer's hello, and returns ``(code, reason)`` to refuse it or None to accept it. It is called
             a second time after the peer's proof has been verified.
-        version: The protocol version with which a dialler starts.
         secret_for: Given a peer's hello, returns the secret that is shared with that peer. It is needed only if peers
             have different secrets.
         previous_secret_for: Like ``secret_for``, for a second secret that an acceptor also accepts.
@@ -202,7 +191,6 @@ class Handshake:
         "_sent_hello",
         "done",
         "peer",
-        "version",
     )
 
     def __init__(
@@ -213,7 +201,6 @@ class Handshake:
         check: Callable[[Hello], tuple[int, str] | None],
         dialled: int = 0,
         purpose: int = RAFT,
-        version: int = VERSION,
         secret_for: Callable[[Hello], bytes] | None = None,
         previous_secret_for: Callable[[Hello], bytes] | None = None,
     ) -> None:
@@ -228,7 +215,6 @@ class Handshake:
         self._check_hello = check
         self._dialled_node = dialled  # the node being dialled, or 0 on the accepting side
         self._purpose = purpose
-        self.version = version
         self._keys: ChannelKeys | None = None
         self._sent_hello = b""  # the two hellos, as they are on the wire
         self._received_hello = b""
@@ -247,7 +233,7 @@ class Handshake:
         try:
             message = _decode(frame)
         except (msgspec.DecodeError, RecursionError):
-            raise _refusal_for_unreadable(frame) from None
+            raise LinkRefused(REFUSED_PROTOCOL, "not a relay link") from None
 
         if isinstance(message, Refusal):
             raise LinkRefused(message.code, message.reason, by_peer=True, trusted=self._is_authentic(message))
@@ -269,15 +255,15 @@ class Handshake:
         hello = self._build_hello(to)
         hello = msgspec.structs.replace(
             hello,
-            version=hello.version if self.version == VERSION else self.version,
+            least=hello.least if self._dialled_node else ANY_VERSION,
             purpose=self._purpose,
             key=ephemeral_public(self._ephemeral) if self._secret else None,
         )
-        self._sent_hello = encode_hello(hello)
+        self._sent_hello = _encode(hello)
         return self._sent_hello
 
     def _receive_hello(self, hello: Hello, frame: bytes) -> bytes:
-        refusal = self._check_version(hello) or self._check_hello(hello)
+        refusal = self._check_purpose_and_node(hello) or self._check_hello(hello)
         if refusal is not None and refusal[0] == REFUSED_INCARNATION and self._secret and not self._dialled_node:
             refusal = None  # do not reveal this before the peer has authenticated
         refusal = refusal or self._check_key(hello)
@@ -292,8 +278,6 @@ class Handshake:
             return _encode(Proof(self._mac(b"dialler")))
 
         self._purpose = hello.purpose
-        if hello.version == VERSION_MIN:
-            self.version = VERSION_MIN
         return self._encode_own_hello(hello.node)
 
     def _receive_proof(self, message: Proof) -> bytes | None:
@@ -303,11 +287,13 @@ class Handshake:
         if not self._is_valid_proof(message):
             raise LinkRefused(REFUSED_SECRET, "the two nodes have different secrets (cluster.secret)")
 
+        if not self._dialled_node and not is_compatible(self.peer.version, self.peer.least):
+            raise self._proven_refusal(REFUSED_VERSION, _describe_version_mismatch(self.peer))
+
         # Check again, because another node with the same ID may have authenticated first.
         code, reason = self._check_hello(self.peer) or (0, "")
-        if code == REFUSED_INCARNATION and self._secret and not self._dialled_node:
-            reason = reason[:REASON_LENGTH_MAX]
-            raise LinkRefused(code, reason, proof=self._mac(b"refused", reason.encode()))
+        if code == REFUSED_INCARNATION and not self._dialled_node:
+            raise self._proven_refusal(code, reason)
         if code:
             raise LinkRefused(code, reason)
 
@@ -317,12 +303,16 @@ class Handshake:
         self.done = True
         return None if self._dialled_node else _encode(Proof(self._mac(b"acceptor")))
 
+    def _proven_refusal(self, code: int, reason: str) -> LinkRefused:
+        """Return an acceptor's refusal of a dialler that has proved the secret."""
+        reason = reason[:REASON_LENGTH_MAX]
+        proof = self._mac(b"refused", reason.encode()) if self._secret else None
+        return LinkRefused(code, reason, trusted=True, proof=proof)
+
     def _is_valid_proof(self, message: Proof) -> bool:
         return hmac.compare_digest(message.proof, self._mac(b"acceptor" if self._dialled_node else b"dialler"))
 
-    def _check_version(self, hello: Hello) -> tuple[int, str] | None:
-        if min(hello.version, self.version) < max(hello.least, VERSION_MIN):
-            return REFUSED_VERSION, _version_mismatch(f"node {hello.node}", hello.version, hello.least)
+    def _check_purpose_and_node(self, hello: Hello) -> tuple[int, str] | None:
         if hello.purpose not in PURPOSES or (self._dialled_node and hello.purpose != self._purpose):
             return REFUSED_PROTOCOL, f"node {hello.node} wants a link for purpose {hello.purpose}, unknown here"
         if self._dialled_node not in (0, ANY_NODE, hello.node):
@@ -368,36 +358,13 @@ class Handshake:
         return hmac.digest(self._secret, label + transcript + more, "sha256")
 
 
-def _refusal_for_unreadable(frame: bytes) -> LinkRefused:
-    """Return the refusal for a frame that cannot be decoded."""
-    try:
-        version = _decode_other(frame).version
-    except (msgspec.DecodeError, RecursionError):
-        version = VERSION
-    if not VERSION_MIN <= version <= VERSION:
-        return LinkRefused(REFUSED_VERSION, _version_mismatch("the other node", version, version))
-    return LinkRefused(REFUSED_PROTOCOL, "not a relay link")
-
-
-def _version_mismatch(peer: str, version: int, version_min: int) -> str:
-    """Format the reason for a version mismatch."""
-    peer_versions = str(version) if version_min >= version else f"{version_min} to {version}"
-    return f"{peer} speaks version {peer_versions} of the link, this one {VERSION_MIN} to {VERSION}"
-
-
-def encode_hello(hello: Hello) -> bytes:
-    """Encode a hello.
-
-    A version 2 hello has no fields after ``key``, because version 2 nodes refuse extra fields.
-    """
-    fields = (1, *msgspec.structs.astuple(hello))
-    if hello.version > VERSION_MIN:
-        return _encode(fields)
-    return _encode(fields[:_KEY_AT] if hello.key is None else fields[: _KEY_AT + 1])
+def _describe_version_mismatch(peer: Hello) -> str:
+    return (
+        f"node {peer.node} speaks version {peer.version} of the link, and the other node version {LINK_VERSION}; "
+        f"{REMEDY}"
+    )
 
 
 def refusal_frame(error: LinkRefused) -> bytes:
     """Encode the frame that reports a refusal to the peer."""
-    fields = (3, error.refusal, str(error)[:REASON_LENGTH_MAX])
-    # Omit an absent proof, because the first version can read only three elements.
-    return _encode(fields if error.proof is None else (*fields, error.proof))
+    return _encode(Refusal(error.refusal, str(error)[:REASON_LENGTH_MAX], error.proof))

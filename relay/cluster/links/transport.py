@@ -52,8 +52,6 @@ from relay.cluster.links.handshake import (
     RAFT,
     REFUSED_SECRET,
     REFUSED_VERSION,
-    VERSION,
-    VERSION_MIN,
     Handshake,
     Hello,
     LinkRefused,
@@ -63,6 +61,7 @@ from relay.cluster.links.link_log import LinkLog
 from relay.config._server_address import parse_endpoint
 from relay.errors import RemoteProtocolError
 from relay.interfaces import INodeTransport, IRaftReceiver
+from relay.interfaces.link_version import IncompatibleNodes
 from relay.util.backoff import backoff_s, equal_jitter
 from relay.util.dialer import dialer_for
 from relay.util.node_ids import NodeId
@@ -133,6 +132,7 @@ class TcpTransport:
         self.dialers: dict[int, Dialer] = {}
         self.dropped: dict[int, str] = {}  # removed nodes and their last addresses
         self.refusals = 0  # links that were refused or ended with a protocol error
+        self.incompatible_nodes = IncompatibleNodes(reactor.seconds)  # by host
         self._secret = secret
         self._secret_for = secret_for
         self._previous_secret_for = previous_secret_for
@@ -300,12 +300,13 @@ class TcpTransport:
             self.link_log.ended(link.node, host, error, dialled=False)
         else:
             self.link_log.inbound_refused(host, error)
+        # Anybody can connect, so only a node that knows the secret may raise a problem.
+        if isinstance(error, LinkRefused) and error.refusal == REFUSED_VERSION and error.trusted:
+            self.incompatible_nodes.record(host)
 
     # --- outgoing -----------------------------------------------------------------------------------------------------
 
-    def create_handshake(
-        self, node: NodeId = 0, version: int = VERSION, *, purpose: int = 0, use_previous_secret: bool = False
-    ) -> Handshake:
+    def create_handshake(self, node: NodeId = 0, *, purpose: int = 0, use_previous_secret: bool = False) -> Handshake:
         """Create the handshake for a link to ``node``, or for an incoming link if ``node`` is 0.
 
         Args:
@@ -319,7 +320,6 @@ class TcpTransport:
             self._check,
             node,
             purpose or self.purpose,
-            version,
             secret_for=self._previous_secret_for if use_previous_secret else self._secret_for,
             previous_secret_for=self._previous_secret_for,
         )
@@ -347,6 +347,8 @@ class TcpTransport:
         self.refusals += 1
         self.link_log.refused(node, _host(address), error)
         if isinstance(error, LinkRefused):
+            if error.refusal == REFUSED_VERSION:
+                self.incompatible_nodes.record(_host(address))
             self._on_refused(node, error)
 
     def ended(self, node: NodeId, address: object, error: RemoteProtocolError) -> None:
@@ -430,7 +432,6 @@ class Dialer:
         "_transport",
         "_use_alternative",
         "_use_previous_secret",
-        "_version",
         "address",
         "established_count",
         "link",
@@ -453,7 +454,6 @@ class Dialer:
         self._keep_backoff = False  # the delay is not caused by an absent node, so ``retry_now`` must not skip it
         self._probing = False  # this attempt decides whether the node is unreachable
         self._stopped = False
-        self._version = VERSION  # the protocol version for the next attempt
         self._use_previous_secret = False  # this attempt follows one in which the current secret was refused
         self._dial_call: IDelayedCall | None = None
         self._connecting: Deferred[Any] | None = None
@@ -524,10 +524,7 @@ class Dialer:
     def build_link(self, address: object) -> OutgoingLink:
         """Build the protocol for a new connection."""
         self._peer_address = address
-        handshake = self._transport.create_handshake(
-            self.node, self._version, use_previous_secret=self._use_previous_secret
-        )
-        self._version = VERSION
+        handshake = self._transport.create_handshake(self.node, use_previous_secret=self._use_previous_secret)
         return OutgoingLink(handshake, self._transport.options.lane_bytes_max, self._link_up, self._link_lost)
 
     def _connected(self, link: OutgoingLink) -> None:
@@ -571,10 +568,6 @@ class Dialer:
         if self._stopped:
             return
         refusal = error.refusal if isinstance(error, LinkRefused) and error.by_peer else None
-        if refusal == REFUSED_VERSION and self._downgrade(link):
-            self._use_previous_secret = used_previous_secret
-            self.dial()
-            return
         if refusal == REFUSED_SECRET and not used_previous_secret and self._transport.has_previous_secret:
             self._use_previous_secret = True
             self.dial()
@@ -587,17 +580,6 @@ class Dialer:
             self._probing = False
             self._transport.unreachable(self.node)
         self._retry()
-
-    def _downgrade(self, link: OutgoingLink) -> bool:
-        """Use the oldest protocol version for the next attempt.
-
-        Return False if that version has just been tried. Also return False for a link that carries client messages,
-        because the oldest version supports only Raft links.
-        """
-        if self._transport.purpose != RAFT or link.handshake.version == VERSION_MIN:
-            return False
-        self._version = VERSION_MIN
-        return True
 
     def _established_link_lost(self, error: RemoteProtocolError | None) -> None:
         """Handle the loss of an established link."""

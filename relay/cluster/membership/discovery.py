@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Callable, Iterable
-from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -167,27 +166,22 @@ class MulticastDiscovery(DatagramProtocol):
 
 @implementer(IRegistry)
 class DnsDiscovery:
-    """Finds nodes by periodically resolving ``names``, a list of (host, port). A host may also be an IP address."""
+    """Finds the nodes that listen on ``port`` by periodically resolving ``host``, which may also be an IP address."""
 
-    def __init__(
-        self,
-        names: Iterable[tuple[str, int]],
-        poll_s: float,
-        reactor: IReactor,
-        section: str = "mesh",
-    ) -> None:
+    def __init__(self, host: str, port: int, poll_s: float, reactor: IReactor, section: str = "mesh") -> None:
         self._section = section
-        self._names = tuple(names)
+        self._host = host
+        self._port = port
         self._interval_s = poll_s
         self._reactor = reactor
         self._log_throttle = LogThrottle(reactor, REPEAT_S)
-        self._resolving: set[tuple[str, int]] = set()
+        self._is_resolving = False
         self._on_found: OnFound | None = None
         self._poller = LoopingCall(self._poll)
         self._poller.clock = reactor
 
     def start(self, port: int, found: OnFound) -> None:
-        """Start resolving the names, and call ``found`` with the resulting addresses."""
+        """Start resolving the name, and call ``found`` with the addresses of each answer."""
         self._on_found = found
         self._poller.start(self._interval_s)
 
@@ -198,22 +192,18 @@ class DnsDiscovery:
             self._poller.stop()
 
     def _poll(self) -> None:
-        for name in self._names:
-            if name not in self._resolving:
-                self._resolving.add(name)
-                hostname, _ = name
-                receiver = _AddressCollector(partial(self._resolved, name))
-                resolver_for(self._reactor).resolveHostName(receiver, hostname)
+        if not self._is_resolving:
+            self._is_resolving = True
+            resolver_for(self._reactor).resolveHostName(_AddressCollector(self._resolved), self._host)
 
-    def _resolved(self, name: tuple[str, int], hosts: list[str]) -> None:
-        self._resolving.discard(name)
+    def _resolved(self, hosts: list[str]) -> None:
+        self._is_resolving = False
         if self._on_found is None:
             return
 
-        hostname, port = name
-        if not hosts and self._log_throttle.check(hostname) is not None:
-            log.warn("{section}.find: {name} has no address", section=self._section, name=hostname)
-        self._on_found([format_host_port(host, port) for host in hosts])
+        if not hosts and self._log_throttle.check("") is not None:
+            log.warn("{section}.find: {name} has no address", section=self._section, name=self._host)
+        self._on_found([format_host_port(host, self._port) for host in hosts])
 
 
 @implementer(IResolutionReceiver)

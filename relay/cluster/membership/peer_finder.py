@@ -27,7 +27,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay.cluster.links.frames import LANES
-from relay.cluster.links.handshake import ANY_NODE, PROBE, Handshake, Hello, LinkRefused
+from relay.cluster.links.handshake import ANY_NODE, PROBE, REFUSED_VERSION, Handshake, Hello, LinkRefused
 from relay.cluster.links.link import IncomingLink, OutgoingLink
 from relay.cluster.links.transport import TcpTransport
 from relay.cluster.routing.multihop.codec import HUB, PathAdvertisement
@@ -61,6 +61,7 @@ class DialBackTransport(TcpTransport):
         """Also accept incoming links for the transport ``other``, so that two kinds of traffic can share one port."""
         self.siblings[other.purpose] = other
         other._accepted = self.incoming
+        other.incompatible_nodes = self.incompatible_nodes
 
     def connected_nodes(self) -> set[int]:
         """Return the nodes that have links in both directions.
@@ -106,6 +107,18 @@ class DialBackTransport(TcpTransport):
         dialer = self.dialers.get(node)
         return dialer is not None and dialer.link is not None and dialer.link.is_established
 
+    def create_probe(self, address: str, handshake: Handshake, done: Callable[[int, str], object]) -> AddressProbe:
+        """Return a probe of the discovered ``HOST:PORT``, which also records an incompatible node there."""
+
+        def finished(node: NodeId, reason: str) -> None:
+            if probe.refusal == REFUSED_VERSION:
+                host, _ = host_and_port(address)
+                self.incompatible_nodes.record(host)
+            done(node, reason)
+
+        probe = AddressProbe(endpoint_of(address), handshake, self.reactor, finished)
+        return probe
+
     def stop_dialling(self, node: NodeId) -> None:
         """Stop dialling ``node``, without recording it as removed."""
         self.dialers.pop(node).stop()
@@ -130,29 +143,32 @@ class AbsenceTracker:
 
 
 class AddressProbe:
-    """Connects to an address once to learn which node is there.
+    """Connects to a Twisted client endpoint once to learn which node is there.
 
     The result is passed to ``done(node, reason)``. On failure, ``node`` is 0 and ``reason`` says why.
 
     Attributes:
         refusal: The code with which the other side refused the handshake, or 0.
+        is_refusal_trusted: Whether that side has proved the secret, or none is configured.
     """
 
     def __init__(
         self,
-        address: str,
+        endpoint: str,
         handshake: Handshake,
         reactor: IReactor,
         done: Callable[[int, str], object],
+        timeout_s: float = PROBE_S,
     ) -> None:
         self.refusal = 0
+        self.is_refusal_trusted = False
         self._done = done
         self._node = 0
         self._link: OutgoingLink | None = None
-        self._timeout = reactor.callLater(PROBE_S, self.end)
+        self._timeout = reactor.callLater(timeout_s, self.end)
         factory = Factory.forProtocol(lambda: OutgoingLink(handshake, (0,) * LANES, self._link_up, self._link_lost))
         factory.noisy = False
-        dialer = dialer_for(reactor, parse_endpoint(endpoint_of(address)))
+        dialer = dialer_for(reactor, parse_endpoint(endpoint))
         self._connecting: Deferred[Any] = dialer.connect(factory)
 
     def begin(self) -> None:
@@ -180,6 +196,7 @@ class AddressProbe:
     def _link_lost(self, link: OutgoingLink, error: RemoteProtocolError | None) -> None:
         if isinstance(error, LinkRefused) and error.by_peer:
             self.refusal = error.refusal
+            self.is_refusal_trusted = error.trusted
         self._finish(str(error or "it closed the connection or did not respond"))
 
     def _failed(self, failure: Failure) -> None:
@@ -319,7 +336,7 @@ class PeerFinder:
             elif self._log_throttle.check(address) is not None:
                 log.info("no node answers at {address}: {why}", address=address, why=reason)
 
-        probe = self._probes[address] = AddressProbe(address, handshake, self._links.reactor, done)
+        probe = self._probes[address] = self._links.create_probe(address, handshake, done)
         probe.begin()
 
 

@@ -142,7 +142,7 @@ class Survey:
                 self._probe_failed(address, probe.refusal, reason)
             self._on_change()
 
-        probe = self._probes[address] = AddressProbe(address, handshake, links.reactor, done)
+        probe = self._probes[address] = links.create_probe(address, handshake, done)
         probe.begin()
 
     def _probe_failed(self, address: str, refusal: int, reason: str) -> None:

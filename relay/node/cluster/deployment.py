@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Collection
 
 import attrs
 
@@ -14,6 +15,7 @@ from relay.node.bridges.webhook_handover import WebhookHandoverService
 from relay.node.cluster import workers
 from relay.node.cluster.service import ClusterNodeService
 from relay.node.cluster.slot_stores import SlotStores
+from relay.node.cluster.version_check import find_incompatible_peers
 from relay.node.data_layout import is_replicated
 from relay.node.deployment import Deployment
 from relay.node.service import NodeServices, ServiceClasses
@@ -54,6 +56,9 @@ class RaftDeployment(_ClusterDeployment):
 
     _raft_services = (ClusterNodeService,)
     _worker_services = (workers.ClusterPrimaryLinkService, workers.ClusterPrimaryStateService)
+
+    def find_incompatible_nodes(self, config: Config) -> Collection[str]:
+        return () if self._section.alone else find_incompatible_peers(self._section, config.registry)
 
     def is_time_trusted(self) -> bool:
         """With several nodes, this is False until the cluster's time is known."""

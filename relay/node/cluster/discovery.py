@@ -9,30 +9,43 @@ from relay.config.mesh import MULTICAST, Mesh
 from relay.config.registry import REGISTRY
 from relay.interfaces import IRegistry
 from relay.node.service import NodeServices
+from relay.util.reactor_interface import IReactor
 
 
 def create_discovery_backends(node: NodeServices, section: Mesh | Cluster) -> list[IRegistry]:
     """Return the multicast, registry and DNS backends through which ``node`` finds peers and announces itself."""
-    backends: list[IRegistry] = []
-    section_name = type(section).__name__.lower()
-    if MULTICAST in section.find:
-        secrets = [section.secret]
-        if isinstance(section, Cluster) and section.previous_secret:
-            secrets.append(section.previous_secret)  # Each backend sends and accepts announcements with one secret.
-        group = multicast_group(section.group)
-        backends += [
-            MulticastDiscovery(
-                str(secret).encode(), section.name, group, section.interface, section.look_s, node.reactor, section_name
-            )
-            for secret in secrets
-        ]
-
+    backends = create_multicast_backends(section, node.reactor)
     if REGISTRY in section.find:
         from relay.node.bridges.registry import RegistryService  # only needed with a registry
 
         backends.append(node[RegistryService].node_discovery(section.name))
+    return backends + create_dns_backends(section, node.reactor)
 
-    dns_names = [host_and_port(source) for source in section.find if source not in (MULTICAST, REGISTRY)]
-    if dns_names:
-        backends.append(DnsDiscovery(dns_names, section.look_s, node.reactor, section_name))
-    return backends
+
+def create_multicast_backends(section: Mesh | Cluster, reactor: IReactor) -> list[IRegistry]:
+    """Return a backend for each secret, because each sends and accepts announcements with only one."""
+    if MULTICAST not in section.find:
+        return []
+    group = multicast_group(section.group)
+    return [
+        MulticastDiscovery(secret, section.name, group, section.interface, section.look_s, reactor, _name_of(section))
+        for secret in secrets_of(section)
+    ]
+
+
+def create_dns_backends(section: Mesh | Cluster, reactor: IReactor) -> list[IRegistry]:
+    """Return a backend for each ``HOST:PORT`` in ``find``."""
+    names = [host_and_port(source) for source in section.find if source not in (MULTICAST, REGISTRY)]
+    return [DnsDiscovery(host, port, section.look_s, reactor, _name_of(section)) for host, port in names]
+
+
+def secrets_of(section: Mesh | Cluster) -> list[bytes]:
+    """Return the secret, followed by the previous one while it is being changed."""
+    secrets = [section.secret]
+    if isinstance(section, Cluster) and section.previous_secret:
+        secrets.append(section.previous_secret)
+    return [str(secret).encode() for secret in secrets]
+
+
+def _name_of(section: Mesh | Cluster) -> str:
+    return type(section).__name__.lower()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+from collections.abc import Collection, Iterator
 from typing import Any, Final
 
 from twisted.internet.endpoints import serverFromString
@@ -18,13 +19,16 @@ from relay.cluster.routing.multihop.codec import HUB
 from relay.cluster.routing.multihop.router import MultiHopRouter
 from relay.cluster.routing.peers import options_for
 from relay.cluster.routing.startup_sync import DISCOVERY_S
+from relay.config import Config
 from relay.core.collaborators import HubCollaborators
 from relay.errors import ConfigError
+from relay.interfaces.problems import Problem
 from relay.node.bridges.webhook_handover import WebhookHandoverService
 from relay.node.cluster.discovery import create_discovery_backends
 from relay.node.cluster.exchange import NodeConnector
 from relay.node.cluster.metrics import MessageCollector, RouteCollector
 from relay.node.cluster.status import MeshStatus
+from relay.node.cluster.version_check import find_incompatible_peers
 from relay.node.deployment import Deployment
 from relay.node.service import NodeService, NodeServices, ServiceClasses
 from relay.util.fork_descriptors import mark_port
@@ -40,6 +44,10 @@ class MeshDeployment(Deployment):
     """A node in a mesh, which shares messages with the others but has its own store."""
 
     has_separate_queues = True
+
+    def find_incompatible_nodes(self, config: Config) -> Collection[str]:
+        assert config.mesh is not None
+        return find_incompatible_peers(config.mesh, config.registry)
 
     def link_services(self) -> ServiceClasses:
         return MeshService, WebhookHandoverService
@@ -94,6 +102,9 @@ class MeshService(NodeService):
 
     def collaborators(self, found: HubCollaborators) -> HubCollaborators:
         return self._connector.extend(found)
+
+    def problems(self) -> Iterator[Problem]:
+        return self._mesh.links.incompatible_nodes.problems()
 
     def startService(self) -> None:
         """Listen for links and start discovering peers."""

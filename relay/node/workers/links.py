@@ -18,7 +18,7 @@ from twisted.internet.protocol import Factory
 from twisted.python.failure import Failure
 
 from relay.cluster.links.frames import LANES
-from relay.cluster.links.handshake import MESSAGES, NONCE_BYTES, REFUSED_NODE, VERSION, Hello
+from relay.cluster.links.handshake import MESSAGES, NONCE_BYTES, REFUSED_NODE, Hello
 from relay.cluster.links.link_log import LinkLog
 from relay.cluster.links.transport import AcceptFactory, LinkOptions, TcpTransport
 from relay.cluster.routing.exchange import MessageExchange
@@ -27,6 +27,7 @@ from relay.cluster.routing.peers import MessageOptions, options_for
 from relay.core.collaborators import HubCollaborators
 from relay.core.lifecycle_events import LifecycleEvent, with_current_trace
 from relay.errors import RelayError
+from relay.interfaces.link_version import LINK_VERSION
 from relay.node.auth import AuthService
 from relay.node.cluster.exchange import NodeConnector
 from relay.node.cluster.metrics import MessageCollector
@@ -204,7 +205,7 @@ class WorkerLinkService(NodeService):
 
     def _build_hello(self, to: int) -> Hello:
         return Hello(
-            VERSION,
+            LINK_VERSION,
             NAME,
             self._node,
             incarnation=b"",

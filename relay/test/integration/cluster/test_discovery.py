@@ -245,14 +245,22 @@ class DiscoveryTests(ReactorTestCase):
         self.drive(body)
 
     def test_names_are_resolved_repeatedly(self):
-        """A name that does not resolve does not stop the lookups."""
-
         async def body() -> None:
             addresses: list[str] = []
-            names = DnsDiscovery([("localhost", 7), ("nobody.invalid", 7)], POLL_INTERVAL_S, self.reactor)
+            names = DnsDiscovery("localhost", 7, POLL_INTERVAL_S, self.reactor)
             self.addCleanup(names.stop)
             names.start(1, addresses.extend)
             await until_twisted(self.reactor, lambda: addresses.count("127.0.0.1:7") > 2)
             self.assertLessEqual(set(addresses), {"127.0.0.1:7", "[::1]:7"})
+
+        self.drive(body)
+
+    def test_name_without_an_address_is_looked_up_again(self):
+        async def body() -> None:
+            answers: list[object] = []
+            names = DnsDiscovery("nobody.invalid", 7, POLL_INTERVAL_S, self.reactor)
+            self.addCleanup(names.stop)
+            names.start(1, answers.append)
+            await until_twisted(self.reactor, lambda: answers[:2] == [[], []])
 
         self.drive(body)

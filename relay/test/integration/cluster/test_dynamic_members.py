@@ -17,7 +17,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cli.main import cli
 from relay.client.aio import connect
-from relay.cluster.links.handshake import NONCE_BYTES, VERSION, Handshake, Hello, LinkRefused
+from relay.cluster.links.handshake import NONCE_BYTES, Handshake, Hello, LinkRefused
 from relay.cluster.membership.dynamic_members import TOKEN_EXPIRED, DynamicMembers, LearnerAdmission
 from relay.cluster.membership.join_tokens import JoinTokenClaims, make_token, read_token, token_claims_of
 from relay.cluster.membership.peer_finder import AbsenceTracker, DialBackTransport
@@ -25,6 +25,7 @@ from relay.cluster.routing.multihop.codec import HUB, LEAF, PathAdvertisement
 from relay.config import Config
 from relay.config.cluster import MEMBERS, Cluster, ClusterMembers, ClusterPeer
 from relay.errors import Conflict, NotFound, RelayError, Unavailable
+from relay.interfaces.link_version import LINK_VERSION
 from relay.node.checks.cluster import check_cluster
 from relay.test.support.clusters.group_cluster import GroupCluster
 from relay.test.support.polling import until, when_available
@@ -40,7 +41,7 @@ PEERS = tuple(ClusterPeer(node=node, address=f"tcp:n{node}:1") for node in (1, 2
 
 def hello(node: int, *features: str, address: str = "7400") -> Hello:
     """Return the hello of a node that dials node 1."""
-    return Hello(VERSION, "relay", node, b"", 1, 1, address, (), bytes(NONCE_BYTES), features=features)
+    return Hello(LINK_VERSION, "relay", node, b"", 1, 1, address, (), bytes(NONCE_BYTES), features=features)
 
 
 class TokenTests(SynchronousTestCase):

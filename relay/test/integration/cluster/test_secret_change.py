@@ -11,21 +11,14 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.client.aio import connect
 from relay.cluster.feature_level import FEATURE
-from relay.cluster.links.handshake import (
-    HELLO_BYTES_MAX,
-    NONCE_BYTES,
-    REFUSED_SECRET,
-    VERSION,
-    Handshake,
-    Hello,
-    LinkRefused,
-)
+from relay.cluster.links.handshake import HELLO_BYTES_MAX, NONCE_BYTES, REFUSED_SECRET, Handshake, Hello, LinkRefused
 from relay.cluster.links.link import Deframer
 from relay.cluster.membership.discovery import encode_announcement
 from relay.cluster.membership.join_tokens import ID_BYTES, make_token, read_token
 from relay.config import Config
 from relay.config.cluster import MEMBERS, Cluster
 from relay.errors import RelayError
+from relay.interfaces.link_version import LINK_VERSION
 from relay.node.checks.cluster import check_cluster
 from relay.node.cluster.discovery import create_discovery_backends
 from relay.test.support.fixtures.links import accept_any_hello, framed
@@ -56,10 +49,9 @@ def refusal_of(node, secret="", token=""):
     if token:
         claims, key = read_token(token)
         features += (claims.feature,)
-    hello = Hello(
-        VERSION, "test", MEMBERS[0], b"", 1, node.config["cluster"]["node"], str(free_port()), (), bytes(NONCE_BYTES),
-        features=features,
-    )  # fmt: skip
+    to = node.config["cluster"]["node"]
+    nonce = bytes(NONCE_BYTES)
+    hello = Hello(LINK_VERSION, "test", MEMBERS[0], b"", 1, to, str(free_port()), (), nonce, features=features)
     handshake = Handshake(key, os.urandom(32), lambda to: hello, accept_any_hello, hello.to)
     deframer = Deframer(HELLO_BYTES_MAX)
     with socket.create_connection(("127.0.0.1", link_port(node)), TIMEOUT_S) as connection:

@@ -10,9 +10,10 @@ from twisted.internet.protocol import ClientFactory, Factory
 from twisted.internet.ssl import CertificateOptions
 from twisted.protocols.tls import TLSMemoryBIOFactory
 
-from relay.cluster.links.handshake import NONCE_BYTES, VERSION, Handshake, Hello
+from relay.cluster.links.handshake import NONCE_BYTES, Handshake, Hello
 from relay.cluster.links.link import IncomingLink, OutgoingLink
 from relay.config import Tls
+from relay.interfaces.link_version import LINK_VERSION
 from relay.reactor import iteration, read_queue
 from relay.test.support.fixtures.listener import ListenerHarness, binary_stream, publication
 from relay.test.support.fixtures.reactor import ReactorTestCase, Recorders
@@ -252,7 +253,15 @@ class LinkPriorityTests(ReactorTestCase):
     def handshake(self, node, dialled=0):
         def build_hello(to):
             return Hello(
-                VERSION, "test", node, incarnation=b"", boot=0, to=to, address="", founders=(), nonce=bytes(NONCE_BYTES)
+                LINK_VERSION,
+                "test",
+                node,
+                incarnation=b"",
+                boot=0,
+                to=to,
+                address="",
+                founders=(),
+                nonce=bytes(NONCE_BYTES),
             )
 
         return Handshake(secret=b"", ephemeral=b"", make=build_hello, check=ignore, dialled=dialled)

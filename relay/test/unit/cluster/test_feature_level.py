@@ -10,15 +10,16 @@ from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.feature_level import BASE_LEVEL, FEATURE, SUPPORTED_LEVEL, FeatureLevel, LevelNegotiation, level_of
 from relay.cluster.identity import load_identity
 from relay.cluster.kv.machine import KeyValueMachine
-from relay.cluster.links.handshake import NONCE_BYTES, VERSION, Hello
+from relay.cluster.links.handshake import NONCE_BYTES, Hello
 from relay.errors import ConfigError
+from relay.interfaces.link_version import LINK_VERSION
 from relay.test.support.clusters.group_cluster import GroupCluster
 
 NEXT_LEVEL = BASE_LEVEL + 1
 
 
 def hello(*features):
-    return Hello(VERSION, "relay", 2, b"", 1, 1, "", (), bytes(NONCE_BYTES), features=features)
+    return Hello(LINK_VERSION, "relay", 2, b"", 1, 1, "", (), bytes(NONCE_BYTES), features=features)
 
 
 class NegotiationTests(SynchronousTestCase):

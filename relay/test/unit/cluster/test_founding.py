@@ -78,7 +78,7 @@ class WaitingTests(FoundingCase):
         self.assertTrue(host.leader)
 
     def test_node_that_cannot_be_probed_prevents_founding(self):
-        """Nodes of 0.5 refuse a probe in this way, and may belong to a running cluster."""
+        """Such a node may belong to a running cluster."""
         old = self.add(3)
         self.run_hosts(old)
         old.service.founding.stop()

@@ -1,10 +1,11 @@
-"""Tests for message links that share a port with Raft links, and for older nodes that have only Raft links."""
+"""Tests for message links that share a port with Raft links."""
 
 from __future__ import annotations
 
 from typing import Any
 
 import msgspec
+from twisted.internet.address import IPv4Address
 from twisted.internet.error import ConnectionDone
 from twisted.internet.testing import MemoryReactorClock, StringTransport
 from twisted.python.failure import Failure
@@ -15,8 +16,6 @@ from relay.cluster.links.handshake import (
     MESSAGES,
     RAFT,
     REFUSED_VERSION,
-    VERSION,
-    VERSION_MIN,
     Handshake,
     Refusal,
 )
@@ -77,31 +76,11 @@ class PurposeTests(SynchronousTestCase):
         self.assertTrue(self.accept_link(MESSAGES)[0].ended)
         self.assertFalse(self.accept_link(RAFT)[0].ended)
 
-    # --- version 2 --------------------------------------------------------------------------------------------------
-
-    def refuse_version(self) -> int:
-        """Refuse the latest dial attempt as a version 2 node would, and return the version that it offered."""
-        protocol = self.reactor.tcpClients[-1][2].buildProtocol(None)
-        wire = StringTransport()
-        protocol.makeConnection(wire)
-        (hello,) = Deframer(HELLO_BYTES_MAX).add(wire.value())
-        refusal = Refusal(REFUSED_VERSION, "the other node speaks version 3 of the link, not 2")
-        protocol.dataReceived(framed(msgspec.msgpack.encode(refusal)))
+    def test_node_that_refuses_the_version_is_reported(self):
+        self.raft.add(2, "tcp:10.0.0.2:1")
+        protocol = self.reactor.tcpClients[-1][2].buildProtocol(IPv4Address("TCP", "10.0.0.2", 1))
+        protocol.makeConnection(StringTransport())
+        protocol.dataReceived(framed(msgspec.msgpack.encode(Refusal(REFUSED_VERSION, "another version"))))
         protocol.connectionLost(Failure(ConnectionDone()))
-        version: int = msgspec.msgpack.decode(hello)[1]
-        return version
-
-    def test_dials_an_old_node(self):
-        """A Raft link is retried at once with the old version, and later with the newest. A message link waits."""
-        self.raft.add(2, "tcp:h2:1")
-        self.assertEqual([self.refuse_version(), self.refuse_version()], [VERSION, VERSION_MIN])
-        self.assertEqual(len(self.reactor.tcpClients), 2)
-
-        self.reactor.advance(1)
-        self.assertEqual(self.refuse_version(), VERSION)
-
-        attempts = len(self.reactor.tcpClients)
-        self.raft.stop()
-        self.messages.add(2, "tcp:h2:1")
-        self.assertEqual(self.refuse_version(), VERSION)
-        self.assertEqual(len(self.reactor.tcpClients), attempts + 1)
+        [problem] = self.raft.incompatible_nodes.problems()
+        self.assertIn("is running on 10.0.0.2;", problem.message)

@@ -18,16 +18,14 @@ from relay.cluster.links.handshake import (
     REFUSED_INCARNATION,
     REFUSED_PROTOCOL,
     REFUSED_SECRET,
-    REFUSED_VERSION,
-    VERSION,
     Handshake,
     Hello,
     LinkRefused,
-    encode_hello,
     refusal_frame,
 )
 from relay.cluster.links.link import Deframer
 from relay.cluster.service import ClusterService
+from relay.interfaces.link_version import LINK_VERSION
 from relay.test.support.fixtures.links import accept_any_hello, framed, handshake_side, hello_factory
 from relay.test.support.scenarios.link_pair import Pair
 from relay.wire.secure import KEY_BYTES
@@ -61,7 +59,7 @@ class HandshakeTests(SynchronousTestCase):
             self.assertFalse(pair.outgoing.send(URGENT, b"frame"))
             frames = [frame for passed in pair.passed for frame in Deframer(HELLO_BYTES_MAX).add(bytes(passed))]
             kinds = [msgspec.msgpack.decode(frame)[:2] for frame in frames]
-            self.assertEqual(kinds, [[1, VERSION], [3, REFUSED_SECRET]])
+            self.assertEqual(kinds, [[1, LINK_VERSION], [3, REFUSED_SECRET]])
             acceptor_reason, dialler_reason = pair.disconnect()
             self.assertIn("node 1 has a secret" if secrets[0] else "node 1 has no secret", acceptor_reason)
             self.assertEqual(dialler_reason, acceptor_reason)
@@ -71,13 +69,17 @@ class HandshakeTests(SynchronousTestCase):
             handshake = handshake_side(b"s", hello_factory(3 - hello.node), accept_any_hello, dialled)
             if dialled:
                 handshake.begin()
-            self.assertIn("no secret", self.assert_refused(REFUSED_SECRET, handshake.receive, encode_hello(hello)))
+            self.assertIn(
+                "no secret", self.assert_refused(REFUSED_SECRET, handshake.receive, msgspec.msgpack.encode(hello))
+            )
 
     def test_substituted_key_is_detected(self):
         mallory = X25519PrivateKey.from_private_bytes(b"m" * 32).public_key().public_bytes_raw()
 
         def changed(frame: bytes) -> bytes:
-            return encode_hello(msgspec.structs.replace(msgspec.msgpack.decode(frame, type=Hello), key=mallory))
+            return msgspec.msgpack.encode(
+                msgspec.structs.replace(msgspec.msgpack.decode(frame, type=Hello), key=mallory)
+            )
 
         for at in range(2):
             dialler = handshake_side(b"s", hello_factory(1), accept_any_hello, 2)
@@ -113,7 +115,7 @@ class HandshakeTests(SynchronousTestCase):
         for point in LOW_ORDER:
             for dialled in (0, 2):
                 handshake = handshake_side(b"s", hello_factory(1), accept_any_hello, dialled)
-                hello = encode_hello(hello_factory(2, key=point)(1))
+                hello = msgspec.msgpack.encode(hello_factory(2, key=point)(1))
                 first, second = (handshake.begin(), hello) if dialled else (hello, b"")
                 answer = handshake.receive(hello) or b""
                 second = second or answer
@@ -129,26 +131,9 @@ class HandshakeTests(SynchronousTestCase):
         for point in LOW_ORDER:
             self.assertRaises(ValueError, private.exchange, X25519PublicKey.from_public_bytes(point))
 
-    def test_first_version_peer_learns_supported_version(self):
-        for secret in (b"", b"s"):
-            for dialled in (0, 2):
-                handshake = handshake_side(secret, hello_factory(1), lambda hello: self.fail("asked"), dialled)
-                if dialled:
-                    handshake.begin()
-                old = [1, 1, "c", 2, b"\x02" * 16, 1, 1, "tcp:h2:1", [], b"\x02" * 16]
-                reason = self.assert_refused(REFUSED_VERSION, handshake.receive, msgspec.msgpack.encode(old))
-                self.assertEqual(reason, "node 2 speaks version 1 of the link, this one 2 to 3")
-
-    def test_later_version_peer_learns_supported_version(self):
-        hello = ["c", 2, b"\x02" * 16, 1, 1, "tcp:h2:1", [], b"\x02" * 16, b"k" * 32]
-        for rest, who in (([], "the other node"), (["c", 2, {"a": 1}], "the other node"), ([*hello, 9], "node 2")):
-            receive = handshake_side(b"s", hello_factory(1), accept_any_hello).receive
-            reason = self.assert_refused(REFUSED_VERSION, receive, msgspec.msgpack.encode([1, 9, *rest]))
-            self.assertEqual(reason, f"{who} speaks version 9 of the link, this one 2 to 3")
-
     def test_key_of_wrong_size_is_rejected(self):
         for size in (0, 31, 33):
-            frame = encode_hello(hello_factory(1, key=bytes(size))(2))
+            frame = msgspec.msgpack.encode(hello_factory(1, key=bytes(size))(2))
             self.assert_refused(
                 REFUSED_PROTOCOL, handshake_side(b"s", hello_factory(2), accept_any_hello).receive, frame
             )
@@ -187,7 +172,7 @@ class HandshakeTests(SynchronousTestCase):
         again = handshake_side(b"s", hello_factory(1), accept_any_hello, 2, ephemeral=b"e" * 32)
         again.begin()
         self.assertFalse(self.assertRaises(LinkRefused, again.receive, refusal).trusted)
-        again.receive(encode_hello(hello_factory(2, key=b"k" * 32)(1)))
+        again.receive(msgspec.msgpack.encode(hello_factory(2, key=b"k" * 32)(1)))
         self.assertFalse(self.assertRaises(LinkRefused, again.receive, refusal).trusted)
 
     def test_stranger_learns_nothing_about_incarnations(self):
@@ -206,7 +191,7 @@ class HandshakeTests(SynchronousTestCase):
         acceptor = handshake_side(b"", hello_factory(2), lambda _: (REFUSED_INCARNATION, "emptied"))
         dialler = handshake_side(b"", hello_factory(1), accept_any_hello, 2)
         refusal = refusal_frame(self.assertRaises(LinkRefused, acceptor.receive, dialler.begin()))
-        self.assertEqual(msgspec.msgpack.decode(refusal), [3, REFUSED_INCARNATION, "emptied"])
+        self.assertEqual(msgspec.msgpack.decode(refusal), [3, REFUSED_INCARNATION, "emptied", None])
         self.assertTrue(self.assertRaises(LinkRefused, dialler.receive, refusal).trusted)
 
     def test_first_of_two_nodes_with_one_id_wins(self):

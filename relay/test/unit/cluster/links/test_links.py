@@ -16,23 +16,21 @@ from relay.cluster.links.frames import BULK, SNAPSHOT, URGENT
 from relay.cluster.links.handshake import (
     HELLO_BYTES_MAX,
     MESSAGES,
-    RAFT,
     REFUSED_CLUSTER,
     REFUSED_INCARNATION,
     REFUSED_NODE,
     REFUSED_PROTOCOL,
     REFUSED_SECRET,
     REFUSED_VERSION,
-    VERSION,
-    VERSION_MIN,
     Handshake,
     LinkRefused,
     Proof,
     Refusal,
-    encode_hello,
+    refusal_frame,
 )
 from relay.cluster.links.link import LENGTH, Deframer, OutgoingLink
 from relay.errors import FrameTooLarge
+from relay.interfaces.link_version import LINK_VERSION, LINK_VERSION_MIN
 from relay.test.support.fixtures.links import accept_any_hello, framed, handshake_side, hello_factory
 
 LANE_BYTES_MAX = (1000, 2000, 500)
@@ -70,25 +68,35 @@ class HandshakeTests(SynchronousTestCase):
         """Reflecting the dialler's own proof does not work either."""
         dialler = handshake_side(b"s", hello_factory(1), accept_any_hello, 2)
         dialler.begin()
-        proof = dialler.receive(encode_hello(hello_factory(2, key=b"k" * 32)(1)))
+        proof = dialler.receive(msgspec.msgpack.encode(hello_factory(2, key=b"k" * 32)(1)))
         assert proof is not None
         for answer in (msgspec.msgpack.encode(Proof(b"x" * 32)), proof):
             error = self.assertRaises(LinkRefused, dialler.receive, answer)
             self.assertEqual(error.refusal, REFUSED_SECRET)
 
-    def test_wrong_version_is_refused_first(self):
+    def test_incompatible_dialler_gets_a_refusal_that_it_can_trust(self):
+        for version in (LINK_VERSION_MIN - 1, LINK_VERSION + 1):
+            dialler = handshake_side(b"s", hello_factory(1, version=version, least=version), accept_any_hello, 2)
+            acceptor = handshake_side(b"s", hello_factory(2), accept_any_hello)
+            refusal = self.assertRaises(LinkRefused, self.run_handshake, dialler, acceptor)
+            received = self.assertRaises(LinkRefused, dialler.receive, refusal_frame(refusal))
+            self.assertEqual((received.refusal, received.trusted), (REFUSED_VERSION, True))
+            self.assertIn(f"node 1 speaks version {version} of the link", str(received))
+            self.assertEqual((acceptor.done, acceptor.take_keys()), (False, None))
+
+    def test_version_is_compared_only_after_the_secret(self):
         self.assert_refused(
-            REFUSED_VERSION,
+            REFUSED_SECRET,
             handshake_side(b"s", hello_factory(1, version=9, least=9), accept_any_hello, 2),
-            handshake_side(b"s", hello_factory(2), lambda hello: self.fail("asked")),
+            handshake_side(b"t", hello_factory(2), accept_any_hello),
         )
 
     def test_newer_peer_with_common_version_is_accepted(self):
         hello = msgspec.msgpack.decode(handshake_side(b"s", hello_factory(1), accept_any_hello, 2).begin())
-        hello[1] = VERSION + 4
+        hello[1] = LINK_VERSION + 4
         acceptor = handshake_side(b"s", hello_factory(2), accept_any_hello)
         answer = msgspec.msgpack.decode(acceptor.receive(msgspec.msgpack.encode([*hello, "new", {"a": 1}])) or b"")
-        self.assertEqual((answer[1], acceptor.peer and acceptor.peer.node), (VERSION, 1))
+        self.assertEqual((answer[1], acceptor.peer and acceptor.peer.node), (LINK_VERSION, 1))
 
     def test_unknown_purpose_is_refused(self):
         dialler = Handshake(b"", b"", hello_factory(1), accept_any_hello, 2, MESSAGES)
@@ -128,43 +136,6 @@ class HandshakeTests(SynchronousTestCase):
     @given(st.binary(max_size=100))
     def test_garbage_is_refused(self, frame: bytes) -> None:
         self.assertRaises(LinkRefused, handshake_side(b"s", hello_factory(2), accept_any_hello).receive, frame)
-
-
-class OldHello(msgspec.Struct, array_like=True, tag=1, frozen=True, forbid_unknown_fields=True):
-    """The hello as version 2 nodes decode it. They reject additional fields."""
-
-    version: int
-    cluster: str
-    node: int
-    incarnation: bytes
-    boot: int
-    to: int
-    address: str
-    founders: tuple[int, ...]
-    nonce: bytes
-    key: bytes | None = None
-
-
-class OldVersionTests(SynchronousTestCase):
-    """Links with version 2 nodes, as during a rolling upgrade."""
-
-    def test_old_dialler_gets_readable_response(self):
-        for secret in (b"", b"s"):
-            dialler = Handshake(
-                secret, bytes(32) if secret else b"", hello_factory(1), accept_any_hello, 2, RAFT, VERSION_MIN
-            )
-            hello = dialler.begin()
-            self.assertEqual(msgspec.msgpack.decode(hello, type=OldHello).version, VERSION_MIN)
-            self.assertEqual(len(msgspec.msgpack.decode(hello)), 11 if secret else 10)
-            answer = handshake_side(secret, hello_factory(2)).receive(hello)
-            self.assertEqual(msgspec.msgpack.decode(answer or b"", type=OldHello).version, VERSION_MIN)
-            dialler.receive(answer or b"")
-            self.assertIsNotNone(dialler.peer)
-
-    def test_version_is_read_from_newer_hello(self):
-        hello = handshake_side(b"s", hello_factory(1), accept_any_hello, 2).begin()
-        self.assertRaises(msgspec.DecodeError, msgspec.msgpack.decode, hello, type=OldHello)
-        self.assertEqual(msgspec.msgpack.decode(hello)[:2], [1, VERSION])
 
 
 class DeframerTests(SynchronousTestCase):
