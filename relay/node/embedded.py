@@ -44,7 +44,7 @@ from relay.node.checks.plugin_settings import located_settings_problems
 from relay.node.checks.warnings import log_guard_warnings
 from relay.node.command_line import CommandLineOverrides
 from relay.node.core import CoreService
-from relay.node.deployment import choose_deployment
+from relay.node.deployment import Deployment, choose_deployment
 from relay.node.listeners import ListenersService
 from relay.node.process.logs import LogLevelFilter
 from relay.node.reloading import plan_node_reload, reject_emptied_file
@@ -322,12 +322,7 @@ class RelayService(MultiService):
     def _build(self) -> NodeServices:
         if self.parts is None:
             deployment = choose_deployment(self.config, self._worker_identity())
-            # Creating the services opens the stores, and migrates them.
-            incompatible_nodes = deployment.find_incompatible_nodes(self.config)
-            if incompatible_nodes:
-                cause = describe_incompatible(incompatible_nodes)
-                raise ConfigError(f"this node does not start, and has changed no data: {cause}")
-
+            self._reject_incompatible_nodes(deployment)  # Creating the services opens the stores, and migrates them.
             earlier_modules = set(sys.modules)
             parts = NodeServices(
                 self.config,
@@ -356,6 +351,12 @@ class RelayService(MultiService):
             while self._early_log:
                 self.observe_log(self._early_log.popleft())
         return self.parts
+
+    def _reject_incompatible_nodes(self, deployment: Deployment) -> None:
+        incompatible_nodes = deployment.find_incompatible_nodes(self.config)
+        if incompatible_nodes:
+            cause = describe_incompatible(incompatible_nodes)
+            raise ConfigError(f"this node does not start, and has changed no data: {cause}")
 
     def _worker_identity(self) -> WorkerIdentity | None:
         return None

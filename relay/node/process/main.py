@@ -29,12 +29,14 @@ from relay.config.loader.parsers import read_file
 from relay.core.fastpath.check import WITHOUT_EXTENSION
 from relay.core.fastpath.route_cache import COMPILED
 from relay.errors import ConfigError, Conflict, RelayError, Unsupported
+from relay.interfaces.link_version import LINK_VERSION
 from relay.interfaces.problems import Problem
 from relay.node.admin import AdminService
 from relay.node.application_start import ApplicationStartService
 from relay.node.checks.warnings import log_config_notes
 from relay.node.command_line import CommandLineOverrides
 from relay.node.core import CoreService
+from relay.node.deployment import Deployment
 from relay.node.embedded import RelayService
 from relay.node.health import HealthService
 from relay.node.listeners import ListenersService
@@ -180,6 +182,10 @@ class Node(RelayService):
         launch = self._launch
         if launch.first_directories is not None:
             yield from old_release_problems(self.config.data, launch.first_directories, launch.run_directory_name)
+
+    def _reject_incompatible_nodes(self, deployment: Deployment) -> None:
+        if not self._launch.was_checked:  # That check has looked for them, and by now clients are waiting.
+            super()._reject_incompatible_nodes(deployment)
 
     def _has_defaults_only(self) -> bool:
         return self.path is None
@@ -407,6 +413,7 @@ class Node(RelayService):
             launch.first_directories,
             launch.is_directory_lost,
             self._log_path,
+            LINK_VERSION,
         )
 
     def _reject_emptied_file(self, path: str) -> None:

@@ -56,6 +56,7 @@ class RestartState(msgspec.Struct, frozen=True):
         first_directories: Where the node was first started, to which the relative paths that it writes still refer.
         is_directory_lost: Whether the node could not return to the directory of its command.
         log_file: The absolute path of the log, or "".
+        link_version: The node's ``LINK_VERSION``, or 0 if it names none.
     """
 
     path: str
@@ -65,6 +66,7 @@ class RestartState(msgspec.Struct, frozen=True):
     first_directories: Directories | None = None
     is_directory_lost: bool = False
     log_file: str = ""
+    link_version: int = 0
 
 
 def take_restart_state() -> RestartState | None:
@@ -101,6 +103,7 @@ class Launch:
         imports_from_directory: Whether ``directory`` is on the module search path.
         return_directory: The application's working directory, if a restart has left it to follow a link.
         run_directory_name: The name of twistd's ``--rundir``, or else of ``directory``, with its links.
+        was_checked: Whether this start is a restart that has passed the check.
     """
 
     arguments: Sequence[str]
@@ -115,6 +118,7 @@ class Launch:
     imports_from_directory: bool = False
     return_directory: str = ""
     run_directory_name: str = ""
+    was_checked: bool = False
 
     @classmethod
     def record(cls, twistd: Any, config_argument: str = "", state: RestartState | None = None) -> Launch:
@@ -149,6 +153,7 @@ class Launch:
             imports_from_directory=bool({"", present.start} & set(sys.path)),
             return_directory=find_return_directory(first, present, twistd),
             run_directory_name=name_run_directory(name if is_name_current else present.start, twistd),
+            was_checked=state is not None and UNCHECKED_VARIABLE not in os.environ,
         )
 
     @property

@@ -35,7 +35,13 @@ FILES_MAX: Final = 250
 
 
 class ControlMessage(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A message on the control channel. ``what`` is its type, and ``path`` is the configuration file's path."""
+    """A message on the control channel. A worker may run a later release than worker 0, so fields are only added.
+
+    Attributes:
+        what: The message's type.
+        path: The configuration file's path.
+        link_version: In ``configure``, worker 0's ``LINK_VERSION``, or 0 if it names none.
+    """
 
     what: str
     number: int = 0
@@ -48,6 +54,7 @@ class ControlMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     text: str = ""
     node: int = 0
     close_timeout_s: float = 0.0
+    link_version: int = 0
 
 
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=str).encode

@@ -27,6 +27,7 @@ from twisted.logger import Logger, globalLogBeginner, globalLogPublisher
 from relay.config import Config
 from relay.config.loader.protocol_plugins import register_protocols
 from relay.errors import ConfigError
+from relay.interfaces.link_version import is_compatible
 from relay.node.admin import AdminService
 from relay.node.assembly import service_classes
 from relay.node.core import CoreService
@@ -53,6 +54,10 @@ from relay.util.monotonic_clock import make_steady
 log = Logger(namespace="relay.node.workers.main")  # the module runs as __main__
 
 QUIET_LOGGERS: Final = ("relay.protocols.listener", "relay.node.process.fd_limit")
+OTHER_RELEASE: Final = (
+    "the installed release of relay cannot run beside the one that this node was started with; restart the node, or "
+    "stop all nodes first if it is linked to others (see `relay docs deployment/upgrading`)"
+)
 
 
 class WorkerProcess:
@@ -215,6 +220,10 @@ def main() -> None:
         return
 
     message, files = received
+    if not is_compatible(message.link_version, message.link_version):
+        send(end, ControlMessage("failed", text=OTHER_RELEASE))
+        raise SystemExit(1)
+
     sockets = SharedSockets()
     config = unpack_config(message, files, sockets)
     choose_reactor(config.reactor)

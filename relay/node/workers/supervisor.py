@@ -20,6 +20,7 @@ from twisted.logger import Logger
 
 from relay.config import Config
 from relay.errors import ConfigError
+from relay.interfaces.link_version import LINK_VERSION
 from relay.node.service import NodeService, NodeServices
 from relay.node.stop_deadline import StopStep
 from relay.node.workers.control_channel import ControlChannel, ControlMessage, config_to_fd, create_socket_pair
@@ -129,6 +130,7 @@ class Worker:
             logfile=identity.logfile,
             listeners=tuple(sockets),
             node=identity.node,
+            link_version=LINK_VERSION,
         )
         try:
             self._channel.send(message, [file, *(sock.fileno() for sock in sockets.values())])
