@@ -21,7 +21,6 @@ from relay.admin.schema.base import Operation
 from relay.admin.schema.catalog import OPERATIONS
 from relay.admin.schema.traces import FOLLOW
 from relay.cli import cluster_backup
-from relay.cli.aliases import alias
 from relay.cli.client import connection
 from relay.cli.cluster import status, token
 from relay.cli.confirmation import require_confirmation
@@ -64,7 +63,7 @@ COMMAND_NAMES: Final = {
     "queue.forget": "purge-results",
     "queue.workers": "consumers",
 }
-"""The groups and commands that use the manual's term instead of the operation's name, which works as an alias."""
+"""The groups and commands that use the manual's term instead of the operation's name."""
 
 
 def command_path(operation_name: str) -> str:
@@ -80,10 +79,7 @@ def group(noun: str, help_text: str) -> click.Group:
         first, _, verb = operation.name.partition(".")
         if first != noun:
             continue
-        command = _build_command(operation, noun)
-        group.add_command(command, COMMAND_NAMES.get(operation.name, verb))
-        if operation.name in COMMAND_NAMES:
-            group.add_command(alias(command, verb))
+        group.add_command(_build_command(operation, noun), COMMAND_NAMES.get(operation.name, verb))
     return group
 
 
@@ -200,8 +196,6 @@ def admin_group(*nouns: click.Group) -> click.Group:
         name = GROUP_NAMES.get(noun, noun)
         commands = groups_by_name.get(name) or group(noun, GROUP_HELP.get(noun, f"Run the {noun}.* operations."))
         admin_commands.add_command(commands)
-        if name != noun:
-            admin_commands.add_command(alias(commands, noun))
     return admin_commands
 
 

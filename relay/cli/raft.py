@@ -12,7 +12,6 @@ import click
 
 from relay.cli import raft_locks
 from relay.cli._retired import retired_defaults_option
-from relay.cli.aliases import alias
 from relay.cli.client import connection
 from relay.cli.confirmation import require_confirmation
 from relay.cli.raft_locks import key_group_option
@@ -81,9 +80,6 @@ def init(**options: Any) -> int:
     from relay.cli.raft_init import write_files
 
     return write_files(**options)
-
-
-raft.add_command(alias(init, "init"))  # Listed as ``relay cluster init``.
 
 
 @raft.command()

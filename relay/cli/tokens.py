@@ -5,14 +5,11 @@ from __future__ import annotations
 import json
 import os
 import time
-from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import click
-from click.core import ParameterSource
 
 from relay.cli.admin import group
-from relay.cli.aliases import alias
 from relay.cli.param_types import FiniteRange
 from relay.cli.terminal import echo
 from relay.config import Config
@@ -29,14 +26,6 @@ CONFIG: Final = "relay.yaml"
 ACTIONS: Final = LIST_NAMES
 DAY_S: Final = 86_400.0
 
-_issuer = click.option(
-    "--issuer", default="", metavar="NAME", help="Name of the auth.jwt entry; needed if several have a secret."
-)
-_realm = click.option("--realm", default="", help="Realm (tenant).")
-_json = click.option("--json", "as_json", is_flag=True, help='Print {"token": …, "claims": …}.')
-_lifetime = partial(click.option, "--for", "lifetime_s", type=FiniteRange(1, SECONDS_MAX), help="Lifetime in seconds.")
-_config = partial(click.option, "--config", "file", type=click.Path(), help="The node's configuration file.")
-
 
 def _parameter_name(action: str) -> str:
     return action.replace(".", "_")
@@ -46,57 +35,43 @@ def _flag(action: str) -> str:
     return "--" + _parameter_name(action).replace("_", "-")
 
 
-def _permission_options(hidden: bool = False) -> list[click.Option]:
-    options = []
-    for action in ACTIONS:
-        text = f"Add to the list {action}; may be repeated."
-        options.append(click.Option([_flag(action)], multiple=True, metavar="PATTERN", hidden=hidden, help=text))
-    return options
+def _permission_option(action: str) -> click.Option:
+    text = f"Add to the list {action}; may be repeated."
+    return click.Option([_flag(action)], multiple=True, metavar="PATTERN", help=text)
 
 
-# The hidden options support ``relay token --user NAME``, an older form of ``relay token create NAME``.
-@click.group(invoke_without_command=True, no_args_is_help=True)
-@click.option("--user", default="", hidden=True)
-@_config(default=CONFIG, hidden=True)
-@_lifetime(default=DAY_S, hidden=True)
-@click.pass_context
-def token(context: click.Context, /, user: str, **options: Any) -> None:
+@click.group()
+def token() -> None:
     """Create, check and revoke tokens.
 
     "create" signs a token locally, using the node's configuration file. Without that file, use "relay admin token
     issue" to have a running node sign one.
     """
-    if context.invoked_subcommand is not None:
-        _reject_misplaced_restrictions(context)
-        return
-    if not user:
-        raise click.UsageError("--user is needed; or use: relay token create USER")
-    context.invoke(create, user=user, **options)
 
 
-def _reject_misplaced_restrictions(context: click.Context) -> None:
-    """Refuse a lifetime or permissions before a subcommand that would sign a token without them."""
-    if context.invoked_subcommand not in ("create", "make", "issue"):
-        return
-    flags = {"lifetime_s": "--for"} | {_parameter_name(action): _flag(action) for action in ACTIONS}
-    for name, flag in flags.items():
-        if context.get_parameter_source(name) is ParameterSource.COMMANDLINE:
-            raise click.UsageError(f"{flag} has no effect before `{context.invoked_subcommand}`; put it at the end")
-
-
-token.params += _permission_options(hidden=True)
 for _verb, _command in group("token", "").commands.items():
-    # "issue" is listed as ``relay admin token issue``, so that this group shows one way to create a token.
-    token.add_command(alias(_command, _verb) if _verb == "issue" else _command, _verb)
+    if _verb != "issue":  # That is ``relay admin token issue``, so that this group has one way to create a token.
+        token.add_command(_command, _verb)
 
 
 @token.command()
 @click.argument("user")
-@_config(default=CONFIG, show_default=True)
-@_lifetime(default=DAY_S, show_default=True)
-@_issuer
-@_realm
-@_json
+@click.option(
+    "--config", "file", type=click.Path(), default=CONFIG, show_default=True, help="The node's configuration file."
+)
+@click.option(
+    "--for",
+    "lifetime_s",
+    type=FiniteRange(1, SECONDS_MAX),
+    default=DAY_S,
+    show_default=True,
+    help="Lifetime in seconds.",
+)
+@click.option(
+    "--issuer", default="", metavar="NAME", help="Name of the auth.jwt entry; needed if several have a secret."
+)
+@click.option("--realm", default="", help="Realm (tenant).")
+@click.option("--json", "as_json", is_flag=True, help='Print {"token": …, "claims": …}.')
 @click.option("--link", "as_link", is_flag=True, help='Print a link that logs USER in to a page of "relay new".')
 def create(
     user: str,
@@ -128,30 +103,17 @@ def create(
     for action, patterns in granted.items():
         for pattern in patterns:
             _check(f"{_flag(action)} {pattern}", pattern)
-    _print_token(user, file, issuer, granted, lifetime_s, realm, as_json, as_link)
+
+    config = config_load.load(file, os.environ)
+    entry = issuer_of(config.auth.jwt, issuer)
+    signed, claims = make_token(entry, user, granted, lifetime_s, time.time(), realm)
+    if as_link:
+        echo(login_link(config, signed))
+        return
+    echo(json.dumps({"token": signed, "claims": claims}, ensure_ascii=False) if as_json else signed, as_json=as_json)
 
 
-create.params += _permission_options()
-
-
-@token.command(hidden=True)
-@click.argument("user")
-@_config(required=True)
-@_lifetime(default=3600.0, show_default=True)
-@click.option("--may", multiple=True, metavar="ACTION=PATTERN", help="Grant a permission; may be repeated.")
-@_issuer
-@_realm
-@_json
-def make(user: str, file: str, issuer: str, may: tuple[str, ...], lifetime_s: float, realm: str, as_json: bool) -> None:
-    """Print a token for USER. This is an older form of "relay token create"."""
-    granted: dict[str, list[str]] = {}
-    for each in may:
-        action, _, pattern = each.partition("=")
-        if action not in ACTIONS:
-            raise ConfigError(f"--may {each}: expected ACTION=PATTERN, where ACTION is one of {', '.join(ACTIONS)}")
-        _check(f"--may {each}", pattern)
-        granted.setdefault(action, []).append(pattern)
-    _print_token(user, file, issuer, granted, lifetime_s, realm, as_json)
+create.params += map(_permission_option, ACTIONS)
 
 
 def _check(option: str, pattern: str) -> None:
@@ -172,22 +134,3 @@ def login_link(config: Config, signed_token: str) -> str:
             scheme = "http" if listener.tls is None else "https"
             return f"{scheme}://{local_address(listener)}/#token={signed_token}"
     raise ConfigError("--link: no listener serves your pages on a port; set a listener's http.files, or omit --link")
-
-
-def _print_token(
-    user: str,
-    file: str,
-    issuer: str,
-    granted: dict[str, list[str]],
-    lifetime_s: float,
-    realm: str,
-    as_json: bool,
-    as_link: bool = False,
-) -> None:
-    config = config_load.load(file, os.environ)
-    entry = issuer_of(config.auth.jwt, issuer)
-    signed, claims = make_token(entry, user, granted, lifetime_s, time.time(), realm)
-    if as_link:
-        echo(login_link(config, signed))
-        return
-    echo(json.dumps({"token": signed, "claims": claims}, ensure_ascii=False) if as_json else signed, as_json=as_json)

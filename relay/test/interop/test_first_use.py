@@ -289,5 +289,5 @@ class StarterFileTests(TerminalCase):
             self.assertEqual(received, [{"text": "hello"}])
             self.assert_console_lists_session(console_link, "ann")
 
-            enqueue = f"relay queue put jobs export --token {token}"
+            enqueue = f"relay queue enqueue jobs export --token {token}"
             self.assertIn("no permission `enqueue`", self.shell(f"! {enqueue} 2>&1"))

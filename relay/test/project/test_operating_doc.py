@@ -105,11 +105,10 @@ class InitTests(CopyCase):
         file = str(self.folder / "relay.yaml")
         runner = CliRunner()
         runner.invoke(cli, ["init", file])
-        result = runner.invoke(cli, ["token", "--user", "ann", "--publish", "room.*", "--config", file])
+        result = runner.invoke(cli, ["token", "create", "ann", "--publish", "room.*", "--config", file])
         self.assertEqual(result.exit_code, 0, result.output)
         import jwt
 
         secret = str(config_load.load(file, {}).auth.jwt[0].secret)
         claims = jwt.decode(result.stdout.strip(), jwt.Key.load(secret, "HS256"))
         self.assertEqual((claims["sub"], claims["permissions"]), ("ann", {"publish": ["room.*"]}))
-        self.assertIn("--user is needed", runner.invoke(cli, ["token", "--call", "a"]).output)

@@ -79,7 +79,7 @@ class NodeCase(SynchronousTestCase):
 
     def relay(self, *words: str, status: int = 0) -> str:
         """Run a command, and return its standard output, or its standard error if it fails."""
-        url = [] if words[:2] == ("token", "make") else ["--url", self.node.tcp]
+        url = [] if words[:2] == ("token", "create") else ["--url", self.node.tcp]
         result = CliRunner().invoke(cli, [*words, *url])
         self.assertEqual(result.exit_code, status, result.output)
         return result.stderr if status else result.stdout
@@ -97,16 +97,18 @@ class NodeCase(SynchronousTestCase):
         return client
 
 
-class MakeTests(SynchronousTestCase):
+class CreateTests(SynchronousTestCase):
     def make_token(self, *options: str, **issuer: object) -> Result:
         file = Path(self.mktemp() + ".json")
         entry = {"name": "shop", "algorithms": ["HS256"], "secret": SECRET, "permissions": ALL_PERMISSIONS}
         file.write_text(json.dumps({"auth": {"jwt": [entry | issuer, {**entry, "name": "other", "secret": OTHER}]}}))
-        return CliRunner().invoke(cli, ["token", "make", "ann", "--config", str(file), *options])
+        return CliRunner().invoke(cli, ["token", "create", "ann", "--config", str(file), *options])
 
     def test_token_has_all_required_claims(self):
-        may = ("--may", "call=$admin.**", "--may", "call=a", "--realm", "r")
-        result = self.make_token("--issuer", "shop", *may, audience="relay", user_claim="uid", issuer="https://shop")
+        options = ("--call", "$admin.**", "--call", "a", "--realm", "r")
+        result = self.make_token(
+            "--issuer", "shop", *options, audience="relay", user_claim="uid", issuer="https://shop"
+        )
         claims = jwt.decode(result.output.strip(), jwt.Key.load(SECRET, "HS256"), audience="relay")
         del claims["jti"], claims["iat"], claims["exp"]
         self.assertEqual(
@@ -124,8 +126,7 @@ class MakeTests(SynchronousTestCase):
         for options, words in (
             ((), "one of shop, other is needed"),
             (("--issuer", "x"), "not 'x'"),
-            (("--issuer", "shop", "--may", "cal=x"), "publish, subscribe"),
-            (("--issuer", "shop", "--may", "call=**.a"), "** is not the last"),
+            (("--issuer", "shop", "--call", "**.a"), "** is not the last"),
         ):
             self.assertIn(words, str(self.make_token(*options).exception))
 
@@ -160,7 +161,7 @@ class ThiefTests(NodeCase):
         self.relay("pub", "news", "x", "--token", own)
         self.assertIn("$admin.**", self.relay("session", "list", "--token", own, status=4))
         admin_token = self.relay(
-            "token", "make", "eve", "--config", str(self.node.file), "--may", "call=$admin.session.list"
+            "token", "create", "eve", "--config", str(self.node.file), "--call", "$admin.session.list"
         )
         self.assertIn("eve", self.relay("session", "list", "--token", admin_token.strip()))
 

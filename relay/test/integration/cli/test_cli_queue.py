@@ -56,11 +56,13 @@ class QueueTests(TestCase):
             self.assertEqual(result.exit_code, 2, words)
 
     async def test_messages_are_put_shown_paused_and_taken(self) -> None:
-        self.assertEqual(await self.output("put", "jobs", "one", "--name", "job", user="ann"), "stored in jobs as 1\n")
-        out = await self.output("put", "jobs", "--lines", "--priority", "0", "--json", stdin=b"two\n3")
+        self.assertEqual(
+            await self.output("enqueue", "jobs", "one", "--name", "job", user="ann"), "stored in jobs as 1\n"
+        )
+        out = await self.output("enqueue", "jobs", "--lines", "--priority", "0", "--json", stdin=b"two\n3")
         self.assertEqual([json.loads(line)["offset"] for line in out.splitlines()], [2, 3])
         for before in ("", " before, with the same key"):
-            out = await self.output("put", "news", "hi", "--to", "bob", "--once", "k", "--meta", "a=b", user="ann")
+            out = await self.output("enqueue", "news", "hi", "--to", "bob", "--once", "k", "--meta", "a=b", user="ann")
             self.assertEqual(out, f"stored in the inbox of bob as 1{before}\n")
         out = await self.output("peek", "jobs", "--limit", "2")
         self.assertEqual(
@@ -78,12 +80,12 @@ class QueueTests(TestCase):
         self.assertIn("waiting    0\n", await self.output("info", "$inbox", user="bob"))
 
     async def test_delayed_job_is_counted(self) -> None:
-        await self.output("put", "later", "one", "--in", "1h")
+        await self.output("enqueue", "later", "one", "--in", "1h")
         self.assertIn("delayed    1 of the 1 waiting\n", await self.output("info", "later"))
 
     async def test_exit_status_settles_and_dead_letters_are_managed(self) -> None:
         for value in ("good", "bad"):
-            await self.output("put", "quick.work", value)
+            await self.output("enqueue", "quick.work", value)
         work = self.start_command("consume", "quick.work", "--", "grep", "-q", "good")
         await work.wait_for_output(b"2 (2 deliveries)  quick.work")
         while "dead       1" not in await self.output("info", "quick.work"):
@@ -93,7 +95,7 @@ class QueueTests(TestCase):
         self.assertIn("  bad  [deliveries 2; status 1, delivery 2]", await self.output("dead", "quick.work"))
         refused = await self.output("requeue", "quick.work", status=2)
         self.assertIn("Error: give either --offset or --all", refused)
-        self.assertIn("not in the range", await self.output("put", "quick.work", "1", "--in", "inf", status=2))
+        self.assertIn("not in the range", await self.output("enqueue", "quick.work", "1", "--in", "inf", status=2))
         self.assertEqual(await self.output("requeue", "quick.work", "--offset", "2"), "requeued   1\n")
         await self.output("requeue", "quick.work", "--offset", "2", status=1)
         self.assertEqual(await self.output("remove", "quick.work", "--all"), "removed    0\n")
@@ -102,7 +104,7 @@ class QueueTests(TestCase):
 
     async def test_unwritten_messages_are_not_acknowledged(self) -> None:
         """The output goes to a full disk, and then to a reader that exits after one line."""
-        await self.output("put", "jobs", "--lines", stdin=b"".join(b"order %d\n" % number for number in range(20)))
+        await self.output("enqueue", "jobs", "--lines", stdin=b"".join(b"order %d\n" % number for number in range(20)))
         words = [sys.executable, "-m", "relay", "queue", "consume", "--url", self.node.url("tcp"), "jobs"]
         for line, status, message, waiting in (
             (f"{shlex.join(words)} > /dev/full", 1, "relay: cannot write to the standard output: No space left", 20),

@@ -21,7 +21,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cli import raft_run
 from relay.cli.admin import cluster
-from relay.cli.raft import raft
+from relay.cli.raft import init, raft
 from relay.config.loader import load as config_load
 from relay.errors import ConfigError, Denied, RelayError, Unavailable
 from relay.node.checks.config import problems
@@ -40,11 +40,15 @@ def run(*words: str, stdin: bytes = b"", **more: Any) -> Result:
     return CliRunner().invoke(raft, [*words], input=stdin, **more)
 
 
+def run_init(*words: str, **more: Any) -> Result:
+    return CliRunner().invoke(init, [*words], **more)
+
+
 class InitTests(SynchronousTestCase):
     def test_generated_files_are_valid_and_match_examples(self) -> None:
         require("checkout")
         folder = Path(self.mktemp())
-        result = run("init", str(folder))
+        result = run_init(str(folder))
         self.assertEqual((result.exit_code, result.stdout.count("relay run --config=")), (0, 3))
         for node in (1, 2, 3):
             config = config_load.load(str(folder / f"n{node}.yaml"), {})
@@ -56,18 +60,18 @@ class InitTests(SynchronousTestCase):
 
     def test_existing_files_are_not_overwritten(self) -> None:
         folder = Path(self.mktemp())
-        run("init", str(folder), "--nodes", "1")
+        run_init(str(folder), "--nodes", "1")
         (folder / "n1.yaml").write_text("mine")
-        result = run("init", str(folder), standalone_mode=False)
+        result = run_init(str(folder), standalone_mode=False)
         self.assertEqual((result.return_value, (folder / "n1.yaml").read_text()), (2, "mine"))
         self.assertFalse((folder / "n2.yaml").exists())
-        result = run("init", str(folder), "--force", "--json")
+        result = run_init(str(folder), "--force", "--json")
         self.assertEqual(json.loads(result.stdout)["files"], [str(folder / f"n{node}.yaml") for node in (1, 2, 3)])
         self.assertNotEqual((folder / "n1.yaml").read_text(), "mine")
 
     def test_multi_host_cluster_gets_private_secret(self) -> None:
         folder = Path(self.mktemp())
-        result = run("init", str(folder), "--host", "10.0.0.1", "--host", "10.0.0.2", "--host", "fd00::3")
+        result = run_init(str(folder), "--host", "10.0.0.1", "--host", "10.0.0.2", "--host", "fd00::3")
         self.assertEqual(result.exit_code, 0, result.output)
         secret = folder / "cluster-secret"
         self.assertEqual(secret.stat().st_mode & 0o777, 0o600)
@@ -76,11 +80,11 @@ class InitTests(SynchronousTestCase):
             self.assertEqual(problems(config), [])
             assert config.cluster is not None
             self.assertEqual(config.cluster.secret, secret.read_text().strip())
-        self.assertEqual(run("init", str(folder), "--force", "--host", "a", "--host", "b").exit_code, 2)
+        self.assertEqual(run_init(str(folder), "--force", "--host", "a", "--host", "b").exit_code, 2)
 
     def test_public_node_does_not_start_without_secret(self) -> None:
         folder = Path(self.mktemp())
-        run("init", str(folder), "--host", "10.0.0.1", "--nodes", "1")
+        run_init(str(folder), "--host", "10.0.0.1", "--nodes", "1")
         (folder / "cluster-secret").unlink()
         self.assertRaises(ConfigError, config_load.load, str(folder / "n1.yaml"), {})
 

@@ -81,7 +81,7 @@ class SignalTests(SynchronousTestCase):
         self.assertEqual(holder.wait(60), 128 + signal.SIGKILL)
 
     def test_consumer_ends_its_command_and_releases_its_job(self):
-        self.assertEqual(self.start("queue", "put", "jobs", "1").wait(60), 0)
+        self.assertEqual(self.start("queue", "enqueue", "jobs", "1").wait(60), 0)
         self.assert_signal_ends_both(self.start("queue", "consume", "jobs", "--timeout=2", "--", *CHILD), signal.SIGHUP)
         self.assertEqual(self.start("queue", "consume", "jobs", "--count=1").wait(60), 0)
 

@@ -46,14 +46,8 @@ class HelpTests(SynchronousTestCase):
     def test_aliases_are_not_listed(self):
         for group, shown, hidden in (
             ((), {"run", "publish", "subscribe"}, {"start", "pub", "sub"}),
-            (("queue",), {"enqueue", "dead-letters"}, {"put", "dead"}),
+            (("queue",), {"dead-letters"}, {"dead"}),
             ((), {"last-values"}, {"retained"}),
-            (("admin",), {"last-values"}, {"retained"}),
-            (("node",), {"rejections"}, {"refusals"}),
-            (("admin", "queue"), {"consumers"}, {"workers"}),
-            (("token",), {"create"}, {"make", "issue"}),
-            (("cluster",), {"init"}, set()),
-            (("raft",), {"status"}, {"init"}),
         ):
             self.assertEqual(set(listed(*group)) & (shown | hidden), shown)
 
@@ -77,7 +71,7 @@ class AliasTests(SynchronousTestCase):
         for new, old in (
             ("publish c v --idempotency-key k", "pub c v --once k"),
             ("subscribe c --count 1", "sub c --count 1"),
-            ("queue enqueue q v --idempotency-key k", "queue put q v --once k"),
+            ("queue enqueue q v --idempotency-key k", "queue enqueue q v --once k"),
             ("queue dead-letters q --limit 3", "queue dead q --limit 3"),
             ("queue consume q --ack-timeout 5", "queue consume q --lease 5"),
         ):
@@ -86,31 +80,19 @@ class AliasTests(SynchronousTestCase):
         self.assertEqual([name for name, _ in runs[::2]], ["pub", "sub", "put", "dead", "consume"])
         self.assertEqual((runs[0][1]["once"], runs[4][1]["idempotency_key"]), ("k", "k"))
 
-    def test_both_names_run_the_same_operation(self):
+    def test_commands_with_the_manuals_terms_run_their_operations(self):
         runs = []
-        self.patch(admin_run, "run", lambda operation, request, options: runs.append((operation.name, request)) or 0)
-        for operation, new, old in (
-            ("node.refusals", "node rejections --search ann", "node refusals --search ann"),
-            ("queue.workers", "admin queue consumers mail", "admin queue workers mail"),
-            ("queue.forget", "admin queue purge-results mail --yes", "admin queue forget mail --yes"),
-            ("retained.list", "last-values list", "retained list"),
-            ("retained.list", "admin last-values list", "admin retained list"),
-            ("retained.delete", "last-values delete --channel a --yes", "retained delete --channel a --yes"),
+        self.patch(admin_run, "run", lambda operation, request, options: runs.append(operation.name) or 0)
+        for operation, line in (
+            ("node.refusals", "node rejections --search ann"),
+            ("queue.workers", "admin queue consumers mail"),
+            ("queue.forget", "admin queue purge-results mail --yes"),
+            ("retained.list", "last-values list"),
+            ("retained.list", "retained list"),
+            ("retained.list", "admin last-values list"),
+            ("retained.delete", "last-values delete --channel a --yes"),
         ):
-            self.assertEqual([relay(*line.split()).exit_code for line in (new, old)], [0, 0])
-            self.assertEqual(runs[-2], runs[-1])
-            self.assertEqual(runs[-1][0], operation)
-
-    def test_cluster_init_matches_raft_init(self):
-        directory = Path(self.mktemp())
-        written = []
-        for group in ("cluster", "raft"):
-            self.assertEqual(relay(group, "init", str(directory)).exit_code, 0)
-            written.append({file.name: file.read_text() for file in directory.iterdir()})
-            for file in directory.iterdir():
-                file.unlink()
-        self.assertEqual(sorted(written[0]), ["n1.yaml", "n2.yaml", "n3.yaml"])
-        self.assertEqual(written[0], written[1])
+            self.assertEqual((relay(*line.split()).exit_code, runs.pop()), (0, operation))
 
 
 class TokenTests(SynchronousTestCase):
@@ -134,12 +116,6 @@ class TokenTests(SynchronousTestCase):
             self.claims("create ann --for 60 --issuer shop --realm r --publish a.* --publish b --call **"),
             (60, {"sub": "ann", "realm": "r", "permissions": {"publish": ["a.*", "b"], "call": ["**"]}}),
         )
-
-    def test_older_forms_create_same_claims(self):
-        """``--user`` and ``make`` create the same claims, each with its own default lifetime."""
-        _, claims = self.claims("create ann --publish a.*")
-        self.assertEqual(self.claims("--user ann --publish a.*"), (86_400, claims))
-        self.assertEqual(self.claims("make ann --may publish=a.*"), (3600, claims))
 
     def test_invalid_pattern_error_names_option(self):
         result = relay("token", "create", "ann", "--call", "**.a", "--config", self.file)

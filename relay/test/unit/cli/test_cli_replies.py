@@ -75,7 +75,7 @@ class TrackedJobTests(ReplyCase):
 class CursorTests(ReplyCase):
     def hint_for(self, cursor):
         self.replies["retained.list"] = {"next": cursor}
-        return self.invoke("admin retained list").stderr
+        return self.invoke("admin last-values list").stderr
 
     def test_ordinary_name(self):
         self.assertEqual(self.hint_for("room.1"), "relay: more with --after room.1\n")
@@ -147,7 +147,7 @@ class NodeNameTests(ReplyCase):
 
     def test_node_that_answered_for_a_queue_is_named(self):
         self.replies["queue.workers"] = {"workers": [], "node": "9041"}
-        self.assertIn("node  web-1", self.invoke("admin queue workers jobs").stdout)
+        self.assertIn("node  web-1", self.invoke("admin queue consumers jobs").stdout)
 
     def test_configured_numbers_are_kept(self):
         self.replies["cluster.show"]["by"] = "cluster"

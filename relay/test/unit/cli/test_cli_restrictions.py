@@ -168,25 +168,14 @@ class TokenTests(CommandCase):
     def claims_of(self, line):
         return jwt.decode(self.invoke(line).stdout.strip(), options={"verify_signature": False})
 
-    def test_restrictions_apply_in_each_form(self):
-        for line in (
-            "token create ann --for 60 --publish news",
-            "token --user ann --for 60 --publish news",
-            "token make ann --config relay.yaml --for 60 --may publish=news",
-        ):
-            claims = self.claims_of(line)
-            self.assertEqual(claims["exp"] - claims["iat"], 60, line)
-            self.assertIn({"publish": ["news"]}, claims.values(), line)
+    def test_restrictions_apply(self):
+        claims = self.claims_of("token create ann --for 60 --publish news")
+        self.assertEqual(claims["exp"] - claims["iat"], 60)
+        self.assertEqual(claims["permissions"], {"publish": ["news"]})
 
     def test_restriction_before_the_subcommand_is_refused(self):
         for flag in CLASSIFIED_OPTIONS[tokens.create][0].split():
-            for subcommand in ("create ann", "make ann --config relay.yaml", "issue --help"):
-                self.assert_refused(f"token {flag} 60 {subcommand}", f"{flag} has no effect before")
-
-    def test_restriction_before_a_subcommand_that_signs_nothing_is_ignored(self):
-        for name in tokens.token.commands.keys() - {"create", "make", "issue"}:
-            result = self.invoke(f"token --for 60 --publish news {name} --help")
-            self.assertEqual((result.exit_code, result.stderr), (0, ""), name)
+            self.assert_refused(f"token {flag} 60 create ann", "No such option")
 
 
 class DeviceTests(CommandCase):
