@@ -36,7 +36,7 @@ class EarlierReleaseTests(SynchronousTestCase):
         mentions = [
             f"{page.relative_to(ROOT)}: {phrase}"
             for page in (ROOT / "README.md", *pages())
-            if page not in (DOCS / "deployment/upgrading.md", DOCS / "deployment/upgrading-from-earlier-versions.md")
+            if page != DOCS / "deployment/upgrading.md"
             for phrase in earlier_releases(page.read_text("utf-8"), version)
         ]
         self.assertEqual(mentions, [], "move these remarks to the changelog, or to docs/deployment/upgrading.md")
