@@ -1,13 +1,8 @@
-"""Checks that the conformance suite covers every admin operation and every guide."""
-
-import inspect
-import re
+"""Checks that the conformance suite covers every guide."""
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.admin.schema.catalog import OPERATIONS
 from relay.test.interop.topologies import admin, changes, features, following, steady, tunnels
-from relay.test.interop.topologies.runner import BEHAVIOURS
 from relay.test.support.paths import DOCS
 from relay.test.support.requirements import require
 
@@ -50,11 +45,6 @@ GUIDES_WITHOUT_SERVER_FEATURES = {"autobahn", "clients", "embedding", "react", "
 
 
 class CoverageTests(SynchronousTestCase):
-    def test_every_admin_operation_is_called(self):
-        source = "".join(inspect.getsource(behaviour.check) for behaviour in BEHAVIOURS.values())
-        called = set(re.findall(r'\.(?:api|stream)\(\s*"([\w.]+)"', source))
-        self.assertEqual(OPERATIONS.keys() - called, set(), "add a behaviour to topologies/admin.py")
-
     def test_every_guide_has_a_behaviour(self):
         require("checkout")
         guides = {path.stem for path in (DOCS / "guides").glob("*.md")}

@@ -60,6 +60,7 @@ from relay.nat.tunnels.endpoints import Ingress
 from relay.nat.tunnels.procedures import TunnelProcedures
 from relay.nat.tunnels.registry import TunnelRegistry
 from relay.protocols.listener_context import ListenerContext
+from relay.test.support.access.sites import catalog
 from relay.test.support.fixtures import majula, mqtt
 from relay.test.support.fixtures.authorizer import Authorizer
 from relay.test.support.fixtures.listener import CLIENT, MASK, ListenerHarness, binary_stream, json_lines, request_head
@@ -573,30 +574,6 @@ generate(FastPathTests, FAST)
 
 # --- admin operations -------------------------------------------------------------------------------------------------
 
-ROLES = {
-    "publish": "publish push enqueue call broadcast batch room.create room.call queue.withdraw job.status job.cancel",
-    "read": """
-        channel.list channel.show channel.presence channel.history queue.list queue.peek session.list session.show
-        user.list user.show procedure.list procedure.show webhook.list cluster.show cluster.status node.show
-        node.figures node.refusals node.log node.config node.check trace listener.list logger.list drain.show
-        drain.follow proxy.show proxy.get proxy.versions tunnel.list room.list direct.list turn.list
-        queue.jobs queue.job queue.workers schedule.list retained.list bridge.list problem.list node.charts
-        application.list application.errors application.openapi channel.follow
-    """,
-    "operate": """
-        channel.purge channel.subscribe channel.unsubscribe channel.remove queue.requeue queue.remove queue.purge
-        queue.pause queue.resume session.end session.refresh token.revoke token.check webhook.retry tunnel.close
-        room.reload room.close queue.forget queue.cancel queue.run retained.delete
-    """,
-    "admin": """
-        application.running
-        token.issue cluster.transfer cluster.add cluster.promote cluster.remove node.reload listener.start listener.stop
-        logger.set logger.reset drain.start drain.cancel proxy.set proxy.add proxy.drain proxy.remove proxy.rollback
-        kv.groups kv.list kv.show kv.leases kv.elections kv.documents kv.document kv.save
-        tunnel.open node.restart node.profile
-    """,
-}
-"""The operations by the least role that may run them."""
 INCLUDED_IN = {
     "publish": {"publish", "operate", "admin"},
     "read": {"read", "operate", "admin"},
@@ -653,7 +630,7 @@ class RoleTests(SynchronousTestCase):
         self.assertEqual(ran, INCLUDED_IN[least])
 
 
-generate(RoleTests, {name: (name, role) for role, names in ROLES.items() for name in names.split()})
+generate(RoleTests, {name: (name, operation.role) for name, operation in catalog.OPERATIONS.items()})
 
 
 class ApiKeyNameTests(SynchronousTestCase):
@@ -717,9 +694,6 @@ class CoverageTests(SynchronousTestCase):
 
     def test_every_frame_kind_of_the_fast_path(self):
         self.assertEqual({message.kind for message, _ in FAST.values()}, set(route_cache.ACTIONS))
-
-    def test_every_operation_has_a_role(self):
-        self.assertEqual(sorted(" ".join(ROLES.values()).split()), sorted(OPERATIONS))
 
     def test_every_operation_that_names_a_target(self):
         fields = {"channel", "channels", "queue", "procedure"}

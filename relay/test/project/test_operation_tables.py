@@ -1,11 +1,16 @@
-"""The model of access knows every admin operation and built-in procedure, so that it runs each of them."""
+"""The model of access and the conformance suite know every admin operation, and the model every built-in procedure."""
 
 import ast
+import inspect
+import re
 from importlib import import_module
+
+from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.schema.catalog import OPERATIONS
 from relay.app.application import routes_of
 from relay.cluster.coordination.key_group import KeyGroupProcedures
+from relay.test.interop.topologies.runner import BEHAVIOURS
 from relay.test.support.access.sites import catalog
 from relay.test.support.fixtures.in_process import InProcessCase
 from relay.test.support.paths import TESTS
@@ -41,3 +46,10 @@ class CatalogTests(InProcessCase):
         names = {*routed_names(), *self.hub.local_providers}
         built_in = {name for name in names if name.startswith("$") and not name.startswith("$admin.")}
         self.assertEqual(sorted(built_in ^ catalog.PROCEDURES.keys()), [], ADVICE)
+
+
+class ConformanceSuiteTests(SynchronousTestCase):
+    def test_every_admin_operation_is_called(self):
+        source = "".join(inspect.getsource(behaviour.check) for behaviour in BEHAVIOURS.values())
+        called = set(re.findall(r'\.(?:api|stream)\(\s*"([\w.]+)"', source))
+        self.assertEqual(OPERATIONS.keys() - called, set(), "add a behaviour to relay/test/interop/topologies/admin.py")
