@@ -70,9 +70,12 @@ class ConsoleCase(SynchronousTestCase):
     def make_config(self):
         return CONFIG
 
+    def make_node(self):
+        return NodeProcess(self.make_config())
+
     def setUp(self):
         require("chromium")
-        self.node = NodeProcess(self.make_config()).on_terminal()
+        self.node = self.make_node()
         self.addCleanup(self.node.close)
         self.node.start()
         self.tab = browsers.Tab()
@@ -96,7 +99,10 @@ class ConsoleCase(SynchronousTestCase):
         self.tab.driver.switch_to.active_element.send_keys(*keys)
 
 
-class ConsoleTests(ConsoleCase):
+class TerminalLinkTests(ConsoleCase):
+    def make_node(self):
+        return super().make_node().on_terminal()
+
     def test_session_is_found_and_disconnected_by_keyboard(self):
         """Signs in with the link from the terminal. A user name that contains HTML is shown as text."""
         tab = self.tab
@@ -154,6 +160,8 @@ class ConsoleTests(ConsoleCase):
         tab.wait(lambda: "is read-only" in tab.one(".detail").text)
         self.assertFalse(tab.one(".actions .bad").is_enabled())
 
+
+class ConsoleTests(ConsoleCase):
     def test_lists_update_without_disturbing_the_user(self):
         """Rows appear and move while the focus, the selected text and the scroll position stay."""
         tab = self.tab

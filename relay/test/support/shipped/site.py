@@ -85,6 +85,7 @@ class Node(ServerProcess):
         self.variables = variables
         self._ports = site.ports
         self._host = host
+        self._loaded_source = None
         if "listeners:" not in file.read_text():
             self.variables = variables | {
                 f"RELAY_LISTENERS__{index}__ADDRESS": listener.address
@@ -110,7 +111,11 @@ class Node(ServerProcess):
         self._rewrite(lambda text: text.replace("udp:0.0.0.0", "udp:127.0.0.1"))
 
     def read_config(self):
-        return load(str(self.file), self.variables)
+        source = (self.file.read_text(), sorted(self.variables.items()))
+        if source != self._loaded_source:
+            self._config = load(str(self.file), self.variables)
+            self._loaded_source = source
+        return self._config
 
     def port_of(self, protocol):
         """Return the port of the first listener for ``protocol``, or None."""
