@@ -319,6 +319,7 @@ def main():
         # A module with skipped tests was faster than it will be on a machine that runs them.
         incomplete = {weekly_part_of(name) or split_name(name)[0] for name in results.skipped}
         schedule.save_durations({stem: times for stem, times in results.times.items() if stem not in incomplete})
+        print(f"\nThe tests used {sum(cpu_s for _, cpu_s in results.times.values()):,.0f} s of CPU time.")
     skips_fail = os.environ.get("CI", "").lower() in ("true", "1")
     if results.failed:
         print(f"\nThe logs are in {scratch}")

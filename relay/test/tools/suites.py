@@ -74,6 +74,8 @@ EXTENDED_MODULES = frozenset(
         "test_reload_settings",
         "test_repetitions",
         "test_restart_application",
+        "test_restart_directories",
+        "test_restart_running_work",
         "test_room_checkpoints",
         "test_room_states",
         "test_runner",
@@ -81,6 +83,8 @@ EXTENDED_MODULES = frozenset(
         "test_sent_traces",
         "test_service_manager",
         "test_set_address",
+        "test_shipped_deployments",
+        "test_shipped_examples",
         "test_shipped_sites",
         "test_site_access_model",
         "test_skipped_runs",
@@ -111,9 +115,12 @@ WEEKLY_MODULES = {
     "test_bench": "builds a load generator with Go, and keeps the processors busy for minutes",
     "test_bench_compare": "builds and runs the servers that relay is compared with",
     "test_bench_raft": "builds a load generator with Go, and runs a cluster of etcd",
+    "test_bridge_faults": "is a sample of a campaign that pauses and kills brokers",
     "test_brokers": "downloads and runs Kafka, NATS and RabbitMQ",
     "test_campaigns": "soaks and overloads nodes for minutes",
+    "test_celery_kills": "is a sample of a campaign that kills nodes and Celery's workers",
     "test_client_generators": "installs openapi-python-client and openapi-typescript",
+    "test_cluster_backup": "is a sample of a campaign; test_moves also backs up and restores a cluster",
     "test_console_exactness": "drives both Firefox and Chromium through generated inputs",
     "test_dialed_settings": "waits for real timeouts for more than ten minutes",
     "test_django_example": "runs Django, its workers and Chromium",
@@ -121,19 +128,61 @@ WEEKLY_MODULES = {
     "test_installers": "installs relay with pip, uv and pipx, for more than ten minutes",
     "test_log_soak": "keeps a cluster under load for more than a minute",
     "test_nextjs": "downloads Next.js and builds an application with it",
+    "test_outbox_campaign": "is a sample of a campaign that kills nodes, Redis and PostgreSQL",
     "test_production_crowd": "opens 5,000 WebSockets through nginx, which keeps a processor busy for most of a minute",
     "test_real_hosts": "boots machines with systemd, and updates and replaces them for minutes",
+    "test_restarts": "is a sample of a campaign; test_graceful_restart also keeps the sockets open",
     "test_streamed_answers_deployed": "waits through rolling restarts and an outage, for minutes",
     "test_turn_clients": "runs coturn's clients and libnice",
     "test_windows": "downloads a Python for Windows and runs it under Wine, for more than ten minutes",
 }
-"""The modules that need a heavy outside program or minutes, each with its reason. None may guard an everyday path."""
+"""The modules that are too costly for every change, each with its reason. None may guard an everyday path."""
 WEEKLY_PARTS = frozenset(
     (
         # Formats between the oldest and those of 1.x. `.github/workflows/formats.yml` runs them when a store changes.
         *(f"test_data_formats.Format{number}{kind}Tests" for number in range(2, 9) for kind in ("Node", "Cluster")),
         *(f"test_data_formats.Format{number}RedisTests" for number in range(3, 9)),
         *(f"test_data_formats.Format{number}RedisStoreTests" for number in range(4, 9)),
+        # Samples of campaigns:
+        "test_ageing.SampleTests",
+        "test_nat_matrix.SpecialNetworkTests",
+        # Further variants of a sweep:
+        "test_entry_points.PlainFunctionTests",
+        "test_entry_points.TwistedCoroutineTests",
+        "test_entry_points.WrappedTaskTests",
+        "test_neighbours.AllAtOnceTests",
+        "test_neighbours.NeighbourTests.test_checklist_leaves_a_share_for_the_neighbour",
+        "test_neighbours.OneRealmTests.test_budget_holds_when_queues_and_services_are_on_other_nodes",
+        "test_neighbours.OneRealmTests.test_each_holding_blocks_the_others_without_the_budget",
+        "test_reload_settings.AllSettingsTests.test_applied_settings_take_effect",
+        "test_repetitions.InProcessClientTests",
+        "test_repetitions.PlainEntryPointTests",
+        "test_repetitions.TwistedClientTests",
+        "test_repetitions.TwistedEntryPointTests",
+        # Stops and restarts with endless work or a blocked loop:
+        "test_endings.BlockedLoopTests",
+        "test_endings.FailedStartTests.test_endless_work_is_left_behind",
+        "test_endings.ReloadTests.test_endless_work_is_left_behind",
+        "test_endings.RestartTests.test_endless_work_is_left_behind",
+        "test_endings.RestartWithWorkersTests.test_endless_work_is_left_behind",
+        "test_endings.SlowReportTests",
+        "test_endings.WithoutDeadlineTests",
+        "test_restart_running_work.ProxyTests.test_endless_request_gets_its_time_only_once",
+        "test_restart_running_work.RunningWorkTests.test_endless_call_gets_its_time_only_once",
+        "test_restart_running_work.RunningWorkTests.test_endless_job_gets_its_time_only_once",
+        "test_restart_running_work.TunnelTests",
+        # Restarts in rare settings:
+        "test_graceful_restart.SignalTests.test_reload_while_relay_is_imported_is_applied_afterwards",
+        "test_graceful_restart.SocketTests.test_adopted_socket_stays_non_blocking_on_epoll",
+        "test_graceful_restart.SocketTests.test_sockets_stay_open_on_epoll",
+        "test_restart_application.CommandTests.test_check_may_take_longer_than_the_timeout",
+        "test_restart_directories.DirectoryTests.test_restart_needs_no_access_to_the_first_directory",
+        "test_restart_directories.MovedLinkTests",
+        # Further uses of the installed wheel:
+        "test_packaging.DemoTests",
+        "test_packaging.TypeCheckingTests",
+        "test_packaging.WheelTests.test_installed_tests_run_or_skip_with_the_reason",
+        "test_packaging.ZopePluginTests",
     )
 )
 """The classes and tests that are costly, and repeat what stays in their module or try a rare case.
@@ -147,6 +196,8 @@ REAL_START_MODULES = frozenset(
         "test_endings",
         "test_graceful_restart",
         "test_restart_application",
+        "test_restart_directories",
+        "test_restart_running_work",
         "test_service_manager",
         "test_start",
         # Imports and packaging:
@@ -155,7 +206,6 @@ REAL_START_MODULES = frozenset(
         "test_protocol_integration",
         # The growth of a node's memory:
         "test_ageing",
-        "test_cluster_backup",
         "test_dialect_garbage",
         "test_memory_budget_nodes",
         "test_neighbours",

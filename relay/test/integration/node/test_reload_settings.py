@@ -180,6 +180,16 @@ def encode(config):
     return msgspec.json.encode(config, enc_hook=str.__str__)
 
 
+def group_by_section(path):
+    """Keep a listener's own settings apart. Some of them replace the listener, which would hide the others."""
+    is_alone = path[:-1] in ((), ("listeners", 0), ("listeners", 0, "http"), ("listeners", 0, "websocket"))
+    return path if is_alone else path[:-1]
+
+
+def group_coarsely(path):
+    return ("listeners",) if path[0] == "listeners" else ("other settings",)
+
+
 class NodeCase(TestCase):
     """Runs nodes in this process, from a file that tests rewrite."""
 
@@ -227,20 +237,16 @@ class AllSettingsTests(NodeCase):
             self.assertEqual(plan.config, wanted if plan.applied else running, path)
 
     async def test_applied_settings_take_effect(self):
-        configurations, unchanged = self.changed_configurations()
-        original = await self.state_after_start(self.config)
+        configurations, unchanged = self.changed_configurations(group_by_section)
 
-        stale = {}
-        for group, config in configurations.items():
-            places = await self.stale_places(original, config)
-            if places:
-                # Any other random value can recur by chance. A stale one recurs every time.
-                places &= await self.stale_places(await self.state_after_start(self.config), config)
-            if places:
-                stale[schema.dotted(group)] = places
-
-        self.assertEqual(stale, {})
+        self.assertEqual(await self.stale_places_by_group(configurations), {})
         self.assertEqual(unchanged, NEED_OTHER_SETTINGS)
+
+    async def test_settings_that_are_applied_together_take_effect(self):
+        configurations, _ = self.changed_configurations(group_coarsely)
+
+        self.assertIn(("other settings",), configurations)
+        self.assertEqual(await self.stale_places_by_group(configurations), {})
 
     async def test_placement_of_leaders_follows_a_reload(self):
         port = free_port()
@@ -273,6 +279,18 @@ class AllSettingsTests(NodeCase):
 
         self.assertIn("FileRepository.config", places)
 
+    async def stale_places_by_group(self, configurations):
+        original = await self.state_after_start(self.config)
+        stale = {}
+        for group, config in configurations.items():
+            places = await self.stale_places(original, config)
+            if places:
+                # Any other random value can recur by chance. A stale one recurs every time.
+                places &= await self.stale_places(await self.state_after_start(self.config), config)
+            if places:
+                stale[schema.dotted(group)] = places
+        return stale
+
     async def stale_places(self, original, config):
         """Return the attributes that keep an ``original`` value after a reload, but not in a newly started node."""
         expected = await self.state_after_start(config)
@@ -285,15 +303,11 @@ class AllSettingsTests(NodeCase):
                     places.add(place)
         return places
 
-    def changed_configurations(self):
-        """Return a configuration for each section with its live settings changed, and the settings that were left out.
-
-        A listener's own settings change one at a time. Some of them replace the listener, which would hide the others.
-        """
+    def changed_configurations(self, group_of):
+        """Return a configuration for each group with its live settings changed, and the settings that were left out."""
         groups = collections.defaultdict(list)
         for path, type_info, value in self.settings():
-            is_alone = path[:-1] in ((), ("listeners", 0), ("listeners", 0, "http"), ("listeners", 0, "websocket"))
-            groups[path if is_alone else path[:-1]].append((path, type_info, value))
+            groups[group_of(path)].append((path, type_info, value))
 
         configurations = {}
         unchanged = set()

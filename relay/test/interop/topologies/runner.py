@@ -13,6 +13,7 @@ from relay.test.interop.topologies.behaviour import SETTLE_S, Behaviour
 from relay.test.interop.topologies.endpoints import has_descriptors
 from relay.test.interop.topologies.fleet import SINGLE_NODE, Fleet, config_of
 from relay.test.support.polling import until
+from relay.test.support.requirements import require
 
 
 def behaviours_in(*modules):
@@ -20,6 +21,9 @@ def behaviours_in(*modules):
 
 
 BEHAVIOURS = behaviours_in(steady, routing, features, admin, ice, tunnels, changes, following, *promises.MODULES)
+SAMPLE = behaviours_in(steady, changes, following)
+"""The behaviours that the tests check in each of their topologies, besides the promises."""
+PROMISES = behaviours_in(*promises.MODULES)
 PARALLEL_MAX = 6
 MALFORMED_RECORD = "a record from another process cannot be read"
 STEP_TIMEOUT_S = 60
@@ -51,6 +55,15 @@ def run_topology(topology, behaviours, *, freeze):
             return await Runner(fleet, behaviours).run(freeze)
 
     return asyncio.run(run())
+
+
+def assert_conforms(topology, behaviours):
+    """Run the behaviours without freezing a node, and raise ``AssertionError`` with every failure."""
+    require("procfs", "checkout")
+    results = run_topology(topology, behaviours, freeze=False)
+    failures = [f"{name}:\n{failure}" for name, failure in results.items() if failure]
+    if failures:
+        raise AssertionError("\n".join(failures))
 
 
 class Runner:

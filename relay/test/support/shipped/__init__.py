@@ -1,1 +1,1 @@
-"""Runs the configurations that relay generates or ships, for ``test_shipped_sites``."""
+"""Runs the configurations that relay generates or ships."""

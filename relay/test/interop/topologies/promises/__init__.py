@@ -1,4 +1,4 @@
-"""The promises that must hold in every deployment, mostly across a fault. ``test_promises`` runs all of them.
+"""The promises that must hold in every deployment, mostly across a fault. ``test_conformance_*`` run them.
 
 Each module has the behaviours of one subject. A behaviour of one of these phases yields once, where the fault happens:
 
