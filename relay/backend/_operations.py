@@ -70,14 +70,18 @@ def enqueue(
     handle_secret: str,
     options: dict[str, Any],
 ) -> Operation[Enqueued]:
-    _options.check_options("enqueue", options, _options.ENQUEUE)
+    _options.check_options("enqueue", options, _options.ENQUEUE | {"level", "count"})
     fields = enqueue_fields(queue, name, delay_s, deliver_at)
+    operation = "push"  # Only ``push`` has ``level`` and ``count``, and only ``enqueue`` has ``cancel_key``.
+    if cancel_key:
+        operation = "enqueue"
+        fields["cancel_key"] = cancel_key
     if track:
         # The handle is made here, and not by the node, so that ``handle_secret`` does not leave this process.
         key = create_key(queue, options.get("idempotency_key"), handle_secret, secrets.token_bytes)
         options["metadata"] = with_tracking(options.get("metadata"), key, queue)
 
-    reply = yield _request("enqueue", **fields, cancel_key=cancel_key, **body_field(value), **options)
+    reply = yield _request(operation, **fields, **body_field(value), **options)
     check_stored_value(value)
     if track:
         reply["handle"] = str(JobHandle(key, reply["offset"], queue))

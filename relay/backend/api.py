@@ -97,7 +97,7 @@ class Backend(TokenSigner):
             track: Return a ``handle``, with which anybody in the realm can follow and cancel the job.
             handle_secret: With ``track`` and an ``idempotency_key``, a secret of at least 16 characters, from which a
                 repeated request derives the same handle. The default is the API key.
-            options: Other fields of the API's ``enqueue``, such as ``idempotency_key`` or ``priority``.
+            options: Other fields of the API's ``push``, such as ``idempotency_key``, ``priority`` or ``ordering_key``.
         """
         if track and not handle_secret:
             handle_secret = self._api_key

@@ -233,6 +233,11 @@ class NodeTestsMixin:
 
         self.assertEqual(as_user("worker", scenario), {"to": "ann"})
 
+    def test_enqueue_takes_the_fields_of_a_push(self):
+        options = {"level": 2, "idempotency_key": "order 17", "count": False}
+        first, second = (self.backend.enqueue(f"jobs.once.{self.kind}", "job", **options) for _ in range(2))
+        self.assertEqual(first.offset, second.offset)
+
     def test_tokens(self):
         async def scenario(client):
             await client.subscribe("team.42")

@@ -22,7 +22,7 @@ from relay.test.support.servers.pgbouncer_process import PgBouncerProcess
 from relay.test.support.servers.postgres_process import PostgresProcess
 
 PAYLOAD_CHARS_MAX = 10_000
-LOCK_AS_IN_0_4 = f"SELECT pg_try_advisory_lock({LOCK_CLASS}, 'relay_outbox'::regclass::oid::int)"
+TRY_SESSION_LOCK = f"SELECT pg_try_advisory_lock({LOCK_CLASS}, 'relay_outbox'::regclass::oid::int)"
 LOCKS_HELD_WHILE_POLLING = """
     SELECT pid FROM pg_locks JOIN pg_stat_activity USING (pid)
     WHERE locktype = 'advisory' AND state = 'idle in transaction' AND state_change < now() - interval '0.5 s'
@@ -64,8 +64,8 @@ class TableTestCase(TestCase):
     def read(self, table):
         return table.lock_and_read([], PAYLOAD_CHARS_MAX)
 
-    def lock_as_in_0_4(self):
-        return self.connection.execute(LOCK_AS_IN_0_4).fetchone()[0]
+    def take_session_lock(self):
+        return self.connection.execute(TRY_SESSION_LOCK).fetchone()[0]
 
 
 class PoolerTests(TableTestCase):
@@ -80,13 +80,13 @@ class PoolerTests(TableTestCase):
         with psycopg.connect(self.pooler.dsn, autocommit=True) as application:
             self.assertEqual(application.execute(SESSION_STATE).fetchall(), [])
 
-    async def test_node_of_version_0_4_keeps_a_new_one_out(self):
-        self.assertTrue(self.lock_as_in_0_4())
+    async def test_lock_of_a_session_keeps_a_batch_out(self):
+        self.assertTrue(self.take_session_lock())
         self.assertIsNone(await self.read(await self.open_table(self.pooler)))
 
-    async def test_batch_keeps_a_node_of_version_0_4_out(self):
+    async def test_batch_keeps_the_lock_of_a_session_out(self):
         await self.read(await self.open_table(self.pooler))
-        self.assertFalse(self.lock_as_in_0_4())
+        self.assertFalse(self.take_session_lock())
 
     async def test_lock_is_kept_while_a_partly_executed_row_waits(self):
         config = Source(name="app", topic="relay_outbox", poll_s=1, retry_s_min=60, retry_s_max=60)
@@ -103,7 +103,7 @@ class PoolerTests(TableTestCase):
 
     async def test_server_releases_the_lock_of_a_node_that_hangs(self):
         await self.read(await self.open_table(self.pooler, timeout_s=1))
-        wait_until(self.lock_as_in_0_4)
+        wait_until(self.take_session_lock)
 
 
 class PoolerModeTests(TableTestCase):

@@ -65,7 +65,7 @@ class WampTests(SynchronousTestCase):
 
     @given(texts, st.sampled_from(("exact", "prefix", "wildcard")))
     @runs(200)
-    def test_id_of_an_escaped_uri_is_that_of_older_nodes(self, uri, match):
+    def test_id_of_an_escaped_uri_depends_only_on_its_text(self, uri, match):
         assume(is_uri(uri.replace("..", ".a.")) and not uri.startswith("wamp."))
         assume(match != "exact" or is_uri(uri))
         self.assertEqual(build_entry(uri, match, ESCAPED).id, wamp_id_of(f"{match} {uri}"))

@@ -59,8 +59,8 @@ class CongestionTests(SynchronousTestCase):
         self.assertGreater(min(path.run(10_000)), 0.25)
 
 
-class ReleasedEnd:
-    """The direct path of version 0.3, with the methods of ``PacedStream``."""
+class ReferenceEnd:
+    """Plain KCP, with the methods of ``PacedStream``."""
 
     def __init__(self):
         self.kcp = Kcp(0, PROFILES["bulk"], MTU)
@@ -93,8 +93,8 @@ class ReliabilityTests(SynchronousTestCase):
         peer.sender.write(DATA)
         self.assert_exchanges_data(peer)
 
-    def test_interoperates_with_released_clients(self):
-        peer = ReleasedEnd()
+    def test_interoperates_with_plain_kcp(self):
+        peer = ReferenceEnd()
         peer.kcp.send(DATA)
         self.assert_exchanges_data(peer)
 
