@@ -156,6 +156,7 @@ class WheelTests(SynchronousTestCase):
             shipped = {name for name in archive.namelist() if ".dist-info/" not in name}
         package = {name for name in build_sdist()[1] if name.startswith(("relay/", "twisted/"))}
         expected = {name for name in package if name.startswith("relay/test/") or not name.endswith((".c", ".h"))}
+        expected -= {name for name in package if re.match(r"relay/client/browser/relay-(core-|positions)", name)}
         pages = [name for name in build_sdist()[1] if re.fullmatch(r"docs/(?!examples/).*\.md", name)]
         expected |= {f"relay/_manual/{name}" for name in (*pages, "docs/relay.proto", "CHANGELOG.md")}
         self.assertEqual(shipped ^ expected, set())
