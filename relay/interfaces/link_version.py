@@ -63,10 +63,14 @@ class IncompatibleNodes:
         """Stop reporting ``node``, because it is known to have stopped or to have been upgraded."""
         self._seen_at_s.pop(node, None)
 
+    def names(self) -> list[str]:
+        """Return the phrases of the nodes that are being reported."""
+        cutoff_s = self._now_s() - self._forget_s
+        return [node for node, seen_at_s in self._seen_at_s.items() if seen_at_s > cutoff_s]
+
     def problems(self) -> Iterator[Problem]:
         """Yield the problem, if there is one. It leaves this node ready."""
-        cutoff_s = self._now_s() - self._forget_s
-        nodes = [node for node, seen_at_s in self._seen_at_s.items() if seen_at_s > cutoff_s]
+        nodes = self.names()
         if nodes:
             yield Problem(
                 "version", describe_incompatible(nodes), public_message=describe_incompatible(["another node"])

@@ -18,6 +18,10 @@ CHECK_S: Final = 0.1
 ACKNOWLEDGE_S: Final = 0.01
 """How long to wait before acknowledging received data. An outgoing frame may acknowledge it sooner."""
 RETRY_S: Final = (0.05, 0.5)
+LISTEN_S: Final = 3 * POLL_INTERVAL_S
+"""How long a starting node listens for the heartbeats of incompatible nodes."""
+LISTEN_ATTEMPT_S: Final = LISTEN_S + 8.0
+"""The time limit for connecting to one server and listening there."""
 
 
 class BusConnection(ReconnectingService):
@@ -71,6 +75,26 @@ class BusConnection(ReconnectingService):
                         raise BrokerError(f"no answer for {timeout_s:g} s")
             finally:
                 self._bus = None
+
+    async def listen_for_incompatible_nodes(self) -> None:
+        """Fill ``links.incompatible_nodes`` without linking to any node. Raises ``BrokerError``.
+
+        Call this instead of starting the service.
+        """
+        await self.with_timeout(self._listen(), LISTEN_ATTEMPT_S)
+
+    async def _listen(self) -> None:
+        clock = self.params.reactor
+        links = self.links
+        async with self.connected(lambda params: self._module.Bus(params, links.node, links.check_sender)) as bus:
+            self._bus = bus
+            connected_at = clock.seconds()
+            # Only an echo shows that packets arrive. A goodbye is the one packet that starts no link.
+            while links.echo_at <= connected_at:
+                links.leave()
+                await deferLater(clock, CHECK_S)
+                bus.check()
+            await deferLater(clock, LISTEN_S)
 
     def _publish(self, to: int, packet: bytes) -> None:
         if self._bus is not None:

@@ -4,10 +4,14 @@ This module does no I/O. Every packet has the following big-endian layout, and i
 
 ::
 
-    kind u8 · node u64 · local_id u32 · remote_id u32 · round u32 · gap_round u32 · sent u64 · received u64 · bytes
+    kind u8 · node u64 · newest link version u8 · oldest link version u8 ·
+    local_id u32 · remote_id u32 · round u32 · gap_round u32 · sent u64 · received u64 · bytes
 
     HEARTBEAT   broadcast periodically          STATE   to one node: the header only
     BYE         broadcast on shutdown           PART    to one node: a fragment of a frame; LAST: its final fragment
+
+The first line is the same in every link version, and packets of an incompatible one are ignored. The kind has the bit
+``HAS_VERSIONS``. The nodes that do not set it send no versions and check none, but ignore a kind that they do not know.
 
 A link is the logical connection between two nodes, and is identified by a pair of numbers. Each time a node discovers a
 peer, it picks a new number and sends it in the field ``local_id``. It repeats the peer's number in the field
@@ -37,12 +41,18 @@ from zope.interface import implementer
 from relay.bridges.brokers.interfaces import ALL
 from relay.errors import RemoteProtocolError
 from relay.interfaces import INodeTransport, IRaftReceiver
+from relay.interfaces.link_version import LINK_VERSION, LINK_VERSION_MIN, IncompatibleNodes, is_compatible
 
 HEARTBEAT, BYE, STATE, PART, LAST = range(1, 6)
-_HEAD: Final = Struct(">BQIIIIQQ")
+HAS_VERSIONS: Final = 0x80
+_SENDER: Final = Struct(">BQBB")
+_LINK: Final = Struct(">IIIIQQ")
+_HEAD_BYTES: Final = _SENDER.size + _LINK.size
+_NO_LINK: Final = bytes(_LINK.size)
+_NOT_A_PACKET: Final = "received a message that is not from a relay node"
 FRAGMENT_BYTES_MAX: Final = 256 << 10
 """The maximum size of a fragment. It is well below the default message size limit of NATS and Kafka, which is 1 MB."""
-PACKET_BYTES_MAX: Final = FRAGMENT_BYTES_MAX + _HEAD.size
+PACKET_BYTES_MAX: Final = FRAGMENT_BYTES_MAX + _HEAD_BYTES
 
 
 class BusPeer:
@@ -92,6 +102,7 @@ class BusTransport:
 
     Attributes:
         echo_at: When this node last received one of its own packets.
+        incompatible_nodes: The nodes that are ignored because of their link version.
     """
 
     def __init__(
@@ -106,6 +117,7 @@ class BusTransport:
     ) -> None:
         self.node = node
         self.echo_at = now()
+        self.incompatible_nodes = IncompatibleNodes(now)
         self._publish = publish
         self._now = now
         self._warn = warn
@@ -126,7 +138,7 @@ class BusTransport:
 
     def poll(self) -> None:
         """Send heartbeats and drop silent peers. Call this several times per ``silent_s``."""
-        self._publish(ALL, _HEAD.pack(HEARTBEAT, self.node, 0, 0, 0, 0, 0, 0))
+        self._publish(ALL, self._pack_sender(HEARTBEAT) + _NO_LINK)
         for link in list(self._links.values()):
             if self._now() - link.last_seen_at > self._silent_s:
                 self.drop(link.node)
@@ -141,18 +153,37 @@ class BusTransport:
 
     def leave(self) -> None:
         """Announce that this node is shutting down."""
-        self._publish(ALL, _HEAD.pack(BYE, self.node, 0, 0, 0, 0, 0, 0))
+        self._publish(ALL, self._pack_sender(BYE) + _NO_LINK)
+
+    def check_sender(self, packet: bytes) -> tuple[int, int] | None:
+        """Return the kind and the sender of a packet from another, compatible node. Only take note of any other."""
+        if len(packet) < _SENDER.size or not HEARTBEAT <= packet[0] & ~HAS_VERSIONS <= LAST:
+            self._warn(_NOT_A_PACKET)
+            return None
+
+        marked_kind, node, version, least = _SENDER.unpack_from(packet)
+        kind = marked_kind & ~HAS_VERSIONS
+        if node == self.node:
+            self.echo_at = self._now()
+        elif marked_kind & HAS_VERSIONS and is_compatible(version, least):
+            return kind, node
+        elif kind == BYE:
+            self.incompatible_nodes.forget(f"node {node}")
+        else:
+            self.incompatible_nodes.record(f"node {node}")
+        return None
 
     def packet_received(self, packet: bytes) -> None:
         """Handle a packet received from the bus."""
-        if len(packet) < _HEAD.size or not HEARTBEAT <= packet[0] <= LAST:
-            self._warn("received a message that is not from a relay node")
+        sender = self.check_sender(packet)
+        if sender is None:
+            return
+        if len(packet) < _HEAD_BYTES:
+            self._warn(_NOT_A_PACKET)
             return
 
-        kind, node, remote_id, local_id, round_, gap_round, sent, received = _HEAD.unpack_from(packet)
-        if node == self.node:
-            self.echo_at = self._now()
-            return
+        kind, node = sender
+        remote_id, local_id, round_, gap_round, sent, received = _LINK.unpack_from(packet, _SENDER.size)
         if kind == BYE:
             self.drop(node)
             return
@@ -168,7 +199,7 @@ class BusTransport:
 
         self._handle_ack(link, received, gap_round)
         if kind != STATE and sent == link.received + 1:
-            self._handle_fragment(link, kind, packet[_HEAD.size :])
+            self._handle_fragment(link, kind, packet[_HEAD_BYTES:])
         elif sent > link.received and link.gap_round < round_:
             link.gap_round = round_
             self._transmit(link, STATE, link.sent)
@@ -230,10 +261,11 @@ class BusTransport:
 
     def _transmit(self, link: BusPeer, kind: int, sent: int, fragment: bytes = b"") -> None:
         link.ack_due = False
-        header = _HEAD.pack(
-            kind, self.node, link.local_id, link.remote_id, link.round, link.gap_round, sent, link.received
-        )
-        self._publish(link.node, header + fragment)
+        state = _LINK.pack(link.local_id, link.remote_id, link.round, link.gap_round, sent, link.received)
+        self._publish(link.node, self._pack_sender(kind) + state + fragment)
+
+    def _pack_sender(self, kind: int) -> bytes:
+        return _SENDER.pack(kind | HAS_VERSIONS, self.node, LINK_VERSION, LINK_VERSION_MIN)
 
     def _handle_ack(self, link: BusPeer, received: int, gap_round: int) -> None:
         while link.unacked and link.sent - len(link.unacked) < received:

@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Collection, Iterator
+from functools import partial
 from typing import Final
 
 import attrs
 from twisted.internet.defer import Deferred
+from twisted.logger import Logger
 
 from relay.admin.handlers.cluster import ClusterBackend
 from relay.admin.schema.cluster import ClusterShown, NodeSeen
 from relay.bridges.brokers.bus import BusConnection
-from relay.bridges.brokers.interfaces import ConnectionParams, import_broker_module
+from relay.bridges.brokers.interfaces import BrokerError, ConnectionParams, import_broker_module
 from relay.cluster.routing.peers import options_for
 from relay.cluster.routing.startup_sync import DISCOVERY_S
+from relay.config import Config
+from relay.config.bridges import Bus as BusConfig
 from relay.core.collaborators import HubCollaborators
+from relay.interfaces.problems import Problem
 from relay.node.bridges.broker_metrics import BrokerCollector
 from relay.node.bridges.webhook_handover import WebhookHandoverService
 from relay.node.cluster.exchange import NodeConnector
@@ -23,6 +29,10 @@ from relay.node.cluster.status import LeaderlessStatus, describe_peers
 from relay.node.core import CoreService
 from relay.node.deployment import Deployment
 from relay.node.service import NodeService, NodeServices, ServiceClasses
+from relay.util.blocking import run_on_private_reactor
+from relay.util.reactor_interface import IReactor
+
+log = Logger()
 
 ACK_WAIT_S: Final = 0.5
 FEATURE: Final = "nodes-by-bus"
@@ -36,6 +46,10 @@ class BusDeployment(Deployment):
     """A node on a bus, which shares messages with the others but has its own store."""
 
     has_separate_queues = True
+
+    def find_incompatible_nodes(self, config: Config) -> Collection[str]:
+        assert config.bus is not None
+        return run_on_private_reactor(partial(_find_incompatible_nodes, config.bus))
 
     def link_services(self) -> ServiceClasses:
         return BusService, WebhookHandoverService
@@ -61,7 +75,7 @@ class BusService(LeaderlessStatus, NodeService):
         # Buffer events for a silent node for as long as its link stays open.
         options = attrs.evolve(options, silent_s=config.silent_s)
 
-        number = 1 + int.from_bytes(os.urandom(6), "big")
+        number = _random_number()
         params = ConnectionParams(node.reactor, config, "bus", core.node_id)
         self._bus = BusConnection(config, params, import_broker_module(config.kind), number, options.send_buffer_bytes)
         self._connector = NodeConnector(
@@ -83,6 +97,10 @@ class BusService(LeaderlessStatus, NodeService):
         this_node = NodeSeen(node=str(self._bus.links.node), up=self._bus.up, here=True)
         peers = describe_peers(self._exchange, omit_expired=True)
         return ClusterShown(by="bus", name=self._group, nodes=(this_node, *peers))
+
+    def problems(self) -> Iterator[Problem]:
+        """Report the nodes that are ignored because of their version."""
+        return self._bus.links.incompatible_nodes.problems()
 
     # --- IService -----------------------------------------------------------------------------------------------------
 
@@ -107,3 +125,24 @@ class BusService(LeaderlessStatus, NodeService):
         super().stopService()
         self._exchange.stop()
         return self._bus.stopService()
+
+
+async def _find_incompatible_nodes(config: BusConfig, reactor: IReactor) -> list[str]:
+    """Listen on the first server that works. A broker that is down does not keep the node from starting."""
+    number = _random_number()
+    for attempt in range(len(config.servers)):
+        params = ConnectionParams(reactor, config, "bus", str(number), attempt=attempt)
+        bus = BusConnection(config, params, import_broker_module(config.kind), number, queue_bytes_max=0)
+        try:
+            await bus.listen_for_incompatible_nodes()
+        except BrokerError as error:
+            # The node's own connection reports an outage.
+            log.debug("cannot look for nodes of another release: {error}", error=str(error))
+            if not bus.links.incompatible_nodes.names():
+                continue
+        return bus.links.incompatible_nodes.names()
+    return []
+
+
+def _random_number() -> int:
+    return 1 + int.from_bytes(os.urandom(6), "big")

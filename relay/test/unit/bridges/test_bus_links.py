@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import struct
 from typing import Any
 
 from hypothesis import given, settings
@@ -12,12 +13,20 @@ from twisted.internet.testing import StringTransport
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
-from relay.bridges.brokers.bus_transport import FRAGMENT_BYTES_MAX, PACKET_BYTES_MAX, BusTransport
+from relay.bridges.brokers.bus_transport import (
+    BYE,
+    FRAGMENT_BYTES_MAX,
+    HAS_VERSIONS,
+    HEARTBEAT,
+    PACKET_BYTES_MAX,
+    BusTransport,
+)
 from relay.bridges.brokers.interfaces import ALL, ConnectionParams
 from relay.bridges.brokers.nats_protocol import LINE_BYTES_MAX, NatsMessage, NatsProtocol
 from relay.config.bridges import Bus
 from relay.errors import RemoteProtocolError
 from relay.interfaces import INodeTransport
+from relay.interfaces.link_version import LINK_VERSION
 
 SILENT_S = 10.0
 BUFFER_BYTES_MAX = 1 << 20
@@ -172,6 +181,31 @@ class LinkTests(SynchronousTestCase):
         end = FakeBus(3, nodes_max=1).ends[1]
         self.assertEqual(len(end.up), 1)
         self.assertIn("bus.nodes_max", end.warnings[0])
+
+    def packet_of_a_later_release(self, kind, least):
+        return struct.pack(">BQBB32x", kind | HAS_VERSIONS, 9, LINK_VERSION + 1, least)
+
+    def test_later_release_that_speaks_this_version_is_answered(self):
+        links = FakeBus(1).ends[1].links
+        links.packet_received(self.packet_of_a_later_release(HEARTBEAT, LINK_VERSION))
+        self.assertEqual((links.discovered_nodes(), links.incompatible_nodes.names()), ([9], []))
+
+    def test_incompatible_node_is_reported_and_not_answered(self):
+        bus = FakeBus(1)
+        links = bus.ends[1].links
+        links.packet_received(self.packet_of_a_later_release(HEARTBEAT, LINK_VERSION + 1))
+        self.assertEqual((bus.in_flight, links.incompatible_nodes.names()), ([], ["node 9"]))
+
+    def test_incompatible_node_is_forgotten_after_its_goodbye(self):
+        links = FakeBus(1).ends[1].links
+        for kind in (HEARTBEAT, BYE):
+            links.packet_received(self.packet_of_a_later_release(kind, LINK_VERSION + 1))
+        self.assertEqual(links.incompatible_nodes.names(), [])
+
+    def test_truncated_packet_is_ignored(self):
+        end = FakeBus(1).ends[1]
+        end.links.packet_received(self.packet_of_a_later_release(HEARTBEAT, LINK_VERSION)[:-1])
+        self.assertEqual((end.links.discovered_nodes(), len(end.warnings)), ([], 1))
 
     def test_invalid_frame_restarts_link(self):
         bus = FakeBus()
