@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 import attrs
-from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.defer import Deferred, fail, gatherResults
 from twisted.internet.defer import TimeoutError as DeferredTimeout
 from twisted.internet.interfaces import IReactorTime, IStreamClientEndpoint
 from twisted.python.failure import Failure
@@ -24,6 +24,7 @@ ID_LETTERS: Final = 8
 DRAIN_S: Final = 1.0
 FULL_S: Final = 10.0
 """How long Redis counts as full after it has had no memory for a write."""
+NOT_JOINED: Final = "this node has not joined the store; try again later, or see its problems"
 
 
 class RedisClient:
@@ -40,6 +41,8 @@ class RedisClient:
         cluster: The cluster to which the server of ``entry`` belongs. It is None for a single server, and before the
             first connection.
         observers: Functions to call after ``cluster`` or its slot map has changed.
+        only_key: If set, ``execute`` refuses the commands for all other keys. The roster uses this to protect a store
+            whose format is not known to be this release's.
     """
 
     def __init__(
@@ -66,6 +69,7 @@ class RedisClient:
         """The attempts to open a dedicated connection that are waiting to learn which server to connect to."""
         self.cluster: RedisCluster | None = None
         self.observers: list[Callable[[], object]] = []
+        self.only_key = ""
         self.entry = RedisConnection(
             _Endpoint(self._connect_entry),
             self._login,
@@ -164,6 +168,8 @@ class RedisClient:
 
         Pass a script with EVAL and its text. ``ScriptSender`` decides whether its digest is enough.
         """
+        if self.only_key and key != self.only_key:
+            return fail(NotSent(f"not connected: {self.error}" if self.error else NOT_JOINED))
         return self._scripts.execute(key, words, durable).addErrback(self._notice_full_server)
 
     def _notice_full_server(self, failure: Failure) -> Failure:

@@ -124,7 +124,7 @@ class RedisHistory:
         self._check_frame = check_frame
         self.has_channel_topics = has_channel_topics
         self.confirms_writes = client.confirms_writes
-        self.broadcast_channel = f"{names}:history"
+        self.broadcast_channel = f"{names}:feed"
         self.full_realms: frozenset[str] = frozenset()
         self._client = client
         self._names = names
@@ -157,7 +157,7 @@ class RedisHistory:
 
     def topic(self, partition: int) -> str:
         """Return the pub/sub channel on which Redis sends all publications of a partition."""
-        return self.broadcast_channel if self._client.cluster is None else f"{self._prefix(partition)}:history"
+        return self.broadcast_channel if self._client.cluster is None else f"{self._prefix(partition)}:feed"
 
     def channel_topic(self, realm: str, channel: str) -> bytes:
         """Return the pub/sub channel on which Redis sends the publications of one channel."""

@@ -2,8 +2,8 @@
 
 Each partition has these topics. Only nodes with ``store.kind: redis`` use the second kind.
 
-    PREFIX:history                        all publications
-    PREFIX:history:REALM NUL CHANNEL      the publications of one channel
+    PREFIX:feed                        all publications
+    PREFIX:feed:REALM NUL CHANNEL      the publications of one channel
 
 A publication can arrive on both, and ``RedisHistorySubscriber`` drops the repetitions.
 """

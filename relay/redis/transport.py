@@ -2,7 +2,7 @@
 
 ::
 
-    PREFIX:DATABASE:nodes      every node announces its number and inbox here, at least once a second
+    PREFIX:DATABASE:nodes      every node announces its link versions, number and inbox here, at least once a second
     PREFIX:DATABASE:to:INBOX   frames for one node: ``node u64 · publisher generation u32 · frame``, big-endian
 
 Each node has a publisher connection and a subscriber connection. A node receives frames on its inbox, a pub/sub channel
@@ -14,6 +14,8 @@ Together, these rules make the logical link between two nodes behave like a TCP 
 at most once. If one frame is lost, all later frames on that link are lost too.
 
 A node also receives its own announcements. If they stop arriving, it reopens both connections.
+
+A node with an incompatible link version is reported, and gets no link.
 
 In a Redis Cluster, PUBLISH does not count the recipients on other servers, and does not report lost messages. The links
 therefore use sharded pub/sub, with the prefix ``PREFIX:DATABASE:{links}``. Both connections go to the primary that
@@ -43,6 +45,7 @@ from zope.interface import implementer
 
 from relay.errors import RemoteProtocolError
 from relay.interfaces import INodeTransport, IRaftReceiver
+from relay.interfaces.link_version import LINK_VERSION, LINK_VERSION_MIN, IncompatibleNodes, is_compatible
 from relay.redis.client import RedisClient, replication_id_of
 from relay.redis.connection import RETRY_S_MIN, RedisConnection, Word
 from relay.redis.missing_nodes import MissingNodes
@@ -57,7 +60,7 @@ log = Logger()
 POLL_INTERVAL_S: Final = 1.0
 SHUTDOWN_TIMEOUT_S: Final = 1.0
 """How long a stopping node waits for Redis to confirm its last announcement."""
-VERSION: Final = 1
+VERSIONS: Final = (LINK_VERSION, LINK_VERSION_MIN)
 INBOX_NAME_BYTES: Final = 9
 GENERATIONS: Final = 1 << 31
 _HEADER: Final = Struct(">QI")
@@ -80,11 +83,28 @@ def _report_unconfirmed_shutdown(result: object, timeout_s: float) -> None:
 
 
 class NodeAnnouncement(msgspec.Struct, array_like=True, frozen=True):
-    """A node's heartbeat. ``inbox`` is its inbox name, or "" on shutdown. Later versions may append fields."""
+    """The start of a node's heartbeat, which is the same in every link version.
 
-    version: int
+    Attributes:
+        versions: The newest and the oldest link version that the node speaks. The nodes that send a single number do
+            not check it, but they cannot decode a pair, and so never learn this node's inbox.
+        inbox: The name of the node's inbox, or "" on shutdown.
+    """
+
+    versions: tuple[int, int] | int
     node: int
     inbox: str
+
+    def check_version(self, incompatible_nodes: IncompatibleNodes) -> bool:
+        """Return whether the sender is compatible. If it is not, bring ``incompatible_nodes`` up to date."""
+        if isinstance(self.versions, tuple) and is_compatible(*self.versions):
+            return True
+        name = f"node {node_of(self.node)}"
+        if self.inbox:
+            incompatible_nodes.record(name)
+        else:
+            incompatible_nodes.forget(name)
+        return False
 
 
 class StoreAnnouncement(NodeAnnouncement, frozen=True):
@@ -195,6 +215,7 @@ class RedisTransport:
     Attributes:
         is_working: Whether this node has received its own announcement since it last lost either connection.
         on_interrupted: Functions to call when ``is_working`` becomes false.
+        incompatible_nodes: The nodes that are ignored because of their link version.
     """
 
     def __init__(
@@ -244,6 +265,7 @@ class RedisTransport:
         self._silent_s = silent_s
         self._nodes_max = nodes_max
         self.missing_nodes = MissingNodes(clock.seconds)
+        self.incompatible_nodes = IncompatibleNodes(clock.seconds)
         self._polled_at = clock.seconds()
         self._peers: dict[int, RedisPeer] = {}
         # A restarted worker has the number of its predecessor, so it must start with a higher generation.
@@ -464,7 +486,7 @@ class RedisTransport:
 
         inbox = "" if self._stopped else self._subscription.name
         shard_inboxes = self._inboxes.names if self._inboxes is not None and self._publisher.cluster else None
-        announcement = StoreAnnouncement(VERSION, self.node, inbox, self._shares_store, shard_inboxes)
+        announcement = StoreAnnouncement(VERSIONS, self.node, inbox, self._shares_store, shard_inboxes)
         reply = self._publish("nodes", msgspec.msgpack.encode(announcement))
         reply.addCallbacks(self._announced, partial(self._publish_failed, 0))
         finished: Deferred[None] = Deferred()
@@ -511,6 +533,8 @@ class RedisTransport:
 
     def _on_announcement(self, content: bytes) -> None:
         try:
+            if not msgspec.msgpack.decode(content, type=NodeAnnouncement).check_version(self.incompatible_nodes):
+                return
             announcement = msgspec.msgpack.decode(content, type=StoreAnnouncement)
         except msgspec.DecodeError as error:
             if self._log_throttle.check("here") is not None:

@@ -17,6 +17,7 @@ Modules:
     deployment: Chooses the services and builds the stores.
     storage: The connections, histories and last-seen times.
     checks: Tries what the configuration needs of Redis.
+    version_check: Looks for nodes of an incompatible release, before this one starts.
     messaging: The links to other processes, and the feed of publications.
     missed_channels: Finds the channels that pattern subscribers have missed.
     workers, worker_transport: Combine those links with the ones between workers.

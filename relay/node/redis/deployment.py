@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+from functools import partial
 from typing import Final
 
 from relay.admin.handlers.cluster import ClusterBackend
@@ -19,11 +21,13 @@ from relay.node.redis.messaging import RedisBroadcastService, RedisLookupService
 from relay.node.redis.state import RedisStateService
 from relay.node.redis.storage import RedisOnlyStorageService, RedisStorageService
 from relay.node.redis.users import RedisUserService
+from relay.node.redis.version_check import find_incompatible_nodes
 from relay.node.redis.workers import RedisWorkerLinkService, RedisWorkerStateService
 from relay.node.service import NodeServices, ServiceClasses
 from relay.node.single_process import SingleProcess
 from relay.node.storage import StorageService
 from relay.redis.clock import RedisClock
+from relay.util.blocking import run_on_private_reactor
 
 LOCAL_USERS_MAX: Final = 10_000
 """With the Redis store, a process needs its own last-seen times only to bridge an outage."""
@@ -44,6 +48,11 @@ class RedisDeployment(Deployment):
 
     def _measure_skew(self) -> float | None:
         return self.redis_clock.skew_s if self.redis_clock.follows_redis else None
+
+    def find_incompatible_nodes(self, config: Config) -> Collection[str]:
+        if not self.process.owns_data:
+            return ()  # The primary worker has looked.
+        return run_on_private_reactor(partial(find_incompatible_nodes, config))
 
     def is_time_trusted(self) -> bool:
         return self.redis_clock.is_trusted()

@@ -163,7 +163,8 @@ class RedisService(LeaderlessStatus, NodeService):
         return ClusterShown(by="redis", name=self._config.prefix, nodes=(this_node, *peers))
 
     def problems(self) -> Iterator[Problem]:
-        """Report nodes that disagree about the store, are too many or are missing, and a rejected subscription."""
+        """Report nodes that differ in their version or store, are too many or missing, and a rejected subscription."""
+        yield from self.links.incompatible_nodes.problems()
         count = self.links.count_disagreeing_nodes()
         if count:
             here, there = self._state_locations

@@ -164,8 +164,13 @@ def key_prefix(config: Redis) -> str:
     return f"{config.prefix}:{config.database}"
 
 
-def client_for(config: Redis, reactor: IReactor, writes: bool = True) -> RedisClient:
-    """Create the client for the ``redis`` section. If ``writes`` is false, the server may be a read-only replica."""
+def client_for(config: Redis, reactor: IReactor, writes: bool = True, first_entry: int = 0) -> RedisClient:
+    """Create the client for the ``redis`` section.
+
+    Args:
+        writes: If false, the server may be a read-only replica.
+        first_entry: Which server to try first: 0 is ``address``, and the ``seeds`` follow.
+    """
     address = parse_endpoint(str(config.address))
     if address.tls is not None:
         address = replace(address, tls=replace(address.tls, ca=config.ca or address.tls.ca))
@@ -193,7 +198,7 @@ def client_for(config: Redis, reactor: IReactor, writes: bool = True) -> RedisCl
         durability=Durability(replicas=config.wait_replicas, aof=config.wait_aof),
         untagged_keys=declared_keys(key_prefix(config)) if writes else (),
     )
-    return RedisClient(entries, server, login, _describe_server(config), reactor)
+    return RedisClient(entries[first_entry:] + entries[:first_entry], server, login, _describe_server(config), reactor)
 
 
 def _cluster_member(configured: ServerAddress, host: str, port: int) -> ServerAddress:

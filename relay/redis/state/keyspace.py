@@ -33,7 +33,7 @@ class Keyspace:
 
     def __init__(self, client: RedisClient, names: str, tag: str) -> None:
         self._client = client
-        self._state_key = f"{names}:{{{tag}}}:state"
+        self.state_key = f"{names}:{{{tag}}}:state"
         # This key never exists. Declaring it makes Redis reject scripts while the slot is partly migrated.
         self._guard_key = f"{names}:{{{tag}}}:absent"
         self._replies = OrderedResults()
@@ -41,14 +41,14 @@ class Keyspace:
     @property
     def primary(self) -> str:
         """The replication ID of the server that has the keys, as far as it is known."""
-        return self._client.replication_id(self._state_key)
+        return self._client.replication_id(self.state_key)
 
     def run(self, script: str, *arguments: Word, durable: bool = False) -> Deferred[Any]:
         """Run a script. Scripts run and finish in the order of the calls, and fail with ``RelayError``.
 
         If ``durable`` is true, also wait for the replicas or the append-only file, as configured.
         """
-        key = self._state_key
+        key = self.state_key
         words = ("EVAL", script, 2, key, self._guard_key, *arguments, self._client.replication_id(key))
         reply = self._client.execute(key, *words, durable=durable)
         reply.addErrback(lambda failure: Failure(to_relay_error(failure)))

@@ -8,17 +8,22 @@ or when the process resigns. Redis stores the number, and gives no work to a hea
 
 Processes can briefly disagree about the roster, so it only decides who should do some work. The stores themselves
 reject writes from a process that has been replaced.
+
+The roster also holds the format of the store. A process whose format is lower never joins. One whose format is higher
+raises it with its first heartbeat, but writes nothing while the roster has entries. Nobody advances the clock for the
+entries of killed processes, so it watches until they would have expired. A heartbeat in that time restarts the wait.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from hashlib import blake2b
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, NoReturn
 
 from twisted.internet.interfaces import IReactorTime
 
-from relay.errors import RelayError, Unsupported
+from relay.errors import RelayError, Unavailable, Unsupported
+from relay.interfaces.link_version import REMEDY
 from relay.redis.client import RedisClient
 from relay.redis.lua_files import read_lua
 from relay.redis.state.keyspace import PRELUDE, Keyspace
@@ -26,11 +31,18 @@ from relay.redis.state.poller import INTERVAL_S, Poller
 from relay.util.node_ids import NodeId
 
 TAG: Final = "roster"
-FORMAT: Final = 1
+FORMAT: Final = 2
 """The version of the layout of all the store's keys."""
 HEARTBEATS_PER_LEASE: Final = 5
 
 _HEARTBEAT: Final = PRELUDE + read_lua("roster/heartbeat")
+
+
+class _Silence(NamedTuple):
+    """The Redis time of the latest heartbeat in an earlier format, and when its roster counts as abandoned."""
+
+    heartbeat_ms: int
+    abandoned_at_s: float
 
 
 class Roster:
@@ -61,11 +73,13 @@ class Roster:
         self.was_erased = False
         self.settles_at_s = 0.0
         self.observers: list[Callable[[], object]] = []
+        self._client = client
         self._keyspace = Keyspace(client, names, TAG)
         self._lease_ms = int(client.timeout_s * 1000)
         self._clock = clock
         self._renewed_until = 0.0
         self._created_ms = 0
+        self._silence: _Silence | None = None
         self.nodes: set[NodeId] = set()
         self._assignees: dict[str, NodeId] = {}
         self.poller = Poller(self.refresh, clock, min(INTERVAL_S, client.timeout_s / HEARTBEATS_PER_LEASE))
@@ -94,6 +108,10 @@ class Roster:
         """Return whether this process should look after the keys with this hash tag."""
         return self.assignee(tag) == self.node
 
+    def close_store(self) -> None:
+        """Refuse all other use of the client until a heartbeat has found the store in this release's format."""
+        self._client.only_key = self._keyspace.state_key
+
     def resign(self) -> None:
         """Give up all work at once, and begin a new generation."""
         self.generation += 1
@@ -111,10 +129,17 @@ class Roster:
 
         generation = self.generation
         sent_at = self._clock.seconds()
-        stored_format, created_ms, entries, stored_generation, is_full = await self._send_heartbeat()
+        stored_format, *reply = await self._send_heartbeat()
         if stored_format != FORMAT:
+            self.close_store()
+        if stored_format > FORMAT:
             raise Unsupported(f"the data in Redis has format {stored_format}, but this node reads {FORMAT}; upgrade it")
+        if stored_format < FORMAT:
+            self._wait_for_silence(*reply)
+        self._silence = None
+        self._client.only_key = ""
 
+        created_ms, entries, stored_generation, is_full = reply
         if is_full:
             # This keeps the node's problem up between rare writes, so that it lasts long enough for an alert.
             self._keyspace.report_full()
@@ -139,12 +164,21 @@ class Roster:
         step_ms_max = self._lease_ms // HEARTBEATS_PER_LEASE
         expects_entry = self.confirmed_generation == self.generation
         arguments = FORMAT, self.holder, node, self._lease_ms, step_ms_max, self.generation, int(expects_entry)
+        silence = self._silence
+        abandoned_ms = silence.heartbeat_ms if silence and self._clock.seconds() >= silence.abandoned_at_s else -1
         try:
-            return await self._keyspace.run(_HEARTBEAT, *arguments)
+            return await self._keyspace.run(_HEARTBEAT, *arguments, abandoned_ms)
         except RelayError:
+            self._silence = None  # Live processes are silent too while Redis is down.
             if self.confirmed_generation == self.generation:
                 self.resign()
             raise
+
+    def _wait_for_silence(self, heartbeat_ms: int, remaining_lease_ms: int) -> NoReturn:
+        """Note the latest heartbeat in an earlier format, and raise ``Unavailable`` so that the caller tries again."""
+        if self._silence is None or self._silence.heartbeat_ms != heartbeat_ms:
+            self._silence = _Silence(heartbeat_ms, self._clock.seconds() + remaining_lease_ms / 1000)
+        raise Unavailable(f"nodes of an older release are using it, or were killed a moment ago; {REMEDY}")
 
     def _update(self, holders: set[str], candidates: set[NodeId]) -> None:
         if holders != self.holders or candidates != self.nodes:
@@ -160,6 +194,12 @@ class Roster:
         self.poller.stop()
         self._lease_ms = 0
         await self.refresh()
+
+
+async def read_format(client: RedisClient, names: str) -> int:
+    """Return the format of the store, or 0 if Redis has none. Raises ``RelayError``."""
+    stored_format: int = await Keyspace(client, names, TAG).run(PRELUDE + "return get_number('format')")
+    return stored_format
 
 
 def choose_assignee(tag: str, nodes: Iterable[NodeId]) -> NodeId:

@@ -1,11 +1,18 @@
 local format, holder, node, lease, step_max = tonumber(ARGV[1]), ARGV[2], ARGV[3], tonumber(ARGV[4]), tonumber(ARGV[5])
 local generation, expects_entry = tonumber(ARGV[6]), ARGV[7] == '1'
+local abandoned_time = tonumber(ARGV[8])
 local processes, deadlines, generations = prefix .. 'processes', prefix .. 'deadlines', prefix .. 'generations'
 local stored = redis.call('HMGET', state, 'format', 'clock', 'time', 'created')
-local stored_format = tonumber(stored[1] or 0)
+local stored_format = tonumber(stored[1] or format)
 local stored_clock, stored_time = tonumber(stored[2] or 0), tonumber(stored[3] or 0)
-if stored_format > format then return {stored_format, 0, {}, 0, 0} end
+if stored_format > format then return {stored_format} end
+-- An earlier format is raised only if its processes are gone: the caller has seen no heartbeat after `abandoned_time`.
+if stored_format < format and stored_time ~= abandoned_time then
+  local last_deadline = redis.call('ZRANGE', deadlines, -1, -1, 'WITHSCORES')[2]
+  if last_deadline then return {stored_format, stored_time, last_deadline - stored_clock} end
+end
 local is_full = begin_writing()
+if stored_format < format then redis.call('DEL', processes, deadlines, generations) end
 
 local now = math.floor(microseconds() / 1000)
 -- The step is limited, or the first heartbeat after an outage would expire all other entries.
@@ -30,13 +37,8 @@ redis.call('ZADD', deadlines, text(clock + lease), holder)
 for _, expired in ipairs(redis.call('ZRANGEBYSCORE', deadlines, '-inf', text(clock))) do
   redis.call('ZREM', deadlines, expired)
   redis.call('HDEL', processes, expired)
+  redis.call('HDEL', generations, expired)
   has_changed = true
 end
-if has_changed then
-  -- All are checked, because version 0.4 removes entries without their generations.
-  for _, other in ipairs(redis.call('HKEYS', generations)) do
-    if redis.call('HEXISTS', processes, other) == 0 then redis.call('HDEL', generations, other) end
-  end
-  announce_change()
-end
+if has_changed then announce_change() end
 return {format, created, redis.call('HGETALL', processes), generation, is_full and 1 or 0}

@@ -240,7 +240,7 @@ class KeyExpiryTests(HistoryCase):
         store = await self.open()
         await self.fill(store, 1, retention=MINUTE)
         await self.sweep_after(2 * MINUTE_MS)
-        # This is how an old node's sweeper leaves it.
+        # Stored by relay 0.5: this is how its sweeper leaves the channel.
         self.redis.call("DEL", "relay:0:due")
         self.redis.call("HDEL", CHANNEL_KEY, "d")
         self.redis.call("EXPIRE", CHANNEL_KEY, HOUR_S)

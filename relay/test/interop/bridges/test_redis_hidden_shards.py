@@ -53,7 +53,7 @@ class HiddenShardTests(SynchronousTestCase):
         self.check_histories(HISTORIES | {"store": {"kind": "redis"}}, b"relay:0:{0}:")
 
     def test_prefix_with_a_hash_tag_keeps_its_keys(self):
-        """Earlier versions work with such a prefix, so their histories are under these keys."""
+        """Redis accepts the usual keys if the prefix has a hash tag, so stored histories are under them."""
         self.check_histories(HISTORIES | {"redis": {"prefix": "{relay}"}}, b"{relay}:0:")
 
     def test_channels_of_several_users_are_polled(self):

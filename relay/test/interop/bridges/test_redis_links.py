@@ -10,8 +10,9 @@ from twisted.internet.defer import inlineCallbacks
 from zope.interface.verify import verifyObject
 
 from relay.interfaces import INodeTransport
+from relay.interfaces.link_version import LINK_VERSION
 from relay.redis.connection import RedisCredentials
-from relay.redis.transport import VERSION, StoreAnnouncement
+from relay.redis.transport import VERSIONS, StoreAnnouncement
 from relay.test.support.fixtures.links import capture_log_lines
 from relay.test.support.scenarios.redis_links import QUEUE_BYTES_MAX, LinksTestCase
 
@@ -106,8 +107,20 @@ class RedisLinkTests(LinksTestCase):
         survivor, stopping = await self.start_pair()
         stopping.stop()
         await self.until(lambda: not survivor.discovered_nodes())
-        survivor._on_announcement(msgspec.msgpack.encode(StoreAnnouncement(VERSION, 2, "", False, None)))
+        survivor._on_announcement(msgspec.msgpack.encode(StoreAnnouncement(VERSIONS, 2, "", False, None)))
         self.assertEqual(list(survivor.discovered_nodes()), [])
+
+    async def test_node_of_a_later_link_version_is_reported_until_it_stops(self):
+        links, _ = self.node(1)
+        await self.until(lambda: links.is_working)
+        later = (LINK_VERSION + 1, LINK_VERSION + 1)
+        self.redis.call("PUBLISH", "test:0:nodes", msgspec.msgpack.encode([later, 2, "inbox", "a new field"]))
+        await self.until(lambda: links.incompatible_nodes.names() == ["node 2"])
+        self.assertEqual(list(links.discovered_nodes()), [])
+
+        self.redis.call("PUBLISH", "test:0:nodes", msgspec.msgpack.encode([later, 2, ""]))
+        links.incompatible_nodes.record("node 3")
+        await self.until(lambda: links.incompatible_nodes.names() == ["node 3"])
 
     async def test_paused_node_does_not_blame_its_peer(self):
         lines = capture_log_lines(self)

@@ -179,11 +179,11 @@ class RoutingChecks(SynchronousTestCase):
 
     async def check_history_is_received_only_while_subscribed(self, first, second):
         def topics():
-            return sorted(self.redis.call("PUBSUB", "CHANNELS", "relay:0:history*"))
+            return sorted(self.redis.call("PUBSUB", "CHANNELS", "relay:0:feed*"))
 
         async with await first.client() as client:
             await client.subscribe("kept.topic")
-            self.assertEqual(topics(), [b"relay:0:history:default\0kept.topic"])
+            self.assertEqual(topics(), [b"relay:0:feed:default\0kept.topic"])
         await until(lambda: not topics())
 
     async def check_last_values_are_read_in_pages(self, first, second):

@@ -21,7 +21,7 @@ from relay.interfaces.records import ACKED, LastValue, QueuePut, QueueSettlement
 from relay.redis.state import command_log, last_values
 from relay.redis.state.outboxes import RedisOutboxes
 from relay.redis.state.queues import RedisQueues
-from relay.redis.state.roster import Roster
+from relay.redis.state.roster import FORMAT, Roster, read_format
 from relay.redis.state.session_partition import SessionPartition
 from relay.redis.state.sessions import RedisSessions
 from relay.test.support.fixtures.links import capture_log_lines
@@ -100,11 +100,87 @@ class RosterTests(StateTestCase):
             await roster.refresh()
         self.assertFalse(roster.is_assigned_here("q0"))
 
+    async def test_closed_store_is_not_used_before_the_first_heartbeat(self):
+        roster = Roster(self.client, NAMES, "holder", 1, reactor)
+        roster.close_store()
+        history = self.history(self.client)
+        self.assertIsInstance((await self.publish(history, "c")).error, Unavailable)
+        await roster.refresh()
+        self.assertEqual((await self.publish(history, "c")).offset, 1)
+
+    async def test_process_stops_writing_when_the_format_has_been_raised(self):
+        roster = await self.join(1)
+        self.redis.call("HSET", "relay:0:{roster}:state", "format", FORMAT + 1)
+        with self.assertRaises(Unsupported):
+            await roster.refresh()
+        self.assertIsInstance((await self.publish(self.history(self.client), "c")).error, Unavailable)
+
     async def test_newer_format_is_refused(self):
-        self.redis.call("HSET", "relay:0:{roster}:state", "format", 2)
+        self.redis.call("HSET", "relay:0:{roster}:state", "format", FORMAT + 1)
         with self.assertRaises(Unsupported):
             await self.join(1)
         self.assertEqual(self.redis.call("DBSIZE"), 1)
+
+
+class FormatTests(StateTestCase):
+    """The roster has an earlier format, and one entry whose lease lasts a minute."""
+
+    async def setUp(self):
+        await super().setUp()
+        await self.join(1)
+        self.redis.call("HSET", "relay:0:{roster}:state", "format", FORMAT - 1)
+        self.clock = Clock()
+        self.roster = Roster(self.client, NAMES, "newer", 2, self.clock)
+
+    def stored(self):
+        return {key: self.redis.call("DUMP", key) for key in self.redis.call("KEYS", "*")}
+
+    async def assert_waits(self, roster=None):
+        before = self.stored()
+        with self.assertRaisesRegex(Unavailable, "older release"):
+            await (roster or self.roster).refresh()
+        self.assertEqual(self.stored(), before)
+
+    async def test_format_of_an_empty_roster_is_raised_at_once(self):
+        self.redis.call("DEL", "relay:0:{roster}:processes", "relay:0:{roster}:deadlines")
+        await self.roster.refresh()
+        self.assertEqual(await read_format(self.client, NAMES), FORMAT)
+
+    async def test_format_is_raised_when_the_entry_would_have_expired(self):
+        for elapsed_s in (59, 1):
+            await self.assert_waits()
+            self.clock.advance(elapsed_s)
+        await self.roster.refresh()
+        self.assertEqual(await read_format(self.client, NAMES), FORMAT)
+        self.assertEqual(self.roster.holders, {"newer"})
+
+    async def test_heartbeat_at_the_last_moment_restarts_the_wait(self):
+        await self.assert_waits()
+        self.clock.advance(60)
+        self.redis.call("HINCRBY", "relay:0:{roster}:state", "time", 1)
+        for _ in range(2):
+            await self.assert_waits()
+
+    async def test_outage_of_redis_restarts_the_wait(self):
+        await self.assert_waits()
+        self.redis.call("SAVE")
+        self.redis.kill()
+        await self.until(lambda: not self.client.up)
+        with self.assertRaises(Unavailable):
+            await self.roster.refresh()
+        self.clock.advance(60)
+        self.redis.start()
+        await self.until(lambda: self.client.up)
+        await self.assert_waits()
+
+    async def test_second_process_keeps_the_entry_of_the_first(self):
+        second = Roster(self.client, NAMES, "second", 3, self.clock)
+        for roster in (self.roster, second):
+            await self.assert_waits(roster)
+        self.clock.advance(60)
+        for roster in (self.roster, second):
+            await roster.refresh()
+        self.assertEqual(second.holders, {"newer", "second"})
 
 
 class CommandLogTests(StateTestCase):
