@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 # Requests to the home.
 LEASE: Final = "carriers.lease"
 OPEN: Final = "carriers.open"
-"""Like ``OPEN``, for a tunnel with a password. A home that would ignore the password does not know this request."""
 CLOSE: Final = "carriers.close"
 HEALTH: Final = "carriers.health"
 RELEASE: Final = "carriers.release"
