@@ -8,12 +8,12 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
+import idna
+
 from relay.errors import ConfigError
 
 _DEFAULT_PORTS: Final = {"http": "80", "https": "443"}
 _ORIGIN: Final = re.compile(r"(?P<scheme>[A-Za-z][A-Za-z-]*)://(?P<host>\[[^/\s]+\]|[^/\s:]+)(:(?P<port>\d+|\*))?/?")
-_AMBIGUOUS_LETTERS: Final = frozenset("ßẞς")
-"""Python's codec and today's browsers encode these differently."""
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
@@ -76,9 +76,9 @@ def respell_host(text: str, option: str, known: Iterable[str]) -> str:
 
 
 def _to_ascii(name: str, option: str) -> str:
-    if name.isascii():
-        return name.lower()
-    if _AMBIGUOUS_LETTERS.isdisjoint(name):
-        with suppress(UnicodeError):
-            return name.encode("idna").decode().lower()
-    raise ConfigError(f"{option} {name}: give this name in its ASCII form, which begins with xn--")
+    try:
+        # ASCII labels are left alone, because IDNA has no wildcards and no underscores.
+        labels = [label if label.isascii() else idna.encode(label, uts46=True).decode() for label in name.split(".")]
+    except idna.IDNAError as error:
+        raise ConfigError(f"{option} {name}: {error}; give the name's ASCII form, which begins with xn--") from None
+    return ".".join(labels).lower()

@@ -142,7 +142,7 @@ class FormatTests(ProductionCase):
         self.generate(NAME)
         expected = snapshot()
         text = Path("relay.yaml").read_text()
-        for encoding in ("utf-8-sig", "utf-16"):
+        for encoding in ("utf-8", "utf-8-sig"):
             Path("relay.yaml").write_text(text, encoding, newline="\r\n")
             self.generate()
             self.assertEqual(snapshot(), expected, encoding)
@@ -424,6 +424,7 @@ class SpellingTests(ProductionCase):
         for typed, name in {
             "Chat.Example.org.": "chat.example.org",
             "münchen.example": "xn--mnchen-3ya.example",
+            "Straße.example": "xn--strae-oqa.example",
         }.items():
             self.generate("--reset", f"--name={typed}")
             self.assertIn(f"/etc/letsencrypt/live/{name}/fullchain.pem", Path("production/nginx.conf").read_text())
@@ -438,6 +439,7 @@ class SpellingTests(ProductionCase):
             "https://münchen.example.org:8443": "https://xn--mnchen-3ya.example.org:8443",
             "https://[FD00:0::1]": "https://[fd00::1]",
             "https://*.example.org": "https://*.example.org",
+            "https://*.münchen.example": "https://*.xn--mnchen-3ya.example",
             "capacitor://Local/": "capacitor://Local",
         }.items():
             self.generate(NAME, f"--origin={typed}")
@@ -471,7 +473,7 @@ class SpellingTests(ProductionCase):
             ("cannot reach this address", NAME, *hosts(1, 2), "--host=127.0.0.1"),
             ("not an IP address", NAME, *hosts(1, 256), "--proxy=10.0.0.9"),
             ("not an IP address", NAME, "--host=10.0.3"),
-            ("begins with xn--", "--name=straße.example.org"),
+            ("begins with xn--", "--name=☃.example.org"),
             ("give a scheme and a host", NAME, "--origin=https://app.example.org/chat"),
             ("root or may use sudo", NAME, "--ssh-user=ann; reboot"),
             ("one of the site's hosts", NAME, *hosts(1, 2), "--ssh-name=10.0.0.3=web3"),
