@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import re
 import urllib.error
 import urllib.request
+from contextlib import suppress
 from http.client import RemoteDisconnected
 from typing import Final
 from urllib.parse import urlsplit
 
 import msgspec
+from prometheus_client.parser import text_string_to_metric_families
 
 from relay.admin.schema.status import ClusterStatus
 from relay.cli.attention import NEEDS_KEY, AttentionCheck, find_concerns, own_troubles, with_node_names
@@ -32,7 +33,6 @@ SCHEMES: Final = {
     "tls": "https",
 }
 RESPONSE_BYTES_MAX: Final = 4_194_304
-_SAMPLE: Final = re.compile(r"(?P<name>[a-zA-Z_:][\w:]*)(?:\{(?P<labels>[^}]*)\})? (?P<value>\S+)")
 _METRIC_LABELS: Final = (
     ("relay_sessions", "sessions"),
     ("relay_sessions_detached", "detached"),
@@ -73,16 +73,12 @@ def http_base_url(url: str) -> str:
 
 
 def samples(text: str) -> dict[str, float]:
-    """Parse Prometheus text format and sum each metric over its labels. Invalid lines are skipped."""
+    """Parse Prometheus text format up to the first invalid line, and sum each metric over its labels."""
     sums: dict[str, float] = {}
-    for line in text.splitlines():
-        sample = _SAMPLE.fullmatch(line)
-        if sample is not None:
-            name = sample["name"]
-            try:
-                sums[name] = sums.get(name, 0.0) + float(sample["value"])
-            except ValueError:
-                continue
+    with suppress(ValueError):  # The text was cut off at RESPONSE_BYTES_MAX, or comes from another kind of server.
+        for family in text_string_to_metric_families(text):
+            for sample in family.samples:
+                sums[sample.name] = sums.get(sample.name, 0.0) + sample.value
     return sums
 
 

@@ -372,3 +372,7 @@ class StatusTests(unittest.TestCase):
     def test_metrics_are_summed_over_labels(self) -> None:
         text = '# HELP a b\na{x="1"} 2\na{x="2"} 3.5\nb 1e3\nc nonsense\n'
         self.assertEqual(samples(text), {"a": 5.5, "b": 1000.0})
+
+    def test_page_of_another_server_has_no_metrics(self) -> None:
+        for text in ("<!doctype html>\n<p>hello</p>", '{"status": "ok"}', "ok", "a{b} 1", "a{", "# TYPE a", "{"):
+            self.assertEqual(samples(text), {}, text)
