@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 import math
 import os.path
-from pathlib import Path
 from typing import Any
 
 import click
 
 from relay.config.quantities import parse_quantity
+from relay.errors import ConfigError
 
 
 class FiniteRange(click.FloatRange):
@@ -47,7 +47,10 @@ def yaml_or_file(text: str) -> str:
     if may_be_mapping and not os.path.exists(text):
         return text
 
+    from relay.config.loader.parsers import FILE_BYTES_MAX, read_text  # imported lazily because it is slow to load
+
     try:
-        return Path(text).read_text("utf-8")
-    except OSError as error:
-        raise click.BadParameter(f"cannot read {text!r}: {error.strerror}; give a file or a YAML mapping") from None
+        return read_text(text, FILE_BYTES_MAX, f"cannot read {text!r}")
+    except ConfigError as error:
+        hint = "" if os.path.isfile(text) else "; give a file or a YAML mapping"
+        raise click.BadParameter(f"{error}{hint}") from None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import io
 import json
 import math
 import os
@@ -96,8 +97,11 @@ async def _put(client: Client, options: Options) -> int:
 
 
 async def _load(client: Client, options: Options) -> int:
+    from relay.config.loader.parsers import decode_text  # imported lazily because it is slow to load
+
+    text = decode_text(sys.stdin.buffer.read(), "standard input")
     loaded = skipped = 0
-    for number, line in enumerate(sys.stdin, 1):
+    for number, line in enumerate(io.StringIO(text), 1):
         try:
             pair = json.loads(line)
             key = pair["key"]

@@ -348,7 +348,11 @@ def _read_lines(path: str) -> list[tuple[str, str]]:
     """Return the location and text of each line, skipping empty lines and comments."""
     text = read_text(path, FILE_BYTES_MAX, path, _errors="replace")  # Comments may be in any encoding.
     lines = enumerate((line.strip() for line in text.split("\n")), 1)
-    return [(f"{path}:{number}", line) for number, line in lines if line and not line.startswith("#")]
+    located = [(f"{path}:{number}", line) for number, line in lines if line and not line.startswith("#")]
+    for location, line in located:
+        if "\N{REPLACEMENT CHARACTER}" in line:
+            raise ConfigError(f"{location}: not UTF-8; save the file as UTF-8")
+    return located
 
 
 def _pop_flag(pending: _Directives, name: str) -> bool:

@@ -213,9 +213,8 @@ def review(
         second is the error messages, and the third is the paths of the invalid values. The last is a function that
         reports where the value at a path was set.
     """
-    problems: list[str] = []
-    tree, source = _read_merged(path, environ, problems, sent)
-    problems += [f"{source(setting_path)}: {message}" for setting_path, message in remove_retired(tree)]
+    tree, source = _read_merged(path, environ, sent)
+    problems = [f"{source(setting_path)}: {message}" for setting_path, message in remove_retired(tree)]
     _keep_queue_limits_strict(tree)
     invalid_paths: list[Path] = []
     while True:
@@ -260,12 +259,10 @@ def review(
     return resolved, problems, invalid_paths, source
 
 
-def _read_merged(
-    path: str | None, environ: Mapping[str, str], tab_errors: list[str] | None = None, sent: Sent | None = None
-) -> _Layer:
+def _read_merged(path: str | None, environ: Mapping[str, str], sent: Sent | None = None) -> _Layer:
     """Read the local settings, and merge them over the cached remote configuration if there is one."""
-    file = _read_local(path, tab_errors, sent)
-    remote = _read_remote(file, environ, tab_errors)
+    file = _read_local(path, sent)
+    remote = _read_remote(file, environ)
     if remote is None:
         return _with_variables(file, environ)
 
@@ -280,7 +277,7 @@ def _read_merged(
     return _Layer(coerce_to_type(_merge(remote.tree, local.tree)), local.source)
 
 
-def _read_remote(file: _Layer, environ: Mapping[str, str], tab_errors: list[str] | None) -> _Layer | None:
+def _read_remote(file: _Layer, environ: Mapping[str, str]) -> _Layer | None:
     """Read the cached copy of the registry's configuration. Return None if there is none."""
     local = _with_registry_variables(file, environ).tree
     key = value_at(local, ("registry", "config_key"))
@@ -291,7 +288,7 @@ def _read_remote(file: _Layer, environ: Mapping[str, str], tab_errors: list[str]
     cache_file = central_copy(expand_path(data, environ), key)
     if not os.path.exists(cache_file):
         return None
-    remote = _read_local(cache_file, tab_errors)
+    remote = _read_local(cache_file)
     if not isinstance(remote.tree, dict):
         raise ConfigError(f"{cache_file}: expected settings, such as `limits: …`")
     return remote
@@ -354,18 +351,18 @@ def _merge(under: Tree, overrides: Tree) -> Tree:
     return under | {name: _merge(under.get(name), value) for name, value in overrides.items()}
 
 
-def _read_local(path: str | None, tab_errors: list[str] | None = None, sent: Sent | None = None) -> _Layer:
+def _read_local(path: str | None, sent: Sent | None = None) -> _Layer:
     """Read a file, or the text ``sent`` in its place."""
     tree: Tree = {}
     find_line = None
     if sent is not None:
         path = SENT
-        tree, find_line = read_sent(sent, path, [] if tab_errors is None else tab_errors)
+        tree, find_line = read_sent(sent, path)
     elif path is not None:
         if path.endswith((".yaml", ".yml")) and "\0" not in path and not os.path.lexists(path):
             command = f"relay init {shlex.quote(path)}"
             raise ConfigError(f"{path}: No such file or directory; create it with: {command}")
-        tree, find_line = read_file(path, tab_errors)
+        tree, find_line = read_file(path)
 
     if isinstance(tree, dict):
         tree = _without_empty_sections(tree, schema.root())

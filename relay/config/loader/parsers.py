@@ -9,7 +9,6 @@ import functools
 import json
 import re
 import tomllib
-from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Callable, Iterator
 from pathlib import Path as FilePath
 from typing import Final
@@ -49,26 +48,22 @@ Line = Callable[[Path], int | None]
 """Returns the line number of the value at a path, or None if it is unknown."""
 
 
-def read_sent(sent: Sent, name: str, tabs: list[str]) -> tuple[Tree, Line]:
+def read_sent(sent: Sent, name: str) -> tuple[Tree, Line]:
     """Parse configuration text as ``read_file`` parses a file. Error messages refer to it as ``name``."""
     text = sent.text.removeprefix("\ufeff")
     if text.lstrip().startswith("{"):  # JSON, in which indentation is insignificant
         text = re.sub(r"^[ \t]+", lambda indentation: indentation[0].expandtabs(2), text, flags=re.MULTILINE)
-    return _parse_text(text, _PARSERS[f".{sent.format}"], name, tabs, types_in(root()))
+    return _parse_text(text, _PARSERS[f".{sent.format}"], name, types_in(root()))
 
 
 def read_file(
-    path: str,
-    tabs: list[str] | None = None,
-    settings: type[msgspec.Struct] | None = Config,
-    type_at: TypeLookup | None = None,
+    path: str, settings: type[msgspec.Struct] | None = Config, type_at: TypeLookup | None = None
 ) -> tuple[Tree, Line]:
     """Parse a file, and return its data and a line number lookup. Raises ``ConfigError``.
 
-    An empty file gives an empty dict. If ``tabs`` is a list, YAML that is indented with tabs is parsed anyway, and an
-    error message for each such line is appended to the list. ``settings`` is the struct class that describes the file's
-    contents. The XML parser needs it to recognize lists, and the YAML parser to find ambiguous values. Pass None for
-    the files of other programs, or together with ``type_at`` for a YAML file that no struct describes.
+    An empty file gives an empty dict. ``settings`` is the struct class that describes the file's contents. The XML
+    parser needs it to recognize lists, and the YAML parser to find ambiguous values. Pass None for the files of other
+    programs, or together with ``type_at`` for a YAML file that no struct describes.
     """
     parse = _PARSERS.get(FilePath(path).suffix.lower())
     if parse is None:
@@ -78,26 +73,23 @@ def read_file(
     elif parse is _read_json and settings is None:
         parse = functools.partial(_read_json, parse=_parse_foreign_json)
     type_at = type_at or types_in(FREE_FORM if settings is None else struct(settings))
-    return _parse_text(read_text(path, FILE_BYTES_MAX, path), parse, path, tabs, type_at)
+    return _parse_text(read_text(path, FILE_BYTES_MAX, path), parse, path, type_at)
 
 
 def _parse_text(
-    text: str, parse: Callable[[str], tuple[Tree, Line]], path: str, tabs: list[str] | None, type_at: TypeLookup
+    text: str, parse: Callable[[str], tuple[Tree, Line]], path: str, type_at: TypeLookup
 ) -> tuple[Tree, Line]:
-    _reject_invisible(text, parse, path)
-    if tabs is not None and parse is _read_yaml:
-        text = _without_tabs(text, path, tabs)
     ambiguities: list[Ambiguity] = []
-    if parse is _read_yaml:
-        parse = functools.partial(_read_yaml, shape=type_at, ambiguities=ambiguities)
     try:
-        tree, line = parse(text)
+        tree, line = _read_yaml(text, type_at, ambiguities) if parse is _read_yaml else parse(text)
     except ConfigError as error:
-        raise ConfigError(f"{path}{error}") from None
+        raise ConfigError(f"{path}{_describe_invisible(text) or error}") from None
     except (ValueError, OverflowError) as error:  # a limit, or a date or number that Python cannot represent
         raise ConfigError(f"{path}: {error}") from None
     except RecursionError:
         raise ConfigError(f"{path}: nested too deeply") from None
+    if _has_changed_structure(text, tree, parse):
+        raise ConfigError(f"{path}{_describe_invisible(text) or _describe_invisible(text, everywhere=True)}")
     if ambiguities:
         raise ConfigError("\n".join(_list_ambiguities(ambiguities, path)))
     return ({} if tree is None else tree), line
@@ -111,25 +103,24 @@ def _list_ambiguities(ambiguities: list[Ambiguity], path: str) -> Iterator[str]:
     yield f"{path}: or, {DECLARE_VERSION}"
 
 
-def _reject_invisible(text: str, parse: Callable[[str], tuple[Tree, Line]], path: str) -> None:
-    """Raise ``ConfigError`` if invisible characters break the syntax or change the names of settings."""
+def _describe_invisible(text: str, everywhere: bool = False) -> str:
+    """Return ``:LINE: MESSAGE`` for the first invisible character, or ""."""
+    return next((f":{number}: {message}" for number, message in invisible_characters(text, everywhere)), "")
 
-    def outline(text: str) -> object:
-        try:
-            return _outline(parse(text)[0], iter(range(len(text))))
-        except (ConfigError, ValueError, OverflowError, RecursionError):
-            return ConfigError  # reported when the text is parsed for its values
 
-    if cleaned(text) == text:
-        return
+def _has_changed_structure(text: str, tree: Tree, parse: Callable[[str], tuple[Tree, Line]]) -> bool:
+    """Return whether invisible characters in ``text`` have changed the names or the nesting in ``tree``.
 
-    written = outline(text)
-    intended = outline(cleaned(text))
-    findings = list(invisible_characters(text))
-    changes_structure = written != intended and intended is not ConfigError
-    if changes_structure or (findings and written is ConfigError):
-        findings = findings or list(invisible_characters(text, everywhere=True))
-        raise ConfigError("\n".join(f"{path}:{number}: {message}" for number, message in findings[:LINES_LISTED_MAX]))
+    The result may be valid: with a no-break space after its dash, a list of denied channels is one harmless pattern.
+    """
+    visible_text = cleaned(text)
+    if visible_text == text:
+        return False
+    try:
+        intended, _ = parse(visible_text)
+    except (ConfigError, ValueError, OverflowError, RecursionError):
+        return False  # The text needs those characters, so they are deliberate.
+    return _outline(tree, iter(range(len(text)))) != _outline(intended, iter(range(len(text))))
 
 
 def _outline(tree: Tree, budget: Iterator[int]) -> object:
@@ -154,10 +145,10 @@ def read_text(path: str, bytes_max: int, what: str, _errors: str = "strict") -> 
 
 def decode_text(data: bytes, what: str, errors: str = "strict") -> str:
     """Decode the content of a text file. Raises ``ConfigError``, with ``what`` as the prefix."""
-    # Some Windows editors write UTF-16, always with a byte order mark.
-    encoding = "utf-16" if data.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig"
+    if b"\0" in data:  # UTF-16 without a byte order mark can be valid UTF-8.
+        raise ConfigError(f"{what}: not UTF-8 (it has null bytes, as UTF-16 does); save the file as UTF-8")
     try:
-        return data.decode(encoding, errors)
+        return data.decode("utf-8", errors).removeprefix("\ufeff")
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise ConfigError(f"{what}: not UTF-8 (byte {error.start}, line {line}); save the file as UTF-8") from None
@@ -252,21 +243,6 @@ def _tab_indented_lines(text: str) -> dict[int, str]:
         if "\t" in indentation and line.strip():
             corrected[number] = indentation.replace("\t", "  ") + line.strip()
     return corrected
-
-
-def _without_tabs(text: str, path: str, notes: list[str]) -> str:
-    """If tabs prevent ``text`` from parsing, replace them with spaces and record an error for each such line."""
-    tabbed = _tab_indented_lines(text)
-    if not tabbed:
-        return text
-    try:
-        parse_yaml(text)
-    except yaml.YAMLError:
-        notes += [f"{path}:{number + 1}: {_describe_tab(line)}" for number, line in tabbed.items()]
-        return "\n".join(tabbed.get(number, line) for number, line in enumerate(text.splitlines()))
-    except (ValueError, RecursionError):
-        pass  # the caller reports this when it parses the text
-    return text
 
 
 def _yaml_line(node: yaml.Node | None, path: Path) -> int | None:

@@ -187,6 +187,7 @@ class ClusterTests(SynchronousTestCase):
         self.assertEqual(self.run_raft("load", stdin=saved.encode()), summary)
         self.assertEqual(self.run_raft("get", "k/", "--prefix", node=2), "k/1\tgreen\nk/2\t(2 bytes)\n")
         self.assertIn("line 1 is not in the format", self.run_raft("load", stdin=b"green", status=2))
+        self.assertIn("save the file as UTF-8", self.run_raft("load", stdin=saved.encode("utf-16"), status=2))
         self.assertRegex(self.run_raft("delete", "k/", "--prefix"), r"^2 deleted")
         self.run_raft("delete", "k/1", status=1)
         self.assertEqual(run("put", "a", "b", "--url", "tcp://127.0.0.1:1", "--timeout", "1").exit_code, 3)

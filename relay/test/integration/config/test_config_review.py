@@ -108,16 +108,9 @@ class AllAtOnceTests(ReviewCase):
             self.assertTrue(any(words in message for message in messages), (words, messages))
         self.assertLessEqual(len(messages), 9, messages)
 
-    def test_tab_indentation_is_reported_and_tolerated(self) -> None:
-        messages = self.errors_in("limits:\n\tchannels_max: 5\n\tframe_byte_max: 5\n")
-        self.assertEqual(len(messages), 3, messages)
-        self.assertIn("write `  channels_max: 5`", messages[0])
-        self.assertIn("did you mean frame_bytes_max?", messages[2])
-        self.assertIn("begins with a tab", self.load_error("limits:\n\tchannels_max: 5\n"))
-
-    def test_utf16_file_is_read(self) -> None:
-        for encoding in ("utf-16", "utf-8-sig"):
-            self.assertEqual(self.load("data: ä\n".encode(encoding)).data, "ä")
+    def test_tab_indentation_is_reported(self) -> None:
+        error = self.load_error("limits:\n\tchannels_max: 5\n")
+        self.assertRegex(error, ":2: .* begins with a tab; write `  channels_max: 5`")
 
     def test_plugin_import_errors_are_reported(self) -> None:
         path = Path(self.file("handlers: {plugins: ['beside_it:Plugin', 'nowhere_at_all:x', 'beside_it:Plugn']}"))

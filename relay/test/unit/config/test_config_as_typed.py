@@ -109,6 +109,10 @@ class InvisibleCharacterTests(ConfigCase):
         ):
             self.assertIn(expected, examine(self.file(text, name), {})[0][0])
 
+    def test_list_that_has_become_one_pattern_is_refused(self):
+        error = self.load_error("auth:\n  anonymous:\n    permissions:\n      publish:\n        -\u00a0a.**\n")
+        self.assertIn(":5: column 10 has an invisible character", error)
+
     def test_values_are_kept(self):
         self.assertEqual(self.load('data: "a\u00a0b"  # \u200b\n').data, "a\u00a0b")
 

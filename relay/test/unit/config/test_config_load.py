@@ -83,7 +83,7 @@ class FileTests(ConfigCase):
             self.load_error("a: 1\n--- {}\n"),
             "FILE:2: expected a single document in the stream, but found another document",
         )
-        self.assertIn("invisible character (U+0000, control character)", self.load_error("a: \0"))
+        self.assertIn("invisible character (U+0001, control character)", self.load_error("a: \1"))
 
     def test_duplicate_key_is_rejected(self):
         self.assertEqual(

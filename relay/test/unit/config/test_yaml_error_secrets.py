@@ -25,12 +25,6 @@ class YamlErrorTests(SynchronousTestCase):
     def test_tab_before_a_list_item(self):
         self.assert_hidden("\t\t- hunter2", "a tab")
 
-    def test_tab_that_is_only_noted(self):
-        notes = []
-        read_file(self.write("\t\tlicence: hunter2"), notes)
-        [note] = notes
-        self.assertNotIn("hunter2", note)
-
     def test_alias(self):
         self.assert_hidden("    licence: *hunter2", "an alias")
 

@@ -95,10 +95,15 @@ class ReadingTests(SourceCase):
         self.write("eu/tax.json", "19")
         self.wait_for("shop.eu.tax", 19)
 
-    def test_files_are_read_however_they_were_saved(self):
-        for encoding in ("utf-8-sig", "utf-16"):
-            self.write(f"{encoding}.json", '{\r\n"tea": "thé"}'.encode(encoding))
-            self.wait_for(f"shop.{encoding}", {"tea": "thé"})
+    def test_file_with_a_mark_and_crlf_is_read(self):
+        self.write("menu.json", '{\r\n"tea": "thé"}'.encode("utf-8-sig"))
+        self.wait_for("shop.menu", {"tea": "thé"})
+
+    def test_file_in_another_encoding_is_a_problem(self):
+        with capturedLogs() as events:
+            self.write("menu.txt", "tea".encode("utf-16-le"))
+            self.assertIn("menu.txt", self.wait_for_problem())
+        self.assertIn("save the file as UTF-8", " ".join(map(formatEvent, events)))
 
     def test_watcher_receives_a_change(self):
         watch = aiter(self.client.config.watch("shop.prices"))
