@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import os
-import re
 import time
-from typing import Any, Final
+from typing import Any
 
 import click
 
@@ -14,8 +13,6 @@ from relay.cli.param_types import FiniteRange
 from relay.cli.terminal import echo
 from relay.config.types import SECONDS_MAX
 from relay.errors import ConfigError
-
-UNITS_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 
 @click.command()
@@ -35,14 +32,6 @@ def status(wait_s: float, **options: Any) -> None:
     raise SystemExit(run(wait_s, options))
 
 
-def _parse_duration(context: click.Context, parameter: click.Parameter, text: str) -> int:
-    match = re.fullmatch(r"([0-9]{1,9})([smhd]?)", text)
-    seconds = int(match[1]) * UNITS_S[match[2]] if match else 0
-    if not 0 < seconds <= SECONDS_MAX:
-        raise click.BadParameter("expected a time of at most 366 days, such as 90s, 30m, 12h or 7d")
-    return seconds
-
-
 @click.command()
 @click.option(
     "--config",
@@ -56,11 +45,11 @@ def _parse_duration(context: click.Context, parameter: click.Parameter, text: st
     "--expires",
     "lifetime_s",
     required=True,
-    callback=_parse_duration,
+    type=FiniteRange(1, SECONDS_MAX),
     metavar="TIME",
     help="Time until members that use this token must leave, such as 12h or 30d.",
 )
-def token(file: str, lifetime_s: int) -> None:
+def token(file: str, lifetime_s: float) -> None:
     """Print a join token, which lets a node join as a non-voting member without knowing the cluster's secret."""
     from relay.cluster.membership.join_tokens import ID_BYTES, make_token
     from relay.config.loader.load import load
@@ -68,5 +57,5 @@ def token(file: str, lifetime_s: int) -> None:
     section = load(file, os.environ).cluster
     if section is None or not section.secret:
         raise ConfigError(f"{file}: cluster.secret is not set; tokens are made from it")
-    expires_at_s = int(time.time()) + lifetime_s
+    expires_at_s = int(time.time() + lifetime_s)
     echo(make_token(str(section.secret).encode(), section.name, expires_at_s, os.urandom(ID_BYTES)))

@@ -220,7 +220,7 @@ class NodeTests(SynchronousTestCase):
         """One member joins with the secret, and one with a token."""
         self.wait_until_healthy(3)
         asyncio.run(self.publish_backlog())
-        result = CliRunner().invoke(cli, ["cluster", "token", "--config", str(self.first.file), "--expires", "1h"])
+        result = CliRunner().invoke(cli, ["cluster", "token", "--config", str(self.first.file), "--expires", "1h30m"])
         one = self.start_member(secret=SECRET.decode())
         other = self.start_member(token=result.output.strip())
         groups = self.call_admin("show", at=other)["groups"]
