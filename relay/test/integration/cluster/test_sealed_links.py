@@ -36,9 +36,9 @@ from relay.wire.secure_records import LENGTH_BYTES, RECORD_BYTES_MAX, StreamSeal
 
 COMMAND = b"put accounts/alice 1000000 and tell nobody"
 PROPOSAL = encode_propose(Propose(1, 2, 3, [COMMAND]))
-SECRET = "e2baa539e5eb98b2ea39d5e20e1920d01e8987fd42a842be3ac200683b26c0fa"
-RECORD = "00197f82790871e34e316c5a28740604e6d59aeb8a24447e694832"
-"""The test vector's secret and record, which must never change."""
+SECRET = "c7c1d9df1b6fc374a2987463bfb836a750620d43c836fcd7d6921a433e8ad5aa"
+RECORD = "001951ac6c51c7f93a234c26c7e40e4f6fea3b240e11b24e2aea00"
+"""The test vector's secret and record, which change only with the link's version."""
 
 
 class EncryptionTests(SynchronousTestCase):
@@ -126,10 +126,10 @@ class EncryptionTests(SynchronousTestCase):
         """Derives the keys and a record independently, by following the documented format."""
         ours, theirs = (X25519PrivateKey.from_private_bytes(bytes([byte]) * 32) for byte in (66, 64))
         hellos = []
-        for node, to, private in ((1, 2, ours), (2, 1, theirs)):
+        for node, to, private, least in ((1, 2, ours, 4), (2, 1, theirs, 0)):
             identity = bytes([node]) * 16
-            fields = [1, 3, "c", node, identity, 1, to, f"tcp:h{node}:1", [], identity]
-            hellos.append(msgspec.msgpack.encode([*fields, private.public_key().public_bytes_raw(), 2, 1, []]))
+            fields = [1, 4, "c", node, identity, 1, to, f"tcp:h{node}:1", [], identity]
+            hellos.append(msgspec.msgpack.encode([*fields, private.public_key().public_bytes_raw(), least, 1, []]))
         transcript = b"".join(hashlib.sha256(hello).digest() for hello in hellos)
         proofs = [
             msgspec.msgpack.encode([2, hmac.new(b"s", name + transcript, "sha256").digest()])

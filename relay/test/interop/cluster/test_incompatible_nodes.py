@@ -153,6 +153,8 @@ class ClusterTests(IncompatibleCase):
 
         self.assertIn(REMEDY, result.stderr)
         self.assertNotIn("restarting", new.log)
+        old.stop()
+        self.assertEqual(restart(new).exit_code, 0)
 
     def test_old_node_with_another_secret_does_not_block_a_start(self):
         stranger, node = self.create_cluster(2)

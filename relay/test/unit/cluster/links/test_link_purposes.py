@@ -76,6 +76,14 @@ class PurposeTests(SynchronousTestCase):
         self.assertTrue(self.accept_link(MESSAGES)[0].ended)
         self.assertFalse(self.accept_link(RAFT)[0].ended)
 
+    def test_stranger_that_names_another_version_is_not_reported(self):
+        self.raft._secret = b"s"
+        protocol = self.raft.accept(None)
+        protocol.makeConnection(StringTransport())
+        protocol.dataReceived(framed(msgspec.msgpack.encode(Refusal(REFUSED_VERSION, "another version"))))
+        protocol.connectionLost(Failure(ConnectionDone()))
+        self.assertEqual((self.raft.refusals, list(self.raft.incompatible_nodes.problems())), (1, []))
+
     def test_node_that_refuses_the_version_is_reported(self):
         self.raft.add(2, "tcp:10.0.0.2:1")
         protocol = self.reactor.tcpClients[-1][2].buildProtocol(IPv4Address("TCP", "10.0.0.2", 1))
