@@ -190,9 +190,9 @@ class ProcedureRouter:
         elif registration is not None:
             self.send_call(session, message, registration.session, registration, deadline_s)
         else:
-            raise self._no_provider_error(session.realm, name, message)
+            raise self.no_provider_error(session.realm, name, message)
 
-    def _no_provider_error(self, realm: Realm, name: str, message: Message) -> errors.RelayError:
+    def no_provider_error(self, realm: Realm, name: str, message: Message) -> errors.RelayError:
         """Return the error for a call that no provider can take, because all are busy or because there is none."""
         if kinds.PROVIDER not in (message.fields or ()) and self.summarize_providers(realm, name, message) is not None:
             text = f"procedure {name}: all providers answer as many calls as they take at a time"

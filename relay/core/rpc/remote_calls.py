@@ -32,6 +32,7 @@ from relay.core.internode.outbound import (
 from relay.core.rpc.pending_calls import REQUEST_FLAGS, PendingCall, RoutedCall, check_supported, may_decline
 from relay.hosting.contexts import MessageContext
 from relay.wire import internode, kinds
+from relay.wire.error_cases import CASE_NUMBERS, AllProvidersBusy
 from relay.wire.internode import Target
 from relay.wire.message import Message
 
@@ -69,7 +70,7 @@ class CallPlan(msgspec.Struct, frozen=True):
 
 def found_no_receiver(reply: Message) -> bool:
     """Return whether a node has replied that it has nobody to serve a call, so that another node may be tried."""
-    return (
+    return reply.get(kinds.ERROR_CASE) == CASE_NUMBERS[AllProvidersBusy] or (
         reply.kind == kinds.ERROR
         and reply.get(kinds.OUTCOME) == "not_done"
         and reply.get(kinds.ERROR_CODE) in (errors.NoProvider.code, errors.NoReceiver.code)
@@ -369,7 +370,7 @@ class RemoteCallRouter:
         if target.what == internode.PROCEDURE:
             _, registration = self._procedures.find_provider(realm, target.name, message)
             if registration is None:
-                raise errors.NoProvider(f"no provider is registered for procedure {target.name}")
+                raise self._procedures.no_provider_error(realm, target.name, message)
             provider = registration.session
         else:
             sessions = able_to_receive(resolve_remote_target(hub, realm, target, "call", message.name), message)

@@ -230,6 +230,25 @@ class PartsTests(CallTestCase):
         self.assertEqual([message[0] for message in self.received_by(self.callee)], [INVOCATION, INVOCATION, INTERRUPT])
         self.assert_no_pending_calls()
 
+    def callee_of_one_call(self, node: int) -> WampClient:
+        callee = WampNode(self.all.cores[node]).client()
+        callee.send(REGISTER, 1, {"invoke": "first", "concurrency": 1}, "q")
+        self.received_by(callee)
+        return callee
+
+    def test_busy_provider_on_another_node_is_reported_as_busy(self) -> None:
+        self.callee_of_one_call(2)
+        self.caller.send(CALL, 1, {}, "q")
+        self.caller.send(CALL, 2, {}, "q")
+        (error,) = self.received_by(self.caller)
+        self.assertEqual(error[4], "crossbar.error.max_concurrency_reached")
+
+    def test_node_whose_provider_is_busy_is_skipped(self) -> None:
+        callees = [self.callee_of_one_call(node) for node in (2, 3)]
+        self.caller.send(CALL, 1, {}, "q")
+        self.caller.send(CALL, 2, {}, "q")
+        self.assertEqual([len(self.received_by(callee)) for callee in callees], [1, 1])
+
     def test_call_that_another_nodes_providers_decline_has_its_own_uri(self) -> None:
         callee = WampNode(self.all.cores[2]).client()
         callee.send(REGISTER, 1, {"invoke": "roundrobin"}, "q")
