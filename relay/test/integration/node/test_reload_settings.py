@@ -187,6 +187,8 @@ def group_by_section(path):
 
 
 def group_coarsely(path):
+    if path[-1] == "metrics_networks":
+        return path  # It is invalid once its listener serves no metrics.
     return ("listeners",) if path[0] == "listeners" else ("other settings",)
 
 
@@ -243,10 +245,10 @@ class AllSettingsTests(NodeCase):
         self.assertEqual(unchanged, NEED_OTHER_SETTINGS)
 
     async def test_settings_that_are_applied_together_take_effect(self):
-        configurations, _ = self.changed_configurations(group_coarsely)
+        configurations, unchanged = self.changed_configurations(group_coarsely)
 
-        self.assertIn(("other settings",), configurations)
         self.assertEqual(await self.stale_places_by_group(configurations), {})
+        self.assertEqual(unchanged, NEED_OTHER_SETTINGS)
 
     async def test_placement_of_leaders_follows_a_reload(self):
         port = free_port()
