@@ -1,4 +1,4 @@
-"""Tests for ``relay demo``. The whole tour is in ``test_packaging``, which runs it from an installed wheel."""
+"""Tests for ``relay demo``. The whole tour is a weekly part of ``test_packaging``, which installs the wheel."""
 
 import os
 import signal
