@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Final
 
+from relay.wire.cookies import split_cookies
+
 ForwardedHeaders = tuple[tuple[bytes, bytes], ...]
 """Headers with distinct lower-case names."""
 
@@ -48,8 +50,7 @@ class HeaderFilter:
         return tuple((name, _join_values(name, values)) for name, values in selected.items() if values)
 
     def _allowed_cookies(self, header: bytes) -> list[bytes]:
-        cookies = [cookie.strip() for cookie in header.split(b";")]
-        return [cookie for cookie in cookies if cookie.partition(b"=")[0] in self._cookies]
+        return [cookie.text for cookie in split_cookies(header) if cookie.name in self._cookies]
 
 
 def forwarded_headers_of(peer: object) -> ForwardedHeaders:
@@ -64,10 +65,9 @@ def without_cookies(headers: ForwardedHeaders, names: Collection[str]) -> Forwar
         if name != b"cookie":
             kept.append((name, value))
             continue
-        cookies = value.decode("latin-1").split(";")
-        others = [cookie for cookie in cookies if cookie.strip().partition("=")[0] not in names]
+        others = [cookie.text for cookie in split_cookies(value) if cookie.name.decode("latin-1") not in names]
         if others:
-            kept.append((name, ";".join(others).strip().encode("latin-1")))
+            kept.append((name, _join_values(name, others)))
     return tuple(kept)
 
 

@@ -43,6 +43,7 @@ from relay.dialects.wamp.errors import NO_AUTH_METHOD, LoginRefused
 from relay.errors import AuthUnavailable, RelayError, Unauthenticated
 from relay.util.bounded_table import BoundedTable
 from relay.util.header_filter import forwarded_headers_of
+from relay.wire.cookies import split_cookies
 
 if TYPE_CHECKING:
     from relay.config.auth import Auth
@@ -378,9 +379,9 @@ def _find_cookie(header: bytes, name: str) -> str:
     A value ends with the name under which it was issued, and is valid only under that name. Under a former name, it is
     forwarded like any other cookie, so others may know it. Stored by relay 0.5: a value without a name.
     """
-    for cookie in header.decode("latin-1").split(";"):
-        cookie_name, _, value = cookie.strip().partition("=")
-        if cookie_name == name:
+    for cookie in split_cookies(header):
+        if cookie.name == name.encode():
+            value = cookie.value.decode("latin-1")
             _, _, issued_name = value.partition(".")
             return value if issued_name in (name, "") else ""
     return ""

@@ -23,6 +23,7 @@ import msgspec
 from relay.http.client_address import X_FORWARDED
 from relay.http.head import CACHED_BYTES_MAX, CHUNKED
 from relay.http.message import Headers
+from relay.wire.cookies import split_cookies
 
 UNTIL_CLOSED: Final = -2
 """The value of ``ResponseHeaders.length`` for a body that continues until the connection closes."""
@@ -258,10 +259,9 @@ def cookie_of(headers: Headers, cookie_name: bytes) -> bytes:
     """Return the value of the cookie ``cookie_name``, or b'' if it is absent."""
     for header, cookies in headers:
         if header == b"cookie":
-            for cookie in cookies.split(b";"):
-                name, _, value = cookie.strip().partition(b"=")
-                if name == cookie_name:
-                    return value
+            for cookie in split_cookies(cookies):
+                if cookie.name == cookie_name:
+                    return cookie.value
     return b""
 
 
