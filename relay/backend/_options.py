@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Set
-from difflib import get_close_matches
 from typing import Final
 
 from relay.errors import BadBody
+from relay.wire.spelling import closest_name
 
 _MESSAGE: Final = frozenset({"codec", "metadata", "ttl_ms", "idempotency_key"})
 _STORED: Final = frozenset({"deliver_at", "priority", "ordering_key"})
@@ -28,7 +28,7 @@ def describe_unknown_option(method: str, options: Iterable[str], known: Set[str]
     for name in options:
         if name in known:
             continue
-        suggestions = get_close_matches(name.lower(), known, 1)
-        advice = f"did you mean {suggestions[0]}?" if suggestions else f"its options are {', '.join(sorted(known))}."
+        closest = closest_name(name.lower(), known)
+        advice = f"did you mean {closest}?" if closest else f"its options are {', '.join(sorted(known))}."
         return f"{method} has no option {name}; {advice}"
     return ""

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Collection, Iterable
 from http import HTTPStatus
 from typing import Final
 
 from relay.http.message import HttpError
+from relay.wire.spelling import closest_name
 
 SIMILARITY_MIN: Final = 0.75
 """How similar an unknown name must be to a known name to count as a misspelling of it.
@@ -30,8 +30,8 @@ def known_parameters(pairs: Iterable[tuple[str, str]], known_names: Collection[s
         if name in known_names:
             parameters.append((name, value))
         elif len(name) <= NAME_CHARACTERS_MAX:
-            similar_names = difflib.get_close_matches(name.lower(), known_names, 1, SIMILARITY_MIN)
-            if similar_names:
-                text = f"{name} is not a known parameter; did you mean {similar_names[0]}?"
+            closest = closest_name(name.lower(), known_names, SIMILARITY_MIN)
+            if closest:
+                text = f"{name} is not a known parameter; did you mean {closest}?"
                 raise HttpError(HTTPStatus.UNPROCESSABLE_ENTITY, text)
     return parameters

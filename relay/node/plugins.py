@@ -12,7 +12,6 @@ gets a warning.
 
 from __future__ import annotations
 
-import difflib
 import importlib
 import os
 import sys
@@ -33,6 +32,7 @@ from relay.node.checks.plugin_settings import declaration_of
 from relay.node.checks.read_hooks import check_read_hook, has_read_hook
 from relay.util.coroutines import APPLICATION_EXCEPTIONS
 from relay.wire.names import check_pattern
+from relay.wire.spelling import closest_name
 
 NAME_CHARACTERS_MAX: Final = 64
 TICK_S_MIN: Final = 0.001
@@ -102,8 +102,8 @@ def import_attribute(reference: str, setting: str) -> Any:
 
     for part in attribute.split("."):
         if not hasattr(target, part):
-            similar_names = difflib.get_close_matches(part, dir(target), 1)
-            hint = f", did you mean {similar_names[0]!r}?" if similar_names else ""
+            closest = closest_name(part, dir(target))
+            hint = f", did you mean {closest!r}?" if closest else ""
             raise ConfigError(f"{where}: {module_name} has no {attribute!r}{hint}")
         target = getattr(target, part)
     return target
@@ -163,8 +163,8 @@ def _check_plugin(plugin: Any) -> None:
         check_read_hook(plugin)
     for attribute in dir(plugin):
         if attribute.startswith(HOOK_PREFIXES) and attribute not in HOOKS:
-            similar_names = difflib.get_close_matches(attribute, HOOKS, 1)
-            hint = f", did you mean {similar_names[0]!r}?" if similar_names else ""
+            closest = closest_name(attribute, HOOKS)
+            hint = f", did you mean {closest!r}?" if closest else ""
             raise ConfigError(f"the plugin {name}: relay has no hook {attribute!r}{hint}")
     for text in misspelt_hook_warnings(plugin):
         log.warn("{sentence}", sentence=text)

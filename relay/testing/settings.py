@@ -5,7 +5,6 @@ The node still reads the application's own file, so relative paths and plugins i
 
 from __future__ import annotations
 
-import difflib
 import hashlib
 import json
 import os
@@ -23,6 +22,7 @@ from relay.config.loader.retired import is_retired
 from relay.config.loader.schema import as_written
 from relay.errors import ConfigError
 from relay.testing.isolation import Settings, fill_from_file, isolate
+from relay.wire.spelling import closest_name
 
 SECTIONS: Final = Config.__struct_fields__
 _KEY_SOURCES: Final = ("secret", "public_key_file", "jwks_url")
@@ -47,8 +47,8 @@ def for_test(file: Settings, extra: Mapping[str, Any], data: Path, ports: tuple[
     """
     for name in extra:
         if not _is_section(name):
-            close = difflib.get_close_matches(name, SECTIONS, 1)
-            hint = f"; did you mean {close[0]}?" if close else ""
+            closest = closest_name(name, SECTIONS)
+            hint = f"; did you mean {closest}?" if closest else ""
             raise ConfigError(f"settings: there is no setting {name}{hint}")
     extra = fill_from_file(extra, file)
 

@@ -6,7 +6,6 @@ Authentication, errors and logging are shared with the HTTP API, through ``ApiKe
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
 from contextlib import aclosing
 from functools import partial
@@ -41,6 +40,7 @@ from relay.http2.methods import (
 from relay.util.timer_wheel import TimerWheel
 from relay.wire.grpc_shapes import SESSION
 from relay.wire.protobuf import File, GeneratedClasses
+from relay.wire.spelling import closest_name
 
 HandlerFactory = Callable[[GrpcCall], MessageReceiver]
 Read = Callable[[bytes], Any]
@@ -104,8 +104,8 @@ class GrpcAdminService:
 
         if path in self.methods:
             raise status.GrpcError(status.UNIMPLEMENTED, "the API is not enabled on this listener (grpc.api)")
-        suggestions = difflib.get_close_matches(path, self.methods, 1)
-        hint = f"; did you mean {suggestions[0]}?" if suggestions else "; see docs/relay.proto or use server reflection"
+        closest = closest_name(path, self.methods)
+        hint = f"; did you mean {closest}?" if closest else "; see docs/relay.proto or use server reflection"
         raise status.GrpcError(status.UNIMPLEMENTED, f"there is no method {path}{hint}")
 
     # --- operations -----------------------------------------------------------------------------------------------

@@ -15,7 +15,6 @@ the body is treated as JSON if it parses and as text otherwise, so that ``curl -
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import aclosing
 from functools import cache, partial
@@ -41,6 +40,7 @@ from relay.http.site import Route, ShortcutRoute
 from relay.http.sse import ServerSentEvent, events
 from relay.http.static_memory import file
 from relay.wire.map_keys import UNCHECKED_BYTES_MAX, check_msgpack_keys
+from relay.wire.spelling import closest_name
 
 PREFIX: Final = "/api/v1/"
 SHORTHAND_FIELDS: Final = {PUBLISH.name: "channel", CALL.name: "name"}
@@ -213,8 +213,8 @@ class RestApi:
     async def _handle_unknown(self, request: Request) -> Response:
         """Respond with 404, suggesting the closest operation name."""
         name = request.path.removeprefix(PREFIX)
-        suggestions = difflib.get_close_matches(name, OPERATIONS, 1)
-        hint = f"did you mean {PREFIX}{suggestions[0]}?" if suggestions else f"see {PREFIX}openapi.json"
+        closest = closest_name(name, OPERATIONS)
+        hint = f"did you mean {PREFIX}{closest}?" if closest else f"see {PREFIX}openapi.json"
         raise HttpError(404, f"there is no such operation; {hint}")
 
 

@@ -7,7 +7,6 @@ have taken effect. ``at`` is the JSON path of the invalid field.
 
 from __future__ import annotations
 
-import difflib
 import re
 from http import HTTPStatus
 from typing import Final
@@ -18,6 +17,7 @@ import msgspec.inspect as inspect
 from relay import errors
 from relay.admin.schema.base import NAME_PATTERN, PATTERN_PATTERN
 from relay.http.message import NO_STORE, HttpError, Response
+from relay.wire.spelling import closest_name
 
 ERROR_TYPE_PREFIX: Final = "urn:relay:error:"
 """The start of the ``type`` field for a ``RelayError``. The error's name is appended to it."""
@@ -123,8 +123,8 @@ def validation_problem(error: msgspec.ValidationError, request_type: type[msgspe
     unknown = _UNKNOWN_FIELD.match(detail)
     if unknown is not None and not path:
         fields = request_type.__struct_fields__
-        suggestions = difflib.get_close_matches(unknown[1], fields, 1)
-        hint = f"did you mean {suggestions[0]}?" if suggestions else f"valid fields: {', '.join(fields)}"
+        closest = closest_name(unknown[1], fields)
+        hint = f"did you mean {closest}?" if closest else f"valid fields: {', '.join(fields)}"
         detail = f"unknown field {unknown[1]}; {hint}"
         path = f"$.{unknown[1]}"
 

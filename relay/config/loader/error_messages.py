@@ -10,7 +10,6 @@ msgspec detects the error and reports its path, such as ``$.limits``. The expect
 
 from __future__ import annotations
 
-import difflib
 import json
 import re
 from collections.abc import Callable, Iterable
@@ -24,6 +23,7 @@ from relay.config.loader.invisible import escaped
 from relay.config.loader.redaction import masked
 from relay.config.loader.schema import Path, dotted
 from relay.config.loader.suggestions import HOSTS, PORTS, corrected_name, corrected_value, without_parts
+from relay.wire.spelling import closest_name
 
 VALUE_CHARACTERS_MAX: Final = 60
 
@@ -37,9 +37,9 @@ _MISSING: Final = re.compile(r"Object missing required field `(.*)`")
 def suggest_closest(wrong: str, right: Iterable[str]) -> str:
     """Return a message suffix that suggests the valid name closest to ``wrong``, or lists the valid names."""
     names = sorted(right)
-    close = difflib.get_close_matches(wrong.lower().replace("-", "_"), names, n=1, cutoff=0.5)
-    if close:
-        return f"; did you mean {close[0]}?"
+    closest = closest_name(wrong.lower().replace("-", "_"), names, 0.5)
+    if closest:
+        return f"; did you mean {closest}?"
     if not names or len(names) > schema.NAMES_LISTED_MAX:
         return ""
     if len(names) == 1:
@@ -185,8 +185,8 @@ def not_one_of(allowed: Iterable[str], value: str) -> str:
 
 
 def _did_you_mean(value: str, names: Iterable[str]) -> str:
-    close = difflib.get_close_matches(value.lower(), names, 1, 0.5)
-    return f"; did you mean {close[0]}?" if close else ""
+    closest = closest_name(value.lower(), names, 0.5)
+    return f"; did you mean {closest}?" if closest else ""
 
 
 def _describe_mismatch(type_info: inspect.Type, value: object) -> str:

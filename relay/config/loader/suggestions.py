@@ -9,7 +9,6 @@ frame_bytes_max: …  (at top)   limits: {frame_bytes_max: …}
 
 from __future__ import annotations
 
-import difflib
 import functools
 import re
 from collections.abc import Iterator
@@ -22,6 +21,7 @@ from relay.config.loader import schema
 from relay.config.loader.redaction import masked
 from relay.config.loader.schema import Path
 from relay.config.loader.yaml_versions import dump_yaml
+from relay.wire.spelling import closest_name
 
 LINE_CHARACTERS_MAX: Final = 80
 SECTIONS_MAX: Final = 3
@@ -107,7 +107,7 @@ def corrected_name(path: Path, beside: Any) -> str:
         # A guess can have the name of an unrelated section's setting by chance.
         return f"{listing}; if you meant none of these, {misplaced_hint}"
     # Several sections have this name, so it is more likely a guess or a typo than a misplaced setting.
-    return "" if difflib.get_close_matches(name, names, 1, TYPO_SIMILARITY_MIN) else listing
+    return "" if closest_name(name, names, TYPO_SIMILARITY_MIN) else listing
 
 
 def _misplaced_setting_hint(name: str, value: object, sections: tuple[str, ...]) -> str:

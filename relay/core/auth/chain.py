@@ -15,7 +15,6 @@ anonymous clients can use this to choose a different realm, within the limits in
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from itertools import product
@@ -62,6 +61,7 @@ from relay.util.log_throttle import LogThrottle
 from relay.util.reactor_interface import IReactor
 from relay.wire._http_hooks import HookFormat
 from relay.wire.handshake import Hello
+from relay.wire.spelling import closest_name
 
 KINDS: Final = ("key", "static", "jwt", "http", PROCEDURE, ANONYMOUS)
 IF_ALONE: Final = "anonymous-if-alone"
@@ -275,8 +275,8 @@ class AuthenticatorChain:
         """Append the authenticators that ``auth.order`` names to the chain, once each."""
         for name in order:
             if name not in by_name:
-                suggestions = difflib.get_close_matches(name, by_name, 1)
-                hint = f", did you mean {suggestions[0]!r}?" if suggestions else f"; there are {', '.join(by_name)}"
+                closest = closest_name(name, by_name)
+                hint = f", did you mean {closest!r}?" if closest else f"; there are {', '.join(by_name)}"
                 raise ConfigError(f"auth.order: {name!r} is not an authenticator{hint}")
             self._chain += [authenticator for authenticator in by_name[name] if authenticator not in self._chain]
 

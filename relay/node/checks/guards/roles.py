@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Iterator, Sequence
 
 from msgspec import UNSET
@@ -15,6 +14,7 @@ from relay.core.auth.chain import anonymous_settings_for, credential_settings, e
 from relay.core.auth.dynamic import authorizer_for
 from relay.node.checks.common import FailsOpen
 from relay.node.checks.guards.sections import walk_sections
+from relay.wire.spelling import closest_name
 
 
 def role_findings(config: Config) -> Iterator[str]:
@@ -129,8 +129,8 @@ def _authorizer_findings(config: Config, procedures: Procedures) -> Iterator[str
 def _find_similar_role(role: str, candidates: set[str]) -> str:
     """Return the candidate of which ``role`` may be a misspelling, or "" if there is none."""
     by_lower_case = {candidate.lower(): candidate for candidate in sorted(candidates)}
-    matches = difflib.get_close_matches(role.lower(), by_lower_case, 1, TYPO_SIMILARITY_MIN)
-    return by_lower_case[matches[0]] if matches else ""
+    closest = closest_name(role.lower(), by_lower_case, TYPO_SIMILARITY_MIN)
+    return by_lower_case[closest] if closest else ""
 
 
 def _application_assigns_roles(config: Config, procedures: Procedures) -> bool:
