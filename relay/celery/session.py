@@ -24,6 +24,7 @@ from relay.client.events import Event
 from relay.client.protocol.effects import Changed
 from relay.errors import ConfigError, ConnectionClosed, Full, RelayError, Unavailable
 from relay.wire.handshake import STOP_NOTICE
+from relay.wire.hosts import bracket_host
 
 T = TypeVar("T")
 
@@ -167,9 +168,7 @@ def _node_urls(connection: Connection) -> list[str]:
         path = ""
     urls = []
     for node in nodes:
-        host = node.hostname or "localhost"
-        if ":" in host:
-            host = f"[{host}]"
+        host = bracket_host(node.hostname or "localhost")
         port = node.port or connection.transport.default_port
         urls.append(f"{scheme}://{host}:{port}{path}")
     return urls

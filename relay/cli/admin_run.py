@@ -20,6 +20,7 @@ from relay.cli.terminal import echo, echo_json, is_terminal
 from relay.client.aio import Client
 from relay.errors import BadBody, DeadlineExceeded
 from relay.util.escaping import escape
+from relay.wire.hosts import bracket_host
 
 TIMESTAMP_SUFFIX: Final = "_at_ms"
 """The suffix of timestamp fields."""
@@ -136,7 +137,7 @@ def run(operation: Operation[Any, Any], request: Row, options: Options) -> int:
 
 def _complete_tunnel_urls(rows: list[Row], node_host: str) -> None:
     """Add the host that a node without ``tunnels.host`` leaves out, because it does not know its public name."""
-    host = f"[{node_host}]" if ":" in node_host else node_host or "127.0.0.1"  # A Unix socket has no host.
+    host = bracket_host(node_host) or "127.0.0.1"  # A Unix socket has no host.
     for row in rows:
         if "url" in row:
             row["url"] = row["url"].replace("://:", f"://{host}:")

@@ -21,6 +21,7 @@ from relay.client.options import check_proxy_url
 from relay.client.protocol.connection import CannotConnect
 from relay.errors import ConfigError
 from relay.util.stdlib_tls import create_tls_context
+from relay.wire.hosts import bracket_host
 
 HTTP_PORT: Final = 8080
 SCHEMES: Final = {
@@ -65,7 +66,7 @@ def http_base_url(url: str) -> str:
     if scheme is None or not parts.hostname:
         raise ConfigError(f"{url}: expected the node's HTTP address, http://HOST:PORT")
 
-    host = f"[{parts.hostname}]" if ":" in parts.hostname else parts.hostname
+    host = bracket_host(parts.hostname)
     port = parts.port
     if not port and parts.scheme in ("tcp", "tls"):
         port = HTTP_PORT

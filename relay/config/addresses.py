@@ -5,6 +5,8 @@ from __future__ import annotations
 from ipaddress import IPv4Address
 from typing import Final
 
+from relay.wire.hosts import bracket_host
+
 PORT_MAX: Final = 65_535
 
 
@@ -32,4 +34,4 @@ def multicast_group(text: str) -> tuple[str, int]:
 
 def format_host_port(host: str, port: int) -> str:
     """Format a host and port as ``HOST:PORT``, with brackets around an IPv6 address."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    return f"{bracket_host(host)}:{port}"

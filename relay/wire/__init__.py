@@ -24,6 +24,7 @@ _client_claim               recognizes a subscription token that is for another 
 contracts                   interfaces of protocol adapters (dialects), encoders and filters
 upgrade, websocket          the WebSocket handshake and framing
 server_urls, http_connect   URLs with credentials, and the handshake with a forward proxy
+hosts, cookies, spelling    IPv6 hosts in brackets; the Cookie header; suggestions for a misspelt name
 deflate                     compressing a WebSocket message once for all its receivers
 secure, secure_records      the secure channel's handshake and records
 udp_packets, udp_link       the datagrams of the UDP transport, and its reliability layer

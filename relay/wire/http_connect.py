@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
+from relay.wire.hosts import bracket_host
+
 HEAD_BYTES_MAX: Final = 16_384
 LOGIN_REQUIRED: Final = 407
 _STATUS_LINE: Final = re.compile(rb"HTTP/1\.\d (\d{3})\b")
@@ -34,7 +36,7 @@ CLIENT_PROXY: Final = ProxyTerms(
 
 def authority_of(host: str, port: int) -> str:
     """Return ``HOST:PORT`` in ASCII. Raises ``UnicodeError`` if the host's name is invalid."""
-    return f"[{host}]:{port}" if ":" in host else f"{host.encode('idna').decode()}:{port}"
+    return f"{bracket_host(host.encode('idna').decode())}:{port}"
 
 
 def encode_request(authority: str, authorization: str) -> bytes:

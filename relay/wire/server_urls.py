@@ -8,6 +8,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 from msgspec import Struct
 
 from relay.wire._masked_repr import masked_repr
+from relay.wire.hosts import bracket_host
 
 _URL_SCHEME: Final = re.compile(r"([A-Za-z][A-Za-z0-9+_]*)://")
 ENCODING_HINT: Final = "percent-encode special characters in the password, such as %2F for a slash"
@@ -43,7 +44,7 @@ class ServerUrl(Struct, frozen=True, kw_only=True):
     @property
     def without_credentials(self) -> str:
         """The URL without its user name and password."""
-        host = f"[{self.host}]" if ":" in self.host else self.host
+        host = bracket_host(self.host)
         authority = host if self.port is None else f"{host}:{self.port}"
         query = f"?{self.query}" if self.query else ""
         return f"{self.scheme}://{authority}{self.path}{query}"

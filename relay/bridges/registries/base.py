@@ -17,6 +17,7 @@ from relay.config.addresses import format_host_port, host_and_port
 from relay.config.registry import Registry
 from relay.errors import Unavailable
 from relay.util.log_throttle import LogThrottle
+from relay.wire.hosts import bracket_host
 
 log = Logger()
 
@@ -155,8 +156,7 @@ def servers_of(section: Registry, environment: Mapping[str, str]) -> tuple[str, 
     host = environment.get("KUBERNETES_SERVICE_HOST")
     if section.kind != "kubernetes" or section.servers or not host:
         return section.addresses
-    host = f"[{host}]" if ":" in host else host
-    return (f"https://{host}:{environment.get('KUBERNETES_SERVICE_PORT') or 443}",)
+    return (f"https://{bracket_host(host)}:{environment.get('KUBERNETES_SERVICE_PORT') or 443}",)
 
 
 def instance_at(host: str, port: int, **details: Any) -> Instance | None:

@@ -13,6 +13,7 @@ from relay.cli.production.project import Project
 from relay.cli.production.secret_files import KEYS_DIRECTORY
 from relay.cli.production.site import Site
 from relay.config import Config
+from relay.config.addresses import format_host_port
 from relay.config.loader import plugin_values
 from relay.config.types import SecretRef
 from relay.node.checks.guards.sections import walk_sections
@@ -32,10 +33,7 @@ _NEVER_COPIED: Final = (
 
 def render_host_files(project: Project, site: Site) -> dict[str, str]:
     """Return the text of each file, by its name."""
-    servers = []
-    for node in site.nodes:
-        host = site.web_host(node)
-        servers.append(f"[{host}]:{node.web_port}" if ":" in host else f"{host}:{node.web_port}")
+    servers = [format_host_port(site.web_host(node), node.web_port) for node in site.nodes]
     return {
         "nginx.conf": render_nginx(site.name, site.certificate_directory, servers),
         "relay.service": fill_template("relay.service"),

@@ -19,6 +19,7 @@ from relay.nat.ice.nat_detection import Kind
 from relay.nat.ice.strategies import Method, methods_for
 from relay.nat.ice.stun import HostPort
 from relay.wire import handshake, kinds
+from relay.wire.hosts import bracket_host
 from relay.wire.signaling import CallInvite, Credentials
 
 if TYPE_CHECKING:
@@ -57,8 +58,7 @@ class NodeSignaling:
     async def ice_servers(self) -> list[dict[str, Any]]:
         """Return the STUN and TURN servers as WebRTC ``RTCIceServer`` dictionaries."""
         await self._refresh()
-        host = node_host(self._driver)
-        host = f"[{host}]" if ":" in host else host
+        host = bracket_host(node_host(self._driver))
         servers: list[dict[str, Any]] = [{"urls": _with_default_host(url, host)} for url in self._invite.stun]
         if self._invite.turn:
             reply = await self._call_node("$turn.credentials", {})

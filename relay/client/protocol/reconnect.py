@@ -34,6 +34,7 @@ from relay.client.options import ClientOptions
 from relay.errors import ConfigError
 from relay.util.backoff import backoff_s
 from relay.wire import kinds, udp_link, udp_packets
+from relay.wire.hosts import bracket_host
 
 DEFAULT_PORTS = {"tcp": 8000, "tls": 8443, "udp": 8000, "kcp": 8000, "quic": 8443, "ws": 80, "wss": 443}
 UNIX_SCHEMES = ("unix", "unixpacket")
@@ -144,8 +145,7 @@ class Address(msgspec.Struct, frozen=True):
             return f"{self.scheme}:{self.path}"
         if self.scheme == "in-process":
             return self.scheme
-        host = f"[{self.host}]" if ":" in self.host else self.host
-        return f"{self.scheme}://{host}:{self.port}{self.path}"
+        return f"{self.scheme}://{bracket_host(self.host)}:{self.port}{self.path}"
 
     def __repr__(self) -> str:
         return f"<Address {self}>"  # Omits the secrets in ``kcp``.

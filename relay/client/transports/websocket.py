@@ -19,6 +19,7 @@ from relay.client.protocol.reconnect import Address
 from relay.client.transports.stream import FrameFraming, StreamFraming
 from relay.errors import RelayError, RemoteProtocolError, Unavailable
 from relay.wire import binary, kinds, text, websocket
+from relay.wire.hosts import bracket_host
 from relay.wire.message import Message
 from relay.wire.size_limits import CLIENT_LIMIT
 
@@ -59,10 +60,9 @@ class WebSocketFraming:
         return kinds.SUBPROTOCOL_JSON if address.form == "json" else kinds.SUBPROTOCOL_BINARY
 
     def _build_request(self, address: Address, key: str) -> bytes:
-        host = f"[{address.host}]" if ":" in address.host else address.host
         lines = (
             f"GET {address.path} HTTP/1.1",
-            f"Host: {host}:{address.port}",
+            f"Host: {bracket_host(address.host)}:{address.port}",
             "Upgrade: websocket",
             "Connection: Upgrade",
             f"Sec-WebSocket-Key: {key}",

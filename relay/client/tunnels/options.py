@@ -15,6 +15,7 @@ from msgspec import Meta
 from relay.errors import ConfigError
 from relay.util import platforms
 from relay.wire._masked_repr import masked_repr
+from relay.wire.hosts import bracket_host
 from relay.wire.tunnels.messages import Networks, TunnelRequest, hash_password
 
 LOOPBACK: Final = "127.0.0.1"
@@ -34,7 +35,7 @@ class Target(NamedTuple):
     def __str__(self) -> str:
         if not self.port:
             return UNIX + self.host
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return f"{bracket_host(self.host)}:{self.port}"
 
 
 def target_of(text: str | int) -> Target:

@@ -31,6 +31,7 @@ from relay.client.tunnels.udp_flows import UdpFlows, place_of
 from relay.errors import RelayError
 from relay.util.backoff import Backoff
 from relay.util.cycles import copy_error
+from relay.wire.hosts import bracket_host
 from relay.wire.tunnels.frames import StreamOpenInfo
 from relay.wire.tunnels.messages import (
     PREFIX,
@@ -271,7 +272,7 @@ class Tunnels:
             return
 
         tunnel.wanted = msgspec.structs.replace(tunnel.wanted, name=granted.name, port=granted.port)
-        tunnel.url = granted.url.replace("://:", f"://[{host}]:" if ":" in host else f"://{host}:")
+        tunnel.url = granted.url.replace("://:", f"://{bracket_host(host)}:")
         tunnel.carrier = mux_session
         tunnel.error = None
         tunnel.told_healthy = True

@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from relay.config.addresses import format_host_port
 from relay.config.endpoints import endpoint_for
 from relay.config.imports.go_syntax import parse_integer, read_go_file
 from relay.core.auth.jwt_keys import HMAC_ALGORITHMS, SECRET_BYTES_MIN
@@ -159,7 +160,7 @@ def listen_address(host: str, port: int, notes: list[str]) -> str:
 
     A listener needs an IP address, so a host name is replaced by 127.0.0.1 and a message is added to ``notes``.
     """
-    address = f"[{host.strip('[]')}]:{port}" if ":" in host else f"{host}:{port}"
+    address = format_host_port(host.strip("[]"), port)
     endpoint = endpoint_for(address)
     if endpoint:
         return endpoint

@@ -7,6 +7,8 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
+from relay.wire.hosts import bracket_host
+
 REQUEST_BYTES_MAX: Final = 1024
 """The maximum request size, which matches Majula's server."""
 
@@ -36,7 +38,7 @@ def build_address_response(datagram: bytes, host: str, port: int, bytes_max: int
 
     content = {
         "success": True,
-        "public_addr": f"[{host}]:{port}" if ":" in host else f"{host}:{port}",
+        "public_addr": f"{bracket_host(host)}:{port}",
         "public_port": port,
         "public_ip": host,
         "node_id": request.node_id,
