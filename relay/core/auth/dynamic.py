@@ -171,7 +171,7 @@ class ProcedureAuthenticator:
     def _takes_ticket_without_user(self, hello: Hello) -> bool:
         if wamp_hello_of(hello) is None:
             return False
-        # Up to version 0.4, such tickets passed ``authenticator`` by, whatever its place in ``auth.order``.
+        # With only ``authenticator``, such a ticket is left to the token verifiers that follow in ``auth.order``.
         return bool(self._settings.authenticators) or not self.precedes_token_verifiers
 
     def decides_about(self, method: str, listener: str) -> bool:

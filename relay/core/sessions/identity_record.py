@@ -34,7 +34,7 @@ class IdentityRecord(msgspec.Struct, frozen=True):
         return cls(identity.permissions.permit, fields)
 
     def identity(self) -> Identity:
-        """Rebuild the identity, tolerating extra or missing fields from a node of another version."""
+        """Rebuild the identity, ignoring unknown fields and giving missing ones their defaults."""
         fields = {name: value for name, value in self.said.items() if name in FIELDS}
         for name, json_key in JSON_KEYS.items():
             if json_key in self.said:

@@ -1,7 +1,6 @@
 """The table ``last_errors``, which says why each waiting message last failed.
 
-The table needs no new schema version, so nodes of different versions can exchange copies of a replica. An earlier
-version neither reads nor writes it, but still runs the trigger, which deletes an error together with its message.
+The table is outside the schema's version. A trigger deletes an error together with its message.
 """
 
 from __future__ import annotations

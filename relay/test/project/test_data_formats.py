@@ -187,7 +187,6 @@ class Format3ClusterTests(Format2ClusterTests):
 
     archive = DATA / "format3" / "cluster.tar.xz"
     record = DATA / "format3" / "cluster.json"
-    has_level_key = True
 
 
 class Format3RedisTests(SynchronousTestCase):

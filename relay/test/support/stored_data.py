@@ -74,8 +74,6 @@ class StoredDataCase(SynchronousTestCase):
     folder: Path
     keys_have_digests = True
     """Whether idempotency keys were stored with a digest of their message."""
-    has_level_key = False
-    """Whether the cluster had stored its feature level."""
     after_revocations = BEGINNING + 170
     """A Unix time after all revocations, at which a token that is valid now can have been issued."""
 
@@ -241,8 +239,7 @@ class StoredDataCase(SynchronousTestCase):
         was = self.written["cluster"]
         created_keys = status["keys"] - was["status"]["keys"]
         other_writes = status["revision"] - was["pairs"]["revision"] - created_keys
-        # The leader raises the stored feature level once, at any time after the start.
-        self.assertIn(other_writes, (0, 1) if self.has_level_key else (0,))
+        self.assertEqual(other_writes, 0)
 
     def check_mqtt(self) -> None:
         """Sessions keep their subscriptions, waiting messages and packet ids, at whichever node they reconnect."""

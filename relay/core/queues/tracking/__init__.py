@@ -23,7 +23,7 @@ Invariants:
     - A cancelled job that stays in a shared queue is shown as ``cancelled`` only once an irrevocable record says so.
     - A result is stored before its job is deleted. It may use the job's space already, so that a full store drains.
     - Progress and results arrive in the frames that renew and acknowledge a job, which only its holder can send. They
-      are never published, so no subscriber, bridge or webhook of any version can get them.
+      are never published, so no subscriber, bridge or webhook can get them.
     - Whatever changes a stored or leased job must notify ``Followers``, because an idle job is not read again.
     - ``gone`` is said only by a leader that has just confirmed that it still leads.
 """
