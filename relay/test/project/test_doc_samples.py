@@ -7,10 +7,7 @@ test for each page and language: ``bin/test test_doc_samples.PythonTests.test_gu
 
 from __future__ import annotations
 
-import contextlib
-import os
 import re
-import signal
 import subprocess
 import sys
 import tempfile
@@ -19,14 +16,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import ClassVar, Final
 
-from selenium.common.exceptions import TimeoutException
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.test.support.doc_samples import DOCS, Sample, Setup, node_for, pages, samples, with_ports
+from relay.test.support.doc_samples import DOCS, Sample, pages, samples
 from relay.test.support.paths import ROOT
 from relay.test.support.requirements import require
-from relay.test.support.servers import browsers, npm
-from relay.test.support.servers.node_process import NodeProcess, inherited
+from relay.test.support.sample_runners import BrowserCase, PythonCase, RunnerCase, ShellCase
+from relay.test.support.servers import npm
 
 BROWSER: Final = ROOT / "relay" / "client" / "browser"
 STRICT: Final = (
@@ -43,7 +39,6 @@ STRICT: Final = (
     "--moduleDetection",
     "force",
 )
-SAMPLE_S: Final = 60
 
 
 def identifier(place: str) -> str:
@@ -128,12 +123,8 @@ class WordTests(SampleCase):
         self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
 
 
-class PageCase(SynchronousTestCase):
-    """Gives each subclass a test for every page that has runnable samples in its ``language``.
-
-    The samples of a test run in order, and share a node as long as the page does not change the setup. Tests do not
-    share nodes, because histories, queues and sessions left by one page would change the output of another.
-    """
+class PageTests:
+    """Gives each subclass a test for every page that has runnable samples in its ``language``."""
 
     language: ClassVar[str]
 
@@ -143,102 +134,21 @@ class PageCase(SynchronousTestCase):
                 setattr(cls, f"test_{identifier(str(page.relative_to(DOCS)))}", cls._test_for(page))
 
     @staticmethod
-    def _test_for(page: Path) -> Callable[[PageCase], None]:
-        def test(self: PageCase) -> None:
+    def _test_for(page: Path) -> Callable[[RunnerCase], None]:
+        def test(self: RunnerCase) -> None:
             """The page's samples end without an error, and print what the page says."""
-            nodes: dict[Setup, NodeProcess] = {}
-            for sample in samples(page):
-                if sample.runs and sample.language == self.language:
-                    if sample.setup not in nodes:
-                        node = nodes[sample.setup] = node_for(sample.setup)
-                        self.addCleanup(node.close)
-                        node.start()
-                    self.check(sample, nodes[sample.setup])
+            self.check_page(page)
 
         return test
 
-    def check(self, sample: Sample, node: NodeProcess) -> None:
-        """Run ``sample`` against ``node``, and compare its output with the page."""
-        raise NotImplementedError
 
-    def missing(self, sample: Sample, node: NodeProcess, output: str) -> list[str]:
-        """Return the lines that the page promises and ``output`` lacks."""
-        return [line for line in sample.output if with_ports(line, node).strip() not in output]
-
-    def check_program(self, program: list[str], sample: Sample, node: NodeProcess) -> str:
-        """Check a sample that is the last argument of ``program``, and return its standard error."""
-        path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
-        environment = inherited() | node.environment | {"PATH": path, "RELAY_URL": node.tcp}
-        # Files instead of pipes: a background job that the sample leaves behind would keep a pipe open.
-        with tempfile.TemporaryFile("w+") as stdout, tempfile.TemporaryFile("w+") as stderr:
-            process = subprocess.Popen(
-                [*program, with_ports(sample.code, node)],
-                cwd=node.folder,
-                env=environment,
-                stdin=subprocess.DEVNULL,
-                stdout=stdout,
-                stderr=stderr,
-                start_new_session=True,
-            )
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                process.wait(SAMPLE_S)
-            status = process.returncode
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            process.wait()
-            stdout.seek(0)
-            stderr.seek(0)
-            output = stdout.read()
-            errors = stderr.read()
-        report = f"{sample.place} {'did not end' if status is None else 'ended'}, and printed:\n{output}{errors}"
-        self.assertEqual((status, self.missing(sample, node, output + errors)), (0, []), report)
-        return errors
+class PythonTests(PageTests, PythonCase):
+    pass
 
 
-class PythonTests(PageCase):
-    """Runs the Python samples, which must not log any error either."""
-
-    language = "python"
-
-    def check(self, sample: Sample, node: NodeProcess) -> None:
-        self.assertEqual(self.check_program([sys.executable, "-c"], sample, node), "", sample.place)
+class ShellTests(PageTests, ShellCase):
+    pass
 
 
-class ShellTests(PageCase):
-    """Runs the shell samples with ``sh -e`` in the node's directory, with ``relay`` on the path."""
-
-    language = "sh"
-
-    def check(self, sample: Sample, node: NodeProcess) -> None:
-        if "curl" in sample.code:
-            require("curl")
-        self.check_program(["sh", "-ec"], sample, node)
-
-
-class BrowserTests(PageCase):
-    """Runs each JavaScript sample as a module in a freshly loaded page of the node."""
-
-    language = "js"
-
-    def setUp(self) -> None:
-        self.tab = browsers.Tab()
-        self.addCleanup(self.tab.close)
-        # The node's page forbids inline scripts.
-        self.tab.driver.execute_cdp_cmd("Page.setBypassCSP", {"enabled": True})
-
-    def check(self, sample: Sample, node: NodeProcess) -> None:
-        driver = self.tab.driver
-        driver.get(node.page)
-        driver.execute_script(browsers.IMPORT_MODULE, with_ports(sample.code, node))
-
-        def problems() -> list[str]:
-            ended, lines = driver.execute_script("return [window.ended, window.lines]")
-            missing = self.missing(sample, node, "\n".join(lines))
-            return [] if ended and not missing else [f"ended: {bool(ended)}", f"missing: {missing}", *lines]
-
-        def failure() -> str | None:
-            return driver.execute_script("return window.failure")
-
-        with contextlib.suppress(TimeoutException):
-            self.tab.wait(lambda: bool(failure()) or not problems())
-        self.assertEqual((failure(), problems()), (None, []), sample.place)
+class BrowserTests(PageTests, BrowserCase):
+    pass

@@ -55,7 +55,7 @@ class Sample:
         source: The file in ``docs/examples`` of which it is an excerpt, or "".
     """
 
-    place: str
+    place: str = attrs.field(eq=False)
     language: str
     code: str
     runs: bool

@@ -1,27 +1,30 @@
-"""Records a revision's public names as JSON: the Python API, settings, commands and their options, the browser modules,
-logger names, and the programs that the manual runs.
+"""Describes, as JSON, what the imported ``relay`` offers of the things that a manual shows.
 
-As ``docs/reference/compatibility.md`` says, a new Python name is public only if a reference page documents it or a
-sample imports it.
+``test_last_release`` runs this file with the last release's code and with today's, and compares the descriptions::
 
-``test_public_names`` runs the last release's copy of this program, and checks today's code against its record::
+    PYTHONPATH=CODE python -P public_names.py SOURCES [--all]
 
-    python -m relay.test.tools.public_names FILE
+``SOURCES`` is the checkout with the manual. A Python name is public if a reference page documents it or a sample
+imports it. ``--all`` adds the members of classes, the commands and the options that the manual does not show.
+
+A description consists of nested mappings. Each key is something on which a program can rely, and so is each value
+other than None. The keys in parentheses are constraints, which a later release may relax.
 """
 
 from __future__ import annotations
 
-import ast
 import contextlib
 import importlib
 import inspect
 import json
+import math
 import pkgutil
 import re
 import sys
-from collections.abc import Iterable, Iterator
+import tempfile
+import textwrap
+from collections.abc import Iterator
 from pathlib import Path
-from types import ModuleType
 from typing import Any, Final
 
 import click
@@ -29,9 +32,14 @@ import msgspec
 from zope.interface.interface import InterfaceClass, Method
 
 import relay
+from relay.cli.main import cli
+from relay.config import Config
+from relay.config.loader.load import read, written_settings
+from relay.errors import ConfigError
+from relay.node.checks.config import problems
+from relay.tap import Options
 
 PACKAGE: Final = Path(relay.__file__).parent
-DOCS: Final = PACKAGE.parent / "docs"
 LISTED_BY_NAME: Final = {"relay.errors": "errors.md", "relay.wire.kinds": "protocol.md"}
 """The modules whose names a reference page lists in tables, without their module and in any case."""
 CODE: Final = re.compile(r"```.*?```|`[^`\n]+`", re.DOTALL)
@@ -39,103 +47,82 @@ DECLARED: Final = re.compile(
     r"^ *(?:export )?(?:declare )?(?:readonly |class |interface |function |type |const )*(\w+)[?(:< ]", re.MULTILINE
 )
 """Matches the name in a TypeScript declaration."""
-Found = dict[str, Any]
+OPTIONAL_HOOK: Final = re.compile(r"(?:^ +|\), )(\w+)\(", re.MULTILINE)
+"""Matches a method that only an interface's docstring lists, because a plugin need not have it."""
+Description = dict[str, Any]
 
 
-def record() -> Found:
-    """Return the record of the checkout that ``relay`` was imported from."""
+class Manual:
+    """The pages and examples for users in a checkout, which excludes the internals."""
+
+    def __init__(self, sources: Path) -> None:
+        self.sources = sources
+        self.reference = {path.name: path.read_text("utf-8") for path in sources.glob("docs/reference/*.md")}
+        self.text = "\n".join(
+            path.read_text("utf-8")
+            for path in (sources / "README.md", *sources.glob("docs/**/*"))
+            if path.suffix in (".md", ".py", ".tac", ".yaml") and "internals" not in path.relative_to(sources).parts
+        )
+        self._sections = [section for page in self.reference.values() for section in re.split(r"\n(?=#{1,3} )", page)]
+
+    def dotted_names(self) -> set[str]:
+        """Return the names that a reference page documents, or that a sample or an example imports."""
+        mentioned = {name for page in self.reference.values() for name in re.findall(r"\brelay(?:\.\w+)+", page)}
+        # A module's name alone may be that of its logger, and documents none of its contents.
+        names = {name for name in filter(resolves, mentioned) if not inspect.ismodule(pkgutil.resolve_name(name))}
+        for module, imported in re.findall(r"from (relay[\w.]*) import (\([^)]*|.*)", self.text):
+            names.update(f"{module}.{name}" for name in re.findall(r"\w+", imported.partition("#")[0]))
+        for module, page in LISTED_BY_NAME.items():
+            cells = {cell.lower() for cell in re.findall(r"\| `?(\w+)`?(?= \|)", self.reference[page])}
+            names.update(f"{module}.{name}" for name in dir(importlib.import_module(module)) if name.lower() in cells)
+        # Many candidates are file names, host names or JavaScript.
+        return {name for name in names if not name.startswith("relay.test.") and resolves(name)}
+
+    def words_about(self, cls: type) -> set[str]:
+        """Return the words in the code of the sections about a class and its bases, or else of those that name them."""
+        sections: list[str] = []
+        for base in filter(_is_relays, cls.__mro__):
+            name = re.compile(rf"\b{base.__name__}\b")
+            own = [section for section in self._sections if name.search(section.partition("\n")[0])]
+            sections += own or filter(name.search, self._sections)
+        return {word for section in sections for code in CODE.findall(section) for word in re.findall(r"\w+", code)}
+
+    def programs(self) -> set[str]:
+        """Return the modules that users are told to run with ``-m``. A segment in capitals is a placeholder."""
+        names = re.findall(r"-m\s+(relay(?:\.\w+)+)", self.text)
+        return {name for name in names if name.islower() and not name.startswith("relay.test.")}
+
+    def configurations(self) -> Iterator[tuple[str, str]]:
+        """Yield the place and the text of every file and sample that may be a configuration."""
+        for pattern in ("*.*", "docs/**/*.*", "deploy/**/*.*"):
+            for path in self.sources.glob(pattern):
+                place = path.relative_to(self.sources).as_posix()
+                if path.suffix == ".yaml":
+                    yield place, path.read_text("utf-8")
+                elif path.suffix == ".md":
+                    blocks = re.findall(r"```(yaml|toml|json|xml)\n(.*?)```", path.read_text("utf-8"), re.DOTALL)
+                    for number, (suffix, text) in enumerate(blocks, 1):
+                        yield f"{place}-{number}.{suffix}", textwrap.dedent(text)
+
+
+def describe(manual: Manual, is_complete: bool) -> Description:
+    shown_by = None if is_complete else manual
+    sections = msgspec.json.schema(Config)["$defs"]
+    twistd_options = (*Options.optParameters, *getattr(Options, "optFlags", ()))
     return {
-        "modules": public_api(),
-        "documented": sorted(set(documented_names())),
-        "programs": sorted(set(documented_programs())),
-        **interfaces(),
+        "python": {name: describe_value(pkgutil.resolve_name(name), shown_by) for name in manual.dotted_names()},
+        "setting": {name: describe_section(section) for name, section in sections.items()},
+        "command": {
+            "relay": describe_command(cli, "relay", shown_by),
+            "twistd relay": {f"--{option[0]}": None for option in twistd_options},
+            **{f"python -m {name}": {} for name in manual.programs() if is_program(name)},
+        },
+        "browser": {
+            path.name: dict.fromkeys(DECLARED.findall(path.read_text("utf-8")))
+            for path in PACKAGE.glob("client/browser/*.d.ts")
+        },
+        "configuration": dict(load_configurations(manual)),
     }
-
-
-def available(recorded: Found) -> Found:
-    """Describe those names of a record's modules that still exist."""
-    return {name: dict(names(importlib.import_module(name), selected)) for name, selected in recorded.items()}
-
-
-def interfaces() -> Found:
-    """Return the public names other than Python's: settings, command lines, loggers and browser declarations."""
-    from relay.cli.main import cli
-    from relay.config import Config
-    from relay.tap import Options
-
-    return {
-        "settings": {name: dict(settings(each)) for name, each in msgspec.json.schema(Config)["$defs"].items()},
-        "commands": dict(commands(cli, "relay")),
-        "twistd": " ".join(sorted(each[0] for each in (*Options.optParameters, *getattr(Options, "optFlags", ())))),
-        "loggers": " ".join(sorted(set(loggers()))),
-        "browser": dict(browser()),
-    }
-
-
-def public_api() -> Found:
-    """Describe each documented name, by module. A class has only its documented members."""
-    sections = [section for page in _reference_pages() for section in re.split(r"\n(?=#{1,3} )", page)]
-    modules: Found = {}
-    for dotted_name in sorted(set(documented_names())):
-        module, name = _split_at_module(dotted_name)
-        found = modules.setdefault(module.__name__, {})
-        found.update(names(module, [name]))
-        if name in found and inspect.isclass(getattr(module, name)):
-            bases = [base.__name__ for base in getattr(module, name).__mro__ if base.__module__.startswith("relay.")]
-            words = {"()"}.union(*(_words_about(class_name, sections) for class_name in {name, *bases}))
-            found[name] = {member: value for member, value in found[name].items() if member in words}
-    return modules
-
-
-def _split_at_module(dotted_name: str) -> tuple[ModuleType, str]:
-    """Return the module that a dotted name leads into, and the name that follows it, or "" if none does."""
-    path, *rest = dotted_name.split(".")
-    while rest and inspect.ismodule(pkgutil.resolve_name(f"{path}.{rest[0]}")):
-        path = f"{path}.{rest.pop(0)}"
-    return pkgutil.resolve_name(path), rest[0] if rest else ""
-
-
-def _words_about(class_name: str, sections: list[str]) -> set[str]:
-    """Return the words in the code of a class's own sections, or else of those that mention it."""
-    name = re.compile(rf"\b{class_name}\b")
-    own = [section for section in sections if name.search(section.partition("\n")[0])]
-    relevant = own or filter(name.search, sections)
-    return {word for section in relevant for code in CODE.findall(section) for word in re.findall(r"\w+", code)}
-
-
-def documented_names() -> Iterator[str]:
-    """Yield the dotted names that a reference page documents, or that a sample or an example imports."""
-    mentioned = {name for page in _reference_pages() for name in re.findall(r"\brelay(?:\.\w+)+", page)}
-    # A module's name alone may be that of its logger, and documents none of its contents.
-    candidates = {name for name in filter(resolves, mentioned) if not inspect.ismodule(pkgutil.resolve_name(name))}
-    for text in _documentation():
-        for module, imported in re.findall(r"from (relay[\w.]*) import (\([^)]*|.*)", text):
-            candidates.update(f"{module}.{name}" for name in re.findall(r"\w+", imported.partition("#")[0]))
-    for module, page in LISTED_BY_NAME.items():
-        text = (DOCS / "reference" / page).read_text("utf-8")
-        cells = {cell.lower() for cell in re.findall(r"\| `?(\w+)`?(?= \|)", text)}
-        candidates.update(f"{module}.{name}" for name in dir(importlib.import_module(module)) if name.lower() in cells)
-    # Many candidates are file names, host names or JavaScript.
-    yield from (name for name in candidates if not name.startswith("relay.test.") and resolves(name))
-
-
-def documented_programs() -> Iterator[str]:
-    """Yield each module that the manual tells users to run with ``-m``."""
-    for text in _documentation():
-        names = re.findall(r"-m\s+(relay(?:\.\w+)+)", text)
-        # A segment in capitals is a placeholder.
-        yield from (name for name in names if name.islower() and not name.startswith("relay.test."))
-
-
-def _reference_pages() -> list[str]:
-    return [path.read_text("utf-8") for path in (DOCS / "reference").glob("*.md")]
-
-
-def _documentation() -> Iterator[str]:
-    """Yield the text of the pages and examples for users, which excludes the internals."""
-    for path in (PACKAGE.parent / "README.md", *DOCS.rglob("*")):
-        if path.suffix in (".md", ".py", ".yaml") and {"node_modules", "internals"}.isdisjoint(path.parts):
-            yield path.read_text("utf-8")
 
 
 def resolves(name: str) -> bool:
@@ -147,92 +134,96 @@ def resolves(name: str) -> bool:
     return True
 
 
-def settings(section: Found) -> Iterator[tuple[str, Found]]:
-    """Yield each setting in a section of the JSON Schema, with its choices, its bounds and whether it is required."""
-    for name, schema in section.get("properties", {}).items():
-        found: Found = {"required": name in section.get("required", ())}
-        for each in (schema, *schema.get("anyOf", ()), schema.get("items") or {}):
-            found |= {key: each[key] for key in ("enum", "minimum", "maximum") if key in each}
-        yield name, found
+def is_program(name: str) -> bool:
+    """Return whether a module can be imported, and has a main block."""
+    return resolves(name) and '__name__ == "__main__"' in inspect.getsource(sys.modules[name])
 
 
-def names(module: ModuleType, selected: Iterable[str]) -> Iterator[tuple[str, Any]]:
-    """Yield each of the ``selected`` names that ``module`` has, with its description."""
-    for name in selected:
-        if not name.startswith("_") and hasattr(module, name):
-            yield name, described(getattr(module, name))
+def _is_relays(cls: type) -> bool:
+    return str(cls.__module__).startswith("relay.")
 
 
-def described(value: Any) -> Any:
-    """Describe a value: a function by its parameters, a class by those and its members, an int or str by itself."""
+def describe_value(value: Any, shown_by: Manual | None = None) -> Any:
+    """Describe a function by its parameters, a class by those and its members, and a number or a text by itself."""
     if isinstance(value, InterfaceClass):
         # Plugins implement these methods, so their parameters must stay exactly the same.
-        found = sorted(value.namesAndDescriptions(all=True))
-        return {name: [*each.positional] if isinstance(each, Method) else "" for name, each in found}
+        methods = value.namesAndDescriptions(all=True)
+        hooks = dict.fromkeys(OPTIONAL_HOOK.findall(value.__doc__ or ""))
+        return hooks | {name: [*each.positional] if isinstance(each, Method) else None for name, each in methods}
     if inspect.isfunction(value):
-        return arguments(value)
+        return describe_parameters(value)
     if not isinstance(value, type):
-        return value if isinstance(value, int | str) else ""
-    members: Found = {}
-    for name in dir(value):
+        return value if isinstance(value, int | str) else None
+
+    members: Description = {}
+    for name in set(dir(value)) & shown_by.words_about(value) if shown_by else dir(value):
         home = next((each for each in value.__mro__ if name in vars(each)), object)
-        if not name.startswith("_") and str(home.__module__).startswith("relay."):
+        if not name.startswith("_") and _is_relays(home):
             member = inspect.getattr_static(value, name)
-            members[name] = described(member.__func__ if isinstance(member, staticmethod | classmethod) else member)
+            member = member.__func__ if isinstance(member, staticmethod | classmethod) else member
+            members[name] = describe_value(member, shown_by)
     # The class may be implemented in C, or be a struct whose annotations name types that only mypy imports.
     with contextlib.suppress(ValueError, TypeError, NameError):
-        members["()"] = arguments(value)
+        members["__init__"] = describe_parameters(value)
     return members
 
 
-def arguments(function: Any) -> str:
-    """Format the parameter names. ``name=`` marks an optional one, and those after ``*`` are keyword-only."""
-    return "(" + " ".join(_arguments(inspect.signature(function).parameters.values())) + ")"
+def describe_parameters(function: Any) -> Description:
+    """Map each parameter to its position, or to None if it can only be passed by name."""
+    description: Description = {"(required)": []}
+    for position, parameter in enumerate(inspect.signature(function).parameters.values()):
+        if parameter.kind is parameter.VAR_POSITIONAL:
+            description["*args"] = position
+        elif parameter.kind is parameter.VAR_KEYWORD:
+            description["**kwargs"] = None
+        else:
+            description[parameter.name] = None if parameter.kind is parameter.KEYWORD_ONLY else position
+            if parameter.default is parameter.empty:
+                description["(required)"].append(parameter.name)
+    return description
 
 
-def _arguments(parameters: Iterable[inspect.Parameter]) -> Iterator[str]:
-    named = False
-    for each in parameters:
-        if each.kind is each.KEYWORD_ONLY and not named:
-            named = True
-            yield "*"
-        stars = "*" if each.kind is each.VAR_POSITIONAL else "**" if each.kind is each.VAR_KEYWORD else ""
-        named = named or stars == "*"
-        yield f"{stars}{each.name}{'' if each.default is each.empty else '='}"
+def describe_section(section: Description) -> Description:
+    """Map each setting in a section of the JSON Schema to its choices and bounds."""
+    description: Description = {"(required)": section.get("required", [])}
+    for name, schema in section.get("properties", {}).items():
+        setting = description[name] = {"(minimum)": -math.inf, "(maximum)": math.inf}
+        for variant in (schema, *schema.get("anyOf", ()), schema.get("items") or {}):
+            setting |= dict.fromkeys(map(str, variant.get("enum", ())))
+            setting |= {f"({bound})": variant[bound] for bound in ("minimum", "maximum") if bound in variant}
+    return description
 
 
-def commands(command: click.Command, path: str) -> Iterator[tuple[str, str]]:
-    """Yield the path of ``command`` and of each subcommand, with its options and arguments."""
-    yield path, " ".join(sorted(name for each in command.params for name in (*each.opts, *each.secondary_opts)))
+def describe_command(command: click.Command, words: str, shown_by: Manual | None) -> Description:
+    """Describe a command by its options and subcommands."""
+    options = [each for each in command.params if isinstance(each, click.Option) and not (shown_by and each.hidden)]
+    description: Description = {flag: None for option in options for flag in (*option.opts, *option.secondary_opts)}
     if isinstance(command, click.Group):
         context = click.Context(command)
         for name in command.list_commands(context):
             inner = command.get_command(context, name)
             assert inner is not None
-            yield from commands(inner, f"{path} {name}")
+            # The reference lists the aliases of the top level, and everything that is not hidden.
+            if not shown_by or not inner.hidden or command is cli or f"{words} {name}" in shown_by.text:
+                description[name] = describe_command(inner, f"{words} {name}", shown_by)
+    return description
 
 
-def browser() -> Iterator[tuple[str, str]]:
-    """Yield each browser declaration file, with the exports, methods, options and fields that it declares."""
-    for path in PACKAGE.rglob("*.d.ts"):
-        yield path.name, " ".join(sorted(set(DECLARED.findall(path.read_text("utf-8")))))
+def load_configurations(manual: Manual) -> Iterator[tuple[str, Description]]:
+    """Describe each configuration that can be read by its values, and by the settings that have errors.
 
-
-def loggers() -> Iterator[str]:
-    """Yield the names of relay's loggers, which users can refer to in ``log.levels``."""
-    for path in PACKAGE.rglob("*.py"):
-        parts = path.relative_to(PACKAGE.parent).with_suffix("").parts
-        if parts[1] in ("test", "bench"):
-            continue
-        source = path.read_text("utf-8")
-        if "Logger" not in source:
-            continue  # Parsing is slow.
-        for node in ast.walk(ast.parse(source)):
-            if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id == "Logger":
-                given = [each.value.value for each in node.keywords if isinstance(each.value, ast.Constant)]
-                yield str(given[0]) if given else ".".join(parts)
+    An excerpt has errors in every release, in changing words. What cannot be read is meant for another program.
+    """
+    with tempfile.TemporaryDirectory() as directory, contextlib.chdir(directory):
+        for place, text in manual.configurations():
+            path = Path(Path(place).name)
+            path.write_text(text, "utf-8")
+            hashes = {f"RELAY_API__KEYS__{index}__HASH": "sha256$" + "0" * 64 for index in (0, 1) if "_HASH" in text}
+            with contextlib.suppress(ConfigError):
+                faulty = [error.partition(": ")[0] for error in problems(read(str(path), hashes))]
+                values = json.dumps(written_settings(str(path), hashes), default=str, sort_keys=True)
+                yield place, {"(errors)": faulty, "values": values.replace(directory, ".")}
 
 
 if __name__ == "__main__":
-    text = json.dumps(record(), indent=1, sort_keys=True, ensure_ascii=False, default=str)
-    Path(sys.argv[1]).write_text(text + "\n", "utf-8")
+    json.dump({"package": str(PACKAGE), **describe(Manual(Path(sys.argv[1])), "--all" in sys.argv)}, sys.stdout)

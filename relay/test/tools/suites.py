@@ -51,6 +51,7 @@ EXTENDED_MODULES = frozenset(
         "test_graceful_restart",
         "test_graceful_stop",
         "test_guarded_channels",
+        "test_last_release",
         "test_library_internals",
         "test_linters",
         "test_listener_control",
