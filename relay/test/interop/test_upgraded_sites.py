@@ -17,6 +17,7 @@ from threading import Thread
 import psutil
 
 from relay.client.aio import connect
+from relay.client.options import ClientOptions
 from relay.test.support.faults.settable_clock import SteppedClock
 from relay.test.support.installing import scratch_directory
 from relay.test.support.releases import RELEASES, previous_python, sources_of
@@ -182,7 +183,8 @@ class ClusterTests(UpgradeChecks, StoredDataCase):
 
     def end_all(self, ending):
         async def read_revision():
-            async with await connect(self.nodes[0].tcp, user="ops", password=make_format.PASSWORD) as ops:
+            login = {"user": "ops", "password": make_format.PASSWORD}
+            async with await connect(self.nodes[0].tcp, **login, options=ClientOptions(operates=True)) as ops:
                 return (await ops.pull("$raft.range", {"prefix": ""})).value["revision"]
 
         self.last_revision = asyncio.run(read_revision())

@@ -13,12 +13,14 @@ from pathlib import Path
 from threading import Thread
 from typing import Any
 
+import msgspec
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.client import aio
 from relay.client.api import Client
 from relay.client.files.receiving import Receiver
 from relay.cluster.kv.internal_keys import is_internal
+from relay.config.proxy import Table
 from relay.errors import Conflict, Unauthenticated
 from relay.test.support.fixtures.mqtt import ack, publish, subscribe
 from relay.test.support.fixtures.mqtt_socket import PUBACK, PUBCOMP, PUBREC, PUBREL, SUBACK
@@ -60,6 +62,10 @@ class WebhookHandler(BaseHTTPRequestHandler):
 def dump(data: Path) -> list[Written]:
     """Return the rows of the store in a data directory."""
     return [json.loads(line) for line in relay("store", "dump", str(data)).splitlines()]
+
+
+def decode_table(table):
+    return msgspec.json.decode(json.dumps(table), type=Table)
 
 
 def webhook_frames(rows):
@@ -294,8 +300,11 @@ class StoredDataCase(SynchronousTestCase):
         with self.assertRaises(Unauthenticated):
             await aio.connect(self.nodes[-1].tcp, token=token("revoked"))
         async with await aio.connect(url, user="ops", password=PASSWORD) as ops:
-            table = (await ops.pull("$admin.proxy.get", {})).value
-        self.assertEqual({key: table[key] for key in self.written["proxy"]}, self.written["proxy"])
+            now = (await ops.pull("$admin.proxy.get", {})).value
+        was = self.written["proxy"]
+        self.assertEqual(now["version"], was["version"])
+        # The recording lacks the options that routes have gained since, which must have their defaults.
+        self.assertEqual(decode_table(now["table"]), decode_table(was["table"]))
 
     async def check_revoked_users(self):
         """A user's revocation and a logout still refuse the earlier tokens, and only those."""
