@@ -351,6 +351,18 @@ class LastReleaseTests(HostCase):
         for step in ("relay production", "deploy.sh --stop-all"):
             self.assertIn(step, "\n".join(lines))
 
+    def test_script_of_the_user_cannot_upgrade_one_host_of_a_cluster(self):
+        self.go_live(3)
+        host = self.hosts[2]
+        self.python = host.python = sys.executable
+        self.relay("production")
+
+        status, lines = host.install()
+
+        self.assertEqual((status, host.running), (1, False), lines)
+        self.assertIn("stop every node of the older release", host.log)
+        self.publish("the others carry the site")
+
     def test_nodes_on_redis_start_together_once_all_have_stopped(self):
         self.go_live_on_redis()
         self.publish("hello")
