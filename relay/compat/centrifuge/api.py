@@ -11,9 +11,8 @@ that may have such a session does not confirm it. ``unsubscribe``, ``disconnect`
 node has lost its majority, Redis or its broker, unless they name a connection that it has found.
 
 ``num_users`` counts each user once, across all processes. Centrifugo's reply cannot say that it is incomplete, although
-it can lack the users of a process that does not answer or runs an earlier release. Each other process reports only as
-many names as fit into ``limits.frame_bytes_max``. If ``presence`` does not list all members, the count costs more as
-the channel grows.
+it can lack the users of a process that does not answer. Each other process reports only as many names as fit into
+``limits.frame_bytes_max``. If ``presence`` does not list all members, the count costs more as the channel grows.
 """
 
 from __future__ import annotations
