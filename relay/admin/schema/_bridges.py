@@ -9,13 +9,14 @@ from relay.admin.schema.base import (
     NODE_FILTER_FIELD,
     NODES,
     PAGE_DEFAULT,
-    PAGE_MAX,
     FromNodes,
     Operation,
     Pages,
     Reply,
     Request,
+    after_field,
     field,
+    limit_field,
 )
 
 NOT_CONNECTED_YET: Final = "not connected yet"
@@ -26,8 +27,8 @@ class ListBridges(Request, frozen=True, kw_only=True):
     """Request for a page of the sources and sinks in the configuration's `bridges`."""
 
     search: Annotated[str, field(1, "only names that contain this; case does not matter")] = ""
-    after: Annotated[str, field(2, "continue after the previous page: its `next`")] = ""
-    limit: Annotated[int, field(3, "at most this many", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
+    after: Annotated[str, after_field(2)] = ""
+    limit: Annotated[int, limit_field(3)] = PAGE_DEFAULT
     node: Annotated[str, NODE_FILTER_FIELD] = ""
 
 

@@ -6,7 +6,16 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import structs
 
-from relay.admin.schema.base import PAGE_DEFAULT, PAGE_MAX, TEXT_LETTERS_MAX, Operation, Reply, Request, field
+from relay.admin.schema.base import (
+    PAGE_DEFAULT,
+    TEXT_LETTERS_MAX,
+    Operation,
+    Reply,
+    Request,
+    after_field,
+    field,
+    limit_field,
+)
 from relay.admin.schema.queues import Number, OneQueue, QueuedShown
 from relay.config.types import WHOLE_MAX
 from relay.wire.job_tracking import WAIT_S_MAX, JobState
@@ -30,8 +39,8 @@ class FindJobs(OneQueue, frozen=True, kw_only=True):
             max_length=TEXT_LETTERS_MAX,
         ),
     ] = ""
-    after: Annotated[int, field(4, "continue after the previous page: its `next`", ge=0, le=WHOLE_MAX)] = 0
-    limit: Annotated[int, field(5, "at most this many", ge=1, le=PAGE_MAX)] = 20
+    after: Annotated[int, after_field(4, ge=0, le=WHOLE_MAX)] = 0
+    limit: Annotated[int, limit_field(5)] = 20
     search_errors: Annotated[bool, field(6, "`search` also looks in each job's `last_error`")] = False
     only_counts: Annotated[bool, field(7, "count the matching jobs by state instead of listing them")] = False
     node: Annotated[str, _ASKED_NODE] = ""
@@ -137,8 +146,8 @@ class JobAdvanced(Reply, frozen=True, kw_only=True):
 class ListWorkers(OneQueue, frozen=True, kw_only=True):
     """Request for a page of a queue's consumers."""
 
-    after: Annotated[str, field(2, "continue after the previous page: its `next`", max_length=TEXT_LETTERS_MAX)] = ""
-    limit: Annotated[int, field(3, "at most this many", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
+    after: Annotated[str, after_field(2, max_length=TEXT_LETTERS_MAX)] = ""
+    limit: Annotated[int, limit_field(3)] = PAGE_DEFAULT
     node: Annotated[str, _ASKED_NODE] = ""
 
 

@@ -10,13 +10,14 @@ from relay.admin.schema.base import (
     NODE,
     NODE_FILTER_FIELD,
     PAGE_DEFAULT,
-    PAGE_MAX,
     FromNodes,
     Operation,
     Pages,
     Reply,
     Request,
+    after_field,
     field,
+    limit_field,
 )
 
 Path = Literal["unknown", "direct", "turn", "node"]
@@ -28,8 +29,8 @@ class ListConversations(Request, frozen=True, kw_only=True):
     """Request for a page of peer-to-peer conversations."""
 
     search: Annotated[str, field(1, "only those with a user whose name contains this; case does not matter")] = ""
-    limit: Annotated[int, field(2, "at most this many", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
-    after: Annotated[str, field(3, "continue after the previous page: its `next`")] = ""
+    limit: Annotated[int, limit_field(2)] = PAGE_DEFAULT
+    after: Annotated[str, after_field(3)] = ""
     node: Annotated[str, NODE_FILTER_FIELD] = ""
 
 
@@ -79,8 +80,8 @@ class ListAllocations(Request, frozen=True, kw_only=True):
     """Request for a page of TURN allocations."""
 
     search: Annotated[str, field(1, "only those of a user whose name contains this; case does not matter")] = ""
-    limit: Annotated[int, field(2, "at most this many", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
-    after: Annotated[str, field(3, "continue after the previous page: its `next`")] = ""
+    limit: Annotated[int, limit_field(2)] = PAGE_DEFAULT
+    after: Annotated[str, after_field(3)] = ""
     node: Annotated[str, NODE_FILTER_FIELD] = ""
 
 

@@ -9,12 +9,13 @@ from msgspec import UNSET, UnsetType
 from relay.admin.schema.base import (
     NODE_FIELD,
     PAGE_DEFAULT,
-    PAGE_MAX,
     Operation,
     Reply,
     Request,
+    after_field,
     bytes_field,
     field,
+    limit_field,
     name,
     pattern,
 )
@@ -25,8 +26,8 @@ class ListRetained(Request, frozen=True, kw_only=True):
 
     pattern: Annotated[str, pattern(1, "only channels that match this pattern, such as room.*; empty: all")] = ""
     search: Annotated[str, field(2, "only channels whose name contains this; case does not matter")] = ""
-    after: Annotated[str, field(3, "continue after the previous page: its `next`")] = ""
-    limit: Annotated[int, field(4, "at most this many", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
+    after: Annotated[str, after_field(3)] = ""
+    limit: Annotated[int, limit_field(4)] = PAGE_DEFAULT
     node: Annotated[str, NODE_FIELD] = ""
 
 

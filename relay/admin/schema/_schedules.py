@@ -8,13 +8,14 @@ from relay.admin.schema.base import (
     NODE_FILTER_FIELD,
     NODES,
     PAGE_DEFAULT,
-    PAGE_MAX,
     FromNodes,
     Operation,
     Pages,
     Reply,
     Request,
+    after_field,
     field,
+    limit_field,
 )
 
 
@@ -22,8 +23,8 @@ class ListSchedules(Request, frozen=True, kw_only=True):
     """Request for a page of the schedules."""
 
     search: Annotated[str, field(1, "only schedules whose name or queue contains this; case does not matter")] = ""
-    after: Annotated[str, field(2, "continue after the previous page: its `next`")] = ""
-    limit: Annotated[int, field(3, "at most this many", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
+    after: Annotated[str, after_field(2)] = ""
+    limit: Annotated[int, limit_field(3)] = PAGE_DEFAULT
     node: Annotated[str, NODE_FILTER_FIELD] = ""
 
 

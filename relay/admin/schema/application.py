@@ -10,14 +10,15 @@ from relay.admin.schema.base import (
     NODE,
     NODE_FILTER_FIELD,
     PAGE_DEFAULT,
-    PAGE_MAX,
     FromNodes,
     Operation,
     Pages,
     Permission,
     Reply,
     Request,
+    after_field,
     field,
+    limit_field,
 )
 
 PROCEDURES_MAX: Final = 1000
@@ -34,8 +35,8 @@ class ListApplication(Request, frozen=True, kw_only=True):
     """Request for a page of the plugins and components."""
 
     search: Annotated[str, field(1, "only those whose name, or a procedure's, contains this; in any case")] = ""
-    limit: Annotated[int, field(2, "at most this many", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
-    after: Annotated[str, field(3, "continue after the previous page: its `next`")] = ""
+    limit: Annotated[int, limit_field(2)] = PAGE_DEFAULT
+    after: Annotated[str, after_field(3)] = ""
     node: Annotated[str, NODE_FILTER_FIELD] = ""
 
 
@@ -95,8 +96,8 @@ class ListErrors(Request, frozen=True, kw_only=True):
 
     name: Annotated[str, field(1, "only those of this plugin or component; empty: all")] = ""
     tracebacks: Annotated[bool, field(2, "include the tracebacks, which needs the role admin")] = False
-    limit: Annotated[int, field(3, "at most this many", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
-    after: Annotated[str, field(4, "continue after the previous page: its `next`")] = ""
+    limit: Annotated[int, limit_field(3)] = PAGE_DEFAULT
+    after: Annotated[str, after_field(4)] = ""
     node: Annotated[str, NODE_FILTER_FIELD] = ""
 
     def extra_permission(self) -> Permission | None:
@@ -132,8 +133,8 @@ class ListRunning(Request, frozen=True, kw_only=True):
 
     name: Annotated[str, field(1, "only that of this plugin or component; empty: all")] = ""
     longer_than_s: Annotated[float, field(2, "only what has been running for at least this long", ge=0)] = LONG_S
-    limit: Annotated[int, field(3, "at most this many", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
-    after: Annotated[str, field(4, "continue after the previous page: its `next`")] = ""
+    limit: Annotated[int, limit_field(3)] = PAGE_DEFAULT
+    after: Annotated[str, after_field(4)] = ""
     node: Annotated[str, NODE_FILTER_FIELD] = ""
 
 

@@ -90,6 +90,16 @@ def pattern(number: int, description: str, required: bool = False) -> Meta:
     return Meta(description=description, extra={"number": number}, pattern=regex, max_length=NAME_BYTES_MAX)
 
 
+def limit_field(number: int) -> Meta:
+    """Annotate the field that limits the length of a page."""
+    return field(number, "at most this many", ge=1, le=PAGE_MAX)
+
+
+def after_field(number: int, **bounds: Any) -> Meta:
+    """Annotate the field that holds the cursor of a page."""
+    return field(number, "continue after the previous page: its `next`", **bounds)
+
+
 def bytes_field(number: int, description: str) -> Meta:
     """Annotate a bytes field, which is base64 in JSON."""
     return Meta(description=description, extra={"number": number}, extra_json_schema={"pattern": BASE64_PATTERN})

@@ -19,8 +19,10 @@ from relay.admin.schema.base import (
     Pages,
     Reply,
     Request,
+    after_field,
     bytes_field,
     field,
+    limit_field,
     name,
     pattern,
 )
@@ -33,8 +35,8 @@ class ListChannels(Request, frozen=True, kw_only=True):
     """Request for a page of channels. By default, only those with subscribers are listed."""
 
     pattern: Annotated[str, pattern(1, "only names that match this pattern, such as room.*; empty: all")] = ""
-    limit: Annotated[int, field(2, "at most this many", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
-    after: Annotated[str, field(3, "continue after the previous page: its `next`")] = ""
+    limit: Annotated[int, limit_field(2)] = PAGE_DEFAULT
+    after: Annotated[str, after_field(3)] = ""
     search: Annotated[str, field(4, "only names that contain this; case does not matter")] = ""
     order: Annotated[
         Literal["name", "members", "rate"], field(5, "sort by name, most subscribers or highest `per_minute`")

@@ -9,7 +9,17 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import structs
 
-from relay.admin.schema.base import PAGE_DEFAULT, PAGE_MAX, Operation, Reply, Request, SessionNeed, bytes_field, field
+from relay.admin.schema.base import (
+    PAGE_DEFAULT,
+    Operation,
+    Reply,
+    Request,
+    SessionNeed,
+    after_field,
+    bytes_field,
+    field,
+    limit_field,
+)
 from relay.wire.key_groups import DEFAULT_GROUP, procedure_prefix
 
 PREVIEW_BYTES: Final = 200
@@ -21,8 +31,8 @@ Format = Literal["json", "yaml", "toml", "xml", "text"]
 
 _GROUP: Final = field(1, "the key group", pattern=r"^[a-z][a-z0-9_-]{0,62}$")
 _PREFIX: Final = field(2, "only names that start with this", max_length=KEY_LETTERS_MAX)
-_AFTER: Final = field(3, "continue after the previous page: its `next`", max_length=KEY_LETTERS_MAX)
-_LIMIT: Final = field(4, "at most this many", ge=1, le=PAGE_MAX)
+_AFTER: Final = after_field(3, max_length=KEY_LETTERS_MAX)
+_LIMIT: Final = limit_field(4)
 _NEXT: Final = field(2, "`after` for the next page; empty: this is the last one")
 _STALE: Final = field(20, "the node cannot reach the store's leader, so this may be out of date")
 _REALM: Final = field(1, "the realm; empty: the caller's own, or `default`", max_length=255)
@@ -115,7 +125,7 @@ class ListLeases(_InGroup, frozen=True, kw_only=True):
     """Request for a page of leases."""
 
     lease: Annotated[int, field(2, "only the lease with this ID", ge=0, le=NUMBER_MAX)] = 0
-    after: Annotated[str, field(3, "continue after the previous page: its `next`", pattern=r"^[0-9]{0,19}$")] = ""
+    after: Annotated[str, after_field(3, pattern=r"^[0-9]{0,19}$")] = ""
     limit: Annotated[int, _LIMIT] = PAGE_DEFAULT
 
 

@@ -9,13 +9,14 @@ from relay.admin.schema.base import (
     NODE_FILTER_FIELD,
     NODES,
     PAGE_DEFAULT,
-    PAGE_MAX,
     FromNodes,
     Operation,
     Pages,
     Reply,
     Request,
+    after_field,
     field,
+    limit_field,
     pattern,
 )
 
@@ -24,8 +25,8 @@ class ListProcedures(Request, frozen=True, kw_only=True):
     """Request for a page of the procedures that have a provider."""
 
     pattern: Annotated[str, pattern(1, "only names that match this pattern, such as price.*; empty: all")] = ""
-    limit: Annotated[int, field(2, "at most this many", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
-    after: Annotated[str, field(3, "continue after the previous page: its `next`")] = ""
+    limit: Annotated[int, limit_field(2)] = PAGE_DEFAULT
+    after: Annotated[str, after_field(3)] = ""
     search: Annotated[str, field(4, "only names that contain this; case does not matter")] = ""
     order: Annotated[
         Literal["name", "pending", "providers"], field(5, "sort by name, most pending calls or most providers")

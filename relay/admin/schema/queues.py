@@ -10,15 +10,16 @@ from relay.admin.schema.base import (
     NODE_FILTER_FIELD,
     NODES,
     PAGE_DEFAULT,
-    PAGE_MAX,
     SAMPLES_MAX,
     FromNodes,
     Operation,
     Pages,
     Reply,
     Request,
+    after_field,
     bytes_field,
     field,
+    limit_field,
     name,
     pattern,
 )
@@ -32,8 +33,8 @@ class ListQueues(Request, frozen=True, kw_only=True):
     """Request for a page of the queues that have jobs or consumers."""
 
     pattern: Annotated[str, pattern(1, "only names that match this pattern, such as mail.*; empty: all")] = ""
-    limit: Annotated[int, field(2, "at most this many", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
-    after: Annotated[str, field(3, "continue after the previous page: its `next`")] = ""
+    limit: Annotated[int, limit_field(2)] = PAGE_DEFAULT
+    after: Annotated[str, after_field(3)] = ""
     search: Annotated[str, field(4, "only names that contain this; case does not matter")] = ""
     order: Annotated[
         Literal["name", "waiting", "dead", "overdue"],
@@ -98,7 +99,7 @@ class Peek(OneQueue, frozen=True, kw_only=True):
 
     dead: Annotated[bool, field(2, "show dead letters, with the reason")] = False
     after: Annotated[int, field(3, "only jobs after this offset", ge=0, le=WHOLE_MAX)] = 0
-    limit: Annotated[int, field(4, "at most this many", ge=1, le=PAGE_MAX)] = 20
+    limit: Annotated[int, limit_field(4)] = 20
 
 
 class QueuedShown(Reply, frozen=True, kw_only=True, omit_defaults=True):

@@ -10,13 +10,14 @@ from relay.admin.schema.base import (
     NODE,
     NODE_FILTER_FIELD,
     PAGE_DEFAULT,
-    PAGE_MAX,
     FromNodes,
     Operation,
     Pages,
     Reply,
     Request,
+    after_field,
     field,
+    limit_field,
     name,
     pattern,
 )
@@ -48,8 +49,8 @@ class ListRoomsRequest(Request, frozen=True, kw_only=True):
     pattern: Annotated[str, pattern(1, "only rooms that match this name or pattern")] = ""
     search: Annotated[str, field(2, "only names that contain this; case does not matter")] = ""
     order: Annotated[Literal["name", "players"], field(3, "sort by name, or by most players")] = "name"
-    limit: Annotated[int, field(4, "at most this many", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
-    after: Annotated[str, field(5, "continue after the previous page: its `next`")] = ""
+    limit: Annotated[int, limit_field(4)] = PAGE_DEFAULT
+    after: Annotated[str, after_field(5)] = ""
     node: Annotated[str, NODE_FILTER_FIELD] = ""
 
 

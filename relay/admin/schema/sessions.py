@@ -11,7 +11,6 @@ from relay.admin.schema.base import (
     NODE,
     NODE_FILTER_FIELD,
     PAGE_DEFAULT,
-    PAGE_MAX,
     SESSION_CURSOR_PATTERN,
     TEXT_LETTERS_MAX,
     FromNodes,
@@ -20,6 +19,7 @@ from relay.admin.schema.base import (
     Reply,
     Request,
     field,
+    limit_field,
 )
 from relay.config.types import SECONDS_MAX, WHOLE_MAX
 from relay.util.redaction import redact
@@ -55,7 +55,7 @@ class Sessions(Request, frozen=True, kw_only=True):
 class ListSessions(Sessions, frozen=True, kw_only=True):
     """Request for a page of sessions."""
 
-    limit: Annotated[int, field(20, "at most this many", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
+    limit: Annotated[int, limit_field(20)] = PAGE_DEFAULT
     after: Annotated[
         str,
         Meta(

@@ -10,13 +10,14 @@ from relay.admin.schema.base import (
     NODE_FILTER_FIELD,
     NODES,
     PAGE_DEFAULT,
-    PAGE_MAX,
     FromNodes,
     Operation,
     Pages,
     Reply,
     Request,
+    after_field,
     field,
+    limit_field,
     name,
 )
 
@@ -26,8 +27,8 @@ class ListUsers(Request, frozen=True, kw_only=True):
 
     search: Annotated[str, field(1, "only names that contain this; case does not matter")] = ""
     order: Annotated[Literal["name", "sessions"], field(2, "sort by name, or by most sessions")] = "name"
-    limit: Annotated[int, field(3, "at most this many", ge=1, le=PAGE_MAX)] = PAGE_DEFAULT
-    after: Annotated[str, field(4, "continue after the previous page: its `next`")] = ""
+    limit: Annotated[int, limit_field(3)] = PAGE_DEFAULT
+    after: Annotated[str, after_field(4)] = ""
     node: Annotated[str, NODE_FILTER_FIELD] = ""
 
 
