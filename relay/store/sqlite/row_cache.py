@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Iterable
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from relay.interfaces.records import Retention
 from relay.store.purge_counters import counter_index
@@ -293,17 +293,14 @@ class RowCache:
         if channel is not None:
             return channel
 
-        execute = self._connection.execute
-        key = realm_row.number, name
-        row = execute("SELECT channel FROM channel_names WHERE realm = ? AND name = ?", key).fetchone()
-        if row is not None:
-            channel = self.channel_by_number(realm_row, row[0])
+        number = self._find_number("channel", realm_row, name)
+        if number is not None:
+            channel = self.channel_by_number(realm_row, number)
             assert channel is not None
         elif self.channel_count >= channels_max:
             return None
         else:
-            number = self._allocate_number()
-            execute("INSERT INTO channel_names VALUES (?, ?, ?)", (*key, number))
+            number = self._add_name("channel", realm_row, name)
             self.channel_count += 1
             self._channels_added += 1
             channel = ChannelRow(realm_row, number, self._random_bytes(EPOCH_BYTES).hex())
@@ -399,16 +396,13 @@ class RowCache:
         if queue is not None:
             return queue
 
-        execute = self._connection.execute
-        key = realm_row.number, name
-        row = execute("SELECT queue FROM queue_names WHERE realm = ? AND name = ?", key).fetchone()
-        if row is not None:
-            queue = self.queue_by_number(realm_row, row[0])
+        number = self._find_number("queue", realm_row, name)
+        if number is not None:
+            queue = self.queue_by_number(realm_row, number)
         elif self.queue_count >= queues_max:
             return None
         else:
-            number = self._allocate_number()
-            execute("INSERT INTO queue_names VALUES (?, ?, ?)", (*key, number))
+            number = self._add_name("queue", realm_row, name)
             self.queue_count += 1
             self._queues_added += 1
             queue = realm_row.queues_by_number[number] = QueueRow(realm_row, number)
@@ -455,6 +449,17 @@ class RowCache:
         """Ensure that any queue created from now on uses message numbers greater than ``number``."""
         self._number_floor = max(self._number_floor, number)  # not undone by a rollback, which is harmless
         self._connection.execute("REPLACE INTO counters VALUES ('floor', ?)", (self._number_floor,))
+
+    def _find_number(self, kind: Literal["channel", "queue"], realm: RealmRow, name: str) -> int | None:
+        sql = f"SELECT {kind} FROM {kind}_names WHERE realm = ? AND name = ?"
+        row = self._connection.execute(sql, (realm.number, name)).fetchone()
+        return None if row is None else row[0]
+
+    def _add_name(self, kind: Literal["channel", "queue"], realm: RealmRow, name: str) -> int:
+        """Store the name of a new channel or queue, and return its number."""
+        number = self._allocate_number()
+        self._connection.execute(f"INSERT INTO {kind}_names VALUES (?, ?, ?)", (realm.number, name, number))
+        return number
 
     def _allocate_number(self) -> int:
         """Allocate a never-used number for a realm, channel or queue."""
