@@ -17,7 +17,7 @@ import json
 import os
 import sys
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -157,12 +157,23 @@ def main(path: str) -> int:
     def started(groups: MultiRaft) -> None:
         started_nodes.append(groups)
         shorten_switch_interval()
+
+    commands = _serve(reactor, line)
+    return run_node(config, reactor, {GROUP: Counter()}, started)
+
+
+def run_node(
+    config: dict[str, Any], reactor: Any, machines: dict[int, IStateMachine], on_start: Callable[[MultiRaft], None]
+) -> int:
+    """Run a node with ``machines`` until the reactor stops, and return its exit status."""
+
+    def started(groups: MultiRaft) -> None:
+        # Tune the garbage collector as relay.tap does.
         gc.collect()
         gc.freeze()
         gc.set_threshold(*GC_THRESHOLDS)
+        on_start(groups)
 
-    commands = _serve(reactor, line)
-    machines: dict[int, IStateMachine] = {GROUP: Counter()}
     cluster = msgspec.convert(config["cluster"], Cluster)
     try:
         service = make_cluster(cluster, Path(config["data"]), reactor, machines, started)

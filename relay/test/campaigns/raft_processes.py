@@ -221,9 +221,9 @@ def measure_load(cluster: Processes, seconds: float) -> None:
         before = {node.node: node.cpu_s() for node in cluster.nodes.values()}
         result = leader.ask(f"load {seconds} {outstanding} 256")
         cpu = {node.node: node.cpu_s() - before[node.node] for node in cluster.nodes.values()}
-        commits = result["per_s"] * seconds
+        commits = result["rate"] * seconds
         print(
-            f"{outstanding:5} outstanding: {result['per_s']:8.0f} commits/s, p50 {result['p50_ms']:.2f} ms, "
+            f"{outstanding:5} outstanding: {result['rate']:8.0f} commits/s, p50 {result['p50_ms']:.2f} ms, "
             f"p99 {result['p99_ms']:.2f} ms, CPU {sum(cpu.values()) / commits * 1e6:.0f} us a commit on three nodes "
             f"(leader {cpu[leader.node] / commits * 1e6:.0f}) {result['errors'] or ''}"
         )

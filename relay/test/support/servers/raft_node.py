@@ -13,11 +13,8 @@
 
 from __future__ import annotations
 
-import gc
 import json
-import os
 import sys
-import time
 from pathlib import Path
 from typing import Any
 
@@ -27,59 +24,10 @@ from twisted.internet.stdio import StandardIO
 from twisted.logger import globalLogBeginner, textFileLogObserver
 from twisted.protocols.basic import LineReceiver
 
-from relay.bench.raft_node import Counter
+from relay.bench.raft_node import Counter, Load, run_node
 from relay.cluster.multiraft.manager import MultiRaft
-from relay.config.cluster import Cluster
-from relay.errors import ConfigError
 from relay.interfaces import IStateMachine
-from relay.node.cluster.builder import make_cluster
-from relay.node.process.garbage_collection import GC_THRESHOLDS
 from relay.node.process.reactor import choose_reactor
-
-
-class Load:
-    """Keeps ``outstanding`` proposals in flight for ``seconds``."""
-
-    def __init__(self, groups: MultiRaft, seconds: float, outstanding: int, size: int, told: Any) -> None:
-        self.group = groups.groups[1]
-        self.data = os.urandom(size)
-        self.until = time.perf_counter() + seconds
-        self.begun = time.perf_counter()
-        self.waiting = 0
-        self.latencies: list[float] = []
-        self.errors: dict[str, int] = {}
-        self.told = told
-        for _ in range(outstanding):
-            self.propose()
-
-    def propose(self) -> None:
-        self.waiting += 1
-        start = time.perf_counter()
-
-        def done(result: object, error: Exception | None) -> None:
-            now = time.perf_counter()
-            self.waiting -= 1
-            if error is None:
-                self.latencies.append(now - start)
-            else:
-                self.errors[str(error)] = self.errors.get(str(error), 0) + 1
-            if now < self.until and error is None:
-                self.propose()
-            elif not self.waiting:
-                self.tell(now)
-
-        self.group.propose(self.data, done)
-
-    def tell(self, now: float) -> None:
-        latencies = sorted(self.latencies) or [0.0]
-        self.told(
-            {
-                "per_s": len(self.latencies) / (now - self.begun),
-                "p50_ms": latencies[len(latencies) // 2] * 1000,
-                "p99_ms": latencies[len(latencies) * 99 // 100] * 1000,
-                "errors": self.errors,
-            }
-        )
 
 
 class Commands(LineReceiver):
@@ -95,10 +43,6 @@ class Commands(LineReceiver):
 
     def started(self, groups: MultiRaft) -> None:
         self.groups = groups
-        # Tune the garbage collector as relay.tap does.
-        gc.collect()
-        gc.freeze()
-        gc.set_threshold(*GC_THRESHOLDS)
         self.tell({"started": groups.node})
 
     def lineReceived(self, line: bytes) -> None:
@@ -112,7 +56,7 @@ class Commands(LineReceiver):
         elif name == "put":
             group.propose(words[0].encode(), self.outcome)
         elif name == "load":
-            Load(self.groups, float(words[0]), int(words[1]), int(words[2]), self.tell)
+            Load(self.groups, 0, float(words[0]), int(words[1]), int(words[2]), self.tell)
         elif name == "member":
             method = {"add": group.add_learner, "promote": group.promote, "remove": group.remove}[words[0]]
             method(int(words[1]), self.outcome)
@@ -139,17 +83,7 @@ def main(path: str) -> int:
     commands = Commands()
     StandardIO(commands)
     machines: dict[int, IStateMachine] = {number: Counter() for number in range(1, config.get("groups", 1) + 1)}
-    try:
-        service = make_cluster(
-            msgspec.convert(config["cluster"], Cluster), Path(config["data"]), reactor, machines, commands.started
-        )
-    except ConfigError as error:
-        print(f"relay: {error}", file=sys.stderr)
-        return 1
-    reactor.callWhenRunning(service.startService)
-    reactor.addSystemEventTrigger("before", "shutdown", service.stopService)
-    reactor.run()
-    return 0
+    return run_node(config, reactor, machines, commands.started)
 
 
 if __name__ == "__main__":
