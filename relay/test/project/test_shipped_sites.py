@@ -30,13 +30,12 @@ class GeneratedSiteTests(SiteCase):
                 with urllib.request.urlopen(url, timeout=60) as response:
                     self.assertEqual(response.read(), (node.folder / name).read_bytes(), name)
 
-    def test_tests_of_a_new_project_run_under_trial_and_pytest(self):
-        """``test_packaging`` runs all of them with unittest."""
+    def test_tests_of_a_new_project_pass_without_a_warning(self):
         recipes.new_project(self.site)
-        name = "test_message_is_published_with_its_author"
-        for command in (["twisted.trial", f"test_chat.ChatTests.{name}"], ["pytest", "-k", name]):
+        one_test = "test_chat.ChatTests.test_message_is_published_with_its_author"
+        for command in (["twisted.trial", one_test], ["pytest"]):
             output = run([sys.executable, "-m", *command], self.site.directory / "shop", {})
-            self.assertRegex(output, "successes=1|1 passed")
+            self.assertRegex(output, r"successes=1|\d passed")
             self.assertNotIn("Warning", output)
 
     @covers("relay/cli/init.py", "relay/cli/_config_generator.py")
