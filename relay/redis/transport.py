@@ -108,13 +108,13 @@ class NodeAnnouncement(msgspec.Struct, array_like=True, frozen=True):
 
 
 class StoreAnnouncement(NodeAnnouncement, frozen=True):
-    """The heartbeat of a node that also says whether it has ``store.kind: redis``.
+    """The whole heartbeat of a compatible node, which also says whether it has ``store.kind: redis``.
 
     ``shard_inboxes`` is None if the node does not use any, and empty while it has none.
     """
 
-    shares_store: bool = False
-    shard_inboxes: tuple[str, ...] | None = None
+    shares_store: bool
+    shard_inboxes: tuple[str, ...] | None
 
 
 class RedisPeer:

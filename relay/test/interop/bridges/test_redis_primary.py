@@ -85,7 +85,7 @@ class PrimaryTests(RedisTestCase):
         self.assertNotEqual(page.epoch, lost.epoch)
 
     async def test_keys_and_epochs_of_earlier_versions_are_kept(self):
-        """Earlier versions wrote these keys, and appended the start of the run ID to the stored epoch."""
+        """Stored by relay 0.2: these keys, with the start of the run ID appended to the epoch."""
         key = "relay:0:h:r\0old"
         self.redis.call("HSET", key, "e", "0123456789ab", "l", 1, "b", 3, "u", now_ms(), "cm", 0, "bm", 0, "am", 0)
         self.redis.call("XADD", f"{key}\0s", "1-0", "f", "one", "t", now_ms(), "x", 0)
