@@ -146,7 +146,7 @@ def _patterns_of(certificate: x509.Certificate) -> Iterator[DNSPattern | IPAddre
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
-        # Plain ``openssl req`` makes such certificates. Earlier versions accept them, as do curl and Python.
+        # Plain ``openssl req`` makes such certificates, and curl and Python accept them.
         names = _common_names(certificate)
 
     for name in names:

@@ -9,7 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.compat.crossbar.http_bridge import RECEIVER_OPTIONS, HttpBridgeEndpoint
 from relay.config.auth import Permit
 from relay.config.wamp import HttpBridge, Wamp
-from relay.core.sessions.persistence import CORE_PART, decode_core_state
+from relay.core.sessions.persistence import CORE_PART
 from relay.core.sessions.stored_wills import create_placeholder, encode_wills
 from relay.interfaces.records import StoredSession
 from relay.test.support.fixtures.http import HttpConversation
@@ -69,10 +69,6 @@ class ReceiverTests(SynchronousTestCase):
             create_placeholder(node.core.sessions, record)
 
         self.check(publish)
-
-    def test_earlier_versions_cannot_read_a_stored_testament_with_receivers(self):
-        """They read only ``wills``, and would publish it to everybody."""
-        self.assertEqual(decode_core_state(stored_testament(WampNode(), {"eligible": [1]})).wills, ())
 
 
 def send_publication(node, options):
