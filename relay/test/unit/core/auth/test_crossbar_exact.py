@@ -3,12 +3,14 @@
 ``test_crossbar_messages`` compares the messages themselves with Crossbar's.
 """
 
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Listener, WebSocket
 from relay.config.wamp import Wamp
 from relay.core.auth.wamp_logins import CLAIMED_BYTES_MAX
 from relay.core.wamp.meta_api import add_procedures
+from relay.test.support.fixtures import cryptosign2
 from relay.test.support.fixtures.wamp import ROLES, WampClient
 from relay.test.support.fixtures.wamp_logins import WampLoginCase, service_in
 from relay.test.support.samples.wamp_codes import (
@@ -193,3 +195,19 @@ class FileOriginTests(SynchronousTestCase):
 
     def test_other_conventions_trust_every_named_origin(self):
         self.assertIn("null", self.trusted_origins("crossbar"))
+
+
+class Cryptosign2Tests(WampLoginCase):
+    def test_welcome_names_the_version_that_the_client_has_used(self):
+        """Autobahn looks up its authenticator by that name."""
+        key = Ed25519PrivateKey.generate()
+        extra = cryptosign2.authextra(key)
+        self.start({"conventions": EXACT}, wamp_users=[{"name": "eve", "public_keys": [extra["pubkey"]]}])
+        client = WampClient(self.node)
+
+        client.send(HELLO, "default", {"roles": ROLES, "authmethods": ["cryptosign2"], "authextra": extra})
+        ((_, _, challenge),) = client.receive()
+        client.send(AUTHENTICATE, cryptosign2.answer(key, challenge), {})
+
+        ((_, _, details),) = client.receive()
+        self.assertEqual(details["authmethod"], "cryptosign2")
