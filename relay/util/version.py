@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from importlib.metadata import PackageNotFoundError, version
 
+# This is read together with the code, because another version may be installed while the process runs.
+try:
+    _VERSION = version("relay-messaging")
+except PackageNotFoundError:
+    _VERSION = "0"
+
 
 def installed_version() -> str:
-    """Return the installed version of relay, or "0" for a checkout that is not installed."""
-    try:
-        return version("relay-messaging")
-    except PackageNotFoundError:
-        return "0"
+    """Return the version of relay that this process runs, or "0" for a checkout that is not installed."""
+    return _VERSION
 
 
 def installed_major_version() -> int:
