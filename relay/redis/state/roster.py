@@ -178,7 +178,10 @@ class Roster:
         """Note the latest heartbeat in an earlier format, and raise ``Unavailable`` so that the caller tries again."""
         if self._silence is None or self._silence.heartbeat_ms != heartbeat_ms:
             self._silence = _Silence(heartbeat_ms, self._clock.seconds() + remaining_lease_ms / 1000)
-        raise Unavailable(f"nodes of an older release are using it, or were killed a moment ago; {REMEDY}")
+        raise Unavailable(
+            "nodes of an older release are using it, or were killed a moment ago. If they were killed, this node "
+            f"continues by itself in a few seconds; otherwise, {REMEDY}"
+        )
 
     def _update(self, holders: set[str], candidates: set[NodeId]) -> None:
         if holders != self.holders or candidates != self.nodes:
