@@ -208,7 +208,7 @@ class PageTests(SynchronousTestCase):
         tab.driver.get(node.page)
         self.press("ann", Keys.ENTER)
         tab.wait(lambda: "signed tokens" in tab.one("#sign-in-error").text)
-        self.press(CliRunner().invoke(cli, ["token", "--user", "ann", "--config", str(node.file)]).stdout.strip())
+        self.press(CliRunner().invoke(cli, ["token", "create", "ann", "--config", str(node.file)]).stdout.strip())
         self.press(Keys.ENTER)
         tab.wait(lambda: tab.texts("#messages .note .text") == ["You may not join lobby; join one of room.**."])
         self.assertEqual(tab.one("#join-name").get_attribute("placeholder"), "such as room.1")
