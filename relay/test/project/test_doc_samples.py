@@ -28,6 +28,7 @@ BROWSER: Final = ROOT / "relay" / "client" / "browser"
 STRICT: Final = (
     "--strict",
     "--noEmit",
+    "--skipDefaultLibCheck",
     "--target",
     "es2022",
     "--module",

@@ -30,6 +30,7 @@ CHECKED = (
     "--checkJs",
     "--strict",
     "--noEmit",
+    "--skipDefaultLibCheck",
     "--target",
     "es2022",
     "--module",
