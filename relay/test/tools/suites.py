@@ -179,6 +179,12 @@ WEEKLY_PARTS = frozenset(
         "test_restart_application.CommandTests.test_check_may_take_longer_than_the_timeout",
         "test_restart_directories.DirectoryTests.test_restart_needs_no_access_to_the_first_directory",
         "test_restart_directories.MovedLinkTests",
+        # Rare operations and faults, of which a simpler case stays:
+        "test_cli_raft.ClusterTests.test_membership_commands_survive_killed_leader",
+        "test_kcp_interop.PeerTests.test_kcptun_interoperates_both_ways",
+        "test_production_hosts.HostTests.test_deleted_package_may_not_hide_a_new_module",
+        "test_redis_rejoin.RejoinTests.test_cluster_and_workers",
+        "test_secret_change.SecretChangeTests",
         # Further uses of the installed wheel:
         "test_packaging.DemoTests",
         "test_packaging.TypeCheckingTests",
