@@ -90,8 +90,9 @@ class SiteApplication(ApplicationServer):
         return {"user": WEBHOOK_USER, "realm": "acme"} if "X-Tenant" in headers else {"user": WEBHOOK_USER}
 
     def _is_own_token(self, token):
+        options = dict.fromkeys(("verify_exp", "verify_iat", "verify_aud"), False)
         try:
-            claims = jwt.decode(token, jwt.Key.load(WEBHOOK_KEY[1], "HS256"))
+            claims = jwt.decode(token, jwt.Key.load(WEBHOOK_KEY[1], "HS256"), options=options)
         except jwt.PyJWTError:
             return False
         return claims["exp"] > time.time() + self.ahead_s
