@@ -275,15 +275,16 @@ class ReplacedInstallationTests(IncompatibleCase):
         return node
 
     def assert_restart_upgrades(self, node):
-
         result = restart(node)
 
         self.assertEqual(result.exit_code, 0, result.output + node.log)
+        self.assert_upgraded(node)
+
+    def assert_upgraded(self, node):
         self.assertIn(VERSION_PROBLEMS, node.metrics())
         self.assertEqual(read_history(node), ["before"])
 
     def assert_restart_refused(self, node):
-
         result = restart(node)
 
         self.assertEqual(result.exit_code, 1)
@@ -337,4 +338,7 @@ class ReplacedInstallationTests(IncompatibleCase):
         os.kill(worker, signal.SIGKILL)
 
         node.wait_until(lambda: "worker 1 cannot start: the installed release of relay cannot run beside" in node.log)
-        self.assert_restart_upgrades(node)
+        # The command's connection could go to the failing worker's socket, and be reset.
+        node.signal(signal.SIGUSR2)
+        node.wait_until(lambda: node.log.count("2 workers serve the clients") == 2)
+        self.assert_upgraded(node)
