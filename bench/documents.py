@@ -28,7 +28,7 @@ import msgspec
 from relay.dialects.wamp import cbor_values
 from relay.dialects.wamp.serializers import CBOR
 from relay.errors import RelayError
-from relay.node.cluster.app_config import TEXT_LETTERS_MAX, Format, encode_entry
+from relay.node.config_sources.app_config import TEXT_LETTERS_MAX, Format, encode_entry
 from relay.wire import kinds
 from relay.wire.bodies import decode_body
 

@@ -7,9 +7,11 @@ on:
     paths: &readers
       - relay/cluster/**
       - relay/core/auth/**
+      - relay/core/last_values/**
       - relay/core/queues/**
       - relay/core/sessions/**
       - relay/interfaces/slot_commands.py
+      - relay/keys/**
       - relay/node/**
       - relay/redis/**
       - relay/store/**

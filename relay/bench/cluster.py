@@ -31,10 +31,10 @@ from relay.bench.load import NATS_VERSION, Load, LoadFailed, Result, choose_gene
 from relay.bench.measurement import Measurement
 from relay.bench.server import START_S, Server, benchmark_node, node_config, running_process, temp_directory
 from relay.client.aio import connect
-from relay.cluster.routing.codec import interest_record, iter_records, join_records, read_interest
-from relay.cluster.routing.directory import InterestDirectory, PeerInterest
-from relay.cluster.routing.interest import CHANNEL, HERE, InterestCursor, LocalInterest
 from relay.errors import Unavailable
+from relay.internode.codec import interest_record, iter_records, join_records, read_interest
+from relay.internode.directory import InterestDirectory, PeerInterest
+from relay.internode.interest import CHANNEL, HERE, InterestCursor, LocalInterest
 from relay.util.ports import free_port
 
 NATS: Final = "github.com/nats-io/nats-server/v2"

@@ -50,11 +50,11 @@ from relay.bridges.outbox.partitions import OutboxBatch, OutboxEntry
 from relay.config.bridges import Sink as SinkConfig
 from relay.config.webhooks import Webhook as WebhookConfig
 from relay.core.auth.grant import secret_text
-from relay.core.channels.user_presence import PREFIX as USER_PREFIX
 from relay.core.lifecycle_events import LifecycleEvent, with_current_trace
 from relay.core.metrics import DeliveryCounts, Metrics
 from relay.core.outbox_confirmation import gather_writes
 from relay.core.outbox_store import OutboxStore
+from relay.core.presence.users import PREFIX as USER_PREFIX
 from relay.util.http_fetch import FetchFailed, fetch
 from relay.util.log_throttle import LogThrottle
 from relay.util.timer_wheel import TimerCall, TimerWheel

@@ -18,9 +18,9 @@ from relay.client.aio import Client
 from relay.client.coordination.calls import StoreCalls
 from relay.client.coordination.key_watch import KeyWatch
 from relay.client.coordination.values import StoredPair
-from relay.cluster.kv.internal_keys import is_internal
-from relay.cluster.kv.state import RESERVED
 from relay.errors import RelayError
+from relay.keys.kv.internal_keys import is_internal
+from relay.keys.kv.state import RESERVED
 from relay.wire.key_groups import DEFAULT_GROUP, procedure_prefix
 
 Reply = dict[str, Any]

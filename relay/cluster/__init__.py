@@ -1,4 +1,4 @@
-"""Clustering: links between nodes, Raft replication, coordination and message routing.
+"""Clustering: links between nodes, membership and Raft replication.
 
 service        starts and stops the cluster on this node
 identity       the persistent identity of a data directory
@@ -9,8 +9,6 @@ links          encrypted TCP connections between nodes, and their frames
 membership     peer discovery, join tokens and non-voting members
 raft           the Raft algorithm, without I/O or a clock
 multiraft      runs many Raft groups on one clock, one log and one set of links
-kv             the replicated key-value state machine
-coordination   the key-value client, elections, shared tables and the ``$raft`` procedures
+coordination   runs the keys on Raft groups
 slots          shards that replicate histories, queues, last values and sessions
-routing        forwards publications, calls and presence between processes, also for workers, a bus and Redis
 """

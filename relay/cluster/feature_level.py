@@ -19,10 +19,10 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.kv.commands import Compare, Put, Result, Txn
 from relay.cluster.links.handshake import Hello
 from relay.errors import RelayError
+from relay.keys.kv.commands import Compare, Put, Result, Txn
+from relay.keys.kv_client import KeyValueClient
 
 BASE_LEVEL: Final = 5
 """The level at which a node acts if a lower one is stored, or none."""

@@ -55,11 +55,11 @@ from relay.cluster.multiraft.interfaces import RaftStores
 from relay.cluster.multiraft.manager import MultiRaft
 from relay.cluster.multiraft.options import GroupOptions, options_for
 from relay.cluster.multiraft.startup import mark_log, prepare_log
-from relay.cluster.routing.peers import MessageOptions
 from relay.config.cluster import MEMBERS, Cluster
 from relay.errors import ConfigError, RelayError
 from relay.interfaces import IRegistry, IStateMachine
 from relay.interfaces.link_version import LINK_VERSION
+from relay.internode.peers import MessageOptions
 from relay.util.fork_descriptors import mark_port
 from relay.util.iteration_end import iteration_end_scheduler
 from relay.util.node_ids import NodeId

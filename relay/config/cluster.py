@@ -4,7 +4,6 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
-from relay.cluster.kv.commands import Limits
 from relay.config._local_access import LocalAccess
 from relay.config._markers import ADVANCED, DIALED, LIVE
 from relay.config.types import (
@@ -18,6 +17,7 @@ from relay.config.types import (
     Section,
     Text,
 )
+from relay.keys.kv.commands import Limits
 
 MEMBERS: Final = range(900_000_000_000, 1_000_000_000_000)
 """The range from which non-voting members choose their node IDs."""

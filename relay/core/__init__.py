@@ -6,18 +6,20 @@
 
 Packages:
 
-    auth        authenticators, tokens and revocations
-    sessions    connections, the session lifecycle, resumption and migration between nodes
-    channels    publish/subscribe, history, last values (retained messages) and presence
-    journal     MQTT's QoS 1 and 2 between nodes
-    rpc         procedure registration, load balancing and pending calls
-    queues      work queues
-    budgets     what each user may store and hold
-    rooms       game rooms
-    http_hooks  decisions that the application makes over HTTP
-    internode   messages to and from other nodes
-    wamp        WAMP's meta API
-    fastpath    optional C implementations of the hottest code paths
+    auth         authenticators, tokens and revocations
+    sessions     connections, the session lifecycle, resumption and migration between nodes
+    channels     publish/subscribe and history
+    last_values  the latest message of each channel, and views of them
+    presence     the members of channels, and the status of users
+    journal      MQTT's QoS 1 and 2 between nodes
+    rpc          procedure registration, load balancing and pending calls
+    queues       work queues
+    budgets      what each user may store and hold
+    rooms        game rooms
+    http_hooks   decisions that the application makes over HTTP
+    internode    messages to and from other nodes
+    wamp         WAMP's meta API
+    fastpath     optional C implementations of the hottest code paths
 
 Modules:
 

@@ -13,10 +13,10 @@ from relay.util.node_ids import NodeMask
 from relay.wire.internode import CHOSEN, SESSION, USER, Target, node_of
 
 if TYPE_CHECKING:
-    from relay.core.channels.presence import Presence
     from relay.core.hub import Hub
     from relay.core.internode.interfaces import PeerRequests
     from relay.core.lifecycle_events import LifecycleEvent
+    from relay.core.presence.members import Presence
 
 FIND_PRESENT: Final = "lifecycle.find_present"
 

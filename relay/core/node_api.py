@@ -16,7 +16,7 @@ from relay.core.channels.histories import event_of
 from relay.core.channels.history_requests import next_cursor
 from relay.core.internode.outbound import CANNOT_RECEIVE, able_to_receive
 from relay.core.rpc.pending_calls import NodeCall
-from relay.core.sessions.stored_subscriptions import find_encoding_error
+from relay.core.sessions.stored.subscriptions import find_encoding_error
 from relay.core.timestamps import check_ms
 from relay.hosting.contexts import CURRENT_TRACE
 from relay.hosting.portable_deferred import PortableDeferred

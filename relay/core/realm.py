@@ -16,7 +16,7 @@ from relay.wire import names
 from relay.wire.names import PatternTable
 
 if TYPE_CHECKING:
-    from relay.core.channels.presence_batches import PresenceBacklog
+    from relay.core.presence.batches import PresenceBacklog
     from relay.core.sessions.session import Session
     from relay.errors import RelayError
     from relay.util.token_bucket import TokenBucket

@@ -218,7 +218,7 @@ class ICandidacy(Interface):
     """A candidate's participation in a leader election."""
 
     election: str = Attribute("The election's name.")
-    state: str = Attribute("busy, standby, on-duty or out: see relay.cluster.coordination.candidacy.")
+    state: str = Attribute("busy, standby, on-duty or out: see relay.keys.candidacy.")
     duty: str = Attribute("The last known leader, or ''.")
     token: tuple[int, int] | None = Attribute(
         "The fencing token, while this candidate leads. A guarded resource rejects tokens below the highest it saw."

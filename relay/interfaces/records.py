@@ -233,7 +233,7 @@ class SessionChange(msgspec.Struct, gc=False):
 
 
 _REDO_RECORD: Final = "$redo"
-"""The protocol name that marks a stored record of ``relay.core.sessions.redo_log``, which is not a session."""
+"""The protocol name that marks a stored record of ``relay.core.sessions.stored.redo_log``, which is not a session."""
 
 
 class _RedoWrite(msgspec.Struct, frozen=True):

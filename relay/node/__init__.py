@@ -9,6 +9,7 @@ Modules:
     stop_sequence, stop_deadline: The steps in which the services stop, and their time limits.
     data_layout: Says which data a node shares, and checks its data directory.
     file_modes: Closes old data files to other users.
+    exchange, shared_tables: Connect the core to other processes, and to the tables that they share.
     sharing: Connects queues and sessions to other processes, for all deployments.
     storage, core, auth, http_hooks, handlers, rooms, admission, health, admin, listeners: Each defines one service.
     read_hooks: The service with which plugins guard channels.
@@ -32,8 +33,8 @@ Modules:
 Packages:
     bridges: Brokers, registries, webhooks and OpenTelemetry.
     checks: Configuration and preflight checks.
-    cluster: A cluster or mesh. Its ``exchange`` also connects the core to workers, a bus and Redis.
-    config_sources: Directories and registry prefixes that ``$config`` mirrors.
+    cluster: A cluster or mesh.
+    config_sources: The ``$config`` procedures, and the directories and registry prefixes that they mirror.
     in_process: Clients that run inside the node.
     local_keys: Keys and elections without a cluster or the Redis store.
     nat: Peer-to-peer connections, tunnels, the reverse proxy and file transfer.

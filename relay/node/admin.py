@@ -69,9 +69,9 @@ if TYPE_CHECKING:
     from prometheus_client.metrics_core import Metric
 
     from relay.admin.schema._bridges import BridgeShown
-    from relay.cluster.kv.state import KeyValueState
     from relay.config.config_sources import ConfigSource
     from relay.core.rooms.manager import RoomManager
+    from relay.keys.kv.state import KeyValueState
 
 
 class AdminService(NodeService):

@@ -9,9 +9,9 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from relay.cluster.routing.internal_rpc import Answer, InternalRpc
 from relay.errors import RelayError
 from relay.interfaces.problems import Problem
+from relay.internode.internal_rpc import Answer, InternalRpc
 from relay.node.core import CoreService
 from relay.node.handlers import HandlerService
 from relay.node.service import NodeService, NodeServices

@@ -15,7 +15,7 @@ from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
 
 if TYPE_CHECKING:
-    from relay.cluster.coordination.kv_client import KeyValueClient
+    from relay.keys.kv_client import KeyValueClient
 
 NAMED_PERCENT: Final = 25
 """A realm whose documents take at least this much of the full keys is named as a cause."""

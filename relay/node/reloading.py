@@ -39,7 +39,7 @@ def _exceeds_link_capacity(started: Config, frame_bytes: int) -> bool:
         return False
 
     # A single node does not load the routing modules.
-    from relay.cluster.routing.peers import FRAME_OVERHEAD, MessageOptions
+    from relay.internode.peers import FRAME_OVERHEAD, MessageOptions
 
     return frame_bytes + FRAME_OVERHEAD > MessageOptions().frame_bytes_max
 

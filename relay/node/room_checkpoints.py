@@ -22,11 +22,6 @@ import msgspec
 from twisted.internet.interfaces import IReactorTime
 
 from relay import errors
-from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.kv import internal_keys
-from relay.cluster.kv.commands import Compare, Delete, Put, Step, Txn
-from relay.cluster.kv.state import KeyValueState
-from relay.cluster.routing.internal_rpc import Answer, InternalRpc
 from relay.core.rooms.checkpoints.requests import (
     FORMAT,
     HEARTBEAT_S,
@@ -48,6 +43,11 @@ from relay.core.rooms.checkpoints.requests import (
     Write,
 )
 from relay.interfaces.backup_records import KeyRecord
+from relay.internode.internal_rpc import Answer, InternalRpc
+from relay.keys.kv import internal_keys
+from relay.keys.kv.commands import Compare, Delete, Put, Step, Txn
+from relay.keys.kv.state import KeyValueState
+from relay.keys.kv_client import KeyValueClient
 from relay.node.service import NodeServices
 from relay.util.coroutines import start_coroutine
 

@@ -33,9 +33,9 @@ if TYPE_CHECKING:
     from prometheus_client.registry import Collector
 
     from relay.admin.handlers.config import ConfigFile
-    from relay.cluster.coordination.kv_client import KeyValueClient
     from relay.interfaces import IConnectableNode
     from relay.interfaces.storage import IHistoryCatalog
+    from relay.keys.kv_client import KeyValueClient
     from relay.node.deployment import Deployment
     from relay.protocols.open_connections import OpenConnections
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-from relay.cluster.routing.queue_transport import QueueTransport
 from relay.core.queues.cluster.failover import QueueFailover
 from relay.core.queues.cluster.leader import QueueLeader
 from relay.core.queues.cluster.proxy import QueueProxy
-from relay.core.sessions.replication import ReplicatedSessions
+from relay.core.sessions.stored.replication import ReplicatedSessions
 from relay.interfaces import IQueueRouting
 from relay.interfaces.storage import ISharedSessions
+from relay.internode.queue_transport import QueueTransport
 from relay.node.core import CoreService
 
 

@@ -22,9 +22,9 @@ from relay.wire.kinds import GOODBYE, INTERNAL
 from relay.wire.websocket import PING, server_frame, server_head
 
 if TYPE_CHECKING:
-    from relay.core.sessions.persistence import WriteBarrier
     from relay.core.sessions.send_buffer import SendBuffer
     from relay.core.sessions.session import Session
+    from relay.core.sessions.stored.persistence import WriteBarrier
     from relay.dialects.base import DialectProtocol, SharedEncoding
     from relay.errors import RelayError
     from relay.protocols.listener_context import ListenerContext

@@ -1,4 +1,4 @@
-"""Carries messages between nodes over Redis pub/sub, implementing ``INodeTransport`` for ``relay.cluster.routing``.
+"""Carries messages between nodes over Redis pub/sub, implementing ``INodeTransport`` for ``relay.internode``.
 
 ::
 

@@ -26,9 +26,9 @@ from relay.wire.names import is_pattern
 if TYPE_CHECKING:
     from relay.admin.dispatcher import AdminDispatcher, Caller
     from relay.admin.handlers.router_requests import RouterRequester
-    from relay.core.channels.last_value_pages import LastValueSource
-    from relay.core.channels.last_values import LastValueCache, LastValueEntry
     from relay.core.hub import Hub
+    from relay.core.last_values.pages import LastValueSource
+    from relay.core.last_values.table import LastValueCache, LastValueEntry
     from relay.core.router import Router
 
 NAME_READS_MAX: Final = 10

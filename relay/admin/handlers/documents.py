@@ -16,12 +16,12 @@ import msgspec
 from relay.admin.handlers.keys import OpenKeys, end_of_prefix, key_after, read_state
 from relay.admin.schema import keys as schema
 from relay.admin.schema.base import PAGE_DEFAULT
-from relay.cluster.kv.internal_keys import CONFIG_PREFIX
 from relay.config.auth import Permit
 from relay.core.authorization import require
 from relay.core.permissions import Permissions
 from relay.core.sessions.internal_session import SEQ
 from relay.errors import Denied
+from relay.keys.kv.internal_keys import CONFIG_PREFIX
 from relay.wire import kinds
 from relay.wire.bodies import decode_body
 from relay.wire.key_groups import DEFAULT_GROUP
@@ -30,8 +30,8 @@ from relay.wire.message import Message
 if TYPE_CHECKING:
     from relay.admin.dispatcher import AdminDispatcher, Caller
     from relay.admin.handlers.router_requests import RouterRequester
-    from relay.cluster.kv.state import KeyValueState
     from relay.core.router import Router
+    from relay.keys.kv.state import KeyValueState
 
 T = TypeVar("T")
 

@@ -13,21 +13,21 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from relay.admin.schema import keys as schema
 from relay.admin.schema.keys import NAMES_SHOWN_MAX, PREVIEW_BYTES
-from relay.cluster.kv import elections
-from relay.cluster.kv.internal_keys import INTERNAL_PREFIXES, is_internal
 from relay.core.rpc.key_group_access import unknown_group_error
 from relay.errors import NotFound, RelayError
+from relay.keys.kv import elections
+from relay.keys.kv.internal_keys import INTERNAL_PREFIXES, is_internal
 from relay.wire.key_groups import DEFAULT_GROUP
 
 if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
     from relay.admin.dispatcher import AdminDispatcher, Caller
-    from relay.cluster.kv.commands import Pair
-    from relay.cluster.kv.leases import Lease
-    from relay.cluster.kv.state import KeyValueState
     from relay.core.hub import Hub
     from relay.interfaces import IRaftGroup
+    from relay.keys.kv.commands import Pair
+    from relay.keys.kv.leases import Lease
+    from relay.keys.kv.state import KeyValueState
 
 CANDIDATES_MAX: Final = 2000
 """A page of elections ends once it has this many candidates."""

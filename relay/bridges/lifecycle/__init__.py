@@ -28,5 +28,5 @@ When a node pauses or returns:
     - On Redis, audits also wait while a process in the roster is unreachable. A node that is cut off keeps its last
       roster, so it closes nothing, and neither does any node during an outage.
     - A node keeps the events of its own sessions, so those are always disputed. Its users and channels are announced
-      again when it restores them in the table of names (``relay.cluster.routing.lookups``).
+      again when it restores them in the table of names (``relay.internode.lookups``).
 """

@@ -9,10 +9,10 @@ from __future__ import annotations
 import secrets
 from typing import Final
 
-from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.kv import internal_keys
-from relay.cluster.kv.commands import Compare, Put, Txn
 from relay.errors import Full, LimitExceeded
+from relay.keys.kv import internal_keys
+from relay.keys.kv.commands import Compare, Put, Txn
+from relay.keys.kv_client import KeyValueClient
 
 EPOCH_KEY: Final = internal_keys.PREFIX + "epoch"
 EPOCH_BYTES: Final = 8

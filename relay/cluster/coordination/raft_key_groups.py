@@ -24,12 +24,6 @@ from twisted.internet.task import LoopingCall, deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from relay.cluster.coordination.key_group import KeyGroupReplica
-from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.kv import internal_keys
-from relay.cluster.kv.commands import Compare, Event, Put, Txn
-from relay.cluster.kv.machine import KeyValueMachine
-from relay.cluster.kv.state import KeyValueState
 from relay.cluster.multiraft.interfaces import RaftStores
 from relay.cluster.multiraft.manager import MultiRaft
 from relay.cluster.multiraft.startup import prepare_log
@@ -41,6 +35,12 @@ from relay.config.key_groups import KeyGroup
 from relay.errors import LimitExceeded, RelayError, Unavailable
 from relay.interfaces import IStateMachine
 from relay.interfaces.problems import Problem
+from relay.keys.key_group import KeyGroupReplica
+from relay.keys.kv import internal_keys
+from relay.keys.kv.commands import Compare, Event, Put, Txn
+from relay.keys.kv.machine import KeyValueMachine
+from relay.keys.kv.state import KeyValueState
+from relay.keys.kv_client import KeyValueClient
 
 log = Logger()
 

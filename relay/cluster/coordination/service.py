@@ -11,17 +11,17 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IReactorTime
 
 from relay.cluster.coordination.cluster_epoch import read_cluster_epoch
-from relay.cluster.coordination.key_quota import with_shared_space
-from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.coordination.lease_clock import LeaseClock
-from relay.cluster.coordination.procedures import PREFIX, ClusterProcedures, KeyValueProcedures
-from relay.cluster.coordination.raft_elections import RaftElections
-from relay.cluster.coordination.shared_tables import ReplicatedTables
-from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.multiraft.manager import MultiRaft
 from relay.config.cluster import Cluster
 from relay.core.rpc.local_access import create_guard
 from relay.interfaces import IRaftGroup
+from relay.keys.key_quota import with_shared_space
+from relay.keys.kv.machine import KeyValueMachine
+from relay.keys.kv_client import KeyValueClient
+from relay.keys.lease_clock import LeaseClock
+from relay.keys.procedures import PREFIX, ClusterProcedures, KeyValueProcedures
+from relay.keys.raft_elections import RaftElections
+from relay.keys.shared_tables import ReplicatedTables
 
 if TYPE_CHECKING:
     from relay.app import Application

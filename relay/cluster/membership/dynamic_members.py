@@ -33,10 +33,10 @@ from relay.cluster.membership.join_tokens import JoinTokenClaims, read_token, to
 from relay.cluster.membership.peer_finder import AbsenceTracker, DialBackTransport, PeerFinder, PeerFinderOptions
 from relay.cluster.multiraft.group import RaftGroup
 from relay.cluster.multiraft.manager import MultiRaft
-from relay.cluster.routing.multihop.codec import LEAF, PathAdvertisement
 from relay.config.cluster import MEMBERS, Cluster
 from relay.errors import RelayError
 from relay.interfaces import IRegistry
+from relay.internode.multihop.codec import LEAF, PathAdvertisement
 from relay.util.node_ids import NodeId
 
 log = Logger()

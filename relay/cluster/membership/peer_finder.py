@@ -10,7 +10,7 @@ Dialling stops once the other node has been absent for ``forget_s`` seconds.
 
 As long as there are at most ``direct_max`` nodes, each node connects to every other node, forming a full mesh. Beyond
 that size, a new node connects only to the hubs, provided that there are any. A hub is a node that always connects to
-all other nodes. ``relay.cluster.routing.multihop.router`` forwards messages between nodes that have no direct link.
+all other nodes. ``relay.internode.multihop.router`` forwards messages between nodes that have no direct link.
 Existing links are kept when the mesh reaches its limit.
 """
 
@@ -30,10 +30,10 @@ from relay.cluster.links.frames import LANES
 from relay.cluster.links.handshake import ANY_NODE, PROBE, REFUSED_VERSION, Handshake, Hello, LinkRefused
 from relay.cluster.links.link import IncomingLink, OutgoingLink
 from relay.cluster.links.transport import TcpTransport
-from relay.cluster.routing.multihop.codec import HUB, PathAdvertisement
 from relay.config._server_address import format_endpoint, parse_endpoint
 from relay.config.addresses import PORT_MAX, format_host_port, host_and_port
 from relay.errors import RemoteProtocolError
+from relay.internode.multihop.codec import HUB, PathAdvertisement
 from relay.util.dialer import dialer_for
 from relay.util.log_throttle import LogThrottle
 from relay.util.node_ids import NodeId

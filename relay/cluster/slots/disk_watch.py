@@ -14,14 +14,14 @@ from collections.abc import Collection, Container, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from relay.cluster.kv.commands import Txn
 from relay.errors import RelayError
 from relay.interfaces import IRaftGroup
 from relay.interfaces.slot_commands import ForgetKeys
+from relay.keys.kv.commands import Txn
 
 if TYPE_CHECKING:
-    from relay.cluster.coordination.kv_client import KeyValueClient
     from relay.cluster.slots.manager import SlotGroup
+    from relay.keys.kv_client import KeyValueClient
 
 
 class DiskWatch:

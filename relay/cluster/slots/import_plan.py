@@ -17,13 +17,13 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from relay.cluster.kv import internal_keys
-from relay.cluster.kv.commands import Put
 from relay.errors import Unavailable
+from relay.keys.kv import internal_keys
+from relay.keys.kv.commands import Put
 from relay.util.node_ids import NodeId
 
 if TYPE_CHECKING:
-    from relay.cluster.coordination.kv_client import KeyValueClient
+    from relay.keys.kv_client import KeyValueClient
 
 FEATURE: Final = "import"
 """The string in ``Hello.features`` with which a node announces, in the link handshake, that it has data to import."""

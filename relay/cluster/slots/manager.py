@@ -30,7 +30,6 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay.cluster.clock import ClusterClock
-from relay.cluster.kv.commands import Compare, Event, Pair, Put, Txn
 from relay.cluster.multiraft.group import RaftGroup
 from relay.cluster.multiraft.interfaces import RaftStores
 from relay.cluster.multiraft.manager import MultiRaft
@@ -47,9 +46,10 @@ from relay.cluster.slots.supervision import REBUILDING, ReplicaSupervisor
 from relay.errors import ConfigError, Full, RelayError, Unavailable
 from relay.interfaces.records import LastValue
 from relay.interfaces.slot_commands import DropIdleChannels, ImportRecords, _ResetEpochs
+from relay.keys.kv.commands import Compare, Event, Pair, Put, Txn
 
 if TYPE_CHECKING:
-    from relay.cluster.coordination.kv_client import KeyValueClient
+    from relay.keys.kv_client import KeyValueClient
 
 log = Logger()
 

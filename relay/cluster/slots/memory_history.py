@@ -18,9 +18,12 @@ from typing import Any, Final, Protocol
 
 from zope.interface import implementer
 
-from relay.cluster.routing.exchange import MessageExchange
-from relay.cluster.routing.internal_rpc import Done, InternalRpc
-from relay.cluster.routing.remote_history import (
+from relay.errors import Conflict, RelayError, Unavailable
+from relay.interfaces import ISharedHistory
+from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult
+from relay.internode.exchange import MessageExchange
+from relay.internode.internal_rpc import Done, InternalRpc
+from relay.internode.remote_history import (
     AppendResultRow,
     PageRow,
     decode_page,
@@ -28,9 +31,6 @@ from relay.cluster.routing.remote_history import (
     record_results,
     split_batch,
 )
-from relay.errors import Conflict, RelayError, Unavailable
-from relay.interfaces import ISharedHistory
-from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult
 from relay.util.node_ids import NodeId
 from relay.util.timer_wheel import TimerWheel
 

@@ -14,17 +14,17 @@ from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
-from relay.core.channels.last_value_copies import Page, TablePages, TablePart, read_pages
-from relay.core.channels.replicated_last_values import ReplicatedLastValues
+from relay.core.last_values.copies import Page, TablePages, TablePart, read_pages
+from relay.core.last_values.replicated import ReplicatedLastValues
 from relay.errors import RelayError, Unavailable
 from relay.interfaces.records import LastValue
 
 if TYPE_CHECKING:
-    from relay.cluster.routing.internal_rpc import Answer, InternalRpc
     from relay.cluster.slots.memory_history import LeaderLookup
     from relay.cluster.slots.memory_leader import MemoryLeader
-    from relay.core.channels.last_values import LastValueCache
     from relay.core.hub import Hub
+    from relay.core.last_values.table import LastValueCache
+    from relay.internode.internal_rpc import Answer, InternalRpc
 
 READ: Final = "last values"
 """The request for a page. It has a group, its leader's term, and the page's token or None for a mere confirmation."""

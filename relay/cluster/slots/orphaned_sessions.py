@@ -18,12 +18,12 @@ from typing import Final
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 
-from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.slots.interfaces import AppliedEntry
 from relay.cluster.slots.manager import SlotGroup, SlotManager
 from relay.errors import RelayError
 from relay.interfaces.records import OwnedSession, StoredSession
 from relay.interfaces.slot_commands import AdoptSessions
+from relay.internode.exchange import MessageExchange
 from relay.util.node_ids import NodeId
 
 log = Logger()

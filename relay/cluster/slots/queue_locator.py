@@ -7,12 +7,12 @@ from collections.abc import Collection
 from twisted.internet.defer import Deferred, fail
 from zope.interface import implementer
 
-from relay.cluster.routing.exchange import MessageExchange
-from relay.cluster.routing.queue_transport import QueueTransport
 from relay.cluster.slots.manager import SlotManager
 from relay.cluster.slots.queue_leadership import LedQueues
 from relay.errors import RelayError, Unavailable
 from relay.interfaces import IQueueRouting
+from relay.internode.exchange import MessageExchange
+from relay.internode.queue_transport import QueueTransport
 from relay.util.node_ids import NodeId
 
 

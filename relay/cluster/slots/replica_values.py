@@ -12,14 +12,14 @@ from typing import TYPE_CHECKING, Final
 
 from twisted.internet.defer import Deferred
 
-from relay.core.channels.last_value_copies import TablePart, wait_for_deliveries
+from relay.core.last_values.copies import TablePart, wait_for_deliveries
 from relay.errors import RelayError, Unavailable
 from relay.interfaces.records import LastValue
 
 if TYPE_CHECKING:
     from relay.cluster.slots.manager import SlotGroup, SlotManager
-    from relay.core.channels.replicated_last_values import ReplicatedLastValues
     from relay.core.hub import Hub
+    from relay.core.last_values.replicated import ReplicatedLastValues
 
 LEADER_SEARCH_S: Final = 2.0
 """After this time, a starting node that knows of no leader has nobody to catch up with."""

@@ -19,7 +19,6 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from zope.interface import implementer
 
-from relay.cluster.routing.exchange import MessageExchange
 from relay.cluster.slots.batching import COMMAND_BYTES_MAX, COMMAND_ITEMS_MAX
 from relay.cluster.slots.interfaces import AppliedEntry
 from relay.cluster.slots.manager import SlotGroup, SlotManager
@@ -34,6 +33,7 @@ from relay.interfaces.records import (
 )
 from relay.interfaces.slot_commands import AdoptSessions, SessionRow, UpdateSessions
 from relay.interfaces.storage import ISessionHolder, ISessionStore, ISharedSessions
+from relay.internode.exchange import MessageExchange
 
 log = Logger()
 

@@ -52,7 +52,7 @@ from relay.wire.message import Fields, Message
 if TYPE_CHECKING:
     from relay.admin.schema.channels import MessageShown
     from relay.bridges.brokers.interfaces import RowCommand
-    from relay.core.channels.presence_counts import UserCounter
+    from relay.core.presence.counts import UserCounter
 
 PATH: Final = "/api"
 PATTERN_CHARACTERS_MAX: Final = 512

@@ -37,7 +37,7 @@ from relay.core.auth.wamp import NAME as CONFIGURED_USER
 from relay.core.auth.wamp import TICKET, wamp_hello_of
 from relay.core.auth.wamp_logins import ANONYMOUS, record_wamp_login
 from relay.core.identity import Identity
-from relay.core.sessions.identity_record import IdentityRecord
+from relay.core.sessions.stored.identity_record import IdentityRecord
 from relay.dialects.challenge_auth import AuthChallenge, is_token
 from relay.dialects.wamp.errors import NO_AUTH_METHOD, LoginRefused
 from relay.errors import AuthUnavailable, RelayError, Unauthenticated

@@ -18,7 +18,7 @@ from twisted.logger import Logger
 
 from relay.core.hub import PRIVATE
 from relay.core.permissions import intersect
-from relay.core.sessions.positions import is_subscribed_to
+from relay.core.sessions.stored.positions import is_subscribed_to
 from relay.errors import Gone
 from relay.util.log_throttle import LogThrottle, suppressed_suffix
 from relay.wire import kinds

@@ -40,9 +40,9 @@ from relay.core.channels.event_filters import has_tags, is_from, update_selectiv
 from relay.core.channels.histories import event_of, is_own
 from relay.core.channels.replay_cache import MEMBERS_MIN, Block, ReplayCache, split_into_blocks
 from relay.core.sessions.pacing import has_capacity
-from relay.core.sessions.positions import imported_ms_of
 from relay.core.sessions.send_buffer import LIMIT_EXEMPT
 from relay.core.sessions.session import buffered_bytes
+from relay.core.sessions.stored.positions import imported_ms_of
 from relay.interfaces.records import HistoryQuery, HistoryResult
 from relay.util.backoff import backoff_s
 from relay.wire import kinds

@@ -6,7 +6,7 @@
 #include "lane.h"
 
 enum { RECORD_HEAD_BYTES = 6 };
-enum { OP_EVENT = 1, OP_TARGETED = 2, OP_PULL = 9, OP_REPLY = 10 }; /* relay/cluster/routing/codec.py */
+enum { OP_EVENT = 1, OP_TARGETED = 2, OP_PULL = 9, OP_REPLY = 10 }; /* relay/internode/codec.py */
 enum { TO_USER = 1, TO_PROCEDURE = 7 };                             /* relay/wire/internode.py */
 enum { LANE, LINK, DATA, START, ORIGINS, TARGETS, ON_FAILURE, ARGUMENTS };
 

@@ -1,7 +1,7 @@
 /* Sends a batch to other nodes, as records on their links. arrivals.c receives such records.
  *
  * The Python equivalents are RemoteNodes.publish and tell, and codec.message_record. A record has this little-endian
- * format (relay/cluster/routing/codec.py), in which `origin` is the realm and the sender:
+ * format (relay/internode/codec.py), in which `origin` is the realm and the sender:
  *
  *     length u32 | op u8 | flags u8 | number u32 | origin_bytes u16 | target_bytes u16 | origin | target | a frame */
 

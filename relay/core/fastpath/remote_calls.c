@@ -3,7 +3,7 @@
  *     caller ─▶ ask_node ══ PULL ══▶ call_arrived ─▶ provider
  *     caller ◀─ reply_arrived ◀══ REPLY ══ reply_to_node ◀─ provider
  *
- * The Python equivalents are in relay/core/rpc/remote_calls.py and relay/cluster/routing/remote_calls.py. Both paths
+ * The Python equivalents are in relay/core/rpc/remote_calls.py and relay/internode/remote_calls.py. Both paths
  * use the same objects and tables, so Python handles errors, deadlines, cancellation, retries and lost nodes. */
 
 #include "lane.h"

@@ -1,4 +1,4 @@
-"""The core's side of traffic between nodes. ``relay.cluster.routing`` explains the protocol.
+"""The core's side of traffic between nodes. ``relay.internode`` explains the protocol.
 
 peers       the interface through which the core reaches other processes
 outbound    helpers for addressing messages and adding up their counts

@@ -12,7 +12,6 @@ from zope.interface import implementer
 
 from relay import errors
 from relay.core.channels.event_filters import deliver_locally
-from relay.core.channels.presence_matches import list_matches
 from relay.core.fastpath import extension
 from relay.core.fastpath.route_cache import create_fast_path
 from relay.core.internode.outbound import (
@@ -28,6 +27,7 @@ from relay.core.internode.outbound import (
     resolve_remote_target,
     run_commands,
 )
+from relay.core.presence.matches import list_matches
 from relay.core.realm import Realm
 from relay.core.rpc.rival_providers import RivalProviders
 from relay.core.sessions.migration.manager import MigrationManager

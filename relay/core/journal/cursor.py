@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from relay.core.sessions.positions import Position
+from relay.core.sessions.stored.positions import Position
 from relay.interfaces.records import _JOURNAL_PART
 from relay.wire import kinds
 

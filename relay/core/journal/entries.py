@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from relay.core.sessions.positions import Position
+from relay.core.sessions.stored.positions import Position
 from relay.interfaces.records import Publication
 from relay.wire import kinds
 from relay.wire.binary import decode_frame, encode_frame

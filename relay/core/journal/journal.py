@@ -24,8 +24,8 @@ from relay.wire import kinds, names
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
-    from relay.core.sessions.persistence import PersistentSession
     from relay.core.sessions.session import Session
+    from relay.core.sessions.stored.persistence import PersistentSession
     from relay.wire.message import Message
 
 SUBSCRIBE_WAIT_S: Final = 10.0

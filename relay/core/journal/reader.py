@@ -16,7 +16,7 @@ from relay import errors
 from relay.core.channel_access import is_excluded
 from relay.core.channels.event_filters import is_from, subscribers_of
 from relay.core.journal.entries import BEGINNING, JOURNAL_REALM, decode_entry, journal_channel, position_of
-from relay.core.sessions.positions import Position
+from relay.core.sessions.stored.positions import Position
 from relay.interfaces.records import HistoryQuery, HistoryResult, Publication
 from relay.util.log_throttle import LogThrottle
 from relay.wire import kinds

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from relay.core.hub import Hub
     from relay.core.journal.cursor import JournalCursor
     from relay.core.journal.feed import JournalEnd, OpenFeed
-    from relay.core.sessions.positions import Position
+    from relay.core.sessions.stored.positions import Position
     from relay.interfaces import IHistory
     from relay.interfaces.records import HistoryResult, Publication
 

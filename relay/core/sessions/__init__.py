@@ -22,22 +22,6 @@ undelivered                 removing the buffered events that a returning client
 internal_session            a session for requests made from inside the node
 in_process                  the connection of a client that runs inside the node
 wills                       messages published when a client is lost
-local_wills                 the wills that this node publishes after a crash
-stored_wills                the wills that another process publishes if this one is lost
-births                      the restored wills that a restarted program has outdated
-will_confirmations          acknowledging a will only once it is stored
-persistence                 sessions that survive a restart or a node failure
-local_sessions              keeping them in the node's own store
-replication                 keeping them in a cluster's store or in Redis, and adopting those of failed nodes
-replicated_session          what one such session stores for the node that adopts it
-change_batch                collecting their changes for one atomic write
-positions, gap_fill         their position in each durable channel, and delivering what they missed
-redo_log                    delivering what they missed if a node with its own store crashes
-identity_record             the stored form of an identity
-grant_records               the stored form of the grants of subscriptions
-record_repair               repairing malformed records
-restored_messages           letting restored sessions share their messages in memory
-stored_subscriptions        which publications must wait until such sessions are on the node's disk
-local_writes                that wait, and the retries of failed writes
+stored                      sessions that survive a restart or a node failure
 migration                   moving sessions between nodes
 """

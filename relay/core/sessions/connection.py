@@ -21,7 +21,7 @@ from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
 from relay import errors
-from relay.core.channels.presence_grace import away_s_for
+from relay.core.presence.grace import away_s_for
 from relay.core.sessions.login import PendingLogin
 from relay.core.sessions.login_claim import NO_CLAIM, read_claim
 from relay.core.sessions.rate_limit import ConnectionRateLimiter

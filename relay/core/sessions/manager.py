@@ -29,22 +29,22 @@ from relay.core.auth.reserved_ids import reserved_id_of
 from relay.core.authorization import is_allowed
 from relay.core.channel_access import pending_approvals
 from relay.core.channels.memberships import Memberships
-from relay.core.channels.presence_grace import away_s_for
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.core.permissions import OWN_NAME
+from relay.core.presence.grace import away_s_for
 from relay.core.realm import Realm
 from relay.core.realm_limits import check_session_count, count_clients, describe_stored_sessions
 from relay.core.sessions.bind_notices import BindNotices
-from relay.core.sessions.local_wills import LocalWills
 from relay.core.sessions.login_subscriptions import join_keeping_options, subscribe_with_options, take_requests
-from relay.core.sessions.persistence import SessionPersistence
 from relay.core.sessions.resume_window import ResumeWindow
 from relay.core.sessions.rights import SessionRights
 from relay.core.sessions.role_change import RoleChanges
 from relay.core.sessions.session import NO_RESUME_BUFFER, Session, buffered_bytes, skip_frame
+from relay.core.sessions.stored.persistence import SessionPersistence
 from relay.core.sessions.tokens import TokenIndex
 from relay.core.sessions.welcome import build_welcome, filters_of
-from relay.core.sessions.wills import Wills
+from relay.core.sessions.wills.keeper import Wills
+from relay.core.sessions.wills.local import LocalWills
 from relay.util.header_filter import forwarded_headers_of
 from relay.util.young_objects import young_objects
 from relay.wire import kinds

@@ -40,8 +40,8 @@ from relay.core.hub import error_message
 from relay.core.queues.registry import INBOX
 from relay.core.rpc.pending_calls import HandlerCall
 from relay.core.rpc.system_access import check_provider
-from relay.core.sessions.grant_records import GrantRecord, restore_grant
 from relay.core.sessions.pending_joins import revoke_pending_joins
+from relay.core.sessions.stored.grant_records import GrantRecord, restore_grant
 from relay.core.sessions.undelivered import discard_events
 from relay.dialects.base import PersistentSessionState
 from relay.wire import kinds, names

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from relay.core.realm import Realm, Registration, Subscription
     from relay.core.rpc.pending_calls import PendingCall
     from relay.core.sessions.pending_joins import JoinKey, PendingJoin
-    from relay.core.sessions.persistence import PersistentSession
+    from relay.core.sessions.stored.persistence import PersistentSession
     from relay.dialects.base import SessionState
     from relay.util.header_filter import ForwardedHeaders
     from relay.util.timer_wheel import TimerEntry

@@ -1,4 +1,4 @@
-"""Exchanges messages between nodes through a broker, using the cluster's routing (``relay.cluster.routing``)."""
+"""Exchanges messages between nodes through a broker, using the cluster's routing (``relay.internode``)."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from relay.admin.handlers.cluster import ClusterBackend
 from relay.admin.schema.cluster import ClusterShown, NodeSeen
 from relay.bridges.brokers.bus import BusConnection
 from relay.bridges.brokers.interfaces import BrokerError, ConnectionParams, import_broker_module
-from relay.cluster.routing.peers import options_for
-from relay.cluster.routing.startup_sync import DISCOVERY_S
 from relay.config import Config
 from relay.config.bridges import Bus as BusConfig
 from relay.core.collaborators import HubCollaborators
 from relay.interfaces.problems import Problem
+from relay.internode.peers import options_for
+from relay.internode.startup_sync import DISCOVERY_S
 from relay.node.bridges.broker_metrics import BrokerCollector
 from relay.node.bridges.webhook_handover import WebhookHandoverService
-from relay.node.cluster.exchange import NodeConnector
 from relay.node.cluster.metrics import MessageCollector
 from relay.node.cluster.status import LeaderlessStatus, describe_peers
 from relay.node.core import CoreService
 from relay.node.deployment import Deployment
+from relay.node.exchange import NodeConnector
 from relay.node.service import NodeService, NodeServices, ServiceClasses
 from relay.util.blocking import run_on_private_reactor
 from relay.util.reactor_interface import IReactor

@@ -23,10 +23,10 @@ import msgspec
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 
 from relay import app, errors
-from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.kv.internal_keys import describes_cluster
-from relay.cluster.kv.state import RESERVED, KeyValueState
 from relay.interfaces.backup_records import GroupKeyRecord, KeyRecord, Origin, Record
+from relay.keys.kv.internal_keys import describes_cluster
+from relay.keys.kv.state import RESERVED, KeyValueState
+from relay.keys.kv_client import KeyValueClient
 from relay.node.room_checkpoints import checkpoint_records
 from relay.store.backup_file import encode_backup
 from relay.store.sqlite.checkpoint import wal_size

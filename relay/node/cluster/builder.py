@@ -20,11 +20,11 @@ from relay.cluster.clock import ClusterClock
 from relay.cluster.identity import load_identity
 from relay.cluster.multiraft.interfaces import RaftStores
 from relay.cluster.multiraft.manager import MultiRaft
-from relay.cluster.routing.peers import MessageOptions
 from relay.cluster.service import ClusterService, ClusterStorage
 from relay.config.cluster import MEMBERS, Cluster
 from relay.errors import ConfigError, RelayError
 from relay.interfaces import IRegistry, IStateMachine
+from relay.internode.peers import MessageOptions
 from relay.node.checks.cluster import ANY_PORT
 from relay.node.data_layout import CLUSTER_DIRECTORY
 from relay.store.filesystem import OsFileSystem

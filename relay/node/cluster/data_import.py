@@ -30,17 +30,13 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.coordination.procedures import as_deferred
 from relay.cluster.coordination.raft_key_groups import RaftKeyGroups
-from relay.cluster.kv.commands import Compare, Put, SkipRevisions, Txn
-from relay.cluster.kv.internal_keys import describes_cluster
 from relay.cluster.multiraft.group import RaftGroup
 from relay.cluster.slots.batching import COMMAND_BYTES_MAX, split_by_size
 from relay.cluster.slots.import_plan import PlannedImport, planned_imports, put_plan, unfinished_imports
 from relay.cluster.slots.manager import SlotGroup, SlotManager
 from relay.core.queues.tracking.renumbering import MovedJobs
-from relay.core.sessions import positions
+from relay.core.sessions.stored import positions
 from relay.errors import RelayError
 from relay.interfaces.backup_records import (
     ROW_BYTES,
@@ -55,6 +51,10 @@ from relay.interfaces.backup_records import (
 )
 from relay.interfaces.problems import Problem
 from relay.interfaces.slot_commands import ImportEnd, ImportRecords, encode
+from relay.keys.kv.commands import Compare, Put, SkipRevisions, Txn
+from relay.keys.kv.internal_keys import describes_cluster
+from relay.keys.kv_client import KeyValueClient
+from relay.keys.procedures import as_deferred
 from relay.node.local_keys.moving import StagedKeys
 from relay.node.room_checkpoints import OWNERS, STATES
 from relay.store.sqlite.rollback_markers import NUMBERS_SKIPPED

@@ -15,21 +15,21 @@ from twisted.python.failure import Failure
 from relay.admin.handlers.cluster import ClusterBackend
 from relay.cluster.links.transport import AcceptFactory
 from relay.cluster.mesh import Mesh, link_options
-from relay.cluster.routing.multihop.codec import HUB
-from relay.cluster.routing.multihop.router import MultiHopRouter
-from relay.cluster.routing.peers import options_for
-from relay.cluster.routing.startup_sync import DISCOVERY_S
 from relay.config import Config
 from relay.core.collaborators import HubCollaborators
 from relay.errors import ConfigError
 from relay.interfaces.problems import Problem
+from relay.internode.multihop.codec import HUB
+from relay.internode.multihop.router import MultiHopRouter
+from relay.internode.peers import options_for
+from relay.internode.startup_sync import DISCOVERY_S
 from relay.node.bridges.webhook_handover import WebhookHandoverService
 from relay.node.cluster.discovery import create_discovery_backends
-from relay.node.cluster.exchange import NodeConnector
 from relay.node.cluster.metrics import MessageCollector, RouteCollector
 from relay.node.cluster.status import MeshStatus
 from relay.node.cluster.version_check import find_incompatible_peers
 from relay.node.deployment import Deployment
+from relay.node.exchange import NodeConnector
 from relay.node.service import NodeService, NodeServices, ServiceClasses
 from relay.util.fork_descriptors import mark_port
 

@@ -15,11 +15,11 @@ from prometheus_client.registry import Collector
 
 from relay.cluster.links.frames import BULK, SNAPSHOT, URGENT
 from relay.cluster.raft.types import LEADER, NONE
-from relay.cluster.routing.exchange import MessageExchange
-from relay.cluster.routing.multihop.router import MultiHopRouter
-from relay.cluster.routing.peers import PeerNode
 from relay.config.cluster import MEMBERS
 from relay.core.sessions.migration.manager import MigrationManager
+from relay.internode.exchange import MessageExchange
+from relay.internode.multihop.router import MultiHopRouter
+from relay.internode.peers import PeerNode
 from relay.wire.internode import node_of
 
 if TYPE_CHECKING:

@@ -23,8 +23,6 @@ from typing import Any, Final
 from relay.cluster import identity
 from relay.cluster.coordination.raft_key_groups import FIRST_KEY_GROUP, registered_groups
 from relay.cluster.coordination.service import KV_GROUP
-from relay.cluster.kv.machine import KeyValueMachine
-from relay.cluster.kv.state import KeyValueState
 from relay.cluster.multiraft.interfaces import RaftStores
 from relay.cluster.multiraft.startup import prepare_log, restore_group
 from relay.cluster.raft.types import ENTRY_NORMAL, Entry
@@ -32,6 +30,8 @@ from relay.cluster.slots.state_machine import SlotMachine
 from relay.config.store import Store
 from relay.errors import ConfigError
 from relay.interfaces.backup_records import Origin
+from relay.keys.kv.machine import KeyValueMachine
+from relay.keys.kv.state import KeyValueState
 from relay.node.cluster.backup import AnyKeyRecord, create_origin, group_key_records, iter_backup_records, key_records
 from relay.node.cluster.builder import LOG_DIRECTORY, SNAPSHOT_DIRECTORY
 from relay.node.data_layout import (

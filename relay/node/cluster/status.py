@@ -18,9 +18,9 @@ from relay.wire.internode import worker_of
 if TYPE_CHECKING:
     from relay.cluster.coordination.service import CoordinationService
     from relay.cluster.multiraft.group import GroupStatus
-    from relay.cluster.routing.exchange import MessageExchange
-    from relay.cluster.routing.multihop.router import MultiHopRouter
     from relay.cluster.service import ClusterService
+    from relay.internode.exchange import MessageExchange
+    from relay.internode.multihop.router import MultiHopRouter
 
 
 def describe_peers(

@@ -25,11 +25,11 @@ from twisted.internet.defer import CancelledError
 from twisted.logger import Logger
 
 from relay import errors
-from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.kv.commands import Compare, Delete, Pair, Put, Step, Txn
 from relay.config.config_sources import ConfigSource
 from relay.config.loader.parsers import decode_text
-from relay.node.cluster.app_config import TEXT_LETTERS_MAX, encode_entry, entry_key
+from relay.keys.kv.commands import Compare, Delete, Pair, Put, Step, Txn
+from relay.keys.kv_client import KeyValueClient
+from relay.node.config_sources.app_config import TEXT_LETTERS_MAX, encode_entry, entry_key
 from relay.node.config_sources.capacity import Capacity
 from relay.node.config_sources.documents import Document, DocumentError, Source, SourceError, SourceTooLarge, path_for
 from relay.node.config_sources.records import Content, Record, decode_content, decode_record, record_key

@@ -14,11 +14,11 @@ from urllib.parse import quote
 
 import msgspec
 
-from relay.cluster.kv.commands import Pair
-from relay.cluster.kv.elections import leader_of
-from relay.cluster.kv.state import KeyValueState
 from relay.config.config_sources import ConfigSource
 from relay.errors import BadName, Denied
+from relay.keys.kv.commands import Pair
+from relay.keys.kv.elections import leader_of
+from relay.keys.kv.state import KeyValueState
 from relay.node.config_sources.documents import PORTABLE_NAMES, Attributes, Format, is_portable
 
 _RECORDS: Final = "relay.config.!mirrored/"

@@ -10,12 +10,12 @@ from twisted.internet.defer import CancelledError, Deferred, gatherResults
 from twisted.internet.task import deferLater
 
 from relay.client.coordination.leases import LeaseLost
-from relay.cluster.kv.commands import Compare, Put, Txn
 from relay.config.config_sources import ConfigSource
 from relay.config.loader.source_overlap import source_overlaps
 from relay.errors import ConfigError, RelayError
 from relay.hosting.host import CLEANUP_S_MAX
 from relay.interfaces.problems import Problem
+from relay.keys.kv.commands import Compare, Put, Txn
 from relay.node.checks.config_sources import code_overlaps
 from relay.node.config_sources.capacity import Capacity
 from relay.node.config_sources.directory import MARKER, DirectorySource

@@ -10,10 +10,10 @@ from twisted.internet.defer import Deferred, DeferredLock
 from twisted.internet.task import deferLater
 from zope.interface import implementer
 
-from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.raft.types import Entry
 from relay.errors import RelayError, Unavailable, Unsupported
 from relay.interfaces import IRaftGroup
+from relay.keys.kv.machine import KeyValueMachine
 from relay.store.key_log import KeyLogFile, Row
 from relay.util.reactor_interface import IReactor
 from relay.util.threads import KEY_WRITES

@@ -18,8 +18,8 @@ from relay.errors import RelayError, Unavailable
 from relay.util.log_throttle import LogThrottle
 
 if TYPE_CHECKING:  # Most nodes never open the key-value store, so its modules are imported only on first use.
-    from relay.cluster.coordination.kv_client import KeyValueClient
-    from relay.cluster.coordination.shared_tables import ReplicatedTables
+    from relay.keys.kv_client import KeyValueClient
+    from relay.keys.shared_tables import ReplicatedTables
 
 log = Logger()
 
@@ -29,7 +29,7 @@ Membership = tuple[str, str, str, str]
 
 def read_memberships(keys: KeyValueClient) -> list[Membership]:
     """Return the stored memberships."""
-    from relay.cluster.kv.internal_keys import SHARED_PREFIX
+    from relay.keys.kv.internal_keys import SHARED_PREFIX
 
     pairs = keys.state.keys.with_prefix(f"{SHARED_PREFIX}{MEMBERS}.")
     return [msgspec.json.decode(pair.value, type=Membership) for pair in pairs]
@@ -68,7 +68,7 @@ class StoredMemberships:
     def _open_tables(self) -> ReplicatedTables:
         keys = self._open_keys()
         if self._tables is None:
-            from relay.cluster.coordination.shared_tables import ReplicatedTables
+            from relay.keys.shared_tables import ReplicatedTables
 
             self._tables = ReplicatedTables(self._clock, {})
             self._tables.start(keys)

@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Final
 
 from relay.cluster import identity
-from relay.cluster.kv.machine import KeyValueMachine
 from relay.config import Config
 from relay.errors import ConfigError
 from relay.interfaces.backup_records import KeyRecord
+from relay.keys.kv.machine import KeyValueMachine
 from relay.node.cluster.backup import key_records
 from relay.node.cluster.builder import MEMBER_DIRECTORY
 from relay.node.data_layout import CLUSTER_DIRECTORY, slots_directory

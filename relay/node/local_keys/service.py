@@ -25,9 +25,9 @@ from relay.wire import key_groups
 from relay.wire.key_groups import DEFAULT_GROUP
 
 if TYPE_CHECKING:
-    from relay.cluster.coordination.kv_client import KeyValueClient
     from relay.core.rpc.system_access import SystemProcedureGuard
     from relay.core.sessions.session import Session
+    from relay.keys.kv_client import KeyValueClient
     from relay.node.local_keys.store import LocalKeyGroup, LocalKeyValueStore
 
 log = Logger()
@@ -106,8 +106,8 @@ class LocalKeyValueService(NodeService):
         if group in self._stores:
             return
 
-        from relay.cluster.kv.commands import UnreadableCommand
-        from relay.cluster.kv.snapshot import BadSnapshot
+        from relay.keys.kv.commands import UnreadableCommand
+        from relay.keys.kv.snapshot import BadSnapshot
         from relay.node.local_keys.store import open_store
 
         file_name = keys_file_name(group)

@@ -8,15 +8,15 @@ from typing import Final
 
 from twisted.internet.defer import Deferred
 
-from relay.cluster.coordination.key_group import KeyGroupReplica
-from relay.cluster.coordination.key_quota import with_shared_space
-from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.coordination.lease_clock import LeaseClock
-from relay.cluster.coordination.procedures import ClusterProcedures, KeyValueProcedures
-from relay.cluster.kv.machine import KeyValueMachine
 from relay.config.cluster import ClusterKeys
 from relay.config.key_groups import KeyGroup
-from relay.node.cluster.app_config import AppConfig
+from relay.keys.key_group import KeyGroupReplica
+from relay.keys.key_quota import with_shared_space
+from relay.keys.kv.machine import KeyValueMachine
+from relay.keys.kv_client import KeyValueClient
+from relay.keys.lease_clock import LeaseClock
+from relay.keys.procedures import ClusterProcedures, KeyValueProcedures
+from relay.node.config_sources.app_config import AppConfig
 from relay.node.core import CoreService
 from relay.node.local_keys.command_log import TERM, LocalCommandLog
 from relay.node.service import NodeServices

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final
 from relay.core.sessions.send_buffer import BufferedPeer
 
 if TYPE_CHECKING:
-    from relay.core.channels.last_values import LastValueCache
     from relay.core.hub import Hub
+    from relay.core.last_values.table import LastValueCache
     from relay.core.sessions.session import Session
     from relay.store.factory import StoreFactory
 

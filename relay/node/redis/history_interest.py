@@ -15,10 +15,10 @@ from zlib import crc32
 
 from twisted.internet.defer import Deferred
 
-from relay.cluster.routing.interest import HERE, PROCESS
-from relay.cluster.routing.lookups.exchange import LookupExchange
 from relay.core.channels.pattern_gaps import can_match
 from relay.core.hub import Hub
+from relay.internode.interest import HERE, PROCESS
+from relay.internode.lookups.exchange import LookupExchange
 from relay.redis.history_feed import HistoryFeed
 from relay.redis.history_subscriber import ChannelKey
 from relay.wire.names import is_pattern

@@ -4,23 +4,23 @@ from __future__ import annotations
 
 from functools import partial
 
-from relay.cluster.coordination.key_group import KeyGroupReplica
-from relay.cluster.coordination.key_quota import with_shared_space
-from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.coordination.lease_clock import LeaseClock
-from relay.cluster.coordination.procedures import PREFIX, ClusterProcedures, KeyValueProcedures
-from relay.cluster.coordination.shared_tables import ReplicatedTables
-from relay.cluster.kv.machine import KeyValueMachine
 from relay.config.key_groups import KeyGroup
 from relay.core.rpc.key_group_access import KeyGroupGuard
 from relay.core.rpc.local_access import create_guard
+from relay.keys.key_group import KeyGroupReplica
+from relay.keys.key_quota import with_shared_space
+from relay.keys.kv.machine import KeyValueMachine
+from relay.keys.kv_client import KeyValueClient
+from relay.keys.lease_clock import LeaseClock
+from relay.keys.procedures import PREFIX, ClusterProcedures, KeyValueProcedures
+from relay.keys.shared_tables import ReplicatedTables
 from relay.node.auth import AuthService
-from relay.node.cluster.app_config import PREFIX as CONFIG_PREFIX
-from relay.node.cluster.app_config import AppConfig
-from relay.node.cluster.shared_tables import SharedTableSync
+from relay.node.config_sources.app_config import PREFIX as CONFIG_PREFIX
+from relay.node.config_sources.app_config import AppConfig
 from relay.node.core import CoreService
 from relay.node.redis.storage import RedisStorageService
 from relay.node.service import NodeServices
+from relay.node.shared_tables import SharedTableSync
 from relay.redis.state.command_log import RedisCommandLog
 from relay.redis.state.key_group_log import KeyGroupLog
 from relay.redis.state.roster import Roster

@@ -15,9 +15,9 @@ from typing import Final
 
 from twisted.internet.defer import Deferred
 
-from relay.cluster.routing.lookups.rounds import LookupRounds
 from relay.config.types import WHOLE_MAX
-from relay.core.channels.last_value_pages import LastValuePage
+from relay.core.last_values.pages import LastValuePage
+from relay.internode.lookups.rounds import LookupRounds
 from relay.node.core import CoreService
 from relay.node.redis.history_interest import HistoryInterest
 from relay.redis.state.idle_schedule import IdleSchedule

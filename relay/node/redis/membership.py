@@ -21,8 +21,8 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from relay.cluster.routing.interest import HERE, PROCESS
-from relay.cluster.routing.lookups.exchange import LookupExchange
+from relay.internode.interest import HERE, PROCESS
+from relay.internode.lookups.exchange import LookupExchange
 from relay.node.redis.readiness import Readiness
 from relay.redis.client import RedisClient
 from relay.redis.state.roster import Roster

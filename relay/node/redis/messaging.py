@@ -1,6 +1,6 @@
 """Uses Redis to exchange messages between nodes.
 
-Messages use the cluster's routing (``relay.cluster.routing``) with Redis as the transport. For data stored in Redis,
+Messages use the cluster's routing (``relay.internode``) with Redis as the transport. For data stored in Redis,
 see ``storage``.
 """
 
@@ -14,17 +14,17 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred
 
 from relay.admin.schema.cluster import ClusterShown, NodeSeen
-from relay.cluster.routing.peers import options_for
 from relay.core.channels.event_filters import subscribers_of
 from relay.core.collaborators import HubCollaborators
 from relay.core.internode.lookups import process_id_of
 from relay.interfaces import INodeTransport
 from relay.interfaces.problems import Problem
 from relay.interfaces.records import HistoryResult
-from relay.node.cluster.exchange import NodeConnector
+from relay.internode.peers import options_for
 from relay.node.cluster.metrics import MessageCollector
 from relay.node.cluster.status import LeaderlessStatus, describe_peers
 from relay.node.core import CoreService
+from relay.node.exchange import NodeConnector
 from relay.node.redis.missed_channels import MissedChannels
 from relay.node.redis.storage import RedisOnlyStorageService, RedisStorageService
 from relay.node.redis.worker_transport import RedisWorkerTransport

@@ -17,8 +17,8 @@ from relay.core.channels.event_filters import subscribers_of
 from relay.core.channels.pattern_gaps import can_match
 from relay.core.hub import Hub
 from relay.core.realm import Channel
-from relay.core.sessions.positions import is_subscribed_to
 from relay.core.sessions.session import Session
+from relay.core.sessions.stored.positions import is_subscribed_to
 from relay.errors import Denied, Gone
 from relay.interfaces.records import HistoryResult
 from relay.redis.history_catalog import RedisHistoryCatalog

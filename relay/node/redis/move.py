@@ -19,12 +19,6 @@ import msgspec
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
-from relay.cluster.coordination.key_quota import with_shared_space
-from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.coordination.procedures import as_deferred
-from relay.cluster.coordination.shared_tables import row_key
-from relay.cluster.kv.commands import Put, SetLimits, Txn
-from relay.cluster.kv.machine import KeyValueMachine
 from relay.config import Config
 from relay.config.key_groups import KeyGroup
 from relay.core.auth.revocation_entries import decode_revocation
@@ -32,8 +26,8 @@ from relay.core.auth.revocation_sync import TABLE as REVOKED
 from relay.core.queues.registry import SINKS, WEBHOOKS, rule_of
 from relay.core.queues.schedules import LATE_S
 from relay.core.queues.tracking.renumbering import MovedJobs
-from relay.core.sessions.persistence import CORE_PART, decode_core_state
-from relay.core.sessions.positions import Position, encode_positions, last_events
+from relay.core.sessions.stored.persistence import CORE_PART, decode_core_state
+from relay.core.sessions.stored.positions import Position, encode_positions, last_events
 from relay.errors import ConfigError, Full, NotFound, RelayError, Unavailable
 from relay.interfaces.backup_records import KeyRecord, QueueRecord
 from relay.interfaces.records import (
@@ -47,6 +41,12 @@ from relay.interfaces.records import (
     SessionChange,
     StoredSession,
 )
+from relay.keys.key_quota import with_shared_space
+from relay.keys.kv.commands import Put, SetLimits, Txn
+from relay.keys.kv.machine import KeyValueMachine
+from relay.keys.kv_client import KeyValueClient
+from relay.keys.procedures import as_deferred
+from relay.keys.shared_tables import row_key
 from relay.node.redis.local_data import Identity, LocalData, Name, identify
 from relay.node.redis.storage import client_for, key_prefix
 from relay.redis.clock import RedisClock

@@ -10,9 +10,9 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
-from relay.cluster.routing.interest import OCCUPIED
-from relay.cluster.routing.lookups.exchange import LookupExchange
 from relay.core.internode.lookups import process_id_of
+from relay.internode.interest import OCCUPIED
+from relay.internode.lookups.exchange import LookupExchange
 from relay.redis.state.name_table import PAGE_NAMES, NamePartition, RedisNameTable
 from relay.redis.state.poller import Poller
 from relay.redis.state.roster import Roster

@@ -9,9 +9,9 @@ from typing import Final
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
-from relay.cluster.routing.exchange import MessageExchange
-from relay.cluster.routing.queue_transport import QueueTransport
 from relay.interfaces import IQueueRouting
+from relay.internode.exchange import MessageExchange
+from relay.internode.queue_transport import QueueTransport
 from relay.node.core import CoreService
 from relay.node.sharing import share_queues
 from relay.redis.state.idle_schedule import IdleSchedule

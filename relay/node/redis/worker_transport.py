@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from zope.interface import implementer
 
-from relay.cluster.routing.worker_transport import ReceiverCallbacks
 from relay.interfaces import INodeTransport, IRaftReceiver
+from relay.internode.worker_transport import ReceiverCallbacks
 from relay.redis.transport import RedisTransport
 from relay.util.node_ids import NodeId
 from relay.wire.internode import node_of, process_of, worker_of

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from relay.cluster.routing.peers import MessageOptions
+from relay.internode.peers import MessageOptions
 from relay.node.redis.messaging import RedisLookupService
 from relay.node.service import NodeServices
 from relay.node.workers.links import WorkerLinkService

@@ -22,13 +22,13 @@ from relay.client.coordination.elections import FencingToken, Lock
 from relay.client.coordination.leases import LeaseLost
 from relay.client.options import ClientOptions
 from relay.client.tx import TwistedRuntime
-from relay.cluster.coordination.candidacy import ELECTED, Candidacy
-from relay.cluster.coordination.heartbeat_elections import INTERVAL_S, MISSED_HEARTBEATS_MAX, HeartbeatElections
 from relay.config import Config
 from relay.config.cluster import ClusterKeys
 from relay.core.internode.interfaces import PeerRequests
 from relay.errors import RelayError
 from relay.interfaces import ICandidacy
+from relay.keys.candidacy import ELECTED, Candidacy
+from relay.keys.heartbeat_elections import INTERVAL_S, MISSED_HEARTBEATS_MAX, HeartbeatElections
 from relay.util.reactor_interface import IReactor
 
 HEARTBEAT: Final = "election heartbeat"

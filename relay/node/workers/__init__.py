@@ -23,7 +23,7 @@ Modules:
     main: The entry point of a secondary worker.
     control_channel: Carries configuration, sockets and commands to a secondary worker.
     sockets: The listening sockets of all workers.
-    links: Message links between the workers, using ``relay.cluster.routing``.
+    links: Message links between the workers, using ``relay.internode``.
     http_handoff, datagram_handoff: Pass connections and datagrams to the worker that must handle them.
     shared_state, remote_stores: Access to the primary worker's histories, queues and last values.
     last_value_order: Makes the primary worker decide the last values of all workers.

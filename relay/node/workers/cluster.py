@@ -22,17 +22,17 @@ from twisted.internet.defer import Deferred, fail
 from zope.interface import implementer
 
 from relay.admin.schema.cluster import ClusterShown
-from relay.cluster.routing.codec import EncodedError, decode_error, encode_error
-from relay.cluster.routing.exchange import MessageExchange
-from relay.cluster.routing.history_fanout import HistoryFanout
-from relay.cluster.routing.internal_rpc import Answer, InternalRpc
-from relay.cluster.routing.queue_transport import QueueTransport
-from relay.cluster.routing.remote_history import PIECE_BYTES
 from relay.cluster.slots.manager import slot_number
 from relay.errors import RelayError, Unavailable
 from relay.interfaces import IQueueRouting
 from relay.interfaces.records import LastValue, OwnedSession, SessionChange, StoredSession
 from relay.interfaces.storage import ISessionHolder, ISharedSessions
+from relay.internode.codec import EncodedError, decode_error, encode_error
+from relay.internode.exchange import MessageExchange
+from relay.internode.history_fanout import HistoryFanout
+from relay.internode.internal_rpc import Answer, InternalRpc
+from relay.internode.queue_transport import QueueTransport
+from relay.internode.remote_history import PIECE_BYTES
 from relay.node.workers.last_value_batches import split_into_batches
 
 if TYPE_CHECKING:

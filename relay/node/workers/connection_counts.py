@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from relay.cluster.routing.internal_rpc import Answer
+from relay.internode.internal_rpc import Answer
 from relay.node.admission import AdmissionService
 from relay.node.service import NodeService, NodeServices
 from relay.node.workers.links import WorkerLinkService

@@ -10,11 +10,11 @@ from typing import Any
 from twisted.internet.defer import Deferred, gatherResults
 
 from relay.admin.handlers.cluster import ClusterBackend
-from relay.cluster.routing.internal_rpc import Answer
 from relay.config import Config, Listener
 from relay.config.types import WHOLE_MAX
 from relay.core.stores import Stores
 from relay.errors import RelayError
+from relay.internode.internal_rpc import Answer
 from relay.node.service import NodeService, NodeServices, ServiceClasses
 from relay.node.single_process import SingleProcess
 from relay.node.workers.connection_counts import ConnectionCountService

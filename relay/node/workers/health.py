@@ -10,9 +10,9 @@ from collections.abc import Iterator
 
 import msgspec
 
-from relay.cluster.routing.internal_rpc import Answer
 from relay.errors import RelayError
 from relay.interfaces.problems import Problem
+from relay.internode.internal_rpc import Answer
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
 from relay.node.workers.links import WorkerLinkService

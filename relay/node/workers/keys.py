@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from relay.cluster.coordination.procedures import ClusterProcedures, KeyValueProcedures
 from relay.core.channels.memberships import MEMBERS, encode_row
-from relay.node.cluster.app_config import AppConfig
+from relay.keys.procedures import ClusterProcedures, KeyValueProcedures
+from relay.node.config_sources.app_config import AppConfig
 from relay.node.core import CoreService
 from relay.node.local_keys.memberships import Membership
 from relay.node.local_keys.service import LocalKeyValueService

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 
-from relay.cluster.routing.internal_rpc import InternalRpc
-from relay.cluster.routing.remote_history import PIECE_BYTES
-from relay.core.channels.replicated_last_values import VALUES_PER_ITERATION
+from relay.core.last_values.replicated import VALUES_PER_ITERATION
 from relay.errors import RelayError
 from relay.interfaces.records import LastValue
+from relay.internode.internal_rpc import InternalRpc
+from relay.internode.remote_history import PIECE_BYTES
 
 
 def split_into_batches(values: Iterable[LastValue]) -> Iterator[list[LastValue]]:

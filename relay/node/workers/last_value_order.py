@@ -11,13 +11,13 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
-from relay.cluster.routing.internal_rpc import Answer, InternalRpc
-from relay.core.channels.last_value_copies import Covers, Page, TablePages, TablePart, read_pages
-from relay.core.channels.last_values import ChannelKey, LastValueCache, record_of
-from relay.core.channels.replicated_last_values import ReplicatedLastValues
 from relay.core.hub import Hub
+from relay.core.last_values.copies import Covers, Page, TablePages, TablePart, read_pages
+from relay.core.last_values.replicated import ReplicatedLastValues
+from relay.core.last_values.table import ChannelKey, LastValueCache, record_of
 from relay.errors import RelayError, Unavailable
 from relay.interfaces.records import LastValue
+from relay.internode.internal_rpc import Answer, InternalRpc
 from relay.node.workers.last_value_batches import split_into_batches
 from relay.util.coroutines import start_coroutine
 

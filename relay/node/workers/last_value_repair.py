@@ -14,11 +14,11 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
-from relay.cluster.routing.internal_rpc import Answer, InternalRpc
-from relay.core.channels.last_values import ChannelKey, LastValueCache
 from relay.core.hub import Hub
+from relay.core.last_values.table import ChannelKey, LastValueCache
 from relay.errors import RelayError
 from relay.interfaces.records import LastValue
+from relay.internode.internal_rpc import Answer, InternalRpc
 from relay.node.workers.last_value_batches import split_into_batches
 
 IN_FLIGHT_MS: Final = 1000

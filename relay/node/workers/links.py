@@ -21,20 +21,20 @@ from relay.cluster.links.frames import LANES
 from relay.cluster.links.handshake import MESSAGES, NONCE_BYTES, REFUSED_NODE, Hello
 from relay.cluster.links.link_log import LinkLog
 from relay.cluster.links.transport import AcceptFactory, LinkOptions, TcpTransport
-from relay.cluster.routing.exchange import MessageExchange
-from relay.cluster.routing.internal_rpc import Answer, InternalRpc
-from relay.cluster.routing.peers import MessageOptions, options_for
 from relay.core.collaborators import HubCollaborators
 from relay.core.lifecycle_events import LifecycleEvent, with_current_trace
 from relay.errors import RelayError
 from relay.interfaces.link_version import LINK_VERSION
+from relay.internode.exchange import MessageExchange
+from relay.internode.internal_rpc import Answer, InternalRpc
+from relay.internode.peers import MessageOptions, options_for
 from relay.node.auth import AuthService
-from relay.node.cluster.exchange import NodeConnector
 from relay.node.cluster.metrics import MessageCollector
-from relay.node.cluster.shared_tables import SharedTableSync
 from relay.node.cluster.status import MeshStatus
 from relay.node.core import CoreService
+from relay.node.exchange import NodeConnector
 from relay.node.service import NodeService, NodeServices
+from relay.node.shared_tables import SharedTableSync
 from relay.node.workers.http_handoff import ADDRESS as HANDOFF_ADDRESS
 from relay.node.workers.http_handoff import HandoffFactory
 from relay.node.workers.shared_tables import WorkerTables

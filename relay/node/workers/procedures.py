@@ -17,9 +17,6 @@ from zope.interface import implementer
 from relay import errors
 from relay.app.replies import FORWARDED_CALLER_ID
 from relay.app.routing import routes_of
-from relay.cluster.coordination.key_group import KeyGroupProcedures
-from relay.cluster.coordination.procedures import ClusterProcedures, KeyValueProcedures
-from relay.cluster.routing.internal_rpc import Answer, InternalRpc
 from relay.config._local_access import LocalAccess
 from relay.config.auth import Permit
 from relay.core.hub import Hub
@@ -30,8 +27,11 @@ from relay.core.rpc.local_access import create_guard
 from relay.core.rpc.system_access import SystemProcedureGuard
 from relay.core.sessions.session import Session
 from relay.interfaces import ILocalProvider, IResponder
-from relay.node.cluster.app_config import AppConfig, check_channel
+from relay.internode.internal_rpc import Answer, InternalRpc
+from relay.keys.key_group import KeyGroupProcedures
+from relay.keys.procedures import ClusterProcedures, KeyValueProcedures
 from relay.node.cluster.backup import BackupProcedures
+from relay.node.config_sources.app_config import AppConfig, check_channel
 from relay.node.workers.forwarded_caller import ForwardedCaller
 from relay.wire import key_groups, kinds
 from relay.wire.message import Message

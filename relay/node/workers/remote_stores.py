@@ -1,6 +1,6 @@
 """Store proxies through which secondary workers use worker 0's stores over RPC.
 
-The proxy for histories is in ``relay.cluster.routing.remote_history``.
+The proxy for histories is in ``relay.internode.remote_history``.
 """
 
 from __future__ import annotations
@@ -9,10 +9,10 @@ from collections.abc import Callable, Sequence
 
 from zope.interface import implementer
 
-from relay.cluster.routing.internal_rpc import InternalRpc
 from relay.errors import RelayError
 from relay.interfaces import ILastValues, IPresence
 from relay.interfaces.records import LastValue
+from relay.internode.internal_rpc import InternalRpc
 
 
 @implementer(IPresence)

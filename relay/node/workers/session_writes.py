@@ -9,11 +9,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from relay.cluster.routing.internal_rpc import Answer, InternalRpc
     from relay.core.hub import Hub
     from relay.core.sessions.session import Session
-    from relay.core.sessions.stored_subscriptions import OnStored
+    from relay.core.sessions.stored.subscriptions import OnStored
     from relay.errors import RelayError
+    from relay.internode.internal_rpc import Answer, InternalRpc
 
 NAMES: Final = "stored subscriptions"
 WAIT: Final = "wait for sessions"

@@ -15,11 +15,11 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from relay.cluster.coordination.shared_tables import Changed, MarkDamaged, ReplicatedTables, apply_change
-from relay.cluster.routing.internal_rpc import Answer, InternalRpc
 from relay.core.channels.memberships import MEMBERS, MembershipStore
 from relay.core.internode.interfaces import ISynchronizedTables
 from relay.errors import RelayError
+from relay.internode.internal_rpc import Answer, InternalRpc
+from relay.keys.shared_tables import Changed, MarkDamaged, ReplicatedTables, apply_change
 
 log = Logger()
 

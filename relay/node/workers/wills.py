@@ -1,6 +1,6 @@
 """Keeps a copy of the secondary workers' wills in worker 0, which publishes them if a worker crashes.
 
-Worker 0 also stores those that must survive a crash of the whole node (``relay.core.sessions.local_wills``).
+Worker 0 also stores those that must survive a crash of the whole node (``relay.core.sessions.wills.local``).
 """
 
 from __future__ import annotations
@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Final
 
-from relay.cluster.routing.internal_rpc import Answer, InternalRpc
-from relay.core.sessions.persistence import CORE_PART, WILLS_ONLY
 from relay.core.sessions.session import Session
-from relay.core.sessions.stored_wills import WillCopy, create_placeholder, encode_wills
+from relay.core.sessions.stored.persistence import CORE_PART, WILLS_ONLY
+from relay.core.sessions.wills.stored import WillCopy, create_placeholder, encode_wills
 from relay.interfaces.records import StoredSession
+from relay.internode.internal_rpc import Answer, InternalRpc
 from relay.node.core import CoreService
 
 COPY_WILLS: Final = "wills"

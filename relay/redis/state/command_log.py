@@ -24,11 +24,11 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from zope.interface import implementer
 
-from relay.cluster.kv.commands import AdvanceTime, Command, encode
-from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.raft.types import Entry
 from relay.errors import Full, RelayError, Unavailable, Unsupported
 from relay.interfaces import IRaftGroup
+from relay.keys.kv.commands import AdvanceTime, Command, encode
+from relay.keys.kv.machine import KeyValueMachine
 from relay.redis.client import RedisClient
 from relay.redis.lua_files import read_lua
 from relay.redis.state.keyspace import PRELUDE, Keyspace

@@ -17,7 +17,7 @@ from typing import Final
 
 from relay.core.journal.entries import BEGINNING, JOURNAL_REALM, journal_channel
 from relay.core.journal.feed import FeedReceiver, JournalEnd, MatchingEntries
-from relay.core.sessions.positions import Position
+from relay.core.sessions.stored.positions import Position
 from relay.errors import Unavailable
 from relay.interfaces.records import Publication
 from relay.redis import scripts

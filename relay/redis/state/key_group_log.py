@@ -11,8 +11,8 @@ from typing import Final
 
 from twisted.internet.interfaces import IReactorTime
 
-from relay.cluster.kv.machine import KeyValueMachine
 from relay.errors import RelayError
+from relay.keys.kv.machine import KeyValueMachine
 from relay.redis.client import RedisClient
 from relay.redis.lua_files import read_lua
 from relay.redis.state.command_log import TAG, RedisCommandLog

@@ -67,7 +67,7 @@ class SqliteSessions:
         self._loaded: Sequence[StoredSession] = ()
         self._last_frame_id = 0
         self.plan_redo: Callable[[Sequence[HistoryAppend]], _RedoWrite | None] = lambda batch: None
-        """Returns what to write together with a batch of publications (see ``relay.core.sessions.redo_log``)."""
+        """Returns what to write together with a batch of publications (see ``relay.core.sessions.stored.redo_log``)."""
 
     def open(self, connection: sqlite3.Connection) -> None:
         """Load the stored sessions, and verify their messages without keeping them. Raises ``sqlite3.Error``.

@@ -18,7 +18,6 @@ from collections.abc import Callable
 import msgspec
 from twisted.logger import LogEvent, LogLevel, formatEvent, globalLogBeginner
 
-from relay.cluster.routing import codec
 from relay.config import Config, Limits, Slow, Timing
 from relay.config.auth import Permit
 from relay.core.fastpath import extension
@@ -26,6 +25,7 @@ from relay.core.hub import Hub
 from relay.core.observers import MessageObserver
 from relay.core.sessions.session import Session
 from relay.errors import RemoteProtocolError
+from relay.internode import codec
 from relay.test.campaigns import fastpath_fuzz_mqtt, fastpath_fuzz_tls
 from relay.test.support.models.fastpath_links import Linked
 from relay.test.support.models.fastpath_twins import ANYTHING, FORMS, Client, Side, Twins

@@ -25,7 +25,6 @@ from relay.cluster.links.link import Deframer
 from relay.cluster.raft.codec import encode_message
 from relay.cluster.raft.types import MSG_APP, Entry
 from relay.cluster.raft.types import Message as RaftMessage
-from relay.cluster.routing import codec as routing
 from relay.compat.due.protocol import link as due_link
 from relay.compat.fabrica.protocol.keys import encrypt
 from relay.compat.fabrica.protocol.packets import Packet, to_protobuf
@@ -40,6 +39,7 @@ from relay.http.site import Route, Site
 from relay.http2.connection import Http2Connection
 from relay.http2.h2_tuning import Http2Options
 from relay.http2.methods import BidiStreamingMethod
+from relay.internode import codec as routing
 from relay.nat.ice import binding, stun
 from relay.protocols import proxy_protocol
 from relay.protocols.listener_context import ListenerContext

@@ -17,12 +17,12 @@ from unittest.mock import patch
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.coordination.lease_clock import LeaseClock
-from relay.cluster.kv.commands import Compare, Get, Limits, Put, Result, Txn
-from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.links.frames import PROPOSE_RESPONSE
 from relay.errors import RelayError
+from relay.keys.kv.commands import Compare, Get, Limits, Put, Result, Txn
+from relay.keys.kv.machine import KeyValueMachine
+from relay.keys.kv_client import KeyValueClient
+from relay.keys.lease_clock import LeaseClock
 from relay.test.support.clusters import group_cluster
 from relay.test.support.fixtures.kv import digest
 from relay.test.support.models.linearizability import Operation, linearizable

@@ -38,7 +38,7 @@ LAYERS = {
     "relay.compat.majula.protocol": 1,
     "relay.compat.teleport.protocol": 1,
     "relay.cluster.raft": 1,
-    "relay.cluster.kv": 1,
+    "relay.keys.kv": 1,
     "relay.nat.ice": 1,
     "relay.interfaces.backup_records": 1,
     "relay.interfaces.records": 1,
@@ -57,32 +57,34 @@ LAYERS = {
     "relay.rooms": 3,
     "relay.http": 3,
     "relay.http2": 3,
-    "relay.protocols": 4,
-    "relay.store": 4,
-    "relay.cluster": 4,
-    "relay.redis": 4,
-    "relay.nat": 4,
-    "relay.bridges": 4,
-    "relay.admin": 4,
-    "relay.plugins": 4,
-    "relay.service": 5,
-    "relay.tap": 5,
-    "relay.node": 5,
-    "relay.compat": 5,
-    "relay.compat.base": 5,
-    "relay.compat.registry": 5,
-    "relay.integration": 6,
-    "relay.config.imports": 5,
-    "relay.config.loader": 5,
-    "relay.client": 5,
-    "relay.backend": 5,
-    "relay.celery": 6,
-    "relay.channels": 6,
-    "relay.testing": 6,
-    "relay._pytest_plugin": 6,
-    "relay.cli": 6,
-    "relay.bench": 6,
-    "relay.__main__": 6,
+    "relay.internode": 4,
+    "relay.keys": 4,
+    "relay.protocols": 5,
+    "relay.store": 5,
+    "relay.cluster": 5,
+    "relay.redis": 5,
+    "relay.nat": 5,
+    "relay.bridges": 5,
+    "relay.admin": 5,
+    "relay.plugins": 5,
+    "relay.service": 6,
+    "relay.tap": 6,
+    "relay.node": 6,
+    "relay.compat": 6,
+    "relay.compat.base": 6,
+    "relay.compat.registry": 6,
+    "relay.integration": 7,
+    "relay.config.imports": 6,
+    "relay.config.loader": 6,
+    "relay.client": 6,
+    "relay.backend": 6,
+    "relay.celery": 7,
+    "relay.channels": 7,
+    "relay.testing": 7,
+    "relay._pytest_plugin": 7,
+    "relay.cli": 7,
+    "relay.bench": 7,
+    "relay.__main__": 7,
 }
 PURE_LAYER = 1
 CLIENT_CORE = "relay.client.protocol.core"
@@ -149,14 +151,14 @@ PACKAGES_WITH_CODE = (
 EXCEPTIONS = {
     "relay.admin.grpc.schema has a recursive closure in collect_structs": "it runs only to build the schema",
     "relay.cli.config_docs has a recursive closure in sections": "it runs only to generate the reference",
-    "relay.core.channels.replicated_last_values has a recursive closure in reconcile": "it polls until the node stops",
+    "relay.core.last_values.replicated has a recursive closure in reconcile": "it polls until the node stops",
     "relay.core.sessions.admission has a recursive closure in drain": "it runs only when the node stops",
     "relay.bridges.brokers.redis imports relay.redis.connection": "a bus reuses the connection, but no store",
     "relay.dialects.registry imports relay.compat.registry": "for the specs; declaration_violations keeps it pure",
     "relay.interfaces.plugin imports relay.client": "connect returns a Client; for type checking only",
     "relay.interfaces imports relay.core.identity": "IAuthenticator returns an Identity; for type checking only",
-    "relay.cluster.coordination.kv_client assigns machine.on_change": "the state machine is built before its group",
-    "relay.cluster.coordination.lease_clock assigns machine.on_leadership": "the machine is built before its group",
+    "relay.keys.kv_client assigns machine.on_change": "the state machine is built before its group",
+    "relay.keys.lease_clock assigns machine.on_leadership": "the machine is built before its group",
     "relay.compat.majula.signaled_links assigns factory.protocol": "Autobahn's factory has no parameter for it",
     "relay.core.sessions.admission assigns router.subscribe_with_token": "admission verifies tokens, and is built last",
     "relay.core.auth.chain reads config.redis": "redis.users is a source of credentials in any deployment",
@@ -190,11 +192,11 @@ def layer(name):
 
 
 def sibling_group(name):
-    """Return the dialect or the package of layer 4 that a module belongs to, or None."""
+    """Return the dialect or the package of layer 4 or 5 that a module belongs to, or None."""
     parts = name.split(".")
     if within(name, "relay.dialects"):
         return ".".join(parts[:3]) if len(parts) > 3 else None
-    return unit(name) if layer(name) == 4 else None
+    return unit(name) if layer(name) in (4, 5) else None
 
 
 def may_import(importer, imported):
@@ -473,7 +475,7 @@ class RuleTests(SynchronousTestCase):
         self.assertEqual(self.check(declaration_violations, name, "def f(): from relay.compat.due import gate"), [])
 
     def test_longest_prefix_decides_the_layer(self):
-        self.assertEqual((layer("relay.cluster.raft.node"), layer("relay.cluster.links")), (1, 4))
+        self.assertEqual((layer("relay.cluster.raft.node"), layer("relay.cluster.links")), (1, 5))
 
     def test_new_package_needs_a_layer(self):
         self.assertEqual(self.check(layer_violations, "relay.new", ""), ["relay.new has no layer"])

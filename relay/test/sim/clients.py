@@ -23,9 +23,9 @@ from typing import TYPE_CHECKING, Any, Final
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
-from relay.cluster.coordination.kv_client import KeyValueClient, raise_for_error
-from relay.cluster.kv.commands import Compare, Get, Grant, KeepAlive, OpenSession, Pair, Put, Result, Txn
 from relay.errors import NotFound, RelayError, Unavailable
+from relay.keys.kv.commands import Compare, Get, Grant, KeepAlive, OpenSession, Pair, Put, Result, Txn
+from relay.keys.kv_client import KeyValueClient, raise_for_error
 from relay.test.sim.faults import DRIFT
 from relay.test.support.models.linearizability import Operation, linearizable
 

@@ -19,10 +19,10 @@ from twisted.python.failure import Failure
 
 from relay.cluster.clock import ClusterClock
 from relay.cluster.identity import NodeIdentity
-from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.multiraft.interfaces import RaftStores
-from relay.cluster.routing.peers import MessageOptions
 from relay.cluster.service import ClusterService, ClusterStorage
+from relay.internode.peers import MessageOptions
+from relay.keys.kv.machine import KeyValueMachine
 from relay.store.snapshots import SnapshotStore
 from relay.store.wal.log import WriteAheadLog
 from relay.store.wal.writer import GroupWrite

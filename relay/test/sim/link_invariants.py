@@ -16,13 +16,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
-from relay.cluster.routing.directory import NameIndex
-from relay.cluster.routing.interest import CHANNEL, HERE, USER, WATCHED, Key
+from relay.internode.directory import NameIndex
+from relay.internode.interest import CHANNEL, HERE, USER, WATCHED, Key
 from relay.wire.names import GROUP_PREFIX, is_pattern
 
 if TYPE_CHECKING:
-    from relay.cluster.routing.exchange import MessageExchange
-    from relay.cluster.routing.peers import PeerNode
+    from relay.internode.exchange import MessageExchange
+    from relay.internode.peers import PeerNode
     from relay.test.sim.slow_links import SlowCluster
 
 REALM: Final = "default"

@@ -14,17 +14,17 @@ from typing import TYPE_CHECKING, Any
 
 from zope.interface import implementer
 
-from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.coordination.lease_clock import LeaseClock
 from relay.cluster.identity import NodeIdentity
-from relay.cluster.kv.commands import Limits
-from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.multiraft.group import RaftGroup
 from relay.cluster.multiraft.interfaces import RaftStores
 from relay.cluster.multiraft.manager import MultiRaft
 from relay.cluster.multiraft.startup import mark_log, prepare_log
 from relay.errors import ConfigError
 from relay.interfaces import IStateMachine
+from relay.keys.kv.commands import Limits
+from relay.keys.kv.machine import KeyValueMachine
+from relay.keys.kv_client import KeyValueClient
+from relay.keys.lease_clock import LeaseClock
 from relay.store.snapshots import SnapshotStore
 from relay.store.wal.format import LogDamaged
 from relay.store.wal.log import LogStopped, WriteAheadLog

@@ -31,16 +31,16 @@ import msgspec
 from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.task import LoopingCall
 
-from relay.cluster.coordination.shared_tables import ReplicatedTables
 from relay.cluster.slots.last_values import SlotLastValues
 from relay.config import ChannelRule, Config, Timing
 from relay.config.history import ChannelHistory
 from relay.core.auth.revocation_entries import Revocation
 from relay.core.auth.revocation_sync import RevocationSync
 from relay.core.auth.revocations import Revocations
-from relay.core.channels.replicated_last_values import ReplicatedLastValues
+from relay.core.last_values.replicated import ReplicatedLastValues
 from relay.errors import Unavailable
-from relay.node.cluster.shared_tables import SharedTableSync
+from relay.keys.shared_tables import ReplicatedTables
+from relay.node.shared_tables import SharedTableSync
 from relay.test.sim.seeds import main
 from relay.test.sim.travellers import ReconnectingClient
 from relay.test.support.clusters.slot_cluster import COMMAND_BYTES_MAX

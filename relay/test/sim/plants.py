@@ -147,7 +147,7 @@ def _collect_plants() -> dict[str, Plant]:
     for layer, package, definitions in (
         ("core", "relay.cluster.raft", plants_core.PLANTS),
         ("groups", "relay.cluster", plants_groups.PLANTS),
-        ("kv", "relay.cluster", plants_kv.PLANTS),
+        ("kv", "relay.keys", plants_kv.PLANTS),
         ("store", "relay.store", plants_store.PLANTS),
         ("links", "relay", plants_links.PLANTS),
         ("directory", "relay", plants_directory.PLANTS),

@@ -29,25 +29,25 @@ PLANTS = (
     ),
     (
         "unknown-is-forgotten",
-        "coordination.kv_client",
+        "kv_client",
         'is_outcome_unknown or error.outcome == "unknown"',
         'error.outcome == "unknown"',
     ),
     (
         "unknown-ends-as-not-done",
-        "coordination.kv_client",
+        "kv_client",
         'if is_outcome_unknown and error.outcome != "unknown":',
         "if False:",
     ),
     (
         "ended-session-repeats",
-        "coordination.kv_client",
+        "kv_client",
         "            if repeated:\n",
         "            if False:\n",
     ),
     (
         "read-without-barrier",
-        "coordination.kv_client",
+        "kv_client",
         "        self.group.read_index(done)\n",
         "        done(None, None)\n",
     ),
@@ -97,19 +97,19 @@ PLANTS = (
     (
         # The clocks of two nodes have different origins.
         "time-of-a-new-leader-is-its-own",
-        "coordination.lease_clock",
+        "lease_clock",
         "        self._counted_ms = self._machine.state.leases.time_ms\n",
         "        self._counted_ms = self._clock.seconds() * 1000\n",
     ),
     (
         "time-of-another-leader-is-ignored",
-        "coordination.lease_clock",
+        "lease_clock",
         "        if not self._is_caught_up:\n            self._restart_count()\n",
         "        pass\n",
     ),
     (
         "time-of-a-former-leadership-goes-on",
-        "coordination.lease_clock",
+        "lease_clock",
         "        self._term = term\n        self._is_caught_up = False\n",
         "        self._term = term\n",
     ),
@@ -126,13 +126,13 @@ PLANTS = (
     ),
     (
         "barrier-is-left-out-while-writes-are-under-way",
-        "coordination.kv_client",
+        "kv_client",
         "        self.group.read_index(done)\n",
         "        done(None, None) if any(self._writes_in_flight.values()) else self.group.read_index(done)\n",
     ),
     (
         "barrier-is-left-out-on-the-leader",
-        "coordination.kv_client",
+        "kv_client",
         "        self.group.read_index(done)\n",
         "        done(None, None) if self.group.leading else self.group.read_index(done)\n",
     ),

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
-from relay.cluster.routing.peers import HEARTBEAT_FRAME
 from relay.config import Config
+from relay.internode.peers import HEARTBEAT_FRAME
 from relay.test.sim.clock import QuickClock
 from relay.test.sim.link_invariants import LinkInvariants
 from relay.test.sim.move_invariants import MoveInvariants

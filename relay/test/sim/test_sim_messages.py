@@ -6,7 +6,7 @@ from unittest import mock
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.routing.peers import PeerNodes
+from relay.internode.peers import PeerNodes
 from relay.test.sim.messages import World
 
 SEEDS = range(1, 7)

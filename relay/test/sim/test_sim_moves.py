@@ -6,7 +6,7 @@ from unittest import mock
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.routing.startup_sync import StartupSync
+from relay.internode.startup_sync import StartupSync
 from relay.test.sim.moves import World
 
 SEEDS = range(1, 5)

@@ -8,13 +8,13 @@ from typing import Any
 from twisted.internet.task import Clock
 from zope.interface import implementer
 
-from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.coordination.lease_clock import LeaseClock
-from relay.cluster.kv.commands import Limits
-from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.raft.types import Entry
 from relay.errors import RelayError, Unavailable
 from relay.interfaces import IRaftGroup
+from relay.keys.kv.commands import Limits
+from relay.keys.kv.machine import KeyValueMachine
+from relay.keys.kv_client import KeyValueClient
+from relay.keys.lease_clock import LeaseClock
 
 DELAY_S = 0.002
 

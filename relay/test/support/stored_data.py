@@ -19,9 +19,9 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.client import aio
 from relay.client.api import Client
 from relay.client.files.receiving import Receiver
-from relay.cluster.kv.internal_keys import is_internal
 from relay.config.proxy import Table
 from relay.errors import Conflict, Unauthenticated
+from relay.keys.kv.internal_keys import is_internal
 from relay.test.support.fixtures.mqtt import ack, publish, subscribe
 from relay.test.support.fixtures.mqtt_socket import PUBACK, PUBCOMP, PUBREC, PUBREL, SUBACK
 from relay.test.support.polling import wait_until

@@ -27,9 +27,9 @@ from relay.wire.bodies import check_nesting
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
-    from relay.cluster.coordination.candidacy import Candidacy
-    from relay.cluster.coordination.raft_elections import RaftElections
     from relay.config.majula import Majula
+    from relay.keys.candidacy import Candidacy
+    from relay.keys.raft_elections import RaftElections
 
 KEY_VALUE_PERMISSIONS: Final = Permissions(Permit(call=("$raft.put", "$raft.get", "$raft.delete")))
 STATES: Final = {"standby": 1, "on-duty": 2}

@@ -36,11 +36,11 @@ from relay.wire.bodies import check_nesting
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
-    from relay.cluster.coordination.raft_elections import RaftElections
     from relay.compat.majula.service import MajulaService
     from relay.compat.majula.signaled_links import SignaledLinks
     from relay.core.hub import Hub
     from relay.core.router import Router
+    from relay.keys.raft_elections import RaftElections
 
 log = Logger()
 

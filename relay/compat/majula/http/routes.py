@@ -20,10 +20,10 @@ from relay.protocols.http.server import HttpServer
 from relay.protocols.listener_context import ListenerContext
 
 if TYPE_CHECKING:
-    from relay.cluster.coordination.raft_elections import RaftElections
     from relay.compat.majula.service import MajulaService
     from relay.http.connection import HttpConnection, RequestProcessor
     from relay.http.head import ParsedHead
+    from relay.keys.raft_elections import RaftElections
 
 
 class MajulaWeb:

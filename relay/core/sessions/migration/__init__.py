@@ -47,7 +47,7 @@ When a node pauses or returns:
     - If the new node is lost before the departure, the old one keeps the session, with the messages that it had set
       aside, unless they overflow its resume buffer.
     - If either node is lost between departure and arrival, the session is lost, unless it is replicated
-      (``relay.core.sessions.replication``).
+      (``relay.core.sessions.stored.replication``).
     - If the old node is slow, the client is asked to try again, and in the end gets a new session.
     - A returning node may act on outdated hellos and requests. ``lookup`` explains how they are recognized.
 """

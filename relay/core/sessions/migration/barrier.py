@@ -15,7 +15,7 @@ earlier messages, sent from A, would be buffered by the subscriber's new node. I
 buffered by the subscriber's old node. The old node's buffer is delivered first, so the order would be reversed.
 
 For a similar reason, a node that is starting waits for the other nodes' incoming migrations to finish (``startup`` in
-``relay.cluster.routing``). The old nodes of those migrations may not have waited for the starting node's marker.
+``relay.internode``). The old nodes of those migrations may not have waited for the starting node's marker.
 """
 
 from __future__ import annotations

@@ -22,9 +22,9 @@ that a delayed announcement cannot replace a newer one.
 Announcements start only when all nodes have the feature ``fences``. Their fence is lifted after 60 seconds, or by the
 next announcement.
 
-A session that is adopted from a lost node (see ``relay.core.sessions.replication``) gets the first kind of fence too,
-because that node may have delivered the backlog of any link to the client. No markers are sent in an adoption, so the
-fence applies to every node until it has replied. It discards only unreliable messages. The others may have been
+A session that is adopted from a lost node (see ``relay.core.sessions.stored.replication``) gets the first kind of fence
+too, because that node may have delivered the backlog of any link to the client. No markers are sent in an adoption, so
+the fence applies to every node until it has replied. It discards only unreliable messages. The others may have been
 acknowledged, so they must not be lost. The journal or a durable history recognizes their repetitions, but one that only
 subscriptions with QoS 0 receive is in neither, and can arrive twice.
 """

@@ -26,7 +26,6 @@ from relay.core.journal.cursor import covered_by_journal
 from relay.core.queues.migration import import_consumers
 from relay.core.realm import procedure_key
 from relay.core.rpc.pending_calls import RoutedCall, error_of
-from relay.core.sessions.grant_records import GrantRecord
 from relay.core.sessions.manager import get_or_create_realm
 from relay.core.sessions.migration import messages, positions, presence
 from relay.core.sessions.migration.locations import AFTER_ARRIVAL_S
@@ -39,8 +38,9 @@ from relay.core.sessions.migration.tables import (
     show_in_presence,
     start_resume_window,
 )
-from relay.core.sessions.positions import covered_by
 from relay.core.sessions.session import Session, buffered_bytes
+from relay.core.sessions.stored.grant_records import GrantRecord
+from relay.core.sessions.stored.positions import covered_by
 from relay.dialects.registry import SPECS_BY_NAME
 from relay.util.node_ids import NodeMask
 from relay.wire import kinds

@@ -13,9 +13,9 @@ from typing import Any, Final
 import msgspec
 
 from relay.core.queues.migration import ConsumerRecord
-from relay.core.sessions.grant_records import GrantRecord
-from relay.core.sessions.identity_record import IdentityRecord
 from relay.core.sessions.stale_messages import PLACEHOLDER, with_remaining_ttl
+from relay.core.sessions.stored.grant_records import GrantRecord
+from relay.core.sessions.stored.identity_record import IdentityRecord
 from relay.errors import Unavailable
 from relay.wire import kinds
 from relay.wire._masked_repr import masked_repr

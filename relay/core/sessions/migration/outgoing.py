@@ -18,13 +18,13 @@ from typing import TYPE_CHECKING, Final
 from relay import errors
 from relay.core.hub import error_message
 from relay.core.queues.migration import export_consumers
-from relay.core.sessions.grant_records import dump_reasons, dump_tokens
-from relay.core.sessions.identity_record import IdentityRecord
 from relay.core.sessions.migration import messages, positions, presence
 from relay.core.sessions.migration.markers import Markers
 from relay.core.sessions.migration.pending_calls import LINGER_S
 from relay.core.sessions.migration.tables import moving_interests, remove_departing, start_resume_window
 from relay.core.sessions.session import Session, buffered_bytes
+from relay.core.sessions.stored.grant_records import dump_reasons, dump_tokens
+from relay.core.sessions.stored.identity_record import IdentityRecord
 from relay.dialects.base import PersistentSessionState
 from relay.util.node_ids import NodeMask
 from relay.wire import kinds

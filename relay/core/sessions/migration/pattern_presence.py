@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from relay.core.channel_access import is_excluded
-from relay.core.channels.presence_matches import LISTED_BYTES_MAX, MatchingChannels, list_matches
+from relay.core.presence.matches import LISTED_BYTES_MAX, MatchingChannels, list_matches
 from relay.util.token_bucket import TokenBucket
 from relay.wire import internode, kinds
 from relay.wire.handshake import Member, Members, read, write

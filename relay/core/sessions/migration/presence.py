@@ -31,7 +31,7 @@ from relay.wire.handshake import Member, Members, read, write
 from relay.wire.senders import sender_of
 
 if TYPE_CHECKING:
-    from relay.core.channels.presence import RemoteMembers
+    from relay.core.presence.members import RemoteMembers
     from relay.core.sessions.migration.manager import MigrationManager
     from relay.core.sessions.session import Session
     from relay.wire.message import Message

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from relay.core.channels.presence import member_of
+from relay.core.presence.members import member_of
 from relay.core.sessions.migration.presence import hold_if_lists_are_late
 from relay.core.sessions.resume_window import ResumeWindow
 from relay.wire import kinds

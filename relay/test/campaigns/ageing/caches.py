@@ -15,10 +15,10 @@ KEY_LOG_BYTES_MAX = 64 << 10
 """SQLite caches the pages of a single node's key log, which grows until it is replaced by a snapshot."""
 BOUNDS = (
     "relay.bridges.lifecycle.tracker.CLOSED_IDS_MAX",
-    "relay.cluster.kv.watch_history._TRIM",
-    "relay.cluster.routing.codec.CACHED_ORIGINS_MAX",
-    "relay.cluster.routing.interest.CHANGES_MIN",
-    "relay.cluster.routing.lookups.occupancy.RECENT_CHANGES_MAX",
+    "relay.keys.kv.watch_history._TRIM",
+    "relay.internode.codec.CACHED_ORIGINS_MAX",
+    "relay.internode.interest.CHANGES_MIN",
+    "relay.internode.lookups.occupancy.RECENT_CHANGES_MAX",
     "relay.core.channels.pattern_gaps.RECENT_MAX",
     "relay.core.channels.histories.POLICY_CACHE_MAX",
     "relay.core.channels.recent_channels.GENERATION_MAX",

@@ -19,10 +19,10 @@ from relay.cluster.membership import peer_finder
 from relay.cluster.membership.discovery import DnsDiscovery, MulticastDiscovery, encode_announcement, parse_announcement
 from relay.cluster.membership.peer_finder import AbsenceTracker
 from relay.cluster.mesh import Mesh, link_options
-from relay.cluster.routing.multihop.codec import HUB
-from relay.cluster.routing.multihop.router import MultiHopRouter
 from relay.config.addresses import format_host_port, host_and_port, multicast_group
 from relay.interfaces import IRegistry
+from relay.internode.multihop.codec import HUB
+from relay.internode.multihop.router import MultiHopRouter
 from relay.test.support.fixtures.reactor import ReactorTestCase
 from relay.test.support.polling import until_twisted
 

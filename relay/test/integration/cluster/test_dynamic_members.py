@@ -21,11 +21,11 @@ from relay.cluster.links.handshake import NONCE_BYTES, Handshake, Hello, LinkRef
 from relay.cluster.membership.dynamic_members import TOKEN_EXPIRED, DynamicMembers, LearnerAdmission
 from relay.cluster.membership.join_tokens import JoinTokenClaims, make_token, read_token, token_claims_of
 from relay.cluster.membership.peer_finder import AbsenceTracker, DialBackTransport
-from relay.cluster.routing.multihop.codec import HUB, LEAF, PathAdvertisement
 from relay.config import Config
 from relay.config.cluster import MEMBERS, Cluster, ClusterMembers, ClusterPeer
 from relay.errors import Conflict, NotFound, RelayError, Unavailable
 from relay.interfaces.link_version import LINK_VERSION
+from relay.internode.multihop.codec import HUB, LEAF, PathAdvertisement
 from relay.node.checks.cluster import check_cluster
 from relay.test.support.clusters.group_cluster import GroupCluster
 from relay.test.support.polling import until, when_available

@@ -14,13 +14,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.coordination.procedures import KeyValueProcedures
-from relay.cluster.coordination.raft_elections import RaftElections
 from relay.compat.majula.http.operations import METHODS
 from relay.config import Limits, WebSocket
 from relay.config.api import Api
 from relay.config.auth import Anonymous, Auth, Permit
 from relay.core.rpc.system_access import SystemProcedureGuard
+from relay.keys.procedures import KeyValueProcedures
+from relay.keys.raft_elections import RaftElections
 from relay.test.support.fakes_raft import FakeCluster
 from relay.test.support.fixtures.listener import request_head
 from relay.test.support.fixtures.majula_web import KEYS, WebCase

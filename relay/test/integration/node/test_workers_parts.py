@@ -18,16 +18,16 @@ from twisted.logger import capturedLogs
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.routing import history_fanout, internal_rpc
-from relay.cluster.routing.history_fanout import HistoryFanout
-from relay.cluster.routing.internal_rpc import InternalRpc
-from relay.cluster.routing.remote_history import StoredPublication
 from relay.config import Config, Listener, Proxies
 from relay.config.auth import Auth, Jwt
 from relay.dialects.mqtt import codec
 from relay.dialects.mqtt.peek import needs_persistent_session
 from relay.errors import Full, NotFound, RelayError, Unavailable
 from relay.interfaces.records import HistoryAppend, Retention
+from relay.internode import history_fanout, internal_rpc
+from relay.internode.history_fanout import HistoryFanout
+from relay.internode.internal_rpc import InternalRpc
+from relay.internode.remote_history import StoredPublication
 from relay.node.workers import control_channel, supervisor
 from relay.node.workers.control_channel import ControlMessage
 from relay.node.workers.deployment import PrimaryWorker

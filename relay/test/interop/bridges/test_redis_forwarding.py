@@ -5,8 +5,8 @@ from functools import partial
 
 from twisted.internet import reactor
 
-from relay.cluster.routing.interest import CHANNEL, HERE, WATCHED
 from relay.core.internode.lookups import LinkedPeer, Listings
+from relay.internode.interest import CHANNEL, HERE, WATCHED
 from relay.redis.state.name_table import FORWARDING_BIT_MAX, RedisNameTable
 from relay.redis.transport import RedisTransport
 from relay.test.support.fixtures.redis import RedisTestCase

@@ -6,13 +6,13 @@ from functools import partial
 from msgspec import structs
 from twisted.internet.defer import Deferred
 
-from relay.cluster.routing.interest import PROCESS_KEY, UNLISTED
-from relay.cluster.routing.lookups.exchange import LookupExchange
-from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.config import ChannelHistory, ChannelRule
 from relay.core.internode.lookups import process_id_of
 from relay.core.lifecycle_subjects import Subject, SubjectFinder
 from relay.errors import Unavailable
+from relay.internode.interest import PROCESS_KEY, UNLISTED
+from relay.internode.lookups.exchange import LookupExchange
+from relay.internode.peer_rpc import PeerRpc
 from relay.node.redis.history_interest import HistoryInterest
 from relay.redis.history_feed import HistoryFeed
 from relay.redis.history_subscriber import RedisHistorySubscriber

@@ -7,17 +7,17 @@ from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.task import Clock, deferLater
 from txredisapi import ResponseError
 
-from relay.cluster.coordination import majority_check
-from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.coordination.lease_clock import LeaseClock
-from relay.cluster.kv.commands import AdvanceTime, Campaign, Compare, Grant, Limits, Put, Txn
-from relay.cluster.kv.elections import leader_of
-from relay.cluster.kv.machine import KeyValueMachine
 from relay.config import LastValues
 from relay.config.store import Store
-from relay.core.channels.last_value_pages import RestrictedLastValue
+from relay.core.last_values.pages import RestrictedLastValue
 from relay.errors import Full, Gone, Unavailable, Unsupported
 from relay.interfaces.records import ACKED, LastValue, QueuePut, QueueSettlement, SessionChange, StoredSession
+from relay.keys import majority_check
+from relay.keys.kv.commands import AdvanceTime, Campaign, Compare, Grant, Limits, Put, Txn
+from relay.keys.kv.elections import leader_of
+from relay.keys.kv.machine import KeyValueMachine
+from relay.keys.kv_client import KeyValueClient
+from relay.keys.lease_clock import LeaseClock
 from relay.redis.state import command_log, last_values
 from relay.redis.state.outboxes import RedisOutboxes
 from relay.redis.state.queues import RedisQueues

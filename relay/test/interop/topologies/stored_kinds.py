@@ -18,15 +18,15 @@ from unittest.mock import Mock
 import jwt
 
 import relay
-from relay.cluster.kv import internal_keys
-from relay.cluster.kv.machine import KeyValueMachine
 from relay.config.node import DATA_ENTRIES
 from relay.dialects.wamp.codes import PUBLISH, PUBLISHED
 from relay.errors import Gone
 from relay.interfaces.backup_records import Record
-from relay.node.cluster.shared_tables import SharedTableSync
+from relay.keys.kv import internal_keys
+from relay.keys.kv.machine import KeyValueMachine
 from relay.node.local_keys.command_log import restore_machine
 from relay.node.local_keys.moving import key_files
+from relay.node.shared_tables import SharedTableSync
 from relay.store import internal_names
 from relay.store.key_log import KeyLogFile
 from relay.test.support.fixtures import mqtt

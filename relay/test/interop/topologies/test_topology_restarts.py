@@ -7,8 +7,8 @@ from functools import partial
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.client.aio import connect
-from relay.cluster.kv.machine import KeyValueMachine
 from relay.errors import Denied, Unsupported
+from relay.keys.kv.machine import KeyValueMachine
 from relay.node.local_keys.command_log import SNAPSHOT_LOG_BYTES, restore_machine
 from relay.store.key_log import KeyLogFile
 from relay.test.support.polling import wait_until

@@ -6,12 +6,12 @@ from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
 from relay import errors
-from relay.cluster.routing.queue_transport import QueueTransport
 from relay.config.queues import QueueRule
 from relay.core.queues.cluster.failover import QueueFailover
 from relay.core.queues.cluster.leader import QueueLeader
 from relay.core.queues.cluster.proxy import QueueProxy
 from relay.interfaces import IQueueRouting
+from relay.internode.queue_transport import QueueTransport
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.queue import QueueCore
 

@@ -9,12 +9,12 @@ from typing import Any
 from twisted.internet.task import Clock
 from zope.interface import implementer
 
-from relay.cluster.routing.codec import iter_records
-from relay.cluster.routing.exchange import MessageExchange
-from relay.cluster.routing.peers import MessageOptions
 from relay.config import Config
 from relay.core.internode.inbound import LocalNode
 from relay.interfaces import INodeTransport
+from relay.internode.codec import iter_records
+from relay.internode.exchange import MessageExchange
+from relay.internode.peers import MessageOptions
 from relay.test.support.fixtures.core import Core, FakeClient
 from relay.wire import kinds
 

@@ -5,10 +5,10 @@ from twisted.internet.defer import Deferred
 from relay.admin.dispatcher import Caller
 from relay.admin.monitoring.message_trace import MessageTracer, TraceSubscriber
 from relay.admin.schema.traces import Follow
-from relay.cluster.routing.codec import message_record
 from relay.config.api import Api
 from relay.core.internode.peers import Hosts
 from relay.core.observers import ObservedRemoteNodes
+from relay.internode.codec import message_record
 from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
 from relay.wire.internode import ALL, CHOSEN, MEMBERS, SESSION, USER, DeliveryTally, PresenceQuery, Target

@@ -3,9 +3,9 @@
 import attrs
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.config import Config, Timing
 from relay.errors import Conflict
+from relay.internode.peer_rpc import PeerRpc
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.clusters.migration import MigratingClient
 from relay.wire import kinds

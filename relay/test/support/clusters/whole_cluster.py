@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from relay.cluster.coordination.shared_tables import ReplicatedTables
-from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.cluster.slots.memory_leader import MemoryLeader
 from relay.cluster.slots.memory_node import MemoryNode, SlotLeaders
 from relay.cluster.slots.orphaned_sessions import OrphanAdopter
 from relay.cluster.slots.sessions import SlotSessions
 from relay.config import Config
 from relay.core.journal.filters import TABLE as JOURNAL_FILTERS
-from relay.core.sessions.replication import ReplicatedSessions
+from relay.core.sessions.stored.replication import ReplicatedSessions
+from relay.internode.peer_rpc import PeerRpc
+from relay.keys.shared_tables import ReplicatedTables
 from relay.node.cluster.slot_stores import CATCH_UP_S
 from relay.store.factory import StoreFactory
 from relay.test.support.clusters.message_cluster import MessageCluster

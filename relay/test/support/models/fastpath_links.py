@@ -6,8 +6,8 @@ from collections.abc import Callable
 from functools import partial
 from unittest import mock
 
-from relay.cluster.routing import codec
 from relay.core.fastpath import route_cache
+from relay.internode import codec
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.models.fastpath_twins import Side
 

@@ -20,11 +20,11 @@ BOUNDED_CACHES = {
     "ResumeBuffer.kept": "relay.client.options.ClientOptions.unacked_bytes_max",
     "Rule._verdicts": "relay.core.permissions.VERDICTS_MAX",
     "Session.unacked": "relay.config.Timing.resume_bytes_max",
-    "Sessions._sessions": "relay.cluster.kv.commands.Limits.sessions_max",
+    "Sessions._sessions": "relay.keys.kv.commands.Limits.sessions_max",
     "TimeSeries.minutes": "relay.admin.monitoring.timeseries.MINUTES",
     "TimeSeries.seconds": "relay.admin.monitoring.timeseries.SECONDS",
     "TimerWheel._buckets": "relay.util.timer_wheel.SPARE_BUCKETS",
-    "WatchHistory._events": "relay.cluster.kv.commands.Limits.history_events_max",
+    "WatchHistory._events": "relay.keys.kv.commands.Limits.history_events_max",
     "relay.dialects.mqtt.inbound.CHANNELS_BY_TOPIC": "relay.dialects.mqtt.inbound.TOPICS_KNOWN_MAX",
     "relay.dialects.mqtt.topics.filter_of": "relay.wire.names.CONVERSIONS_MAX",
 }

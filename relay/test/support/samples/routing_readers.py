@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from relay.cluster.routing.codec import (
+from relay.internode.codec import (
     OriginCache,
     read_counts,
     read_interest,

@@ -21,7 +21,7 @@ TARGETS = (
     "core/permissions.py",
     "core/queues/_job_*.py",
     "core/rpc/*_access.py",
-    "core/sessions/grant_records.py",
+    "core/sessions/stored/grant_records.py",
     "core/sessions/in_process.py",
     "core/sessions/rights.py",
     "core/sessions/role_change.py",

@@ -8,7 +8,7 @@ from relay.admin.handlers import _retained
 from relay.admin.handlers._retained import RetainedOperations
 from relay.config.api import Api as ApiConfig
 from relay.core.authorization import RESPONSE_CHANNEL_PREFIX
-from relay.core.channels.last_value_pages import LastValuePage
+from relay.core.last_values.pages import LastValuePage
 from relay.test.support.fixtures.api import ApiCase, key
 from relay.wire import kinds
 from relay.wire.message import Message

@@ -10,12 +10,12 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.auth import ApiKeyAuthenticator
 from relay.admin.schema.sessions import END_SESSIONS
-from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.compat.centrifuge.api import CentrifugoApi, CentrifugoMethods
 from relay.config import Api
 from relay.config.auth import Permit
-from relay.core.sessions.grant_records import dump_reasons, restore_grant
+from relay.core.sessions.stored.grant_records import dump_reasons, restore_grant
 from relay.errors import BadBody
+from relay.internode.peer_rpc import PeerRpc
 from relay.test.support.clusters.admin_requests import OPERATOR, ClusterDispatchers
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.api import LOCAL_CLIENT

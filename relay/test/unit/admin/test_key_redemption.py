@@ -7,8 +7,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.admin.auth import WRONG_KEY_DELAY_S, ApiKeyAuthenticator, hash_of
 from relay.admin.dispatcher import Caller
 from relay.admin.rest.api import RestApi
-from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.errors import BadBody
+from relay.internode.peer_rpc import PeerRpc
 from relay.test.support.clusters.admin_requests import ClusterDispatchers
 from relay.test.support.clusters.message_cluster import MemoryTransport, MessageCluster
 from relay.test.support.fixtures.api import REMOTE_CLIENT, ApiCase

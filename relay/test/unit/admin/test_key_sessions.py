@@ -12,7 +12,7 @@ from relay.app import Application
 from relay.config import Config, Handlers
 from relay.config.api import Api, ApiKey
 from relay.core.rpc.system_access import SystemProcedureGuard
-from relay.core.sessions.identity_record import IdentityRecord
+from relay.core.sessions.stored.identity_record import IdentityRecord
 from relay.test.support.fakes_app import FakeNode
 from relay.test.support.fixtures.budgets import with_budget
 from relay.test.support.fixtures.core import Core

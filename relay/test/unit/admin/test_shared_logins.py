@@ -8,8 +8,8 @@ from relay.admin.dispatcher import Caller
 from relay.admin.key_redemption import KeyHolder
 from relay.admin.rest.api import RestApi
 from relay.admin.shared_logins import ADD, LIST, PAGE_SIZE
-from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.config.api import Api, ApiKey
+from relay.internode.peer_rpc import PeerRpc
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.api import REMOTE_CLIENT, ApiCase
 from relay.test.support.fixtures.credentials import CONFIG, Credentials, token

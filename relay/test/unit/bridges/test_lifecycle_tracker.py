@@ -12,12 +12,12 @@ from relay.bridges.brokers.to_broker import RecordExporter
 from relay.bridges.lifecycle import table
 from relay.bridges.lifecycle.tracker import LifecycleTracker
 from relay.bridges.webhooks import WebhookDispatcher
-from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.config.bridges import Bridge, Sink
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.core.lifecycle_subjects import SubjectFinder
-from relay.core.sessions.local_sessions import LocalSessions
+from relay.core.sessions.stored.local_sessions import LocalSessions
 from relay.errors import Unavailable
+from relay.internode.peer_rpc import PeerRpc
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fakes_app import FakeAgent
 from relay.test.support.fixtures.mqtt import MqttNode

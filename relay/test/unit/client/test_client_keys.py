@@ -6,11 +6,11 @@ import msgspec
 
 from relay.client import Client, Delete, Get, Key, Put
 from relay.client.coordination.watch import CALL_S, SILENT_S_MAX
-from relay.cluster.coordination import procedures
-from relay.cluster.kv import commands
-from relay.cluster.kv.commands import Limits
 from relay.config.auth import Permit
 from relay.errors import BadBody, ConfigError, Conflict, Denied, Gone, NotFound, Unavailable
+from relay.keys import procedures
+from relay.keys.kv import commands
+from relay.keys.kv.commands import Limits
 from relay.test.support.fakes_raft import FakeCluster
 from relay.test.support.fixtures.coordination import CoordinationCase, OnAsyncio
 

@@ -6,11 +6,11 @@ import msgspec
 from twisted.internet.task import LoopingCall
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.kv.commands import Txn
 from relay.cluster.raft.types import MSG_APP, Entry, Message
-from relay.cluster.routing.remote_history import HistoryServer, PageRow, decode_page
 from relay.errors import Unavailable
 from relay.interfaces.records import HistoryQuery
+from relay.internode.remote_history import HistoryServer, PageRow, decode_page
+from relay.keys.kv.commands import Txn
 from relay.node.cluster.health import REFERENCE_GROUP, ClusterHealth
 from relay.test.support.clusters.slot_cluster import SlotCluster
 

@@ -10,13 +10,13 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
-from relay.cluster.coordination import heartbeat_elections
-from relay.cluster.coordination.candidacy import BUSY, ELECTED, OUT, STANDBY
-from relay.cluster.coordination.heartbeat_elections import HeartbeatElections
-from relay.cluster.coordination.raft_elections import POLL_INTERVAL_S, RaftElections
-from relay.cluster.kv.commands import CloseSession
 from relay.errors import BadName, Conflict, LimitExceeded, RelayError, RemoteProtocolError
 from relay.interfaces import ICandidacy, IElections, IRaftGroup
+from relay.keys import heartbeat_elections
+from relay.keys.candidacy import BUSY, ELECTED, OUT, STANDBY
+from relay.keys.heartbeat_elections import HeartbeatElections
+from relay.keys.kv.commands import CloseSession
+from relay.keys.raft_elections import POLL_INTERVAL_S, RaftElections
 from relay.test.support.fakes_raft import FakeCluster
 from relay.test.support.fixtures.kv import HANDOVER_S_MAX
 

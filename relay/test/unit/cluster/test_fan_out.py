@@ -2,16 +2,16 @@
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.routing.codec import join_records, message_record
-from relay.cluster.routing.peers import HEARTBEAT_FRAME
 from relay.config import ChannelHistory, ChannelRule, Config, Slow
 from relay.core import fan_out
 from relay.core.sessions.flush_backlog import FLUSHES_AT_ONCE_MAX, HALF_FULL_BYTES
-from relay.core.sessions.gap_fill import GapFill
-from relay.core.sessions.positions import ChannelPositions
 from relay.core.sessions.send_buffer import SendBuffer
+from relay.core.sessions.stored.gap_fill import GapFill
+from relay.core.sessions.stored.positions import ChannelPositions
 from relay.errors import RemoteProtocolError
 from relay.interfaces.records import Publication
+from relay.internode.codec import join_records, message_record
+from relay.internode.peers import HEARTBEAT_FRAME
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.busy_clock import BusyClock
 from relay.test.support.fixtures.core import Core

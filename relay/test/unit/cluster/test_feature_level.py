@@ -6,13 +6,13 @@ from pathlib import Path
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cluster import feature_level
-from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.feature_level import BASE_LEVEL, FEATURE, SUPPORTED_LEVEL, FeatureLevel, LevelNegotiation, level_of
 from relay.cluster.identity import load_identity
-from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.links.handshake import NONCE_BYTES, Hello
 from relay.errors import ConfigError
 from relay.interfaces.link_version import LINK_VERSION
+from relay.keys.kv.machine import KeyValueMachine
+from relay.keys.kv_client import KeyValueClient
 from relay.test.support.clusters.group_cluster import GroupCluster
 
 NEXT_LEVEL = BASE_LEVEL + 1

@@ -6,9 +6,9 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.coordination.key_quota import with_shared_space
-from relay.cluster.coordination.shared_tables import row_key
-from relay.cluster.kv.commands import (
+from relay.errors import Full
+from relay.keys.key_quota import with_shared_space
+from relay.keys.kv.commands import (
     Campaign,
     Compare,
     Delete,
@@ -20,9 +20,9 @@ from relay.cluster.kv.commands import (
     SetLimits,
     Txn,
 )
-from relay.errors import Full
+from relay.keys.shared_tables import row_key
 from relay.node.capacity import key_problems
-from relay.node.cluster.app_config import entry_key
+from relay.node.config_sources.app_config import entry_key
 from relay.node.config_sources.records import record_key
 from relay.test.support.fakes_raft import FakeCluster
 

@@ -8,14 +8,14 @@ import msgspec
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
-from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.kv import commands
-from relay.cluster.kv.elections import decode_leader, leader_key
-from relay.cluster.kv.machine import KeyValueMachine
-from relay.cluster.kv.snapshot import BadSnapshot
 from relay.cluster.raft.types import Entry
 from relay.errors import Gone
 from relay.interfaces import IStateMachine
+from relay.keys.kv import commands
+from relay.keys.kv.elections import decode_leader, leader_key
+from relay.keys.kv.machine import KeyValueMachine
+from relay.keys.kv.snapshot import BadSnapshot
+from relay.keys.kv_client import KeyValueClient
 
 
 class MachineTests(SynchronousTestCase):

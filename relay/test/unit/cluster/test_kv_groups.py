@@ -7,16 +7,16 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.coordination.candidacy import BUSY, ELECTED, STANDBY
-from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.coordination.lease_clock import LeaseClock
-from relay.cluster.coordination.raft_elections import RaftElections
-from relay.cluster.kv.commands import Compare, Grant, Limits, Put, Txn
-from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.links.frames import PROPOSE_RESPONSE, encode_raft, raft_part
 from relay.cluster.raft.codec import encode_message
 from relay.cluster.raft.types import MSG_READ_INDEX, MSG_VOTE, Entry, Message
 from relay.errors import RelayError, RemoteProtocolError
+from relay.keys.candidacy import BUSY, ELECTED, STANDBY
+from relay.keys.kv.commands import Compare, Grant, Limits, Put, Txn
+from relay.keys.kv.machine import KeyValueMachine
+from relay.keys.kv_client import KeyValueClient
+from relay.keys.lease_clock import LeaseClock
+from relay.keys.raft_elections import RaftElections
 from relay.test.support.clusters import group_cluster
 from relay.test.support.fixtures.kv import HANDOVER_S_MAX, digest
 

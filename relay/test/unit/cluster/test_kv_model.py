@@ -8,10 +8,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.kv import commands as c
-from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.raft.types import Entry
 from relay.errors import Gone
+from relay.keys.kv import commands as c
+from relay.keys.kv.machine import KeyValueMachine
 from relay.test.support.fixtures.kv import digest
 
 KEYS = ("a", "a/1", "a/2", "ab", "b", "ü")

@@ -7,10 +7,11 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cluster.slots.replica_values import LEADER_SEARCH_S, ReplicaValues
-from relay.core.channels import last_value_completeness, last_value_copies
-from relay.core.channels.last_value_completeness import CATCH_UP_WAIT_S
-from relay.core.channels.last_value_copies import PAGE_WAIT_S, RETRY_S_MIN, TablePages, TablePart, read_pages
-from relay.core.channels.replicated_last_values import QUIET_MS, ReplicatedLastValues, WorkerLastValues
+from relay.core.last_values import completeness as last_value_completeness
+from relay.core.last_values import copies as last_value_copies
+from relay.core.last_values.completeness import CATCH_UP_WAIT_S
+from relay.core.last_values.copies import PAGE_WAIT_S, RETRY_S_MIN, TablePages, TablePart, read_pages
+from relay.core.last_values.replicated import QUIET_MS, ReplicatedLastValues, WorkerLastValues
 from relay.errors import Unavailable
 from relay.interfaces.records import LastValue, Publication
 from relay.test.support.fixtures.last_values import (

@@ -2,9 +2,9 @@
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.routing.link_gaps import LinkGaps
-from relay.cluster.routing.peer_rpc import PeerRpc
-from relay.cluster.routing.reachability import PeerReachability
+from relay.internode.link_gaps import LinkGaps
+from relay.internode.peer_rpc import PeerRpc
+from relay.internode.reachability import PeerReachability
 from relay.test.support.clusters.message_cluster import MessageCluster
 
 

@@ -6,10 +6,10 @@ from typing import Any
 
 import msgspec
 
-from relay.cluster.routing import codec
 from relay.config import Config, Limits
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.errors import Unsupported
+from relay.internode import codec
 from relay.test.support.clusters.message_cases import MessageTestCase
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.centrifuge import CentrifugeNode

@@ -1,4 +1,4 @@
-"""Tests for message delivery between clients on different nodes (``relay.cluster.routing.exchange``)."""
+"""Tests for message delivery between clients on different nodes (``relay.internode.exchange``)."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from typing import Any
 from zope.interface.verify import verifyObject
 
 from relay import errors
-from relay.cluster.routing.codec import EVENT, TARGETED
 from relay.config import ChannelRule, Config
 from relay.config.auth import Auth, Permit
 from relay.core.permissions import permissions_for
 from relay.interfaces import IDirectory, ILocalNode, INodeTransport, IRaftReceiver
+from relay.internode.codec import EVENT, TARGETED
 from relay.test.support.clusters.admin_requests import ClusterDispatchers
 from relay.test.support.clusters.message_cases import HISTORY_CONFIG, MessageTestCase
 from relay.test.support.fixtures.core import FakeClient

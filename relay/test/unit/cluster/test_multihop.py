@@ -13,11 +13,11 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 from zope.interface.verify import verifyObject
 
-from relay.cluster.routing.codec import iter_records, join_records, plain_record
-from relay.cluster.routing.multihop import codec
-from relay.cluster.routing.multihop.router import FORGET_POLLS, MultiHopRouter
 from relay.errors import RemoteProtocolError
 from relay.interfaces import INodeTransport, IRaftReceiver
+from relay.internode.codec import iter_records, join_records, plain_record
+from relay.internode.multihop import codec
+from relay.internode.multihop.router import FORGET_POLLS, MultiHopRouter
 
 STEP_S = 0.01
 FORWARDED_BYTES_MAX = 10_000

@@ -4,7 +4,7 @@ from msgspec import structs
 
 from relay.config import ChannelRule, Config, Limits
 from relay.config.auth import EVERYTHING, DeniedChannels
-from relay.core.channels import presence_matches
+from relay.core.presence import matches as presence_matches
 from relay.core.sessions.migration import pattern_presence
 from relay.test.support.clusters.message_cases import MessageTestCase
 from relay.test.support.clusters.migration import MigratingClient

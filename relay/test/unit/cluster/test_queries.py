@@ -3,8 +3,8 @@
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.routing.queries import PendingQueries
 from relay.errors import Denied
+from relay.internode.queries import PendingQueries
 from relay.util.timer_wheel import TimerWheel
 
 TICK_S = 0.01

@@ -5,12 +5,12 @@ from __future__ import annotations
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
-from relay.cluster.routing.queue_transport import BACKLOG_QUEUES, QueueTransport
 from relay.config.queues import QueueRule
 from relay.core.queues.cluster.leader import QueueLeader
 from relay.core.queues.cluster.proxy import QueueProxy
 from relay.core.queues.migration import export_consumers, import_consumers
 from relay.interfaces import IQueueRouting
+from relay.internode.queue_transport import BACKLOG_QUEUES, QueueTransport
 from relay.test.support.clusters.message_cluster import MemoryTransport, MessageCluster
 from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.fixtures.queue import QueueCore

@@ -5,12 +5,12 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cluster.coordination import raft_key_groups
-from relay.cluster.coordination.kv_client import KeyValueClient
 from relay.cluster.coordination.raft_key_groups import RaftKeyGroups, registered_groups
-from relay.cluster.kv.commands import Grant, Put, Txn
-from relay.cluster.kv.machine import KeyValueMachine
 from relay.config.cluster import Cluster, ClusterPeer
 from relay.config.key_groups import KeyGroup
+from relay.keys.kv.commands import Grant, Put, Txn
+from relay.keys.kv.machine import KeyValueMachine
+from relay.keys.kv_client import KeyValueClient
 from relay.test.support.clusters.group_cluster import GroupCluster
 
 ORDERS = KeyGroup(name="orders", keys_max=5)

@@ -13,14 +13,14 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
 from relay.app import Application
-from relay.cluster.coordination import procedures
-from relay.cluster.coordination.lease_clock import LeaseClock
-from relay.cluster.coordination.procedures import ClusterProcedures, KeyValueProcedures
-from relay.cluster.kv.commands import CloseSession, Grant, KeepAlive, Limits, OpenSession, Put, Txn
 from relay.config import Handlers
 from relay.config.auth import EVERYTHING, Permit
 from relay.core.metrics import Metrics
 from relay.core.rpc.system_access import SystemProcedureGuard
+from relay.keys import procedures
+from relay.keys.kv.commands import CloseSession, Grant, KeepAlive, Limits, OpenSession, Put, Txn
+from relay.keys.lease_clock import LeaseClock
+from relay.keys.procedures import ClusterProcedures, KeyValueProcedures
 from relay.test.support.fakes_raft import FakeCluster
 from relay.test.support.fixtures.core import Core, FakeClient
 from relay.wire import kinds

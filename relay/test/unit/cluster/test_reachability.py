@@ -11,9 +11,9 @@ from relay.admin.handlers.router_requests import RouterRequester
 from relay.admin.schema import messages
 from relay.bridges.brokers.from_broker import RecordImporter
 from relay.bridges.brokers.interfaces import KINDS, BrokerRecord
-from relay.cluster.routing.peer_rpc import PeerRpc
-from relay.cluster.routing.reachability import REJOIN_S, PeerReachability
 from relay.config.bridges import Source
+from relay.internode.peer_rpc import PeerRpc
+from relay.internode.reachability import REJOIN_S, PeerReachability
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.wire import kinds
 

@@ -11,9 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.routing import interest as interest_module
-from relay.cluster.routing import sharded_dict as parted_module
-from relay.cluster.routing.codec import (
+from relay.errors import RemoteProtocolError
+from relay.internode import interest as interest_module
+from relay.internode import sharded_dict as parted_module
+from relay.internode.codec import (
     ASK,
     EVENT,
     TARGETED,
@@ -28,10 +29,9 @@ from relay.cluster.routing.codec import (
     read_interest,
     read_number,
 )
-from relay.cluster.routing.directory import InterestDirectory, PeerInterest
-from relay.cluster.routing.interest import CHANNEL, HERE, OCCUPIED, USER, WATCHED, InterestCursor, Key, LocalInterest
-from relay.cluster.routing.sharded_dict import ShardedBitmaskDict
-from relay.errors import RemoteProtocolError
+from relay.internode.directory import InterestDirectory, PeerInterest
+from relay.internode.interest import CHANNEL, HERE, OCCUPIED, USER, WATCHED, InterestCursor, Key, LocalInterest
+from relay.internode.sharded_dict import ShardedBitmaskDict
 from relay.test.support.samples.routing_readers import READERS
 from relay.test.support.strategies import messages, runs
 from relay.wire import kinds

@@ -4,9 +4,9 @@ import random
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.config import Config, Limits
 from relay.core.sessions.remote_counts import RemoteSessionCounts
+from relay.internode.peer_rpc import PeerRpc
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.budgets import with_budget
 from relay.test.support.fixtures.core import FakeClient

@@ -10,7 +10,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
 from relay.cluster.slots.last_values import SlotLastValues
-from relay.core.channels.replicated_last_values import QUIET_MS, ReplicatedLastValues
+from relay.core.last_values.replicated import QUIET_MS, ReplicatedLastValues
 from relay.errors import LimitExceeded, RelayError, Unavailable
 from relay.interfaces import ILastValues
 from relay.interfaces.records import LastValue, Publication

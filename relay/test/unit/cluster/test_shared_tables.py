@@ -11,9 +11,6 @@ from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
-from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.coordination.shared_tables import ReplicatedTables, row_key
-from relay.cluster.kv.machine import KeyValueMachine
 from relay.config import Config
 from relay.config.auth import EVERYTHING, Auth
 from relay.config.schedules import Schedule
@@ -24,7 +21,10 @@ from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
 from relay.errors import Unauthenticated, Unavailable
 from relay.interfaces import ISharedTables
-from relay.node.cluster.shared_tables import SharedTableSync
+from relay.keys.kv.machine import KeyValueMachine
+from relay.keys.kv_client import KeyValueClient
+from relay.keys.shared_tables import ReplicatedTables, row_key
+from relay.node.shared_tables import SharedTableSync
 from relay.test.support.clusters import group_cluster
 from relay.test.support.fixtures.core import Core
 from relay.wire import kinds

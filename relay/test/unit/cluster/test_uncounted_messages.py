@@ -2,10 +2,10 @@
 
 from relay import errors
 from relay.admin.dispatcher import Caller
-from relay.cluster.routing.codec import COUNTS
-from relay.cluster.routing.peer_rpc import PeerRpc
-from relay.cluster.routing.reachability import PeerReachability
 from relay.config.auth import Permit
+from relay.internode.codec import COUNTS
+from relay.internode.peer_rpc import PeerRpc
+from relay.internode.reachability import PeerReachability
 from relay.test.support.clusters.admin_requests import ClusterDispatchers
 from relay.test.support.clusters.message_cases import HISTORY_CONFIG, MessageTestCase
 from relay.test.support.clusters.message_cluster import MemoryTransport, MessageCluster

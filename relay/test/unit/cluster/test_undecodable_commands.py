@@ -7,10 +7,10 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.kv.commands import Put, Txn, UnreadableCommand
-from relay.cluster.kv.machine import KeyValueMachine
 from relay.errors import InternalError
+from relay.keys.kv.commands import Put, Txn, UnreadableCommand
+from relay.keys.kv.machine import KeyValueMachine
+from relay.keys.kv_client import KeyValueClient
 from relay.test.support.clusters.group_cluster import GroupCluster, others
 
 GROUPS = (1, 2)

@@ -6,12 +6,12 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay import errors
 from relay.app import Application
 from relay.app.routing import routes_of
-from relay.cluster.coordination.key_group import KeyGroupProcedures
-from relay.cluster.coordination.procedures import KeyValueProcedures
-from relay.cluster.kv.commands import Limits
 from relay.config import Handlers
 from relay.core.metrics import Metrics
 from relay.core.rpc.system_access import SystemProcedureGuard
+from relay.keys.key_group import KeyGroupProcedures
+from relay.keys.kv.commands import Limits
+from relay.keys.procedures import KeyValueProcedures
 from relay.test.support.fakes_raft import FakeCluster
 from relay.test.support.fixtures.core import Core, FakeClient
 from relay.wire import kinds

@@ -10,15 +10,15 @@ from typing import Any
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.routing.codec import WORKER_TABLE, join_records, plain_record
-from relay.cluster.routing.worker_transport import (
+from relay.errors import RemoteProtocolError
+from relay.internode.codec import WORKER_TABLE, join_records, plain_record
+from relay.internode.worker_transport import (
     SILENT_S,
     PrimaryWorkerTransport,
     ReceiverCallbacks,
     SecondaryWorkerTransport,
     forwarded_frame,
 )
-from relay.errors import RemoteProtocolError
 from relay.wire.internode import node_of, process_of, worker_of
 
 Pair = tuple[int, int]

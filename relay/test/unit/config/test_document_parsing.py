@@ -6,12 +6,12 @@ import tomllib
 import yaml
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.kv.commands import Pair
 from relay.config.loader import parser_limits
 from relay.config.loader.parser_limits import DEPTH_MAX, TooComplex
 from relay.config.loader.parsers import parse_yaml
 from relay.errors import BadBody
-from relay.node.cluster.app_config import encode_entry
+from relay.keys.kv.commands import Pair
+from relay.node.config_sources.app_config import encode_entry
 
 NESTINGS = (
     ("json", lambda depth: "[" * depth + "]" * depth),

@@ -22,7 +22,7 @@ from relay.nat.procedures import DirectProcedures
 from relay.nat.signaling import SignalingService
 from relay.nat.tunnels.procedures import TunnelProcedures
 from relay.nat.tunnels.registry import TunnelRegistry
-from relay.node.cluster.app_config import AppConfig
+from relay.node.config_sources.app_config import AppConfig
 from relay.test.support.fixtures.authorizer import AUTHORIZED, Authorizer
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.mqtt import V5, MqttNode, Published

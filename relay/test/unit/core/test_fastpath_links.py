@@ -13,12 +13,12 @@ from unittest import mock
 
 import msgspec
 
-from relay.cluster.routing import codec
-from relay.cluster.routing.codec import encode, join_records, message_record, plain_record
-from relay.cluster.routing.fastpath import DecodeCache
 from relay.config import Config, Timing
 from relay.core.fastpath import extension, route_cache
 from relay.core.observers import MessageObserver
+from relay.internode import codec
+from relay.internode.codec import encode, join_records, message_record, plain_record
+from relay.internode.fastpath import DecodeCache
 from relay.test.campaigns.fastpath_fuzz import NARROW
 from relay.test.support.fixtures.fastpath import PUBLISH, PUSH, REMOTE_PUSH, LinksCase, request_with, session_of
 from relay.test.support.models.fastpath_twins import Side

@@ -10,10 +10,10 @@ import tracemalloc
 import msgspec
 
 from relay import errors
-from relay.cluster.routing import codec
-from relay.cluster.routing.codec import encode, message_record
 from relay.config import Config, Limits
 from relay.core.rpc.remote_calls import CANCEL_S
+from relay.internode import codec
+from relay.internode.codec import encode, message_record
 from relay.test.campaigns.fastpath_fuzz import NARROW, Sampler
 from relay.test.support.fixtures.fastpath import REMOTE_PUSH, CallsCase, request_with, session_of
 from relay.wire import internode, kinds

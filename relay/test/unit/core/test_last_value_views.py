@@ -5,12 +5,12 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import HistoryLimits
-from relay.core.channels.last_value_feeds import CHECK_S, FEED_BYTES, FRESH_S
-from relay.core.channels.last_value_log import ENTRY_BYTES, REMOVALS_MIN, LastValueLog
-from relay.core.channels.last_value_pages import LastValuePage
-from relay.core.channels.last_value_views import IDLE_S, SLACK_S, WAIT_S
-from relay.core.channels.last_values import LastValueEntry
-from relay.core.channels.replicated_last_values import ReplicatedLastValues
+from relay.core.last_values.feeds import CHECK_S, FEED_BYTES, FRESH_S
+from relay.core.last_values.log import ENTRY_BYTES, REMOVALS_MIN, LastValueLog
+from relay.core.last_values.pages import LastValuePage
+from relay.core.last_values.replicated import ReplicatedLastValues
+from relay.core.last_values.table import LastValueEntry
+from relay.core.last_values.views import IDLE_S, SLACK_S, WAIT_S
 from relay.errors import Unavailable
 from relay.interfaces.records import LastValue
 from relay.test.support.fixtures.last_values import core_with_last_values, publish_retained

@@ -12,7 +12,8 @@ from zope.interface.verify import verifyObject
 from relay import errors
 from relay.config import HistoryLimits
 from relay.config.auth import Permit
-from relay.core.channels import last_value_requests, last_values
+from relay.core.last_values import requests as last_value_requests
+from relay.core.last_values import table as last_values
 from relay.interfaces import ILastValues
 from relay.interfaces.records import LastValue
 from relay.store.sqlite.store import SqliteStore

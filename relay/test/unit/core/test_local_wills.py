@@ -9,12 +9,13 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
-from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.config import Config, Limits
-from relay.core.sessions import births, local_wills
-from relay.core.sessions.local_sessions import LocalSessions
-from relay.core.sessions.persistence import CORE_PART
+from relay.core.sessions.stored.local_sessions import LocalSessions
+from relay.core.sessions.stored.persistence import CORE_PART
+from relay.core.sessions.wills import births
+from relay.core.sessions.wills import local as local_wills
 from relay.dialects.mqtt import codec
+from relay.internode.peer_rpc import PeerRpc
 from relay.node.workers.wills import WillKeeper, WillSender
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.core import Core

@@ -7,10 +7,10 @@ from functools import partial
 from typing import Any
 
 from relay import errors
-from relay.cluster.routing.codec import TARGETED
 from relay.config import Config, Limits, Timing
 from relay.core.sessions import admission
 from relay.core.sessions.migration.barrier import MigrationBarrier
+from relay.internode.codec import TARGETED
 from relay.test.support.clusters.migration import KEPT, MigratingClient, RaceTestCase, migrations_of
 from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds

@@ -6,9 +6,8 @@ import msgspec
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.routing.remote_presence import HOLD_S, with_encoded_info
 from relay.config import Config, Limits, Timing
-from relay.core.channels.presence import member_of
+from relay.core.presence.members import member_of
 from relay.core.sessions.migration.messages import TakeoverRequest
 from relay.core.sessions.migration.pacing import (
     CONCURRENT_MIN,
@@ -17,6 +16,7 @@ from relay.core.sessions.migration.pacing import (
     MigrationLimit,
     SharedRequest,
 )
+from relay.internode.remote_presence import HOLD_S, with_encoded_info
 from relay.test.support.clusters.migration import MigratingClient, RaceTestCase, migrations_of
 from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds

@@ -3,8 +3,8 @@
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.core.channels.memberships import SessionSubscription
+from relay.internode.peer_rpc import PeerRpc
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.wire import kinds
 

@@ -13,8 +13,8 @@ from zope.interface.verify import verifyObject
 from relay import errors
 from relay.config import ChannelRule, Limits
 from relay.config.auth import Permit
-from relay.core.channels.user_presence import BATCH_MAX
 from relay.core.lifecycle_events import LifecycleEvent
+from relay.core.presence.users import BATCH_MAX
 from relay.errors import RelayError, Unavailable
 from relay.interfaces import IPresence
 from relay.test.support.fixtures.core import Core

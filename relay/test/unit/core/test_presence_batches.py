@@ -7,9 +7,9 @@ import json
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config, Limits
-from relay.core.channels import presence_batches
 from relay.core.channels.event_filters import deliver_locally
-from relay.core.channels.presence_batches import DELAY_S_MAX, WATCHERS_MIN
+from relay.core.presence import batches as presence_batches
+from relay.core.presence.batches import DELAY_S_MAX, WATCHERS_MIN
 from relay.test.support.fixtures.core import Core, FakeClient
 from relay.test.support.fixtures.listener import ListenerHarness, binary_stream
 from relay.test.support.fixtures.presence import WATCHED

@@ -6,7 +6,6 @@ from contextlib import closing
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.routing.remote_history import HistoryServer
 from relay.config._permit_sections import DeniedChannels
 from relay.config.auth import Permit
 from relay.config.store import Store
@@ -14,6 +13,7 @@ from relay.core import fan_out
 from relay.errors import Full
 from relay.interfaces.backup_records import SessionRecord
 from relay.interfaces.records import _REDO_RECORD, Publication
+from relay.internode.remote_history import HistoryServer
 from relay.store.sqlite.store import SqliteStore
 from relay.store.sqlite.tools.records import StoreRecords
 from relay.test.support.fixtures.core import Core

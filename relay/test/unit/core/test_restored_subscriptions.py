@@ -11,7 +11,7 @@ import msgspec
 from relay.core.authorization import session_may
 from relay.core.channel_access import NO_PERMISSIONS, SubscriptionGrant
 from relay.core.sessions.migration import outgoing
-from relay.core.sessions.persistence import CORE_PART, decode_core_state
+from relay.core.sessions.stored.persistence import CORE_PART, decode_core_state
 from relay.errors import Denied
 from relay.node.http_hooks import install_http_hooks
 from relay.test.support.clusters.migration import RaceTestCase

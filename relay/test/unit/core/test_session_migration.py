@@ -12,9 +12,9 @@ from relay.config import ChannelRule, Config
 from relay.config.auth import Permit
 from relay.config.history import ChannelHistory
 from relay.config.queues import QueueRule
-from relay.core.channels import presence_batches
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
+from relay.core.presence import batches as presence_batches
 from relay.core.rpc.remote_calls import OutboundRemoteCall
 from relay.core.sessions.migration import handover, presence
 from relay.core.sessions.migration.incoming import IncomingMigration

@@ -12,9 +12,9 @@ from zope.interface.verify import verifyObject
 from relay import errors
 from relay.config import Config, StoredSessions
 from relay.config import Limits as CoreLimits
-from relay.core.sessions import local_sessions
-from relay.core.sessions.change_batch import ChangeBatch
-from relay.core.sessions.local_sessions import LocalSessions
+from relay.core.sessions.stored import local_sessions
+from relay.core.sessions.stored.change_batch import ChangeBatch
+from relay.core.sessions.stored.local_sessions import LocalSessions
 from relay.dialects import registry
 from relay.dialects.inflight import InflightWindow
 from relay.interfaces import ISessionStore

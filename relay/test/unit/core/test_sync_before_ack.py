@@ -5,14 +5,14 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.app import Application, Context, call
-from relay.cluster.routing.internal_rpc import InternalRpc
 from relay.config import Handlers
-from relay.core.sessions import stored_subscriptions
 from relay.core.sessions.internal_session import SEQ, InternalSession
-from relay.core.sessions.local_writes import RETRY_S
+from relay.core.sessions.stored import subscriptions as stored_subscriptions
+from relay.core.sessions.stored.local_writes import RETRY_S
 from relay.dialects.mqtt.codec import USER_PROPERTY
 from relay.dialects.mqtt.packets import PUBACK, PUBREC, V5
 from relay.errors import BadBody, Full
+from relay.internode.internal_rpc import InternalRpc
 from relay.node.workers.session_writes import RemoteSessionWrites, SessionWriteServer
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.fastpath import FastPathCase

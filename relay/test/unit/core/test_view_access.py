@@ -3,7 +3,7 @@
 import attrs
 
 from relay.core.authorization import RESPONSE_CHANNEL_PREFIX
-from relay.core.channels.last_value_views import WAIT_S
+from relay.core.last_values.views import WAIT_S
 from relay.test.support.fixtures.channel_access import READER, ChannelAccessCase, Guard
 from relay.test.support.fixtures.credentials import Credentials, token
 from relay.test.support.fixtures.views import Viewer

@@ -3,10 +3,10 @@
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.coordination.raft_elections import RaftElections
 from relay.compat.majula.http.groups import RaftGroupApi
 from relay.config.majula import Majula
 from relay.errors import LimitExceeded
+from relay.keys.raft_elections import RaftElections
 from relay.test.support.fakes_raft import FakeCluster
 
 FIRST, SECOND = 3, 2

@@ -5,7 +5,7 @@ import random
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.routing.peer_rpc import PeerRpc
+from relay.internode.peer_rpc import PeerRpc
 from relay.nat.tunnels import peer_streams
 from relay.nat.tunnels.peer_streams import (
     CHUNK,

@@ -8,8 +8,8 @@ import msgspec
 from twisted.internet.defer import CancelledError, ensureDeferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.config.tunnels import Tunnels
+from relay.internode.peer_rpc import PeerRpc
 from relay.nat.tunnels.endpoints import Ingress
 from relay.nat.tunnels.ownership import TunnelDescription
 from relay.nat.tunnels.peer_streams import PeerStreams

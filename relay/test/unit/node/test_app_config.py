@@ -14,7 +14,7 @@ from relay.config import Handlers
 from relay.config.auth import Permit
 from relay.core.metrics import Metrics
 from relay.core.rpc.system_access import SystemProcedureGuard
-from relay.node.cluster.app_config import TEXT_LETTERS_MAX, AppConfig, Format, encode_entry
+from relay.node.config_sources.app_config import TEXT_LETTERS_MAX, AppConfig, Format, encode_entry
 from relay.test.support.fakes_raft import FakeCluster
 from relay.test.support.fixtures.core import Core, FakeClient
 from relay.wire import kinds

@@ -15,7 +15,7 @@ from relay.cluster.links.frames import BULK, SNAPSHOT
 from relay.cluster.links.handshake import HELLO_BYTES_MAX, Handshake
 from relay.cluster.links.link import Deframer
 from relay.cluster.links.transport import AcceptFactory
-from relay.cluster.routing.multihop.router import MultiHopRouter
+from relay.internode.multihop.router import MultiHopRouter
 from relay.node.cluster.metrics import ClusterCollector, MessageCollector, RouteCollector, create_cluster_collector
 from relay.store.wal.log import WriteAheadLog
 from relay.test.support.clusters.group_cluster import LOG_OPTIONS, GroupCluster, Member, others

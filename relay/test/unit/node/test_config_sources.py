@@ -9,12 +9,12 @@ import msgspec
 from twisted.internet.defer import CancelledError, Deferred, fail
 from twisted.logger import capturedLogs, formatEvent
 
-from relay.cluster.kv.commands import Put, Txn
 from relay.config import Config, Log
 from relay.config.loader.own_paths import private_paths
 from relay.errors import BadBody, BadName, ConfigError, Conflict, Denied, Full, NotFound
-from relay.node.cluster.app_config import StoredConfig, encode_entry
+from relay.keys.kv.commands import Put, Txn
 from relay.node.config_sources import capacity, directory, mirror
+from relay.node.config_sources.app_config import StoredConfig, encode_entry
 from relay.node.config_sources.documents import SourceError
 from relay.test.support.fixtures.in_process import InProcessCase
 

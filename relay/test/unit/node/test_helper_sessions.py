@@ -10,8 +10,8 @@ from relay.compat.majula.http.auth import credentials_for_session
 from relay.config.api import ApiKey
 from relay.config.auth import EVERYTHING
 from relay.core.permissions import permissions_for
-from relay.core.sessions.identity_record import IdentityRecord
 from relay.core.sessions.internal_session import helper_identity
+from relay.core.sessions.stored.identity_record import IdentityRecord
 from relay.interfaces import IRelayPlugin
 from relay.node.core import CoreService
 from relay.test.support.fixtures.in_process import InProcessCase

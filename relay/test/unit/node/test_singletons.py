@@ -18,12 +18,12 @@ from relay.app.tasks import singletons_of
 from relay.cli.config_check import examine
 from relay.client import LeaseLost
 from relay.client.coordination.cancel_scope import Aborted
-from relay.cluster.coordination.candidacy import ELECTED, STANDBY
-from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.config import Config, Handlers
 from relay.errors import ConfigError
 from relay.hosting.invocation import current_invocation
 from relay.hosting.threads import REACTOR_POOL, ThreadWork
+from relay.internode.peer_rpc import PeerRpc
+from relay.keys.candidacy import ELECTED, STANDBY
 from relay.node.core import CoreService
 from relay.node.deployment import Deployment
 from relay.node.service import NodeServices

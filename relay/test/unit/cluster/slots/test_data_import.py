@@ -14,8 +14,6 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.coordination.procedures import KeyValueProcedures
-from relay.cluster.kv.commands import Command, Grant, Pair, Put, Txn, encode
 from relay.cluster.slots.import_plan import FEATURE, find_importers
 from relay.cluster.slots.manager import SLOT_COUNT, SLOT_MAP_KEY, SlotMap, _decode_slot_map
 from relay.cluster.slots.orphaned_sessions import group_for_device
@@ -27,6 +25,8 @@ from relay.errors import ConfigError, Conflict, Full, Gone, LimitExceeded, NotFo
 from relay.interfaces.backup_records import KeyRecord
 from relay.interfaces.records import DEAD, RETRY, HistoryAppend, QueuePut, QueueSettlement, Retention
 from relay.interfaces.slot_commands import SessionRow, SetLastValues, UpdateSessions, ValueRow
+from relay.keys.kv.commands import Command, Grant, Pair, Put, Txn, encode
+from relay.keys.procedures import KeyValueProcedures
 from relay.node.cluster import backup, data_import
 from relay.node.cluster.backup import BackupProcedures
 from relay.node.cluster.data_import import DataImport

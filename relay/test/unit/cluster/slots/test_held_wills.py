@@ -4,12 +4,12 @@ from types import SimpleNamespace
 
 from twisted.internet.defer import Deferred
 
-from relay.cluster.routing.peer_rpc import PeerRpc
-from relay.cluster.routing.peers import AFTER_PAUSE_S
-from relay.core.sessions.births import ANSWER_S, FIND_OUTDATED, RestoredWill
-from relay.core.sessions.replication import ReplicatedSessions
-from relay.core.sessions.wills import POLL_S, POLLS_MAX, STORE_S_MAX
+from relay.core.sessions.stored.replication import ReplicatedSessions
+from relay.core.sessions.wills.births import ANSWER_S, FIND_OUTDATED, RestoredWill
+from relay.core.sessions.wills.keeper import POLL_S, POLLS_MAX, STORE_S_MAX
 from relay.dialects.mqtt import codec
+from relay.internode.peer_rpc import PeerRpc
+from relay.internode.peers import AFTER_PAUSE_S
 from relay.test.support.clusters.stored_session_case import StoredSessionCase
 from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.fixtures.mqtt import V5, publish, subscribe

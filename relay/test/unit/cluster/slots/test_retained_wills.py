@@ -1,6 +1,6 @@
 """Tests that a retained will does not replace, in the cluster's log, a value that was published after it."""
 
-from relay.core.channels.last_values import WRITE_S
+from relay.core.last_values.table import WRITE_S
 from relay.test.support.clusters.stored_session_case import StoredSessionCase
 from relay.test.support.fixtures.last_values import FakeLastValueStore
 from relay.test.support.fixtures.mqtt import publish, subscribe

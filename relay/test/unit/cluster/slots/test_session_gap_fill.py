@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from relay.core.channels import recent_channels
-from relay.core.sessions import positions
 from relay.core.sessions.migration.messages import TakeoverRequest
-from relay.core.sessions.replicated_session import ReplicatedPersistentSession
+from relay.core.sessions.stored import positions
+from relay.core.sessions.stored.replicated_session import ReplicatedPersistentSession
 from relay.dialects.mqtt import session_state
 from relay.interfaces.backup_records import HistoryRecord, PublicationRow
 from relay.interfaces.records import StoredSession

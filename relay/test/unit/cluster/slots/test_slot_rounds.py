@@ -2,8 +2,8 @@
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.kv.commands import Put, Txn
 from relay.cluster.multiraft.pacing import HELD_BYTES_MAX, PERIOD_S_MAX
+from relay.keys.kv.commands import Put, Txn
 from relay.test.support.clusters.group_cluster import STEP_S
 from relay.test.support.clusters.slot_cluster import SlotCluster
 

@@ -9,7 +9,7 @@ from msgspec import structs
 from relay.cluster.slots.manager import SlotGroup
 from relay.cluster.slots.sessions import SlotSessions
 from relay.core.sessions.migration.incoming import IncomingMigration
-from relay.core.sessions.will_confirmations import WAIT_S_MAX
+from relay.core.sessions.wills.confirmations import WAIT_S_MAX
 from relay.dialects.mqtt.codec import SESSION_EXPIRY
 from relay.dialects.wamp.codes import CALL, EVENT, RESULT, SUBSCRIBE
 from relay.errors import Full, Unavailable

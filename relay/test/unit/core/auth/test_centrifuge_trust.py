@@ -5,7 +5,7 @@ import msgspec
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config
-from relay.core.sessions.identity_record import IdentityRecord
+from relay.core.sessions.stored.identity_record import IdentityRecord
 from relay.test.support.fixtures.centrifuge import CentrifugeClient
 from relay.test.support.fixtures.configured_core import ConfiguredCore
 from relay.test.support.fixtures.credentials import token

@@ -14,7 +14,7 @@ from relay.admin.schema.sessions import REVOKE_TOKEN, SessionsChanged
 from relay.config.api import Api, ApiCertificate, ApiKey
 from relay.config.auth import Anonymous, ListenerAnonymous
 from relay.core.auth.passwords import generate_password
-from relay.core.sessions.identity_record import IdentityRecord
+from relay.core.sessions.stored.identity_record import IdentityRecord
 from relay.errors import Unauthenticated
 from relay.http.message import HttpPeer, Response
 from relay.http.site import Route, Site

@@ -13,7 +13,6 @@ from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.handlers.revocations import RevocationOperations
 from relay.admin.monitoring.rejection_log import REVOKED_HINT, WRONG_REALM_HINT, suggest_fix
 from relay.admin.schema.sessions import REVOKE_TOKEN, RevokeToken
-from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.config.auth import Permit
 from relay.core.auth import revocation_entries, revocation_file, revocations
 from relay.core.auth.revocation_entries import Revocation
@@ -22,9 +21,10 @@ from relay.core.auth.revocation_sync import SWEEP_S
 from relay.core.auth.revocations import Revocations
 from relay.core.identity import Identity
 from relay.core.permissions import Permissions
-from relay.core.sessions.identity_record import IdentityRecord
+from relay.core.sessions.stored.identity_record import IdentityRecord
 from relay.errors import BadBody, ConfigError, Denied, LimitExceeded, NotFound, Unauthenticated, Unavailable
 from relay.interfaces.problems import Problem
+from relay.internode.peer_rpc import PeerRpc
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.fixtures.credentials import CONFIG, Credentials, issuer, token

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 from twisted.internet.defer import Deferred, fail
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.core.auth.revocation_entries import Revocation
 from relay.core.auth.revocation_sync import WRITES_MAX
 from relay.errors import Unavailable
+from relay.internode.peer_rpc import PeerRpc
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.fixtures.credentials import CONFIG, Credentials, token

@@ -6,7 +6,7 @@ import msgspec
 
 from relay.config.auth import Procedures
 from relay.core.auth.dynamic import install_authorizer
-from relay.core.sessions.identity_record import IdentityRecord
+from relay.core.sessions.stored.identity_record import IdentityRecord
 from relay.test.support.fixtures.credentials import ALL, issuer, token
 from relay.test.support.fixtures.mqtt import MqttNode
 from relay.test.support.fixtures.session_rights import UNDO, RightsCase

@@ -23,8 +23,8 @@ from relay.config.direct import Direct, Turn
 from relay.core.collaborators import HubCollaborators
 from relay.core.permissions import Permissions
 from relay.core.rpc.system_access import SystemProcedureGuard
-from relay.core.sessions.identity_record import IdentityRecord
-from relay.core.sessions.persistence import CORE_PART, decode_core_state
+from relay.core.sessions.stored.identity_record import IdentityRecord
+from relay.core.sessions.stored.persistence import CORE_PART, decode_core_state
 from relay.core.system_topics import NAME as SYSTEM
 from relay.core.system_topics import SystemTopics
 from relay.node.core import CoreService

@@ -10,8 +10,8 @@ from relay.config.auth import Permit
 from relay.core.auth.token_issuer import make_token
 from relay.core.identity import Identity
 from relay.core.permissions import permissions_for
-from relay.core.sessions.identity_record import IdentityRecord
 from relay.core.sessions.in_process import in_process_identity
+from relay.core.sessions.stored.identity_record import IdentityRecord
 from relay.errors import Unauthenticated
 from relay.test.support.fixtures.logins import JWT, WEBHOOK, LoginNode, identity_of, refusal_of, succeeds
 from relay.test.support.fixtures.token import SECRET

@@ -9,9 +9,6 @@ from relay import errors
 from relay.admin.dispatcher import ALL_PERMISSIONS, AdminDispatcher, Caller
 from relay.admin.handlers.rooms import RoomOperations
 from relay.admin.schema.catalog import OPERATIONS
-from relay.cluster.coordination.kv_client import KeyValueClient
-from relay.cluster.kv.commands import Delete, Put, Txn
-from relay.cluster.kv.machine import KeyValueMachine
 from relay.cluster.raft.types import Entry
 from relay.config.auth import EVERYTHING, Permit
 from relay.core.permissions import permissions_for
@@ -27,6 +24,9 @@ from relay.core.rooms.gateway import INFO_DEPTH_MAX
 from relay.core.rooms.messages import BackendCall, CloseRequest, CommitMigration
 from relay.core.rooms.migration import serialize_room
 from relay.core.rooms.room_types import RoomType
+from relay.keys.kv.commands import Delete, Put, Txn
+from relay.keys.kv.machine import KeyValueMachine
+from relay.keys.kv_client import KeyValueClient
 from relay.node.room_checkpoints import HOSTS, OWNERS, STATES, CheckpointStore
 from relay.rooms import Room, backend_method, checkpointed
 from relay.test.support.fixtures.rooms import LINK_S, Node, RoomCase

@@ -2,12 +2,12 @@
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.routing.peer_rpc import PeerRpc
-from relay.cluster.routing.reachability import PeerReachability
 from relay.core.sessions.migration import fences
-from relay.core.sessions.replication import ReplicatedSessions
+from relay.core.sessions.stored.replication import ReplicatedSessions
 from relay.dialects.mqtt.session_state import SUBSCRIPTIONS
 from relay.errors import Full
+from relay.internode.peer_rpc import PeerRpc
+from relay.internode.reachability import PeerReachability
 from relay.test.support.clusters.stored_session_case import StalledLinkCase, StoredSessionCase
 from relay.test.support.fixtures.mqtt import MqttNode, ack, publish, subscribe, unsubscribe
 from relay.test.support.fixtures.session_store import FakeSessionStore

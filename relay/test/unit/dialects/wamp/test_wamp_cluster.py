@@ -6,8 +6,6 @@ import attrs
 from msgspec.structs import replace
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.routing.codec import PEER_REQUEST
-from relay.cluster.routing.peer_rpc import PeerRpc
 from relay.config.auth import EVERYTHING, Permit
 from relay.core.auth.grant import permit_from_lists
 from relay.core.permissions import Permissions
@@ -17,6 +15,8 @@ from relay.core.wamp.meta_events import TOPICS
 from relay.dialects.wamp import broker
 from relay.dialects.wamp.uris import wamp_id_of
 from relay.errors import Unavailable
+from relay.internode.codec import PEER_REQUEST
+from relay.internode.peer_rpc import PeerRpc
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.clusters.migration import MigratingClient
 from relay.test.support.fixtures.wamp import ERROR, REGISTER, REGISTERED, SUBSCRIBE, WampNode

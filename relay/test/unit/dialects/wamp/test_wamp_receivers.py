@@ -9,8 +9,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.compat.crossbar.http_bridge import RECEIVER_OPTIONS, HttpBridgeEndpoint
 from relay.config.auth import Permit
 from relay.config.wamp import HttpBridge, Wamp
-from relay.core.sessions.persistence import CORE_PART
-from relay.core.sessions.stored_wills import create_placeholder, encode_wills
+from relay.core.sessions.stored.persistence import CORE_PART
+from relay.core.sessions.wills.stored import create_placeholder, encode_wills
 from relay.interfaces.records import StoredSession
 from relay.test.support.fixtures.http import HttpConversation
 from relay.test.support.fixtures.wamp import WampNode

@@ -1,0 +1,317 @@
+"""Keeps a log of the last values of each viewed pattern, and knows whether those logs are current.
+
+    the table's committed values, or Redis ─▶ Feed ─▶ ``views``
+
+A feed never takes a value from a live publication, which can be lost, late or refused. While any feed exists, the
+process confirms every ``CHECK_S`` that it lacks no acknowledged value. Without one, nothing here runs.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncIterator, Callable, Coroutine
+from typing import TYPE_CHECKING, Any, Final
+
+from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from relay import errors
+from relay.core.authorization import pattern_reaches
+from relay.core.last_values.log import LastValueLog
+from relay.core.last_values.table import LastValueCache, LastValueEntry
+from relay.util.coroutines import start_coroutine
+from relay.wire.names import PatternTable, matches
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
+    from relay.util.scheduler import Job
+
+log = Logger()
+
+CHECK_S: Final = 1.0
+FRESH_S: Final = 3.0
+"""How long a successful check counts, from its start. An election fits into that."""
+TICK_S: Final = 0.25
+FEED_BYTES: Final = 2048
+"""The estimated memory cost of an empty feed."""
+LOADED_PER_ITERATION: Final = 1000
+NO_SPACE: Final = "the views of this node take too much memory (last_values.bytes_max); view a narrower pattern"
+
+
+class Feed:
+    """The log of one pattern, and its state.
+
+    Attributes:
+        viewers: The number of views that use it.
+        waiting: The functions to call once, at the next change of the log or of its being current.
+        has_loaded: Whether the log has had all values at least once.
+        is_outdated: Whether the values have to be loaded, or loaded again.
+        changed_while_loading: While the values are being loaded, the channels whose loaded value may be too old.
+        is_closed: Whether it is no longer fed. If it still has viewers, it did not fit into memory.
+    """
+
+    def __init__(self, realm: str, pattern: str, values: LastValueLog) -> None:
+        self.realm = realm
+        self.pattern = pattern
+        self.log = values
+        self.viewers = 0
+        self.waiting: dict[Callable[[], None], None] = {}
+        self.has_loaded = False
+        self.is_outdated = True
+        self.changed_while_loading: set[str] | None = None
+        self.is_closed = False
+
+
+class LastValueFeeds:
+    """A process's feeds.
+
+    Attributes:
+        bytes: Their estimated memory use, which ``last_values.bytes_max`` limits.
+    """
+
+    def __init__(self, hub: Hub, table: LastValueCache) -> None:
+        self.bytes = 0
+        self._hub = hub
+        self._table = table
+        self._feeds: dict[tuple[str, str], Feed] = {}
+        self._patterns: PatternTable[Feed] = PatternTable()
+        self._confirmed_s = -math.inf
+        self._check_error: errors.RelayError | None = None
+        self._is_checking = False
+        self._has_checked = False
+        self._is_ticking = False
+        self._was_fresh = False
+
+    def __len__(self) -> int:
+        return len(self._feeds)
+
+    # --- viewers --------------------------------------------------------------------------------------------------
+
+    def acquire(self, realm: str, pattern: str) -> Feed:
+        """Return a pattern's feed for one more viewer, who must ``release`` it. Raises ``LimitExceeded``."""
+        feed = self._feeds.get((realm, pattern)) or self._create(realm, pattern)
+        feed.viewers += 1
+        return feed
+
+    def release(self, feed: Feed) -> None:
+        """Remove a viewer, and the feed with its last one."""
+        feed.viewers -= 1
+        if not feed.viewers:
+            self._close(feed)
+
+    def stale_reason(self, feed: Feed) -> str:
+        """Return why a feed may lack a value that was acknowledged ``FRESH_S`` ago, or "" if it lacks none."""
+        if self._table.completeness.unshared_reason:
+            return self._table.completeness.unshared_reason
+        if not self._is_fresh:
+            return str(self._check_error or "the node could not confirm its last values in time")
+        if feed.is_outdated or feed.changed_while_loading is not None:
+            return "the node is loading the last values"
+        return ""
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the process is cut off or catching up, so that its values may be worse than a viewer's own."""
+        return not self._is_fresh and self._check_error is not None and self._check_error.temporary
+
+    @property
+    def _is_fresh(self) -> bool:
+        return self._hub.clock.seconds() < self._confirmed_s + FRESH_S
+
+    def _create(self, realm: str, pattern: str) -> Feed:
+        if self.bytes + FEED_BYTES > self._hub.config.last_values.bytes_max:
+            raise errors.LimitExceeded(NO_SPACE)
+        if not self._feeds:
+            self._table.on_committed.append(self._table_changed)
+        values = LastValueLog(owns_events=self._table.source is not None)
+        feed = self._feeds[realm, pattern] = Feed(realm, pattern, values)
+        self._patterns.add(pattern, feed)
+        self.bytes += FEED_BYTES
+
+        if not self._is_ticking:
+            self._is_ticking = True
+            self._hub.wheel.call_later(TICK_S, self._tick)
+        if self._is_checking:
+            self._load(feed)
+        else:
+            self._is_checking = True
+            _start(self._check_while_viewed())
+        return feed
+
+    def _close(self, feed: Feed) -> None:
+        if feed.is_closed:
+            return
+        feed.is_closed = True
+        del self._feeds[feed.realm, feed.pattern]
+        self._patterns.remove(feed.pattern, feed)
+        self.bytes -= FEED_BYTES + feed.log.bytes
+        feed.log = LastValueLog(owns_events=False)
+        if not self._feeds:
+            self._table.on_committed.remove(self._table_changed)
+        self._wake(feed)
+
+    def _wake(self, feed: Feed) -> None:
+        if feed.waiting:
+            self._hub.scheduler.run_later(_call_each(list(feed.waiting)))
+            feed.waiting = {}
+
+    # --- changes --------------------------------------------------------------------------------------------------
+
+    def put(self, entry: LastValueEntry) -> None:
+        """Pass a committed value or removal to the feeds that match its channel."""
+        now_ms = self._now_ms()
+        for feed in tuple(self._patterns.match(entry.name)):
+            if feed.realm == entry.realm and pattern_reaches(feed.pattern, entry.name):
+                if feed.changed_while_loading is not None:
+                    feed.changed_while_loading.add(entry.name)
+                self._record(feed, entry, now_ms)
+
+    def reload(self, *, unless_loading: bool = False) -> None:
+        """Read all values again, because changes may have been missed. The viewers get the differences."""
+        for feed in list(self._feeds.values()):
+            if not unless_loading or feed.changed_while_loading is None:
+                feed.is_outdated = True
+                self._load(feed)
+
+    def _table_changed(self, realm: str, name: str) -> None:
+        if self._patterns.match(name):
+            self.put(self._table.get_committed(realm, name))
+
+    def _record(self, feed: Feed, entry: LastValueEntry, now_ms: int) -> None:
+        if feed.is_closed:
+            return
+        head = feed.log.head
+        size = feed.log.bytes
+        feed.log.put(entry, now_ms)
+        self.bytes += feed.log.bytes - size
+
+        if feed.log.bytes > size and self.bytes > self._hub.config.last_values.bytes_max:
+            self._close(feed)
+        elif feed.log.head != head and feed.has_loaded:
+            self._wake(feed)
+
+    def _now_ms(self) -> int:
+        return int(self._hub.unix_time() * 1000)
+
+    def _tick(self) -> None:
+        self._hub.scheduler.run(self._remove_expired())
+        self._report_freshness()
+
+    def _remove_expired(self) -> Job:
+        now_ms = self._now_ms()
+        for feed in list(self._feeds.values()):
+            while (entry := feed.log.take_expired(now_ms)) is not None:
+                self._record(feed, entry, now_ms)
+                yield
+            yield
+
+        self._is_ticking = bool(self._feeds)
+        if self._is_ticking:
+            self._hub.wheel.call_later(TICK_S, self._tick)
+
+    # --- checks ---------------------------------------------------------------------------------------------------
+
+    async def _check_while_viewed(self) -> None:
+        try:
+            while self._feeds:
+                await self._check()
+                self._report_freshness()
+                if not self._has_checked:
+                    # Redis keeps its list of changes only from the first check on, so loading has waited for that.
+                    self._has_checked = True
+                    self.reload()
+                await self._sleep(TICK_S if self._check_error is not None and self._check_error.temporary else CHECK_S)
+        finally:
+            self._is_checking = self._has_checked = False
+
+    async def _check(self) -> None:
+        started_s = self._hub.clock.seconds()  # The process may be paused before it handles the answers.
+        try:
+            if self._table.has_overflowed:
+                text = "this node had no space for some last values; raise the limits of last_values, and restart it"
+                raise errors.LimitExceeded(text)
+            await self._table.completeness.confirm()
+        except errors.RelayError as error:
+            self._check_error = error.with_traceback(None)
+        else:
+            self._check_error = None
+            self._confirmed_s = started_s
+
+    def _report_freshness(self) -> None:
+        if self._is_fresh != self._was_fresh:
+            self._was_fresh = not self._was_fresh
+            for feed in self._feeds.values():
+                self._wake(feed)
+
+    async def _sleep(self, delay_s: float) -> None:
+        elapsed: Deferred[None] = Deferred()
+        self._hub.wheel.call_later(delay_s, lambda: elapsed.callback(None))
+        await elapsed
+
+    # --- loading --------------------------------------------------------------------------------------------------
+
+    def _load(self, feed: Feed) -> None:
+        if self._has_checked and feed.changed_while_loading is None:
+            _start(self._load_until_current(feed))
+
+    async def _load_until_current(self, feed: Feed) -> None:
+        while feed.is_outdated and not feed.is_closed:
+            feed.is_outdated = False
+            changed = feed.changed_while_loading = set()
+            try:
+                await self._load_once(feed, changed)
+            except errors.RelayError:
+                feed.is_outdated = True  # The node reports the store's outage.
+                await self._sleep(CHECK_S)
+        feed.changed_while_loading = None
+        self._wake(feed)
+
+    async def _load_once(self, feed: Feed, changed: set[str]) -> None:
+        unseen = set(feed.log.entries)
+        read = self._read_table if self._table.source is None else self._read_source
+        async for entries in read(feed):
+            now_ms = self._now_ms()
+            for entry in entries:
+                unseen.discard(entry.name)
+                if entry.name not in changed:
+                    self._record(feed, entry, now_ms)
+
+        for name in unseen - changed:
+            self._record(feed, LastValueEntry(feed.realm, name), self._now_ms())
+        feed.has_loaded = True
+
+    async def _read_source(self, feed: Feed) -> AsyncIterator[list[LastValueEntry]]:
+        entries, after = await self._table.fetch_page(feed.realm, feed.pattern, "")
+        yield entries
+        while after and not feed.is_closed:
+            entries, after = await self._table.fetch_page(feed.realm, feed.pattern, after)
+            yield entries
+
+    async def _read_table(self, feed: Feed) -> AsyncIterator[list[LastValueEntry]]:
+        table = self._table
+        # A live deletion has left the table, although it may never be committed.
+        uncommitted = [name for realm, name in table.uncommitted or () if realm == feed.realm]
+        names = [name for name in uncommitted if matches(feed.pattern, name) and pattern_reaches(feed.pattern, name)]
+        for step, entries in enumerate(table.find_in_steps(feed.realm, feed.pattern)):
+            names += [entry.name for entry in entries]
+            if step:
+                await deferLater(self._hub.clock, 0)
+
+        for start in range(0, len(names), LOADED_PER_ITERATION):
+            if start:
+                await deferLater(self._hub.clock, 0)
+            if feed.is_closed:
+                return
+            yield [table.get_committed(feed.realm, name) for name in names[start : start + LOADED_PER_ITERATION]]
+
+
+def _call_each(functions: list[Callable[[], None]]) -> Job:
+    for function in functions:
+        with log.failuresHandled("answering a view has failed"):
+            function()
+        yield
+
+
+def _start(coroutine: Coroutine[Any, Any, None]) -> None:
+    start_coroutine(coroutine).addErrback(lambda failure: log.failure("a feed of last values has failed", failure))
