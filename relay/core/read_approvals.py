@@ -52,15 +52,11 @@ READ_ACTIONS: Final[dict[int, ReadAction]] = {
 
 
 class ReadApprovals:
-    """The built-in plugin that holds a subscription or a read until the application has approved it.
-
-    Args:
-        ask_over_http: None if the node has no HTTP hooks.
-    """
+    """The built-in plugin that holds a subscription or a read until the application has approved it."""
 
     name = "read_approvals"
 
-    def __init__(self, ask_over_http: AskOverHttp | None = None) -> None:
+    def __init__(self, ask_over_http: AskOverHttp) -> None:
         self._ask_over_http = ask_over_http
 
     def _selects_route(self, kind: int, name: str) -> bool:
@@ -157,7 +153,6 @@ class ReadApprovals:
 
         response = HookResponse()
         if http_hook_decides(session, action, channel):
-            assert self._ask_over_http is not None
             response = await self._ask_over_http(session, channel, identity, peer, data)
 
         if session.user != identity.user:

@@ -11,8 +11,7 @@ Modules:
     file_modes: Closes old data files to other users.
     exchange, shared_tables: Connect the core to other processes, and to the tables that they share.
     sharing: Connects queues and sessions to other processes, for all deployments.
-    storage, core, auth, http_hooks, handlers, rooms, admission, health, admin, listeners: Each defines one service.
-    read_hooks: The service with which plugins guard channels.
+    storage, core, auth, hooks, handlers, rooms, admission, health, admin, listeners: Each defines one service.
     room_checkpoints: Stores the checkpoints of game rooms in the keys.
     capacity: The service that reports shared limits that are nearly reached.
     endpoints, grpc, listener_control: Listener addresses, the gRPC methods, and run-time listener changes.

@@ -16,13 +16,13 @@ from relay.node.charts import ChartService
 from relay.node.deployment import Deployment, choose_deployment
 from relay.node.handlers import HandlerService
 from relay.node.health import HealthService
+from relay.node.hooks import HookService
 from relay.node.in_process.service import InProcessService
 from relay.node.listeners import ListenersService
 from relay.node.nat.direct import DirectPathService
 from relay.node.nat.files import FileService
 from relay.node.nat.proxy.service import ProxyService
 from relay.node.nat.tunnels.service import TunnelService
-from relay.node.read_hooks import ReadHookService
 from relay.node.restart_wait import RestartWaitService
 from relay.node.service import NodeService
 from relay.node.singletons.service import SingletonService
@@ -58,11 +58,7 @@ def service_classes(config: Config, deployment: Deployment | None = None) -> Ite
         yield BridgeService
     yield from deployment.key_services
     yield CapacityService
-    if config.http_hooks:
-        from relay.node.http_hooks import HttpHookService
-
-        yield HttpHookService
-    yield ReadHookService
+    yield HookService
     yield InProcessService
     yield HandlerService
     if config.components:

@@ -17,8 +17,8 @@ from relay.config.auth import EVERYTHING, Anonymous, Auth
 from relay.core.auth.chain import AuthenticatorChain
 from relay.core.hub import Hub
 from relay.errors import Denied, NoProvider, Refused, Unauthenticated
+from relay.node.hooks import install_hooks
 from relay.node.plugins import load_plugins
-from relay.node.read_hooks import install_read_hooks
 from relay.test.support.fakes_app import ThreadlessReactor
 from relay.test.support.fixtures.core import Core, FakeClient
 from relay.test.support.paths import EXAMPLES
@@ -38,7 +38,7 @@ class ExampleTestCase(SynchronousTestCase):
         self.loaded = load_plugins(handlers)
         self.core = Core(Config(handlers=handlers))
         self.core.hooks.use(self.loaded)
-        install_read_hooks(self.core.hub, self.core.sessions)
+        install_hooks(self.core.hub, self.core.sessions)
         self.application = Application(self.core.node, handlers, self.core.clock, self.core.hub.metrics)
         self.application.use(self.loaded)
         hub: Hub = self.core.hub

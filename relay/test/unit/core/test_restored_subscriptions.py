@@ -13,7 +13,7 @@ from relay.core.channel_access import NO_PERMISSIONS, SubscriptionGrant
 from relay.core.sessions.migration import outgoing
 from relay.core.sessions.stored.persistence import CORE_PART, decode_core_state
 from relay.errors import Denied
-from relay.node.http_hooks import install_http_hooks
+from relay.node.hooks import create_http_hooks, install_hooks
 from relay.test.support.clusters.migration import RaceTestCase
 from relay.test.support.clusters.stored_session_case import Qos2Case
 from relay.test.support.fakes_app import FakeAgent
@@ -34,7 +34,7 @@ def install_hook(core):
     """Give a running core the subscribe hook, and return the agent that receives its requests."""
     agent = FakeAgent()
     core.hub.reconfigure(msgspec.structs.replace(core.hub.config, http_hooks=access_config().http_hooks))
-    install_http_hooks(core.hub, core.sessions, agent, agent)
+    install_hooks(core.hub, core.sessions, create_http_hooks(core.hub, agent, agent))
     return agent
 
 

@@ -9,7 +9,7 @@ from relay.compat.teleport.protocol import frames as teleport
 from relay.config._http_hooks import HttpHook
 from relay.config.due import Due, DueRoute
 from relay.dialects.mqtt import codec, codes
-from relay.node.http_hooks import install_http_hooks
+from relay.node.hooks import create_http_hooks, install_hooks
 from relay.protocols.dialect_output import StreamOutput
 from relay.test.support.fakes_app import FakeAgent
 from relay.test.support.fixtures import mqtt
@@ -33,7 +33,7 @@ class Application:
         self.agent = FakeAgent()
         hooks = tuple(HttpHook(event=event, url="http://127.0.0.1:1/") for event in ("subscribe", "publish", "call"))
         core.hub.reconfigure(structs.replace(core.hub.config, http_hooks=hooks))
-        install_http_hooks(core.hub, core.sessions, self.agent, self.agent)
+        install_hooks(core.hub, core.sessions, create_http_hooks(core.hub, self.agent, self.agent))
 
     def respond(self, status):
         self.agent.answer(status, b"")
