@@ -4,7 +4,7 @@ One state machine (``kv``) applies the commands of a log. That log is a Raft gro
 file on a single node; this package does not know which.
 
 kv                   the state machine, without I/O or a clock
-key_group            one key group in one process; start here
+replica              the default keys or a key group in one process; start here
 procedures           the ``$raft`` procedures for clients
 kv_client            writes, linearizable reads and watches
 lease_clock          the leader's clock for expiring leases

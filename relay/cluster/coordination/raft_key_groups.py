@@ -35,12 +35,12 @@ from relay.config.key_groups import KeyGroup
 from relay.errors import LimitExceeded, RelayError, Unavailable
 from relay.interfaces import IStateMachine
 from relay.interfaces.problems import Problem
-from relay.keys.key_group import KeyGroupReplica
 from relay.keys.kv import internal_keys
 from relay.keys.kv.commands import Compare, Event, Put, Txn
 from relay.keys.kv.machine import KeyValueMachine
 from relay.keys.kv.state import KeyValueState
 from relay.keys.kv_client import KeyValueClient
+from relay.keys.replica import KeyGroupReplica
 
 log = Logger()
 

@@ -18,13 +18,12 @@ from relay.interfaces import IRaftGroup
 from relay.keys.key_quota import with_shared_space
 from relay.keys.kv.machine import KeyValueMachine
 from relay.keys.kv_client import KeyValueClient
-from relay.keys.lease_clock import LeaseClock
-from relay.keys.procedures import PREFIX, ClusterProcedures, KeyValueProcedures
+from relay.keys.procedures import PREFIX
 from relay.keys.raft_elections import RaftElections
+from relay.keys.replica import DefaultKeysReplica, Provide
 from relay.keys.shared_tables import ReplicatedTables
 
 if TYPE_CHECKING:
-    from relay.app import Application
     from relay.core.hub import Hub
 
 KV_GROUP: Final = 1
@@ -49,41 +48,36 @@ class CoordinationService:
         self.elections: RaftElections | None = None
         self._config = config
         self._hub = hub
-        self._lease_clock: LeaseClock | None = None
+        self._replica: DefaultKeysReplica | None = None
         self._set_access(NOT_STARTED)
 
     def start(
         self,
         groups: MultiRaft,
         clock: IReactorTime,
-        application: Application,
+        provide: Provide,
         is_importing: Callable[[], bool],
     ) -> None:
         """Make the store available to applications and clients, once the Raft groups are running."""
         group = groups.groups[KV_GROUP]
         settings = self._config.keys
-        keys: KeyValueClient = KeyValueClient(
+        replica: DefaultKeysReplica = DefaultKeysReplica(
             self.machine,
             group,
             clock,
-            write_timeout_s=settings.write_timeout_s,
-            writes_max=settings.writes_max,
-            watches_max=settings.watches_max,
+            settings,
+            with_shared_space(settings.limits()),
+            read_epoch=lambda: read_cluster_epoch(replica.keys),
             documents_percent=lambda: self._hub.config.limits.realm_documents_percent,
             is_importing=is_importing,
-            read_epoch=lambda: read_cluster_epoch(keys),
         )
-        self.keys = keys
+        self._replica = replica
+        keys = self.keys = replica.keys
         if self._shared_tables is not None:
             self._shared_tables.start(keys)
-        self._lease_clock = LeaseClock(self.machine, keys, clock, with_shared_space(settings.limits()))
-
         self.elections = RaftElections(keys, f"node.{group.node}", settings.election_ttl_s, settings.candidacies_max)
 
-        application.add(KeyValueProcedures(keys), own=True)
-        force_remove = partial(group.remove, force=True)
-        application.add(ClusterProcedures(keys, lambda: self._status(group), force_remove), own=True)
-        self._hub.add_local_providers(application.providers())
+        replica.provide_procedures(provide, partial(self.describe_log, group), partial(group.remove, force=True))
         self._set_access("")
 
     def stop(self) -> Deferred[None]:
@@ -93,8 +87,8 @@ class CoordinationService:
         """
         if self._shared_tables is not None:
             self._shared_tables.stop()
-        if self._lease_clock is not None:
-            self._lease_clock.stop()
+        if self._replica is not None:
+            self._replica.stop()
         return succeed(None) if self.elections is None else self.elections.stop()
 
     def refuse_calls(self) -> None:
@@ -107,11 +101,6 @@ class CoordinationService:
         ``rejection_reason`` is the error message with which to reject calls, or "" to accept them.
         """
         self._hub.system_procedure_guards[PREFIX] = create_guard(self._hub, PREFIX, self._config.api, rejection_reason)
-
-    def _status(self, group: IRaftGroup) -> dict[str, object]:
-        """Build the response to ``$raft.status``."""
-        assert self.keys is not None
-        return {**self.describe_log(group), **self.keys.statistics()}
 
     def describe_log(self, group: IRaftGroup) -> dict[str, object]:
         """Return the part of a key-value store's status that describes its Raft group."""

@@ -18,6 +18,7 @@ read as YAML 1.2. Stored by relay 1.1: an entry with the value of YAML 1.1, whic
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from functools import partial
 from typing import Annotated, Any, Final, Literal
 from urllib.parse import quote
 from xml.etree import ElementTree
@@ -26,8 +27,10 @@ import msgspec
 import yaml
 from msgspec import Meta
 from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IReactorFromThreads
 
 from relay import app, errors
+from relay.config import Config
 from relay.config.config_sources import ConfigSource
 from relay.config.loader.parser_limits import TooComplex, check_xml
 from relay.config.loader.parsers import describe_yaml_error, parse_json, parse_toml
@@ -41,6 +44,7 @@ from relay.node.config_sources.capacity import Capacity
 from relay.node.config_sources.documents import Format as Format
 from relay.node.config_sources.records import MirroredEntries, decode_content, record_key
 from relay.node.workers.forwarded_caller import ForwardedCaller
+from relay.util.threads import PARSING
 from relay.wire.names import check_name
 
 PREFIX: Final = "$config"
@@ -345,3 +349,8 @@ async def _authorized_key(ctx: app.Context, name: str, action: Literal["publish"
     check_name(f"config.{name}")
     await check_channel(ctx.session, action, f"config.{name}")
     return entry_key(ctx.session.realm.name, name)
+
+
+def create_app_config(keys: KeyValueClient, config: Config, reactor: IReactorFromThreads) -> AppConfig:
+    """Return the ``$config`` procedures of a node."""
+    return AppConfig(keys, partial(PARSING.run, reactor), config.config_sources, config.registry)

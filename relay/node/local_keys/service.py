@@ -6,7 +6,7 @@ import sqlite3
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.logger import Logger
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from relay.core.rpc.system_access import SystemProcedureGuard
     from relay.core.sessions.session import Session
     from relay.keys.kv_client import KeyValueClient
-    from relay.node.local_keys.store import LocalKeyGroup, LocalKeyValueStore
+    from relay.node.local_keys.store import LocalKeyValueStore
 
 log = Logger()
 
@@ -43,7 +43,7 @@ class LocalKeyValueService(NodeService):
 
     def __init__(self, node: NodeServices) -> None:
         self._node = node
-        self._stores: dict[str, LocalKeyValueStore | LocalKeyGroup] = {}
+        self._stores: dict[str, LocalKeyValueStore] = {}
         self._damage: dict[str, str] = {}  # by key group
         self._memberships = StoredMemberships(node.reactor, self._open_for_memberships)
         hub = node[CoreService].hub
@@ -88,7 +88,7 @@ class LocalKeyValueService(NodeService):
 
     def _open_for_memberships(self) -> KeyValueClient:
         self._open()
-        store = cast("LocalKeyValueStore", self._stores[DEFAULT_GROUP])
+        store = self._stores[DEFAULT_GROUP]
         store.add_shared_space()
         return store.client
 
@@ -108,11 +108,11 @@ class LocalKeyValueService(NodeService):
 
         from relay.keys.kv.commands import UnreadableCommand
         from relay.keys.kv.snapshot import BadSnapshot
-        from relay.node.local_keys.store import open_store
+        from relay.node.local_keys.store import LocalKeyValueStore
 
         file_name = keys_file_name(group)
         try:
-            self._stores[group] = open_store(self._node, group)
+            self._stores[group] = LocalKeyValueStore(self._node, group)
         except ConfigError as error:
             raise Unavailable(str(error)) from None
         except sqlite3.Error as error:

@@ -2,90 +2,63 @@
 
 from __future__ import annotations
 
-from functools import partial
 from pathlib import Path
 from typing import Final
 
 from twisted.internet.defer import Deferred
 
 from relay.config.cluster import ClusterKeys
-from relay.config.key_groups import KeyGroup
-from relay.keys.key_group import KeyGroupReplica
 from relay.keys.key_quota import with_shared_space
 from relay.keys.kv.machine import KeyValueMachine
-from relay.keys.kv_client import KeyValueClient
-from relay.keys.lease_clock import LeaseClock
-from relay.keys.procedures import ClusterProcedures, KeyValueProcedures
-from relay.node.config_sources.app_config import AppConfig
+from relay.keys.replica import DefaultKeysReplica, KeyGroupReplica
+from relay.node.config_sources.app_config import create_app_config
 from relay.node.core import CoreService
 from relay.node.local_keys.command_log import TERM, LocalCommandLog
 from relay.node.service import NodeServices
 from relay.store.key_log import KeyLogFile, keys_path_for
 from relay.store.sqlite.rollback_markers import last_rollback_us
-from relay.util.threads import PARSING
 from relay.wire.key_groups import DEFAULT_GROUP
 
 _LIMITS_WITH_SHARED_SPACE: Final = with_shared_space(ClusterKeys().limits())
 
 
 class LocalKeyValueStore:
-    """The open store. The constructor raises the errors of ``KeyLogFile``."""
+    """The default keys or a configured key group, while open. The constructor raises the errors of ``KeyLogFile``."""
 
-    def __init__(self, node: NodeServices) -> None:
-        machine = KeyValueMachine()
-        self._log = _open_log(node, machine, DEFAULT_GROUP)
-
+    def __init__(self, node: NodeServices, group: str) -> None:
         core = node[CoreService]
+        machine = KeyValueMachine()
+        log = self._log = _open_log(node, machine, group)
         defaults = ClusterKeys()
-        client = KeyValueClient(
-            machine,
-            self._log,
-            node.reactor,
-            write_timeout_s=defaults.write_timeout_s,
-            documents_percent=lambda: core.hub.config.limits.realm_documents_percent,
-            read_epoch=self._log.read_epoch,
-        )
-        self._lease_clock = LeaseClock(machine, client, node.reactor, defaults.limits())
-        machine.leader_changed(self._log.node, TERM, True)
 
-        core.provide(KeyValueProcedures(client))
-        core.provide(ClusterProcedures(client, lambda: {"cluster": "", **self._log.status(), **client.statistics()}))
-        in_thread = partial(PARSING.run, node.reactor)
-        core.provide(AppConfig(client, in_thread, node.config.config_sources, node.config.registry))
-        self.client = client
+        self._replica: DefaultKeysReplica | KeyGroupReplica
+        if group == DEFAULT_GROUP:
+            self._replica = DefaultKeysReplica(
+                machine,
+                log,
+                node.reactor,
+                defaults,
+                defaults.limits(),
+                log.read_epoch,
+                documents_percent=lambda: core.hub.config.limits.realm_documents_percent,
+            )
+            core.provide(create_app_config(self._replica.keys, node.config, node.reactor))
+        else:
+            settings = next(each for each in node.config.key_groups if each.name == group)
+            self._replica = KeyGroupReplica(machine, log, node.reactor, settings, defaults, log.read_epoch)
+
+        self.client = self._replica.keys
+        machine.leader_changed(log.node, TERM, True)
+        self._replica.provide_procedures(core.provide, lambda: {"cluster": "", **log.status()})
 
     def add_shared_space(self) -> None:
         """Keep the rows of shared tables from using up the space of the application's keys."""
-        self._lease_clock.set_limits(_LIMITS_WITH_SHARED_SPACE)
-
-    def close(self) -> Deferred[None]:
-        """Stop expiring leases, and close the file."""
-        self._lease_clock.stop()
-        return self._log.close()
-
-
-class LocalKeyGroup:
-    """An open key group. The constructor raises the errors of ``KeyLogFile``."""
-
-    def __init__(self, node: NodeServices, settings: KeyGroup) -> None:
-        machine = KeyValueMachine()
-        self._log = _open_log(node, machine, settings.name)
-        self._replica = KeyGroupReplica(machine, self._log, node.reactor, settings, ClusterKeys(), self._log.read_epoch)
-        self.client = self._replica.keys
-        machine.leader_changed(self._log.node, TERM, True)
-        self._replica.provide_procedures(node[CoreService].provide, lambda: {"cluster": "", **self._log.status()})
+        self._replica.lease_clock.set_limits(_LIMITS_WITH_SHARED_SPACE)
 
     def close(self) -> Deferred[None]:
         """Stop expiring leases, and close the file."""
         self._replica.stop()
         return self._log.close()
-
-
-def open_store(node: NodeServices, group: str) -> LocalKeyValueStore | LocalKeyGroup:
-    """Open the default keys, or a configured key group."""
-    if group == DEFAULT_GROUP:
-        return LocalKeyValueStore(node)
-    return LocalKeyGroup(node, next(settings for settings in node.config.key_groups if settings.name == group))
 
 
 def _open_log(node: NodeServices, machine: KeyValueMachine, group: str) -> LocalCommandLog:

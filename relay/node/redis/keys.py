@@ -7,16 +7,15 @@ from functools import partial
 from relay.config.key_groups import KeyGroup
 from relay.core.rpc.key_group_access import KeyGroupGuard
 from relay.core.rpc.local_access import create_guard
-from relay.keys.key_group import KeyGroupReplica
 from relay.keys.key_quota import with_shared_space
 from relay.keys.kv.machine import KeyValueMachine
 from relay.keys.kv_client import KeyValueClient
-from relay.keys.lease_clock import LeaseClock
-from relay.keys.procedures import PREFIX, ClusterProcedures, KeyValueProcedures
+from relay.keys.procedures import PREFIX
+from relay.keys.replica import DefaultKeysReplica, KeyGroupReplica
 from relay.keys.shared_tables import ReplicatedTables
 from relay.node.auth import AuthService
 from relay.node.config_sources.app_config import PREFIX as CONFIG_PREFIX
-from relay.node.config_sources.app_config import AppConfig
+from relay.node.config_sources.app_config import create_app_config
 from relay.node.core import CoreService
 from relay.node.redis.storage import RedisStorageService
 from relay.node.service import NodeServices
@@ -24,7 +23,6 @@ from relay.node.shared_tables import SharedTableSync
 from relay.redis.state.command_log import RedisCommandLog
 from relay.redis.state.key_group_log import KeyGroupLog
 from relay.redis.state.roster import Roster
-from relay.util.threads import PARSING
 from relay.wire import key_groups
 
 
@@ -45,26 +43,23 @@ class RedisKeyValueStore:
 
         machine = KeyValueMachine()
         self.log = RedisCommandLog(storage.client, storage.names, machine, roster, reactor)
-        self.client = KeyValueClient(
+        self._default = DefaultKeysReplica(
             machine,
             self.log,
             reactor,
-            write_timeout_s=config.keys.write_timeout_s,
-            writes_max=config.keys.writes_max,
-            watches_max=config.keys.watches_max,
+            config.keys,
+            with_shared_space(config.keys.limits()),
+            self.log.read_epoch,
             documents_percent=lambda: core.hub.config.limits.realm_documents_percent,
-            read_epoch=self.log.read_epoch,
         )
-        self._lease_clock = LeaseClock(machine, self.client, reactor, with_shared_space(config.keys.limits()))
+        self.client = self._default.keys
         table_sync = SharedTableSync(core.sessions, node[AuthService].revocation_sync, core.router.queues.schedules)
         self.tables = ReplicatedTables(reactor, table_sync.tables, table_sync.mark_damaged)
 
         for prefix in (PREFIX, CONFIG_PREFIX):
             core.hub.system_procedure_guards[prefix] = create_guard(core.hub, prefix, config.api)
-        core.provide(KeyValueProcedures(self.client))
-        core.provide(ClusterProcedures(self.client, self._describe))
-        in_thread = partial(PARSING.run, reactor)
-        core.provide(AppConfig(self.client, in_thread, node.config.config_sources, node.config.registry))
+        self._default.provide_procedures(core.provide, partial(self._describe, self.log))
+        core.provide(create_app_config(self.client, node.config, reactor))
 
         self.logs = [self.log]
         self._groups = {group.name: self._open_group(node, roster, group) for group in node.config.key_groups}
@@ -77,7 +72,7 @@ class RedisKeyValueStore:
         log = KeyGroupLog(storage.client, storage.names, machine, roster, node.reactor, settings.name)
         self.logs.append(log)
         replica = KeyGroupReplica(machine, log, node.reactor, settings, node.config.redis.keys, log.read_epoch)
-        replica.provide_procedures(node[CoreService].provide, lambda: {"cluster": self._name, **log.status()})
+        replica.provide_procedures(node[CoreService].provide, partial(self._describe, log))
         return replica
 
     def client_of(self, group: str) -> KeyValueClient:
@@ -97,14 +92,9 @@ class RedisKeyValueStore:
     def stop(self) -> None:
         """Stop writing in the background."""
         self.tables.stop()
-        self._lease_clock.stop()
+        self._default.stop()
         for replica in self._groups.values():
             replica.stop()
 
-    def _describe(self) -> dict[str, object]:
-        """Build the response to ``$raft.status``."""
-        return {
-            "cluster": self._name,
-            **self.log.status(),
-            **self.client.statistics(),
-        }
+    def _describe(self, log: RedisCommandLog) -> dict[str, object]:
+        return {"cluster": self._name, **log.status()}

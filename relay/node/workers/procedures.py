@@ -28,8 +28,8 @@ from relay.core.rpc.system_access import SystemProcedureGuard
 from relay.core.sessions.session import Session
 from relay.interfaces import ILocalProvider, IResponder
 from relay.internode.internal_rpc import Answer, InternalRpc
-from relay.keys.key_group import KeyGroupProcedures
 from relay.keys.procedures import ClusterProcedures, KeyValueProcedures
+from relay.keys.replica import KeyGroupProcedures
 from relay.node.cluster.backup import BackupProcedures
 from relay.node.config_sources.app_config import AppConfig, check_channel
 from relay.node.workers.forwarded_caller import ForwardedCaller

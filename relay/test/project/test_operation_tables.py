@@ -9,7 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.admin.schema.catalog import OPERATIONS
 from relay.app.application import routes_of
-from relay.keys.key_group import KeyGroupProcedures
+from relay.keys.replica import KeyGroupProcedures
 from relay.test.interop.topologies.runner import BEHAVIOURS
 from relay.test.support.access.sites import catalog
 from relay.test.support.fixtures.in_process import InProcessCase

@@ -9,9 +9,9 @@ from relay.app.routing import routes_of
 from relay.config import Handlers
 from relay.core.metrics import Metrics
 from relay.core.rpc.system_access import SystemProcedureGuard
-from relay.keys.key_group import KeyGroupProcedures
 from relay.keys.kv.commands import Limits
 from relay.keys.procedures import KeyValueProcedures
+from relay.keys.replica import KeyGroupProcedures
 from relay.test.support.fakes_raft import FakeCluster
 from relay.test.support.fixtures.core import Core, FakeClient
 from relay.wire import kinds
