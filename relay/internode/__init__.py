@@ -36,8 +36,7 @@ When a node pauses or returns:
 ``remote_calls``        Carries RPC calls and their replies between nodes.
 ``provider_selection``  Chooses the node that serves a call.
 ``queries``             Collects the answers to a query that was sent to several nodes.
-``internal_rpc``        Carries requests that come from relay's own processes rather than from clients.
-``peer_rpc``            Offers those requests between all processes, with Deferreds and a timeout.
+``peer_rpc``            Carries requests that come from relay's own processes rather than from clients.
 ``queue_transport``     Carries requests to a queue's leader, and the leader's answers.
 ``interest``            Records this node's interest.
 ``interest_announcer``  Sends this node's interest to its peers, and waits for their acknowledgements.

@@ -32,16 +32,10 @@
     13  QUEUE_REPLY
                     Like EVENT: a response or message from a queue's leader. ``target`` is the session.
     14  PEER_REQUEST
-                    Like WORK, but between any two processes (see ``peer_rpc``).
+                    ``number u32`` and MessagePack ``[method, content]``: a request of relay's own (see ``peer_rpc``).
     15  PEER_RESPONSE
-                    Like WORKED: its response.
+                    ``number u32`` and MessagePack ``[result, error]``: its response.
     16  OCCUPANCY   ``number u32``, which is 0, and a MessagePack ``lookups.occupancy.OccupancyChange``.
-    32  WORK        ``number u32`` and MessagePack ``[what, content]``: a request between the workers of one node.
-    33  WORKED      ``number u32`` and MessagePack ``[content, error]``: its response.
-    34  LEADER_REQUEST
-                    Like WORK: the requests, events and handover of in-memory histories.
-    35  LEADER_RESPONSE
-                    Like WORKED: its response.
 
 Ops 36 to 38 carry a node's list of workers, and frames to or from one (see ``worker_transport``). ``multihop.codec``
 defines the ops 64 to 67.
@@ -94,10 +88,6 @@ QUEUE_REPLY: Final = 13
 PEER_REQUEST: Final = 14
 PEER_RESPONSE: Final = 15
 OCCUPANCY: Final = 16
-WORKER_REQUEST: Final = 32
-WORKER_RESPONSE: Final = 33
-LEADER_REQUEST: Final = 34
-LEADER_RESPONSE: Final = 35
 WORKER_TABLE: Final = 36
 CIRCUIT_TABLE: Final = 37
 FORWARDED: Final = 38

@@ -16,6 +16,7 @@ from relay.internode.inbound import InboundDispatcher
 from relay.internode.interest import CHANNEL, KEYS_PER_STEP, OCCUPIED, Key, LocalInterest
 from relay.internode.interest_announcer import InterestAnnouncer
 from relay.internode.outbound import EMPTY_MESSAGE, RemoteNodes
+from relay.internode.peer_rpc import PeerRpc
 from relay.internode.peers import MessageOptions, PeerNode, PeerNodes
 from relay.internode.remote_presence import RemotePresence
 from relay.util.node_ids import NodeId
@@ -41,6 +42,7 @@ class MessageExchange:
         interest, directory: The channels, users and procedures of this node, and those of its peers.
         remote_presence: The remote members of channels that are watched locally.
         peers: The peer nodes and their links.
+        requests: Carries the requests that relay's own processes send to each other.
     """
 
     uses_shared_table = False
@@ -82,6 +84,7 @@ class MessageExchange:
         self.inbound = InboundDispatcher(
             node, local_node, self.peers, delivery.queries, delivery.calls, delivery.claims, self.remote_presence
         )
+        self.requests = PeerRpc(self, wheel)
 
     def _create_senders(
         self,

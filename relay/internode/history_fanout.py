@@ -16,7 +16,7 @@ from typing import Final
 
 from relay.interfaces.records import HistoryAppend, Publication
 from relay.internode.exchange import MessageExchange
-from relay.internode.internal_rpc import InternalRpc
+from relay.internode.peer_rpc import BaseRpc
 from relay.internode.remote_history import PIECE_BYTES, StoredPublication
 from relay.util.timer_wheel import TimerWheel
 
@@ -38,7 +38,7 @@ class HistoryFanout:
     def __init__(
         self,
         exchange: MessageExchange,
-        rpc: InternalRpc,
+        rpc: BaseRpc,
         wheel: TimerWheel,
         deliver_locally: Callable[..., object],
         deliver_to_groups: Callable[[HistoryAppend], object] = lambda append: None,

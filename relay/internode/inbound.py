@@ -286,7 +286,7 @@ class InboundDispatcher:
 
         self._handlers |= {codec.QUEUE_REQUEST: handle_request, codec.QUEUE_REPLY: handle_reply}
 
-    # --- workers of one node ------------------------------------------------------------------------------------------
+    # --- other record types -------------------------------------------------------------------------------------------
 
     def register_record_handler(self, op: int, on_record: Callable[[int, int, memoryview], object]) -> None:
         """Register ``on_record(node, number, content)`` as the handler for records of type ``op``."""

@@ -21,7 +21,7 @@ from relay.errors import RelayError
 from relay.interfaces import ISharedHistory
 from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult, Publication, Retention
 from relay.internode.codec import EncodedError, decode_error, encode_error
-from relay.internode.internal_rpc import Answer, InternalRpc
+from relay.internode.peer_rpc import Answer, WorkerRpc
 
 PIECE_BYTES: Final = 1_048_576
 """The size limit of one append request. A publication that exceeds the limit is sent in a request of its own."""
@@ -87,7 +87,7 @@ class RemoteHistory:
             be missed: the read would not include it, and worker 0 would not yet know that it must forward it.
     """
 
-    def __init__(self, kind: str, rpc: InternalRpc, version: Callable[[], int]) -> None:
+    def __init__(self, kind: str, rpc: WorkerRpc, version: Callable[[], int]) -> None:
         self._kind = kind
         self._rpc = rpc
         self._version = version
@@ -221,11 +221,11 @@ class HistoryServer:
 
         self._store.append(batch, stored)
 
-    def serve(self, kind: str, rpc: InternalRpc) -> None:
+    def serve(self, kind: str, rpc: WorkerRpc) -> None:
         """Register the RPC handlers through which other workers use this history."""
-        rpc.register(f"{kind} append", list[AppendRow], self.handle_append)
-        rpc.register(f"{kind} read", tuple[int, HistoryQuery], self.handle_read)
-        rpc.register(f"{kind} purge", tuple[str, str], self.handle_purge)
+        rpc.register_callback(f"{kind} append", list[AppendRow], self.handle_append)
+        rpc.register_callback(f"{kind} read", tuple[int, HistoryQuery], self.handle_read)
+        rpc.register_callback(f"{kind} purge", tuple[str, str], self.handle_purge)
 
     def handle_append(self, process: int, rows: list[AppendRow], answer: Answer) -> None:
         """Handle an append request from another process."""

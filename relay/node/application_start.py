@@ -11,7 +11,7 @@ from typing import Final
 
 from relay.errors import RelayError
 from relay.interfaces.problems import Problem
-from relay.internode.internal_rpc import Answer, InternalRpc
+from relay.internode.peer_rpc import Answer, WorkerRpc
 from relay.node.core import CoreService
 from relay.node.handlers import HandlerService
 from relay.node.service import NodeService, NodeServices
@@ -27,12 +27,12 @@ class ApplicationStartService(NodeService):
         self._deadline_s = math.inf
         self._has_started = not (node[CoreService].plugins or node.config.components)
         self._awaited_workers = set(range(1, node.process.count))
-        self._rpc: InternalRpc | None = None
+        self._rpc: WorkerRpc | None = None
         if node.worker is not None:
             from relay.node.workers.links import WorkerLinkService
 
             self._rpc = node[WorkerLinkService].rpc
-            self._rpc.register("application-started", None, self._worker_started)
+            self._rpc.register_callback("application-started", None, self._worker_started)
 
     def startService(self) -> None:
         """Start the clock."""

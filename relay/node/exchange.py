@@ -18,7 +18,6 @@ from relay.interfaces import INodeTransport
 from relay.internode.exchange import MessageExchange
 from relay.internode.link_gaps import LinkGaps
 from relay.internode.lookups.exchange import LookupExchange
-from relay.internode.peer_rpc import PeerRpc
 from relay.internode.peers import MessageOptions
 from relay.internode.reachability import PeerReachability
 from relay.node.core import CoreService, node_id_of_prefix
@@ -77,7 +76,7 @@ class NodeConnector:
         self._shared_tables = shared_tables
         self._features = features
 
-        self._requests = PeerRpc(self.exchange, hub.wheel)
+        self._requests = self.exchange.requests
         core.sessions.memberships.serve(self._requests)
         core.router.purger.serve(self._requests)
         core.router.channels.journal.filters.serve(self._requests)

@@ -43,7 +43,7 @@ from relay.core.rooms.checkpoints.requests import (
     Write,
 )
 from relay.interfaces.backup_records import KeyRecord
-from relay.internode.internal_rpc import Answer, InternalRpc
+from relay.internode.peer_rpc import Answer, WorkerRpc
 from relay.keys.kv import internal_keys
 from relay.keys.kv.commands import Compare, Delete, Put, Step, Txn
 from relay.keys.kv.state import KeyValueState
@@ -292,7 +292,9 @@ def connect_to_store(node: NodeServices) -> SendRequest:
     rpc = node[WorkerLinkService].rpc
     if not node.owns_data:
         return partial(_ask_first_worker, rpc)
-    rpc.register(RPC_METHOD, StoreRequest, lambda _, request, answer: start_coroutine(_serve(store, request, answer)))
+    rpc.register_callback(
+        RPC_METHOD, StoreRequest, lambda _, request, answer: start_coroutine(_serve(store, request, answer))
+    )
     return store.answer
 
 
@@ -305,5 +307,5 @@ async def _serve(store: CheckpointStore, request: StoreRequest, answer: Answer) 
         answer(response, None)
 
 
-async def _ask_first_worker(rpc: InternalRpc, request: StoreRequest) -> object:
+async def _ask_first_worker(rpc: WorkerRpc, request: StoreRequest) -> object:
     return await rpc.call(0, RPC_METHOD, request, RESPONSE_TYPES[type(request)])

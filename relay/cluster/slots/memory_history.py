@@ -22,7 +22,7 @@ from relay.errors import Conflict, RelayError, Unavailable
 from relay.interfaces import ISharedHistory
 from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult
 from relay.internode.exchange import MessageExchange
-from relay.internode.internal_rpc import Done, InternalRpc
+from relay.internode.peer_rpc import Done, PeerRpc
 from relay.internode.remote_history import (
     AppendResultRow,
     PageRow,
@@ -79,7 +79,7 @@ class GroupRequests:
         self,
         group: int,
         leaders: LeaderLookup,
-        rpc: InternalRpc,
+        rpc: PeerRpc,
         wheel: TimerWheel,
         now_s: Callable[[], float],
         is_reachable: Callable[[int], bool],
@@ -194,7 +194,7 @@ class LeaderHostedHistory:
         self,
         leaders: LeaderLookup,
         exchange: MessageExchange,
-        rpc: InternalRpc,
+        rpc: PeerRpc,
         wheel: TimerWheel,
         now_s: Callable[[], float],
     ) -> None:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from relay.cluster.slots.memory_leader import MemoryLeader
     from relay.core.hub import Hub
     from relay.core.last_values.table import LastValueCache
-    from relay.internode.internal_rpc import Answer, InternalRpc
+    from relay.internode.peer_rpc import Answer, PeerRpc
 
 READ: Final = "last values"
 """The request for a page. It has a group, its leader's term, and the page's token or None for a mere confirmation."""
@@ -48,7 +48,7 @@ class MemoryValues:
         hub: Hub,
         table: LastValueCache,
         leaders: LeaderLookup,
-        rpc: InternalRpc,
+        rpc: PeerRpc,
         node: int,
         leader: MemoryLeader | None,
         peer_nodes: Callable[[], Sequence[int]],
@@ -66,7 +66,7 @@ class MemoryValues:
         self._leader_by_group: dict[int, tuple[int, int]] = {}
         self._searches: Counter[int] = Counter()
         table.completeness.add(self)
-        rpc.register(READ, tuple[int, int, str | None], self._serve)
+        rpc.register_callback(READ, tuple[int, int, str | None], self._serve)
 
     def follow_leaders(self, groups: Iterable[int]) -> None:
         """Copy the values of each of ``groups`` that has another leader or term than at the previous call."""

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Iterable
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from twisted.internet.defer import Deferred
 
@@ -13,6 +14,11 @@ from relay.util.node_ids import NodeId, NodeMask
 
 if TYPE_CHECKING:
     from relay.core.sessions.session import Session
+
+NO_DEADLINE: Final = math.inf
+"""The timeout of a request that waits until it is answered or its receiver is lost. Say why wherever you pass it."""
+
+PeerCallback = Callable[[NodeId], object]
 
 
 class MigratingService(Protocol):
@@ -29,27 +35,61 @@ class MigratingService(Protocol):
 
 
 class PeerRequests(Protocol):
-    """Sends requests to the other nodes and workers. ``node`` is this process's number."""
+    """Sends requests and notifications to other processes, and serves theirs.
+
+    They share the links with clients' messages, so all of these arrive in the order in which they were sent.
+
+    ``Hub.peer_requests`` reaches every process of every node, by its number on the links. ``WorkerLinkService.rpc``
+    reaches only this node's workers, by their numbers from 0, and has its own method names. It buffers what is sent to
+    a worker that has no link yet, and its default timeout is ``NO_DEADLINE``.
+    """
 
     node: NodeId
+    """This process's number."""
 
     @property
     def timeout_s(self) -> float:
         """How long a request waits for its response by default."""
 
     def register(self, method: str, content_type: Any, handler: Callable[[Any], object]) -> None:
-        """Serve ``method``. The handler receives the content, and returns a result, a Deferred or a coroutine."""
+        """Serve ``method``. The handler receives the content, and returns a result, a Deferred or a coroutine.
+
+        A handler that does not wait is answered before the next record on the link is read. If a handler raises a
+        ``RelayError``, the request fails with it. Any other exception is logged, and becomes an ``InternalError``.
+        """
+
+    def register_with_sender(self, method: str, content_type: Any, handler: Callable[[NodeId, Any], object]) -> None:
+        """Like ``register``, but the handler receives the sender's number before the content."""
 
     def peers(self, node_mask: NodeMask = -1) -> list[NodeId]:
         """Return the linked processes that have introduced themselves."""
 
+    def is_linked(self, node: NodeId) -> bool:
+        """Return whether a request to another process would be sent now, instead of failing or being buffered."""
+
+    def observe_peers(self, *, on_ready: PeerCallback | None = None, on_lost: PeerCallback | None = None) -> None:
+        """Call ``on_ready`` whenever a process appears or returns, and ``on_lost`` whenever one is lost.
+
+        A process that is ready can answer requests. When one is lost, the requests to it have already failed.
+        """
+
     def call(
         self, node: NodeId, method: str, content: object, result_type: Any, timeout_s: float | None = None
     ) -> Deferred[Any]:
-        """Send one request. It fails with ``Unavailable`` if the process is lost or does not respond in time."""
+        """Send one request, possibly to this process.
+
+        It fails with ``Unavailable`` if the process is lost or does not respond in time. The error's ``outcome`` is
+        ``not_done`` if the request was never sent, and otherwise ``unknown``. Cancelling only discards the response.
+        """
 
     def call_each(self, nodes: Iterable[NodeId], method: str, content: object, result_type: Any) -> Deferred[list[Any]]:
         """Send a request to several processes, and return the result or the ``RelayError`` of each."""
+
+    def notify(self, node: NodeId, method: str, content: object) -> None:
+        """Run a handler in another process without a response. The sender does not learn whether it arrived."""
+
+    def notify_all(self, method: str, content: object) -> None:
+        """Notify all other processes."""
 
 
 class HistoryGaps(Protocol):

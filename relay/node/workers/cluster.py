@@ -30,7 +30,7 @@ from relay.interfaces.storage import ISessionHolder, ISharedSessions
 from relay.internode.codec import EncodedError, decode_error, encode_error
 from relay.internode.exchange import MessageExchange
 from relay.internode.history_fanout import HistoryFanout
-from relay.internode.internal_rpc import Answer, InternalRpc
+from relay.internode.peer_rpc import Answer, WorkerRpc
 from relay.internode.queue_transport import QueueTransport
 from relay.internode.remote_history import PIECE_BYTES
 from relay.node.workers.last_value_batches import split_into_batches
@@ -62,19 +62,17 @@ class ClusterSnapshot(msgspec.Struct, frozen=True):
 
 
 class ClusterServer:
-    """Serves the cluster's state to the other workers from worker 0. ``count`` is the number of workers."""
+    """Serves the cluster's state to the other workers from worker 0."""
 
     def __init__(
         self,
         member: ClusterNodeService,
-        rpc: InternalRpc,
-        count: int,
+        rpc: WorkerRpc,
         fanout: HistoryFanout,
         call_soon: Callable[..., object],
     ) -> None:
         self._member = member
         self._rpc = rpc
-        self._worker_count = count
         self._state = ClusterSnapshot()
         member.exchange.add_peer_callbacks(lambda node: call_soon(self.poll), lambda node: call_soon(self.poll))
         stores = member.stores
@@ -83,10 +81,10 @@ class ClusterServer:
 
         stores.slots.on_leader.append(lambda group: call_soon(self.poll))
         stores.set_worker_callbacks(
-            fanout.forward, partial(rpc.notify_all, count, "missed", None), self._broadcast_last_values
+            fanout.forward, partial(rpc.notify_all, "missed", None), self._broadcast_last_values
         )
         sessions = stores.sessions
-        sessions.on_lost.append(partial(rpc.notify_all, count, "lost"))
+        sessions.on_lost.append(partial(rpc.notify_all, "lost"))
 
         def change(worker: int, request: tuple[str, list[SessionChange]], answer: Answer) -> None:
             holder, changes = request
@@ -102,12 +100,12 @@ class ClusterServer:
             device, abandoned = request
             sessions.claim(device, claimed, abandoned)
 
-        rpc.register("sessions", tuple[str, list[SessionChange]], change)
-        rpc.register("claim", tuple[Device, int], claim)
+        rpc.register_callback("sessions", tuple[str, list[SessionChange]], change)
+        rpc.register_callback("claim", tuple[Device, int], claim)
 
     def _broadcast_last_values(self, method: str, values: Sequence[LastValue]) -> None:
         for batch in split_into_batches(values):
-            self._rpc.notify_all(self._worker_count, method, batch)
+            self._rpc.notify_all(method, batch)
 
     def send_state(self, worker: int) -> None:
         """Send the current state to a worker that has just connected."""
@@ -126,16 +124,16 @@ class ClusterServer:
             )
         if state != self._state:
             self._state = state
-            self._rpc.notify_all(self._worker_count, "state", state)
+            self._rpc.notify_all("state", state)
 
 
 class ClusterView:
     """A secondary worker's copy of the cluster state. Implements ``Leaders``, and calls ``observers`` on updates."""
 
-    def __init__(self, rpc: InternalRpc) -> None:
+    def __init__(self, rpc: WorkerRpc) -> None:
         self.state = ClusterSnapshot()
         self.observers: list[Callable[[], object]] = []
-        rpc.register("state", ClusterSnapshot, self._state_received)
+        rpc.register_callback("state", ClusterSnapshot, self._state_received)
 
     def _state_received(self, worker: int, state: ClusterSnapshot, answer: Answer) -> None:
         self.state = state
@@ -207,7 +205,7 @@ class RemoteSessions:
     another worker.
     """
 
-    def __init__(self, rpc: InternalRpc, view: ClusterView, holder: str, first: int) -> None:
+    def __init__(self, rpc: WorkerRpc, view: ClusterView, holder: str, first: int) -> None:
         self.first = first
         self._rpc = rpc
         self._view = view
@@ -215,7 +213,7 @@ class RemoteSessions:
 
     def serve(self, core: ISessionHolder) -> None:
         """Notify ``core`` whenever it loses ownership of a session."""
-        self._rpc.register("lost", int, lambda worker, number, answer: core.lost(number))
+        self._rpc.register_callback("lost", int, lambda worker, number, answer: core.lost(number))
 
     @property
     def troubled(self) -> bool:

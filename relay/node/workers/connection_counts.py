@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from relay.internode.internal_rpc import Answer
+from relay.internode.peer_rpc import Answer
 from relay.node.admission import AdmissionService
 from relay.node.service import NodeService, NodeServices
 from relay.node.workers.links import WorkerLinkService
@@ -36,7 +36,7 @@ class ConnectionCountService(NodeService):
         self._send_scheduled = False
         self._worker_counts: dict[int, dict[str, int]] = {}
         self._totals: dict[int, int] = {}
-        self._rpc.register("connections", tuple[int, dict[str, int]], self._counts_received)
+        self._rpc.register_callback("connections", tuple[int, dict[str, int]], self._counts_received)
         links.observe_workers(self._worker_lost, self._worker_ready)
         self._addresses.set_change_callback(self._count_changed)
 

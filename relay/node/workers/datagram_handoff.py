@@ -37,7 +37,7 @@ class DatagramHandoff:
             datagram, address, source = content
             deliver([(datagram, with_source(address, source))])
 
-        self._rpc.register(self._method, ForwardedDatagram, received)
+        self._rpc.register_callback(self._method, ForwardedDatagram, received)
 
     def forward(self, worker: int, datagram: bytes, address: Address) -> None:
         """Forward a datagram and its source address to ``worker``."""

@@ -14,7 +14,7 @@ from relay.config import Config, Listener
 from relay.config.types import WHOLE_MAX
 from relay.core.stores import Stores
 from relay.errors import RelayError
-from relay.internode.internal_rpc import Answer
+from relay.internode.peer_rpc import Answer
 from relay.node.service import NodeService, NodeServices, ServiceClasses
 from relay.node.single_process import SingleProcess
 from relay.node.workers.connection_counts import ConnectionCountService
@@ -68,17 +68,19 @@ class _Worker(SingleProcess):
         install_handoff(context, node, self.worker)
 
     def on_notice(self, node: NodeServices, method: str, arguments_type: Any, handler: Callable[..., object]) -> None:
-        node[WorkerLinkService].rpc.register(method, arguments_type, lambda worker, content, answer: handler(*content))
+        node[WorkerLinkService].rpc.register_callback(
+            method, arguments_type, lambda worker, content, answer: handler(*content)
+        )
 
     def notify_others(self, node: NodeServices, method: str, *arguments: object) -> None:
-        node[WorkerLinkService].rpc.notify_all(self.count, method, arguments)
+        node[WorkerLinkService].rpc.notify_all(method, arguments)
 
     def on_question(self, node: NodeServices, question: str, answer: Callable[[], int]) -> None:
         def handle(worker: int, content: None, respond: Answer) -> None:
             # A command that worker 0 sent earlier on the control channel may be read later in this iteration.
             node.reactor.callLater(0, lambda: respond(int(answer()), None))
 
-        node[WorkerLinkService].rpc.register(question, None, handle)
+        node[WorkerLinkService].rpc.register_callback(question, None, handle)
 
     def ask_others(self, node: NodeServices, question: str) -> Deferred[list[int]]:
         rpc = node[WorkerLinkService].rpc

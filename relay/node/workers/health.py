@@ -12,7 +12,7 @@ import msgspec
 
 from relay.errors import RelayError
 from relay.interfaces.problems import Problem
-from relay.internode.internal_rpc import Answer
+from relay.internode.peer_rpc import Answer
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
 from relay.node.workers.links import WorkerLinkService
@@ -41,7 +41,7 @@ class WorkerHealthService(NodeService):
         self._rpc = links.rpc
         self._received: list[Problem] = []
         self._in_flight = False
-        self._rpc.register("health", WorkerReport, self._report_received)
+        self._rpc.register_callback("health", WorkerReport, self._report_received)
         links.observe_workers(lambda worker: self.reports.pop(worker, None))
 
     def other_workers_problems(self) -> Iterator[Problem]:

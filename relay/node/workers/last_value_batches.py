@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from relay.core.last_values.replicated import VALUES_PER_ITERATION
 from relay.errors import RelayError
 from relay.interfaces.records import LastValue
-from relay.internode.internal_rpc import InternalRpc
+from relay.internode.peer_rpc import WorkerRpc
 from relay.internode.remote_history import PIECE_BYTES
 
 
@@ -27,7 +27,7 @@ def split_into_batches(values: Iterable[LastValue]) -> Iterator[list[LastValue]]
 
 
 def send_batches(
-    rpc: InternalRpc,
+    rpc: WorkerRpc,
     worker: int,
     method: str,
     batches: Iterator[list[LastValue]],

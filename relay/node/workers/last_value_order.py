@@ -17,7 +17,7 @@ from relay.core.last_values.replicated import ReplicatedLastValues
 from relay.core.last_values.table import ChannelKey, LastValueCache, record_of
 from relay.errors import RelayError, Unavailable
 from relay.interfaces.records import LastValue
-from relay.internode.internal_rpc import Answer, InternalRpc
+from relay.internode.peer_rpc import Answer, WorkerRpc
 from relay.node.workers.last_value_batches import split_into_batches
 from relay.util.coroutines import start_coroutine
 
@@ -31,7 +31,7 @@ ECHO_DELAY_S: Final = 0.05
 class ValueEcho:
     """Sends worker 0's changes of channels without a history to the other workers, of which there are ``count``."""
 
-    def __init__(self, hub: Hub, table: LastValueCache, rpc: InternalRpc, count: int) -> None:
+    def __init__(self, hub: Hub, table: LastValueCache, rpc: WorkerRpc, count: int) -> None:
         self._hub = hub
         self._table = table
         self._rpc = rpc
@@ -72,11 +72,13 @@ class ValueServer:
     """
 
     def __init__(
-        self, hub: Hub, table: LastValueCache, rpc: InternalRpc, catch_up: Callable[[], Awaitable[None]]
+        self, hub: Hub, table: LastValueCache, rpc: WorkerRpc, catch_up: Callable[[], Awaitable[None]]
     ) -> None:
         self._pages = TablePages(hub, table)
         self._catch_up = catch_up
-        rpc.register(READ, str | None, lambda worker, token, answer: start_coroutine(self._serve(token, answer)))
+        rpc.register_callback(
+            READ, str | None, lambda worker, token, answer: start_coroutine(self._serve(token, answer))
+        )
 
     async def _serve(self, token: str | None, answer: Answer) -> None:
         try:
@@ -91,11 +93,11 @@ class ValueServer:
 class PrimaryValues:
     """The ``Authority`` of a secondary worker, for the channels that ``covers`` selects."""
 
-    def __init__(self, hub: Hub, values: ReplicatedLastValues, rpc: InternalRpc, covers: Covers) -> None:
+    def __init__(self, hub: Hub, values: ReplicatedLastValues, rpc: WorkerRpc, covers: Covers) -> None:
         self._rpc = rpc
         self._part = TablePart(hub, values, covers, partial(read_pages, self._request))
         values.table.completeness.add(self)
-        rpc.register(COMMITTED, list[LastValue], lambda worker, batch, answer: values.apply_committed(batch))
+        rpc.register_callback(COMMITTED, list[LastValue], lambda worker, batch, answer: values.apply_committed(batch))
 
     def invalidate(self) -> None:
         """Fetch a copy of worker 0's table, because changes may have been missed."""

@@ -18,7 +18,7 @@ from relay.core.hub import Hub
 from relay.core.last_values.table import ChannelKey, LastValueCache
 from relay.errors import RelayError
 from relay.interfaces.records import LastValue
-from relay.internode.internal_rpc import Answer, InternalRpc
+from relay.internode.peer_rpc import Answer, WorkerRpc
 from relay.node.workers.last_value_batches import split_into_batches
 
 IN_FLIGHT_MS: Final = 1000
@@ -33,11 +33,11 @@ OUTDATED: Final = "last values are outdated"
 class PrimaryRepair:
     """Worker 0's side of the repair."""
 
-    def __init__(self, table: LastValueCache, rpc: InternalRpc) -> None:
+    def __init__(self, table: LastValueCache, rpc: WorkerRpc) -> None:
         self._table = table
         self._rpc = rpc
         self._lost_workers: set[int] = set()
-        rpc.register(CHANGED, list[LastValue], self._apply_changes)
+        rpc.register_callback(CHANGED, list[LastValue], self._apply_changes)
 
     def worker_lost(self, worker: int) -> None:
         """Record that a worker has exited or gone silent."""
@@ -58,7 +58,7 @@ class PrimaryRepair:
 class SecondaryRepair:
     """A secondary worker's side of the repair. ``fetch_copy`` starts its second step."""
 
-    def __init__(self, hub: Hub, table: LastValueCache, rpc: InternalRpc, fetch_copy: Callable[[], None]) -> None:
+    def __init__(self, hub: Hub, table: LastValueCache, rpc: WorkerRpc, fetch_copy: Callable[[], None]) -> None:
         self._hub = hub
         self._rpc = rpc
         self._fetch_copy = fetch_copy
@@ -67,7 +67,7 @@ class SecondaryRepair:
         """The changes by this worker's clients that worker 0 may have missed, oldest first."""
         self._needs_handover = False
         table.observe(self._record_change)
-        rpc.register(OUTDATED, None, lambda worker, _, answer: self._repair())
+        rpc.register_callback(OUTDATED, None, lambda worker, _, answer: self._repair())
 
     def worker_lost(self, worker: int) -> None:
         """Keep the latest changes, and all further ones, if the link to worker 0 is down."""

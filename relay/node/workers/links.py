@@ -7,7 +7,6 @@ import random
 import shutil
 import tempfile
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,7 +25,7 @@ from relay.core.lifecycle_events import LifecycleEvent, with_current_trace
 from relay.errors import RelayError
 from relay.interfaces.link_version import LINK_VERSION
 from relay.internode.exchange import MessageExchange
-from relay.internode.internal_rpc import Answer, InternalRpc
+from relay.internode.peer_rpc import Answer, WorkerRpc
 from relay.internode.peers import MessageOptions, options_for
 from relay.node.auth import AuthService
 from relay.node.cluster.metrics import MessageCollector
@@ -39,7 +38,7 @@ from relay.node.workers.http_handoff import ADDRESS as HANDOFF_ADDRESS
 from relay.node.workers.http_handoff import HandoffFactory
 from relay.node.workers.shared_tables import WorkerTables
 from relay.util.fork_descriptors import mark_port
-from relay.wire.internode import node_of, process_of, worker_of
+from relay.wire.internode import process_of
 
 NAME: Final = "workers"
 ACK_WAIT_S: Final = 0.2
@@ -99,11 +98,7 @@ class WorkerLinkService(NodeService):
         )
         self._connect(node, options)
 
-        self._on_lost: list[Callable[[int], object]] = [self.rpc.process_lost]
-        self._on_ready: list[Callable[[int], object]] = [self.rpc.process_ready, self.tables.send_all_rows]
-        self.exchange.add_peer_callbacks(
-            partial(_notify_listeners, self.rpc, self._on_lost), partial(_notify_listeners, self.rpc, self._on_ready)
-        )
+        self.rpc.observe_peers(on_ready=self.tables.send_all_rows)
         self.member = MeshStatus("workers", "", self.exchange)
         if self._owns_exchange:
             self.collectors = (MessageCollector(self.exchange, self.connector.migrations),)
@@ -115,7 +110,7 @@ class WorkerLinkService(NodeService):
         """Set ``connector``, ``exchange`` and ``rpc``, and give the links their receiver."""
         self.connector = NodeConnector(node, self._node, self._boot, self._links, options, self.tables)
         self.exchange: MessageExchange = self.connector.exchange
-        self.rpc: InternalRpc = InternalRpc(self.exchange)
+        self.rpc: WorkerRpc = self.exchange.requests.for_workers(range(1, self._worker.count + 1))
         self.tables.serve(self.rpc)
         self._links.set_receiver(self.exchange.peers)
 
@@ -124,19 +119,15 @@ class WorkerLinkService(NodeService):
         node = self._worker.node
         self.connector = connector
         self.exchange = connector.exchange
-        self.rpc = InternalRpc(
-            self.exchange,
-            partial(process_of, node),
-            lambda process: worker_of(process) if node_of(process) == node else -1,
-        )
+        workers = [process_of(node, worker) for worker in range(self._worker.count)]
+        self.rpc = self.exchange.requests.for_workers(workers)
 
     def observe_workers(self, lost: Callable[[int], object], on_ready: Callable[[int], object] = _noop) -> None:
         """Register callbacks for changes in the other workers.
 
         ``lost(worker)`` is called when a worker exits or stops responding, and ``on_ready(worker)`` when one connects.
         """
-        self._on_lost.append(lost)
-        self._on_ready.append(on_ready)
+        self.rpc.observe_peers(on_ready=on_ready, on_lost=lost)
 
     def startService(self) -> None:
         """Listen for links and connect to the other workers, which may not have started yet."""
@@ -198,7 +189,7 @@ class WorkerLinkService(NodeService):
 
             write(*arguments).addCallbacks(lambda _: answer(None, None), failed)
 
-        self.rpc.register(method, arguments_type, handle)
+        self.rpc.register_callback(method, arguments_type, handle)
 
     def _remove_socket_directory(self, _: object) -> None:
         shutil.rmtree(self._worker.socket_directory, ignore_errors=True)
@@ -236,10 +227,3 @@ class _WorkerLinkLog(LinkLog):
 
     def changed(self, node: int, *, is_up: bool) -> None:
         """Log nothing, because the supervisor reports this."""
-
-
-def _notify_listeners(work: InternalRpc, functions: list[Callable[[int], object]], node: int) -> None:
-    worker = work.process_id(node)
-    if worker >= 0:
-        for function in functions:
-            function(worker)

@@ -57,10 +57,10 @@ class MetricsAggregator:
         self._hub = node[CoreService].hub
         self._families = families
         self._totals = CounterTotals(node.reactor)
-        self._links.rpc.register("metrics", None, self._handle_request)
+        self._links.rpc.register_callback("metrics", None, self._handle_request)
         self._application = application
         if application is not None:
-            self._links.rpc.register("application_metrics", None, self._handle_report_request)
+            self._links.rpc.register_callback("application_metrics", None, self._handle_report_request)
 
     def _handle_request(self, worker: int, _: None, answer: Callable[..., object]) -> None:
         answer(_to_rows(self._families()), None)
@@ -104,7 +104,7 @@ class MetricsAggregator:
         return [*families.values(), workers]
 
     def _request_from(self, worker: int) -> Deferred[list[Row] | None]:
-        # ``InternalRpc.call`` would discard a late reply, whose counters must still be recorded.
+        # ``WorkerRpc.call`` would discard a late reply, whose counters must still be recorded.
         pending: Deferred[list[Row] | None] = Deferred()
 
         def done(result: list[Row] | None, error: RelayError | None) -> None:

@@ -27,7 +27,7 @@ from relay.core.rpc.local_access import create_guard
 from relay.core.rpc.system_access import SystemProcedureGuard
 from relay.core.sessions.session import Session
 from relay.interfaces import ILocalProvider, IResponder
-from relay.internode.internal_rpc import Answer, InternalRpc
+from relay.internode.peer_rpc import Answer, WorkerRpc
 from relay.keys.procedures import ClusterProcedures, KeyValueProcedures
 from relay.keys.replica import KeyGroupProcedures
 from relay.node.cluster.backup import BackupProcedures
@@ -57,7 +57,7 @@ class ProcedureProxy:
     """
 
     def __init__(
-        self, hub: Hub, rpc: InternalRpc, access: LocalAccess, classes: tuple[type, ...] = CLUSTER_CLASSES
+        self, hub: Hub, rpc: WorkerRpc, access: LocalAccess, classes: tuple[type, ...] = CLUSTER_CLASSES
     ) -> None:
         self._rpc = rpc
         self._pending_calls: dict[int, tuple[Session, IResponder]] = {}
@@ -72,8 +72,8 @@ class ProcedureProxy:
         for group in hub.config.key_groups:
             names = _procedure_names(KeyGroupProcedures, key_groups.procedure_prefix(group.name))
             hub.add_local_providers(dict.fromkeys(names, self))
-        rpc.register("raft goes on", tuple[int, ReplyBody], self._partial_reply)
-        rpc.register("check channel", ChannelCheck, self._check_channel)
+        rpc.register_callback("raft goes on", tuple[int, ReplyBody], self._partial_reply)
+        rpc.register_callback("check channel", ChannelCheck, self._check_channel)
 
     def pull(self, session: Session, message: Message, answer: IResponder) -> None:
         """Forward a call to worker 0 and pass its replies to ``answer``."""
@@ -160,13 +160,13 @@ class ProcedureServer:
     ``prepare`` runs before each call that is not for a key group, and may raise ``RelayError``.
     """
 
-    def __init__(self, hub: Hub, rpc: InternalRpc, prepare: Callable[[], object] = lambda: None) -> None:
+    def __init__(self, hub: Hub, rpc: WorkerRpc, prepare: Callable[[], object] = lambda: None) -> None:
         self._prepare = prepare
         self._hub = hub
         self._rpc = rpc
         self._pending_calls: dict[tuple[int, int], _RemoteResponder] = {}
-        rpc.register("raft", ForwardedCall, self._handle_call)
-        rpc.register("raft no more", int, lambda worker, number, answer: self._cancel((worker, number)))
+        rpc.register_callback("raft", ForwardedCall, self._handle_call)
+        rpc.register_callback("raft no more", int, lambda worker, number, answer: self._cancel((worker, number)))
 
     def worker_lost(self, worker: int) -> None:
         """Cancel the calls of a worker that has gone away."""

@@ -12,14 +12,14 @@ from zope.interface import implementer
 from relay.errors import RelayError
 from relay.interfaces import ILastValues, IPresence
 from relay.interfaces.records import LastValue
-from relay.internode.internal_rpc import InternalRpc
+from relay.internode.peer_rpc import WorkerRpc
 
 
 @implementer(IPresence)
 class RemotePresenceStore:
     """Reads and writes users' last-seen times through worker 0."""
 
-    def __init__(self, rpc: Callable[[], InternalRpc]) -> None:
+    def __init__(self, rpc: Callable[[], WorkerRpc]) -> None:
         self._rpc = rpc
 
     def seen(self, batch: Sequence[tuple[str, str, int]]) -> None:
@@ -35,7 +35,7 @@ class RemotePresenceStore:
 class RemoteLastValues:
     """Persists last values (retained messages) through worker 0."""
 
-    def __init__(self, rpc: Callable[[], InternalRpc]) -> None:
+    def __init__(self, rpc: Callable[[], WorkerRpc]) -> None:
         self._rpc = rpc
 
     def keep(self, batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:

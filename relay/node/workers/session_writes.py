@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
     from relay.core.sessions.stored.subscriptions import OnStored
     from relay.errors import RelayError
-    from relay.internode.internal_rpc import Answer, InternalRpc
+    from relay.internode.peer_rpc import Answer, WorkerRpc
 
 NAMES: Final = "stored subscriptions"
 WAIT: Final = "wait for sessions"
@@ -26,12 +26,12 @@ NameChanges = tuple[bool, list[tuple[str, str]]]
 class SessionWriteServer:
     """The primary worker's side."""
 
-    def __init__(self, hub: Hub, rpc: InternalRpc) -> None:
+    def __init__(self, hub: Hub, rpc: WorkerRpc) -> None:
         self._table = hub.stored_subscriptions
         self._rpc = rpc
         self._workers: set[int] = set()
         self._table.on_changed.append(self._send_change)
-        rpc.register(WAIT, None, self._handle_wait)
+        rpc.register_callback(WAIT, None, self._handle_wait)
 
     def worker_ready(self, worker: int) -> None:
         """Send all names to a worker that has started or returned."""
@@ -55,12 +55,12 @@ class SessionWriteServer:
 class RemoteSessionWrites:
     """Implements ``SessionWrites`` in a secondary worker, and fills its ``Hub.stored_subscriptions``."""
 
-    def __init__(self, hub: Hub, rpc: InternalRpc) -> None:
+    def __init__(self, hub: Hub, rpc: WorkerRpc) -> None:
         self._hub = hub
         self._rpc = rpc
         self._callbacks: list[OnStored] = []
         hub.stored_subscriptions.writes = self
-        rpc.register(NAMES, NameChanges, self._apply_changes)
+        rpc.register_callback(NAMES, NameChanges, self._apply_changes)
 
     def when_stored(self, callback: OnStored) -> None:
         """Ask the primary worker, with one request for all publications of this reactor iteration."""

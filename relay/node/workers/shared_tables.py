@@ -18,7 +18,7 @@ from zope.interface import implementer
 from relay.core.channels.memberships import MEMBERS, MembershipStore
 from relay.core.internode.interfaces import ISynchronizedTables
 from relay.errors import RelayError
-from relay.internode.internal_rpc import Answer, InternalRpc
+from relay.internode.peer_rpc import Answer, WorkerRpc
 from relay.keys.shared_tables import Changed, MarkDamaged, ReplicatedTables, apply_change
 
 log = Logger()
@@ -41,7 +41,7 @@ class WorkerTables:
         number: int,
         count: int,
         tables: Mapping[str, Changed],
-        rpc: Callable[[], InternalRpc],
+        rpc: Callable[[], WorkerRpc],
         mark_damaged: MarkDamaged = lambda key, is_damaged: None,
     ) -> None:
         self._mark_damaged = mark_damaged
@@ -57,16 +57,16 @@ class WorkerTables:
         self._membership_store = store
         self._apply_rows(stored)
 
-    def serve(self, rpc: InternalRpc) -> None:
+    def serve(self, rpc: WorkerRpc) -> None:
         """Register the RPC handlers for changes from other workers."""
         if self._number:
-            rpc.register("changed", list[Row], lambda worker, rows, answer: self._apply_rows(rows))
+            rpc.register_callback("changed", list[Row], lambda worker, rows, answer: self._apply_rows(rows))
         else:
-            rpc.register("put", Row, self._put)
-            rpc.register("want", Row, self._want)
-            rpc.register("synchronize", None, lambda worker, _, answer: answer(None, None))
+            rpc.register_callback("put", Row, self._put)
+            rpc.register_callback("want", Row, self._want)
+            rpc.register_callback("synchronize", None, lambda worker, _, answer: answer(None, None))
 
-    def serve_cluster(self, rpc: InternalRpc, shared: ReplicatedTables) -> None:
+    def serve_cluster(self, rpc: WorkerRpc, shared: ReplicatedTables) -> None:
         """Register worker 0's RPC handlers for a node that is part of a cluster.
 
         In a cluster, Raft orders the changes instead of worker 0. Changes are written to ``shared``, the replicated
@@ -81,11 +81,13 @@ class WorkerTables:
         def changed(table: str, key: str, value: bytes | None) -> None:
             if table in self._tables:
                 self._update_row(table, key, value)
-                rpc.notify_all(self._count, "changed", [(table, key, value)])
+                rpc.notify_all("changed", [(table, key, value)])
 
-        rpc.register("put", Row, lambda worker, row, answer: _answer_after(shared.put(*row), answer))
-        rpc.register("synchronize", None, lambda worker, _, answer: _answer_after(shared.synchronize(), answer))
-        rpc.register("want", Row, want)
+        rpc.register_callback("put", Row, lambda worker, row, answer: _answer_after(shared.put(*row), answer))
+        rpc.register_callback(
+            "synchronize", None, lambda worker, _, answer: _answer_after(shared.synchronize(), answer)
+        )
+        rpc.register_callback("want", Row, want)
         shared.on_changed.append(changed)
 
     def send_all_rows(self, worker: int) -> None:

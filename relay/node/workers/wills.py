@@ -12,7 +12,7 @@ from relay.core.sessions.session import Session
 from relay.core.sessions.stored.persistence import CORE_PART, WILLS_ONLY
 from relay.core.sessions.wills.stored import WillCopy, create_placeholder, encode_wills
 from relay.interfaces.records import StoredSession
-from relay.internode.internal_rpc import Answer, InternalRpc
+from relay.internode.peer_rpc import Answer, WorkerRpc
 from relay.node.core import CoreService
 
 COPY_WILLS: Final = "wills"
@@ -25,7 +25,7 @@ WillChange = tuple[str, WillCopy | None, float | None]
 class WillSender:
     """Sends a secondary worker's wills to worker 0. It is not used if a cluster or Redis stores them."""
 
-    def __init__(self, core: CoreService, rpc: InternalRpc) -> None:
+    def __init__(self, core: CoreService, rpc: WorkerRpc) -> None:
         self._hub = core.hub
         self._sessions = core.sessions
         self._rpc = rpc
@@ -60,12 +60,12 @@ class WillSender:
 class WillKeeper:
     """Keeps the wills that ``WillSender`` sends to worker 0."""
 
-    def __init__(self, core: CoreService, rpc: InternalRpc) -> None:
+    def __init__(self, core: CoreService, rpc: WorkerRpc) -> None:
         self._hub = core.hub
         self._sessions = core.sessions
         self._copies_by_worker: defaultdict[int, dict[str, tuple[WillCopy, float | None]]] = defaultdict(dict)
-        rpc.register(COPY_WILLS, WillChange, self._copy_received)
-        rpc.register(AWAIT_WILLS, None, self._answer_when_stored)
+        rpc.register_callback(COPY_WILLS, WillChange, self._copy_received)
+        rpc.register_callback(AWAIT_WILLS, None, self._answer_when_stored)
 
     def _answer_when_stored(self, worker: int, content: None, answer: Answer) -> None:
         self._sessions.local_wills.when_written(lambda: answer(None, None))

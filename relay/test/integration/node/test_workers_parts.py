@@ -24,9 +24,8 @@ from relay.dialects.mqtt import codec
 from relay.dialects.mqtt.peek import needs_persistent_session
 from relay.errors import Full, NotFound, RelayError, Unavailable
 from relay.interfaces.records import HistoryAppend, Retention
-from relay.internode import history_fanout, internal_rpc
+from relay.internode import history_fanout, peer_rpc
 from relay.internode.history_fanout import HistoryFanout
-from relay.internode.internal_rpc import InternalRpc
 from relay.internode.remote_history import StoredPublication
 from relay.node.workers import control_channel, supervisor
 from relay.node.workers.control_channel import ControlMessage
@@ -62,14 +61,14 @@ class WorkTests(SynchronousTestCase):
 
     def setUp(self) -> None:
         self.cluster = MessageCluster(2)
-        self.first, self.other = (InternalRpc(self.cluster.messages[node]) for node in (1, 2))
-        self.first.register("double", int, self.double)
+        self.first, self.other = (self.cluster.worker_rpc(node) for node in (1, 2))
+        self.first.register_with_sender("double", int, self.double)
         self.outcomes = Outcomes()
 
-    def double(self, worker: int, number: int, answer: Any) -> None:
+    def double(self, worker: int, number: int) -> int:
         if number < 0:
             raise Full("no negative numbers")
-        answer(2 * number, None)
+        return 2 * number
 
     def request(self, number: int, what: str = "double") -> None:
         self.other.request(0, what, number, int, self.outcomes)
@@ -107,25 +106,23 @@ class WorkTests(SynchronousTestCase):
         first = self.call(1)
         second = self.call(2)
         first.addErrback(lambda _: second.cancel())
-        self.other.process_lost(0)
+        self.cluster.partition(2)
         self.failureResultOf(second, CancelledError)
 
     def test_early_requests_wait_for_link(self) -> None:
-        self.patch(internal_rpc, "BUFFERED_RECORDS_MAX", 2)
+        self.patch(peer_rpc, "BUFFERED_RECORDS_MAX", 2)
         self.cluster.partition(2)
         for number in range(3):
             self.request(number)
         self.assertEqual(self.outcomes, [(Unavailable, "not_done")])
         self.cluster.join(2)
         self.cluster.settle()
-        self.other.process_ready(0)
-        self.cluster.settle()
         self.assertEqual(self.outcomes[1:], [0, 2])
 
     def test_lost_worker_gives_unknown_outcome(self) -> None:
         self.cluster.settle()
         self.request(1)
-        self.other.process_lost(0)
+        self.cluster.partition(2)
         self.assertEqual(self.outcomes, [(Unavailable, "unknown")])
 
 
@@ -134,8 +131,8 @@ class QuestionTests(SynchronousTestCase):
 
     def setUp(self) -> None:
         self.cluster = MessageCluster(2)
-        first, other = (InternalRpc(self.cluster.messages[node]) for node in (1, 2))
-        other.register("stage", None, lambda worker, content, answer: answer(7, None))
+        first, other = (self.cluster.worker_rpc(node) for node in (1, 2))
+        other.register("stage", None, lambda _: 7)
         self.node = {WorkerLinkService: SimpleNamespace(rpc=first)}
         self.process = PrimaryWorker(SimpleNamespace(number=0, count=2))
         self.cluster.settle()
@@ -156,7 +153,7 @@ class TellingTests(SynchronousTestCase):
 
     def setUp(self) -> None:
         self.cluster = MessageCluster(2)
-        self.first, self.other = (InternalRpc(self.cluster.messages[node]) for node in (1, 2))
+        self.first, self.other = (self.cluster.worker_rpc(node) for node in (1, 2))
         self.local_deliveries: list[Any] = []
         wheel = self.cluster.cores[1].hub.wheel
         self.fanout = HistoryFanout(
@@ -166,9 +163,9 @@ class TellingTests(SynchronousTestCase):
         self.other.register(
             "stored",
             list[StoredPublication],
-            lambda _, rows, answer: self.remote_offsets.extend(row[3].offset for row in rows),
+            lambda rows: self.remote_offsets.extend(row[3].offset for row in rows),
         )
-        self.other.register("missed", None, lambda worker, _, answer: self.remote_offsets.append(0))
+        self.other.register("missed", None, lambda _: self.remote_offsets.append(0))
         self.cluster.connect(2, "ann").send(kinds.SUBSCRIBE, "room")
         self.cluster.settle()
 
@@ -234,7 +231,7 @@ class TableTests(SynchronousTestCase):
     def test_changes_reach_every_worker(self) -> None:
         cluster = MessageCluster(2)
         received: tuple[list[Any], list[Any]] = ([], [])
-        rpcs = [InternalRpc(cluster.messages[node]) for node in (1, 2)]
+        rpcs = [cluster.worker_rpc(node) for node in (1, 2)]
         first = WorkerTables(0, 2, {"t": lambda *change: received[0].append(change)}, lambda: rpcs[0])
         other = WorkerTables(1, 2, {"t": lambda *change: received[1].append(change)}, lambda: rpcs[1])
         first.serve(rpcs[0])

@@ -12,7 +12,6 @@ from relay.core.lifecycle_subjects import Subject, SubjectFinder
 from relay.errors import Unavailable
 from relay.internode.interest import PROCESS_KEY, UNLISTED
 from relay.internode.lookups.exchange import LookupExchange
-from relay.internode.peer_rpc import PeerRpc
 from relay.node.redis.history_interest import HistoryInterest
 from relay.redis.history_feed import HistoryFeed
 from relay.redis.history_subscriber import RedisHistorySubscriber
@@ -207,7 +206,7 @@ class ReconciliationTests(LookupTestCase):
 
     async def test_isolated_process_declares_nobody_absent(self):
         core = self.cluster.cores[1]
-        core.add_collaborators(peer_requests=PeerRpc(self.cluster.messages[1], core.hub.wheel))
+        core.add_collaborators(peer_requests=self.cluster.messages[1].requests)
         self.isolate_from_running_peers()
         with self.assertRaisesRegex(Unavailable, "running node"):
             await SubjectFinder(core.hub, core.router.presence).find_absent({Subject("default", user="bob")})

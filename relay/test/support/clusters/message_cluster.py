@@ -14,6 +14,7 @@ from relay.core.internode.inbound import LocalNode
 from relay.interfaces import INodeTransport
 from relay.internode.codec import iter_records
 from relay.internode.exchange import MessageExchange
+from relay.internode.peer_rpc import WorkerRpc
 from relay.internode.peers import MessageOptions
 from relay.test.support.fixtures.core import Core, FakeClient
 from relay.wire import kinds
@@ -143,6 +144,10 @@ class MessageCluster:
     def transport(self, node: int) -> MemoryTransport:
         """Create the transport for a new incarnation of ``node``."""
         return MemoryTransport(self, node)
+
+    def worker_rpc(self, node: int) -> WorkerRpc:
+        """Return the view of ``node`` in which the nodes are workers: node 1 is worker 0. Call this once per node."""
+        return self.messages[node].requests.for_workers(sorted(self.messages))
 
     def kill(self, node: int) -> None:
         """Crash ``node``, which breaks its links and stops its timers."""

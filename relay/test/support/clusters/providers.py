@@ -5,7 +5,6 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config, Timing
 from relay.errors import Conflict
-from relay.internode.peer_rpc import PeerRpc
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.clusters.migration import MigratingClient
 from relay.wire import kinds
@@ -19,7 +18,7 @@ class ProviderCase(SynchronousTestCase):
     def setUp(self):
         self.cluster = MessageCluster(4, Config(timing=Timing(resume_window_s=30)))
         for node, core in self.cluster.cores.items():
-            requests = PeerRpc(self.cluster.messages[node], core.hub.wheel)
+            requests = self.cluster.messages[node].requests
             if node != STARTING_NODE:
                 core.add_collaborators(peer_requests=requests)
                 core.router.takeover.serve(requests)

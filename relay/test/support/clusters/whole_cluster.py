@@ -12,7 +12,6 @@ from relay.cluster.slots.sessions import SlotSessions
 from relay.config import Config
 from relay.core.journal.filters import TABLE as JOURNAL_FILTERS
 from relay.core.sessions.stored.replication import ReplicatedSessions
-from relay.internode.peer_rpc import PeerRpc
 from relay.keys.shared_tables import ReplicatedTables
 from relay.node.cluster.slot_stores import CATCH_UP_S
 from relay.store.factory import StoreFactory
@@ -98,7 +97,7 @@ class WholeCluster:
         self.share_histories(node)
         core = self.cores[node]
         filters = core.router.channels.journal.filters
-        requests = PeerRpc(self.messages.messages[node], core.hub.wheel)
+        requests = self.messages.messages[node].requests
         filters.serve(requests)
         tables = ReplicatedTables(core.clock, {JOURNAL_FILTERS: filters.row_changed})
         tables.start(self.slots.nodes[node].keys)

@@ -15,7 +15,6 @@ from relay.config import Api
 from relay.config.auth import Permit
 from relay.core.sessions.stored.grant_records import dump_reasons, restore_grant
 from relay.errors import BadBody
-from relay.internode.peer_rpc import PeerRpc
 from relay.test.support.clusters.admin_requests import OPERATOR, ClusterDispatchers
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.api import LOCAL_CLIENT
@@ -49,7 +48,7 @@ class RestrictionCase(SynchronousTestCase):
         self.cluster = MessageCluster(self.nodes)
         for node, core in self.cluster.cores.items():
             core.permit = Permit(subscribe=("open",))
-            requests = PeerRpc(self.cluster.messages[node], core.hub.wheel)
+            requests = self.cluster.messages[node].requests
             if node not in self.old_nodes:
                 core.add_collaborators(peer_requests=requests)
                 core.sessions.memberships.serve(requests)

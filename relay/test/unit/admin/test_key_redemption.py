@@ -8,7 +8,6 @@ from relay.admin.auth import WRONG_KEY_DELAY_S, ApiKeyAuthenticator, hash_of
 from relay.admin.dispatcher import Caller
 from relay.admin.rest.api import RestApi
 from relay.errors import BadBody
-from relay.internode.peer_rpc import PeerRpc
 from relay.test.support.clusters.admin_requests import ClusterDispatchers
 from relay.test.support.clusters.message_cluster import MemoryTransport, MessageCluster
 from relay.test.support.fixtures.api import REMOTE_CLIENT, ApiCase
@@ -46,7 +45,7 @@ class RemoteTicketTests(ApiCase):
         super().setUp()
         hub = self.core.hub
         self.node = Credentials(self.mktemp(), self.core)
-        own, other = (PeerRpc(exchange, hub.wheel) for exchange in self.cluster.messages.values())
+        own, other = (exchange.requests for exchange in self.cluster.messages.values())
         keys = ApiKeyAuthenticator(
             CONFIG.api, hub.wheel, identify=self.node.chain.identify_token, wall=hub.unix_time, peer_requests=own
         )

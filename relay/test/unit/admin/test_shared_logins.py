@@ -9,7 +9,6 @@ from relay.admin.key_redemption import KeyHolder
 from relay.admin.rest.api import RestApi
 from relay.admin.shared_logins import ADD, LIST, PAGE_SIZE
 from relay.config.api import Api, ApiKey
-from relay.internode.peer_rpc import PeerRpc
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.api import REMOTE_CLIENT, ApiCase
 from relay.test.support.fixtures.credentials import CONFIG, Credentials, token
@@ -31,7 +30,7 @@ class LoginCase(ApiCase):
     def setUp(self):
         super().setUp()
         self.credentials = Credentials(self.mktemp(), self.core)
-        self.requests = {node: PeerRpc(self.cluster.messages[node], self.core.hub.wheel) for node in (1, 2, 3)}
+        self.requests = {node: self.cluster.messages[node].requests for node in (1, 2, 3)}
         self.keys = {}
         self.restart(1, 2, 3)
 

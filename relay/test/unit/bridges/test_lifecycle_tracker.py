@@ -17,7 +17,6 @@ from relay.core.lifecycle_events import LifecycleEvent
 from relay.core.lifecycle_subjects import SubjectFinder
 from relay.core.sessions.stored.local_sessions import LocalSessions
 from relay.errors import Unavailable
-from relay.internode.peer_rpc import PeerRpc
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fakes_app import FakeAgent
 from relay.test.support.fixtures.mqtt import MqttNode
@@ -63,7 +62,7 @@ class CounterpartTests(SynchronousTestCase):
     def start_node(self, node, session_store=None):
         self.cluster.begin(node)
         core = self.cluster.cores[node]
-        requests = PeerRpc(self.cluster.messages[node], core.hub.wheel)
+        requests = self.cluster.messages[node].requests
         core.add_collaborators(peer_requests=requests)
         finder = SubjectFinder(core.hub, core.router.presence)
         finder.serve(requests)
@@ -337,7 +336,7 @@ class SinkTests(SynchronousTestCase):
         self.cluster.begin(node)
         core = self.cluster.cores[node]
         hub = core.hub
-        requests = PeerRpc(self.cluster.messages[node], hub.wheel)
+        requests = self.cluster.messages[node].requests
         core.add_collaborators(peer_requests=requests)
         finder = SubjectFinder(hub, core.router.presence)
         finder.serve(requests)

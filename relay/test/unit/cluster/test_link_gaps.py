@@ -3,7 +3,6 @@
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.internode.link_gaps import LinkGaps
-from relay.internode.peer_rpc import PeerRpc
 from relay.internode.reachability import PeerReachability
 from relay.test.support.clusters.message_cluster import MessageCluster
 
@@ -18,7 +17,7 @@ class GapCluster(MessageCluster):
 
     def begin(self, node):
         super().begin(node)
-        requests = PeerRpc(self.messages[node], self.cores[node].hub.wheel)
+        requests = self.messages[node].requests
         self.gaps[node] = LinkGaps(self.messages[node], requests, self.clock.seconds, lambda prefix: "peer")
         self.reachability[node] = PeerReachability(
             self.messages[node], requests, self.clock, lambda: False, self.gaps[node].peer_departing

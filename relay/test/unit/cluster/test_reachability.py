@@ -12,7 +12,6 @@ from relay.admin.schema import messages
 from relay.bridges.brokers.from_broker import RecordImporter
 from relay.bridges.brokers.interfaces import KINDS, BrokerRecord
 from relay.config.bridges import Source
-from relay.internode.peer_rpc import PeerRpc
 from relay.internode.reachability import REJOIN_S, PeerReachability
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.wire import kinds
@@ -28,7 +27,7 @@ class ReachabilityCluster(MessageCluster):
     def begin(self, node):
         super().begin(node)
         core = self.cores[node]
-        requests = PeerRpc(self.messages[node], core.hub.wheel)
+        requests = self.messages[node].requests
         core.hub.reachability = PeerReachability(
             self.messages[node], requests, self.clock, lambda: self.is_cut_off, lambda node: None
         )

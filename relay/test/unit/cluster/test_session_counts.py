@@ -6,7 +6,6 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config, Limits
 from relay.core.sessions.remote_counts import RemoteSessionCounts
-from relay.internode.peer_rpc import PeerRpc
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.budgets import with_budget
 from relay.test.support.fixtures.core import FakeClient
@@ -23,7 +22,7 @@ class CountingCluster(MessageCluster):
         super().begin(node)
         core = self.cores[node]
         exchange = self.messages[node]
-        requests = PeerRpc(exchange, core.hub.wheel)
+        requests = exchange.requests
         core.add_collaborators(session_counts=RemoteSessionCounts(core.hub, requests, exchange.announcer.hold_user))
 
     def start_login(self, node, **hello):

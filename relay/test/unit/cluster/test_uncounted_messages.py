@@ -4,7 +4,6 @@ from relay import errors
 from relay.admin.dispatcher import Caller
 from relay.config.auth import Permit
 from relay.internode.codec import COUNTS
-from relay.internode.peer_rpc import PeerRpc
 from relay.internode.reachability import PeerReachability
 from relay.test.support.clusters.admin_requests import ClusterDispatchers
 from relay.test.support.clusters.message_cases import HISTORY_CONFIG, MessageTestCase
@@ -220,7 +219,7 @@ class BackendTests(UncountedTestCase):
     def setUp(self):
         super().setUp()
         exchange = self.all.messages[1]
-        requests = PeerRpc(exchange, self.all.cores[1].hub.wheel)
+        requests = exchange.requests
         reachability = PeerReachability(exchange, requests, self.all.clock, lambda: False, lambda node: None)
         self.all.cores[1].add_collaborators(reachability=reachability)
         self.api = ClusterDispatchers(self.all)

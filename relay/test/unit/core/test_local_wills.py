@@ -15,7 +15,6 @@ from relay.core.sessions.stored.persistence import CORE_PART
 from relay.core.sessions.wills import births
 from relay.core.sessions.wills import local as local_wills
 from relay.dialects.mqtt import codec
-from relay.internode.peer_rpc import PeerRpc
 from relay.node.workers.wills import WillKeeper, WillSender
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.core import Core
@@ -295,7 +294,7 @@ class WorkerTests(WillTestCase):
     def setUp(self):
         super().setUp()
         self.handlers = {}
-        self.keeper = WillKeeper(self.node.core, SimpleNamespace(register=self.register))
+        self.keeper = WillKeeper(self.node.core, SimpleNamespace(register_callback=self.register))
         self.subscribe()
 
     def register(self, method, content_type, handler):
@@ -349,7 +348,7 @@ class SeveralNodesTests(WillTestCase):
         self.connect_pump(**login)
         self.cluster = MessageCluster(2, config)
         for number, core in self.cluster.cores.items():
-            requests = PeerRpc(self.cluster.messages[number], core.hub.wheel)
+            requests = self.cluster.messages[number].requests
             core.add_collaborators(peer_requests=requests)
             core.sessions.wills.births.serve(requests)
         self.other = MqttNode(core=self.cluster.cores[2])

@@ -4,7 +4,6 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.core.channels.memberships import SessionSubscription
-from relay.internode.peer_rpc import PeerRpc
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.wire import kinds
 
@@ -17,7 +16,7 @@ class AnsweredSubscriptionTestsMixin:
     def setUp(self):
         self.cluster = MessageCluster(3, answer_s=ANSWER_S, ack_wait_s=2 * ANSWER_S)
         for node, core in self.cluster.cores.items():
-            requests = PeerRpc(self.cluster.messages[node], core.hub.wheel)
+            requests = self.cluster.messages[node].requests
             core.add_collaborators(peer_requests=requests)
             core.sessions.memberships.serve(requests)
         self.memberships = self.cluster.cores[OPERATOR_NODE].sessions.memberships

@@ -12,7 +12,6 @@ from relay.core.sessions.stored.local_writes import RETRY_S
 from relay.dialects.mqtt.codec import USER_PROPERTY
 from relay.dialects.mqtt.packets import PUBACK, PUBREC, V5
 from relay.errors import BadBody, Full
-from relay.internode.internal_rpc import InternalRpc
 from relay.node.workers.session_writes import RemoteSessionWrites, SessionWriteServer
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.fastpath import FastPathCase
@@ -108,8 +107,8 @@ class SecondaryWorkerTests(PublisherTests, SynchronousTestCase):
         self.disk = FakeSessionStore()
         self.node = MqttNode(self.disk, core=cluster.cores[1])
         self.core = cluster.cores[2]
-        self.server = SessionWriteServer(self.node.core.hub, InternalRpc(cluster.messages[1]))
-        RemoteSessionWrites(self.core.hub, InternalRpc(cluster.messages[2]))
+        self.server = SessionWriteServer(self.node.core.hub, cluster.worker_rpc(1))
+        RemoteSessionWrites(self.core.hub, cluster.worker_rpc(2))
         self.server.worker_ready(1)
         self.ann = cluster.connect(2, "ann")
         self.prepare()

@@ -5,7 +5,6 @@ import random
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.internode.peer_rpc import PeerRpc
 from relay.nat.tunnels import peer_streams
 from relay.nat.tunnels.peer_streams import (
     CHUNK,
@@ -48,7 +47,7 @@ class StreamCase(SynchronousTestCase):
 
     def create_streams(self, node):
         wheel = self.cluster.cores[node].hub.wheel
-        return PeerStreams(PeerRpc(self.cluster.messages[node], wheel), wheel)
+        return PeerStreams(self.cluster.messages[node].requests, wheel)
 
     def connect(self):
         """Return the two ends of a stream that has already carried a byte."""

@@ -9,7 +9,6 @@ from twisted.internet.defer import CancelledError, ensureDeferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config.tunnels import Tunnels
-from relay.internode.peer_rpc import PeerRpc
 from relay.nat.tunnels.endpoints import Ingress
 from relay.nat.tunnels.ownership import TunnelDescription
 from relay.nat.tunnels.peer_streams import PeerStreams
@@ -54,10 +53,10 @@ class TakeoverTests(SynchronousTestCase):
             return SlowlyClosingIngress(self.listening, wheel.clock)
 
         self.registry = TunnelRegistry(Tunnels(), None, wheel, call_soon, make_ingress, os.urandom, lambda: False)
-        streams = PeerStreams(PeerRpc(self.cluster.messages[1], wheel), wheel)
+        streams = PeerStreams(self.cluster.messages[1].requests, wheel)
         self.displacements = []
         self.peers = PeerTunnels(self.registry, streams, call_soon, wheel.clock, lambda: self.displacements.append(1))
-        self.other_node = PeerRpc(self.cluster.messages[2], self.cluster.cores[2].hub.wheel)
+        self.other_node = self.cluster.messages[2].requests
         self.other_node.register(LIST, ListRequest, lambda request: self.page)
 
     def announce(self, label, **settings):

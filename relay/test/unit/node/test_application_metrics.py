@@ -176,7 +176,7 @@ class Worker(defaultdict):
         application = ApplicationMetrics(clock, ErrorLog(clock.seconds), len(workers))
         self.aggregator = MetricsAggregator(self, own.copy, application)
 
-    def register(self, method, content_type, handler):
+    def register_callback(self, method, content_type, handler):
         self.handlers[method] = handler
 
     def request(self, worker, method, content, result_type, done):

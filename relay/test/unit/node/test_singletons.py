@@ -22,7 +22,6 @@ from relay.config import Config, Handlers
 from relay.errors import ConfigError
 from relay.hosting.invocation import current_invocation
 from relay.hosting.threads import REACTOR_POOL, ThreadWork
-from relay.internode.peer_rpc import PeerRpc
 from relay.keys.candidacy import ELECTED, STANDBY
 from relay.node.core import CoreService
 from relay.node.deployment import Deployment
@@ -468,8 +467,8 @@ class LightElectionCase(SynchronousTestCase):
         self.cluster = MessageCluster(3)
         self.tasks = {}
         self.plugins = {}
-        for node, core in self.cluster.cores.items():
-            requests = PeerRpc(self.cluster.messages[node], core.hub.wheel)
+        for node in self.cluster.cores:
+            requests = self.cluster.messages[node].requests
             self.plugins[node] = Light()
             elections = LightElections(requests, f"n{node}", self.cluster.clock, configs[node - 1])
             self.tasks[node] = start_task(self, self.plugins[node], elections, self.cluster.clock)

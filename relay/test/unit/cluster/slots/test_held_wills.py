@@ -8,7 +8,6 @@ from relay.core.sessions.stored.replication import ReplicatedSessions
 from relay.core.sessions.wills.births import ANSWER_S, FIND_OUTDATED, RestoredWill
 from relay.core.sessions.wills.keeper import POLL_S, POLLS_MAX, STORE_S_MAX
 from relay.dialects.mqtt import codec
-from relay.internode.peer_rpc import PeerRpc
 from relay.internode.peers import AFTER_PAUSE_S
 from relay.test.support.clusters.stored_session_case import StoredSessionCase
 from relay.test.support.fixtures.core import FakeClient
@@ -25,7 +24,7 @@ class HeldWillTests(StoredSessionCase):
         self.begin()
         self.exchange(self.bob, subscribe(1, "status"))
         for node, core in self.all.cores.items():
-            requests = PeerRpc(self.all.messages.messages[node], core.hub.wheel)
+            requests = self.all.messages.messages[node].requests
             core.add_collaborators(peer_requests=requests)
             core.sessions.wills.births.serve(requests)
 

@@ -24,7 +24,6 @@ from relay.core.permissions import Permissions
 from relay.core.sessions.stored.identity_record import IdentityRecord
 from relay.errors import BadBody, ConfigError, Denied, LimitExceeded, NotFound, Unauthenticated, Unavailable
 from relay.interfaces.problems import Problem
-from relay.internode.peer_rpc import PeerRpc
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.fixtures.credentials import CONFIG, Credentials, issuer, token
@@ -375,7 +374,7 @@ class ConfirmationTests(LogoutCase):
     def test_process_that_confirms_has_applied_the_revocation(self):
         cluster = MessageCluster(2, CONFIG)
         sender, receiver = (Credentials(self.mktemp(), cluster.cores[node]) for node in (1, 2))
-        requests = {node: PeerRpc(cluster.messages[node], cluster.cores[node].hub.wheel) for node in (1, 2)}
+        requests = {node: cluster.messages[node].requests for node in (1, 2)}
         sender.core.hub.peer_requests = requests[1]
         receiver.revocation_sync.serve(requests[2])
         ann = FakeClient(receiver.core)

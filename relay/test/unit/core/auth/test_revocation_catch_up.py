@@ -10,7 +10,6 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.core.auth.revocation_entries import Revocation
 from relay.core.auth.revocation_sync import WRITES_MAX
 from relay.errors import Unavailable
-from relay.internode.peer_rpc import PeerRpc
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.core import FakeClient
 from relay.test.support.fixtures.credentials import CONFIG, Credentials, token
@@ -23,7 +22,7 @@ class CatchUpTests(SynchronousTestCase):
     def setUp(self):
         self.cluster = cluster = MessageCluster(2, CONFIG)
         self.sender, self.receiver = (Credentials(self.mktemp(), cluster.cores[node]) for node in (1, 2))
-        self.requests = {node: PeerRpc(cluster.messages[node], cluster.cores[node].hub.wheel) for node in (1, 2)}
+        self.requests = {node: cluster.messages[node].requests for node in (1, 2)}
         self.receiver.revocation_sync.serve(self.requests[2])
         cluster.settle()
 

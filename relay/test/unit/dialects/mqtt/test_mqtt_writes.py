@@ -6,7 +6,6 @@ from relay.core.sessions.migration import fences
 from relay.core.sessions.stored.replication import ReplicatedSessions
 from relay.dialects.mqtt.session_state import SUBSCRIPTIONS
 from relay.errors import Full
-from relay.internode.peer_rpc import PeerRpc
 from relay.internode.reachability import PeerReachability
 from relay.test.support.clusters.stored_session_case import StalledLinkCase, StoredSessionCase
 from relay.test.support.fixtures.mqtt import MqttNode, ack, publish, subscribe, unsubscribe
@@ -176,7 +175,7 @@ class ClusterTests(StoredSessionCase):
     def partition_for(self, seconds):
         core = self.all.cores[1]
         exchange = self.all.messages.messages[1]
-        requests = PeerRpc(exchange, core.hub.wheel)
+        requests = exchange.requests
         reachability = PeerReachability(exchange, requests, core.clock, lambda: False, lambda node: None)
         core.add_collaborators(reachability=reachability)
         self.all.partition(1)

@@ -16,7 +16,6 @@ from relay.dialects.wamp import broker
 from relay.dialects.wamp.uris import wamp_id_of
 from relay.errors import Unavailable
 from relay.internode.codec import PEER_REQUEST
-from relay.internode.peer_rpc import PeerRpc
 from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.clusters.migration import MigratingClient
 from relay.test.support.fixtures.wamp import ERROR, REGISTER, REGISTERED, SUBSCRIBE, WampNode
@@ -34,7 +33,7 @@ class ClusterCase(SynchronousTestCase):
         self.cluster = MessageCluster(4)
         self.listeners = {node: WampNode(core) for node, core in self.cluster.cores.items()}
         for node, core in self.cluster.cores.items():
-            requests = PeerRpc(self.cluster.messages[node], core.hub.wheel)
+            requests = self.cluster.messages[node].requests
             if node != 4:
                 core.add_collaborators(peer_requests=requests)
                 core.router.takeover.serve(requests)
