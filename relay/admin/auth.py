@@ -187,7 +187,7 @@ class ApiKeyAuthenticator:
     def tick(self) -> None:
         """Copy the logins of nodes that have appeared. Call this every second."""
         if self._shared_logins is not None:
-            self._shared_logins.poll()
+            self._shared_logins.fetch_missing()
 
     def issue_key(self, caller: Caller, lifetime_s: float | None = None, once: bool = False) -> str:
         """Issue a temporary key for ``caller``. All nodes accept it, but a ticket only while this one runs.

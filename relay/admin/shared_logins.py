@@ -58,8 +58,11 @@ class SharedLogins:
         self._wall = wall
         self._copies: dict[bytes, _Copy] = {}
         self._fetched_at: dict[NodeId, float] = {}
+        self._unfetched = set(requests.peers())
+        """The linked peers whose logins have not been fetched since they appeared or returned."""
         self._is_fetching = False
         self._waiters: list[Deferred[bool]] = []
+        requests.observe_peers(on_ready=self._unfetched.add, on_lost=self._peer_lost)
         requests.register(ADD, Login, self._add_newest)
         requests.register(REMOVE, bytes, self._remove)
         requests.register(LIST, bytes, self._list_page)
@@ -92,11 +95,13 @@ class SharedLogins:
             raise Unavailable("another node does not answer")
         return holder
 
-    def poll(self) -> None:
-        """Fetch the logins of the peers that are new or have returned. Call this every second."""
-        peers = self._requests.peers()
-        self._fetched_at = {peer: self._fetched_at[peer] for peer in peers if peer in self._fetched_at}
-        self._start_fetching([peer for peer in peers if peer not in self._fetched_at])
+    def fetch_missing(self) -> None:
+        """Fetch the logins of the peers that are new, have returned or did not answer. Call this every second."""
+        self._start_fetching(list(self._unfetched))
+
+    def _peer_lost(self, peer: NodeId) -> None:
+        self._unfetched.discard(peer)
+        self._fetched_at.pop(peer, None)
 
     def _has_fetched(self, peer: NodeId, since: float) -> bool:
         return peer in self._fetched_at and self._fetched_at[peer] > since
@@ -128,6 +133,7 @@ class SharedLogins:
                 break
             after, _ = page[-1]
         self._fetched_at[peer] = self._wheel.clock.seconds()
+        self._unfetched.discard(peer)
         return True
 
     def _list_page(self, after: bytes) -> list[Login]:

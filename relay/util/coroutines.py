@@ -14,6 +14,8 @@ from typing import Any, Final, TypeVar
 from twisted.internet.defer import CancelledError, Deferred, FirstError
 from twisted.python.failure import Failure
 
+from relay.errors import RelayError
+
 T = TypeVar("T")
 
 APPLICATION_EXCEPTIONS: Final = (Exception, SystemExit, KeyboardInterrupt, asyncio.CancelledError)
@@ -131,3 +133,24 @@ def unwrap_first_error(failure: Failure) -> Failure:
     """Return the failure that made ``gatherResults`` fail, so that a caller sees a cancellation or an error as such."""
     assert isinstance(failure.value, FirstError)
     return failure.value.subFailure
+
+
+def error_as_result(failure: Failure) -> RelayError:
+    """Make a ``RelayError`` the result of a Deferred, when added as an errback. Any other failure propagates."""
+    failure.trap(RelayError)
+    assert isinstance(failure.value, RelayError)
+    return failure.value
+
+
+def defer_outcome(start: Callable[[Callable[[Any], None]], object]) -> Deferred[Any]:
+    """Call ``start`` with a callback that takes a result or a ``RelayError``, and return that outcome as a Deferred."""
+    deferred: Deferred[Any] = AcyclicDeferred()
+
+    def done(outcome: object) -> None:
+        if isinstance(outcome, RelayError):
+            deferred.errback(outcome)
+        else:
+            deferred.callback(outcome)
+
+    start(done)
+    return deferred

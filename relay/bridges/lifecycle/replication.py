@@ -54,7 +54,7 @@ class TableReplicator:
         self._reporting_nodes = reporting_nodes
         self._hub = hub
         self._table = table
-        self._processes: set[NodeId] = set()
+        self._linked_nodes: set[NodeId] = set()
         self._replicas: set[NodeId] = set()
         """The nodes that have been sent the table and all later changes."""
         self._unsent: dict[NodeId, list[Change]] = {}
@@ -119,24 +119,26 @@ class TableReplicator:
             return set()
         return {process.node for process in remote_nodes.describe_peers() if not worker_of(process.node)}
 
-    def poll_peers(self) -> bool:
-        """Exchange tables with new nodes. Return whether any process has appeared or disappeared."""
-        requests = self._hub.peer_requests
-        previous = self._processes
-        self._processes = set() if requests is None else set(requests.peers())
-        if previous - self._processes:
-            self._table.store_all()  # The lost node may never return with its store.
+    def peer_ready(self, process: NodeId) -> None:
+        """Record that a process has appeared or returned. The next tick exchanges tables with its node."""
+        if not worker_of(process):
+            self._linked_nodes.add(process)
 
+    def peer_lost(self, process: NodeId) -> None:
+        """Stop sending changes to a process that is lost."""
+        self._table.store_all()  # The lost node may never return with its store.
+        self._linked_nodes.discard(process)
+        self._replicas.discard(process)
+
+    def tick(self) -> None:
+        """Exchange tables with the nodes that are new, have returned or have missed a change."""
         self._met_nodes &= self._other_nodes()
-        self._replicas &= self._processes
         self._update_keepers()
-        for node in self._processes - self._replicas:
-            if not worker_of(node):
-                Deferred.fromCoroutine(self._meet(node))
-        return previous != self._processes
+        for node in self._linked_nodes - self._replicas:
+            Deferred.fromCoroutine(self._meet(node))
 
     async def _meet(self, node: NodeId) -> None:
-        # Before the wait, so that the next poll does not start a second exchange.
+        # Before the wait, so that the next tick does not start a second exchange.
         self._replicas.add(node)
         if await self._send_batch(node, [], wants_table=True):
             self.send_table(node)
@@ -203,6 +205,6 @@ class TableReplicator:
         try:
             await requests.call(node, APPLY_CHANGES, batch, None)
         except RelayError:
-            self._replicas.discard(node)  # The next poll starts again with the whole table.
+            self._replicas.discard(node)  # The next tick starts again with the whole table.
             return False
         return True

@@ -88,12 +88,16 @@ class LifecycleTracker:
     def start(self) -> None:
         """Load the open events, and start exchanging and auditing them."""
         self._is_running = True
-        if self._hub.peer_requests is not None:
-            self._hub.peer_requests.register(APPLY_CHANGES, ChangeBatch, self._apply_changes)
-            self._hub.peer_requests.register(CLOSE_EVENTS, LifecycleEvent, self._close_for_peer)
-            if self._webhooks.sinks:
-                self._hub.peer_requests.register(CLOSE_EVENTS_FOR_SINKS, LifecycleEvent, self._close_for_peer)
         self._next_audit_s = self._hub.clock.seconds() + AUDIT_S
+        requests = self._hub.peer_requests
+        if requests is not None:
+            requests.register(APPLY_CHANGES, ChangeBatch, self._apply_changes)
+            requests.register(CLOSE_EVENTS, LifecycleEvent, self._close_for_peer)
+            if self._webhooks.sinks:
+                requests.register(CLOSE_EVENTS_FOR_SINKS, LifecycleEvent, self._close_for_peer)
+            requests.observe_peers(on_ready=self._peer_ready, on_lost=self._peer_lost)
+            for process in requests.peers():
+                self._peer_ready(process)
         self._table.start()
         self._hub.wheel.call_later(0, self._tick)
 
@@ -204,6 +208,14 @@ class LifecycleTracker:
 
     # --- events of other nodes and earlier runs -----------------------------------------------------------------------
 
+    def _peer_ready(self, process: NodeId) -> None:
+        self._replicator.peer_ready(process)
+        self._request_audit()
+
+    def _peer_lost(self, process: NodeId) -> None:
+        self._replicator.peer_lost(process)
+        self._request_audit()
+
     def _event_loaded(self, event: OpenEvent) -> None:
         # Race with a peer's table, which can arrive before the store has been read, and is newer.
         if event.id not in self._closed_ids and event.id not in self._table.by_id:
@@ -266,8 +278,7 @@ class LifecycleTracker:
             return
         self._hub.wheel.call_later(TICK_S, self._tick)
         self._table.tick()
-        if self._replicator.poll_peers():
-            self._request_audit()
+        self._replicator.tick()
         self._check_waiting_events()
         if not (self._is_auditing or self._waiting_events) and self._hub.clock.seconds() >= self._next_audit_s:
             Deferred.fromCoroutine(self._audit())

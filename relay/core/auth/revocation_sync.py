@@ -67,8 +67,12 @@ class RevocationSync:
         self._check_later(entry.key for entry in revocations)
 
     def serve(self, requests: PeerRequests) -> None:
-        """Accept the revocations that other processes send."""
+        """Accept the revocations that other processes send. Without a table, also send them this process's list."""
         requests.register(APPLY, Revocation, self._apply_and_save)
+        if self._hub.shared_tables is None:
+            requests.observe_peers(on_ready=self._queue_whole_list, on_lost=lambda peer: self._unsent.pop(peer, None))
+            for peer in requests.peers():
+                self._queue_whole_list(peer)
 
     # --- new revocations ----------------------------------------------------------------------------------------------
 
@@ -124,10 +128,8 @@ class RevocationSync:
             for peer, (succeeded, result) in zip(peers, results, strict=True)
             if not succeeded and not result.check(NotFound)
         }
-        # This includes a peer that is not linked now, since no poll may notice that it was away.
-        for peer, keys in self._unsent.items():
-            if peer in failures or peer not in peers:
-                keys[revocation.key] = None
+        for peer in failures.keys() & self._unsent.keys():
+            self._unsent[peer][revocation.key] = None
         return failures
 
     # --- revocations from other processes -----------------------------------------------------------------------------
@@ -259,17 +261,17 @@ class RevocationSync:
         # The bucket must reach the table first, or a node that starts in between would find neither.
         return self.revocations.has_expired(row) or row.is_packed_in(self._rows.get(row.key.bucket_key()))
 
+    def _queue_whole_list(self, peer: NodeId) -> None:
+        # The next poll sends it. A peer that has only just been linked may not serve the request yet.
+        self._unsent[peer] = OrderedDict.fromkeys(entry.key for entry in self.revocations)
+
     def _update_peers(self) -> None:
         """Start sending each linked peer the entries that it may lack."""
         requests = self._hub.peer_requests
         if requests is None:
             return
-        peers = requests.peers()
-        self._unsent = {peer: keys for peer, keys in self._unsent.items() if peer in peers}
-        for peer in peers:
-            if peer not in self._unsent:
-                self._unsent[peer] = OrderedDict.fromkeys(entry.key for entry in self.revocations)
-            if self._unsent[peer] and peer not in self._sending_to:
+        for peer, keys in list(self._unsent.items()):
+            if keys and peer not in self._sending_to:
                 sending = start_coroutine(self._send_unsent(requests, peer))
                 sending.addErrback(lambda failure: log.failure("sending revocations to another node failed", failure))
 

@@ -16,7 +16,11 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
 
 NO_DEADLINE: Final = math.inf
-"""The timeout of a request that waits until it is answered or its receiver is lost. Say why wherever you pass it."""
+"""The timeout of a request that waits until it is answered or its receiver is lost. Say why wherever you pass it.
+
+A process on another node drops a response while it takes the caller for lost, which the caller may never notice. So if
+the handler there can wait, the caller needs a timer of its own.
+"""
 
 PeerCallback = Callable[[NodeId], object]
 

@@ -106,9 +106,7 @@ class DirectPathService(NodeService):
         self._signaling.config = structs.replace(config.direct, ice_servers=stun_servers)
 
     def tick(self, now_s: float) -> None:
-        """Expire TURN allocations, and exchange keys with new nodes."""
-        if self._node_keys is not None:
-            self._node_keys.poll()
+        """Expire TURN allocations."""
         if self.turn is not None:
             self.turn.tick()
 
@@ -125,8 +123,6 @@ class DirectPathService(NodeService):
 
         allocations_max = cap_at_half_fd_limit(config.allocations_max, "direct.turn.allocations_max")
         config = structs.replace(config, allocations_max=allocations_max)
-        if config.secret:
-            self._node_keys = None
         secret = str(config.secret).encode() or self._load_node_keys(data).find
         if self.turn is not None:
             self.turn.reconfigure(config, secret)

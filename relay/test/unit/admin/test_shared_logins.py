@@ -98,6 +98,22 @@ class SurvivalTests(LoginCase):
         self.cluster.partition(1)
         self.assertEqual(self.status(key), 200)
 
+    def test_peer_that_has_just_returned_is_searched_again(self):
+        self.tick(1)
+        self.cluster.partition(1)
+        key = self.issue()
+        self.cluster.join(1)
+        self.cluster.kill(2)
+        self.cluster.settle()
+        self.assertEqual(self.status(key), 200)
+
+    def test_logins_of_a_peer_are_fetched_once(self):
+        fetches = []
+        self.requests[3].register(LIST, bytes, lambda after: fetches.append(after) or [])
+        self.tick(1)
+        self.tick(1)
+        self.assertEqual(len(fetches), 1)
+
     def test_silent_peer_does_not_sign_the_user_out(self):
         key = self.issue()
         self.restart(1, 2)

@@ -17,9 +17,11 @@ from relay.core.auth.revocations import Revocations
 from relay.nat.ice import stun
 from relay.nat.ice.binding import AlternateAddresses, build_binding_response
 from relay.nat.ice.turn import accounts
-from relay.nat.ice.turn.claims import TurnClaims
+from relay.nat.ice.turn.claims import TurnClaims, key_id_of
 from relay.nat.ice.turn.peer_policy import PeerPolicy
+from relay.nat.turn_keys import NodeKeys
 from relay.node.checks.config import problems
+from relay.test.support.clusters.message_cluster import MessageCluster
 from relay.test.support.fixtures.turn import ALSO_OWN, OWN, SECRET, UDP, TurnClient, TurnHarness
 from relay.test.support.strategies import runs
 
@@ -353,3 +355,42 @@ class ConfigurationTests(SynchronousTestCase):
         self.assertEqual(problems_with("stun", "udp"), "")
         self.assertIn("is the address of listeners[0] too", problems_with("udp", "udp"))
         self.assertIn("only with workers: 1", problems_with("stun", "udp", workers=2))
+
+
+class KeyExchangeTests(SynchronousTestCase):
+    """Two nodes without a shared secret learn each other's keys."""
+
+    def setUp(self) -> None:
+        self.cluster = MessageCluster(2)
+        self.keys: list[NodeKeys] = []
+
+    def start_turn(self, node: int) -> None:
+        self.keys.append(NodeKeys(b"key %d" % node, self.cluster.messages[node].requests))
+        self.cluster.settle()
+
+    def assert_keys_are_exchanged(self) -> None:
+        first, second = self.keys
+        self.assertEqual((first.find(key_id_of(b"key 2")), second.find(key_id_of(b"key 1"))), (b"key 2", b"key 1"))
+
+    def test_node_that_gains_turn_asks_its_peers(self) -> None:
+        self.start_turn(1)
+        self.start_turn(2)
+        self.assert_keys_are_exchanged()
+
+    def test_new_peer_is_asked(self) -> None:
+        self.cluster.partition(2)
+        self.start_turn(1)
+        self.start_turn(2)
+        self.cluster.join(2)
+        self.cluster.settle()
+        self.assert_keys_are_exchanged()
+
+    def test_late_response_is_used(self) -> None:
+        self.start_turn(1)
+        self.cluster.transports[1].held.add(2)
+        self.start_turn(2)
+        self.cluster.settle(2 * self.cluster.options.answer_s)
+        self.cluster.transports[1].held.clear()
+        self.cluster.transports[1].carry(2)
+        self.cluster.settle()
+        self.assert_keys_are_exchanged()

@@ -26,11 +26,11 @@ class CatchUpTests(SynchronousTestCase):
         self.receiver.revocation_sync.serve(self.requests[2])
         cluster.settle()
 
-        self.peers = [2]
+        self.is_serving = False
         self.is_failing = False
         self.sent = []
         self.sender.core.hub.shared_tables = None
-        self.sender.core.hub.peer_requests = SimpleNamespace(peers=lambda: self.peers, call=self.call)
+        self.sender.core.hub.peer_requests = SimpleNamespace(peers=self.requests[1].peers, call=self.call)
 
     def call(self, peer, method, entry, *arguments):
         self.sent.append(entry)
@@ -39,6 +39,9 @@ class CatchUpTests(SynchronousTestCase):
         return self.requests[1].call(peer, method, entry, *arguments)
 
     def poll(self):
+        if not self.is_serving:
+            self.is_serving = True
+            self.sender.revocation_sync.serve(self.requests[1])
         self.sender.revocation_sync.poll(0.0)
         self.cluster.settle()
 
@@ -65,9 +68,10 @@ class CatchUpTests(SynchronousTestCase):
 
     def test_peer_that_was_away_between_two_polls_gets_the_entry(self):
         self.poll()
-        self.peers = []
+        self.cluster.partition(2)
         self.revoke()
-        self.peers = [2]
+        self.cluster.join(2)
+        self.cluster.settle()
         self.poll()
         self.assertEqual(list(self.receiver.revocations), [REVOCATION])
 
@@ -79,3 +83,13 @@ class CatchUpTests(SynchronousTestCase):
         self.is_failing = False
         self.poll()
         self.assertEqual(list(self.receiver.revocations), [REVOCATION])
+
+    def test_lost_peer_is_not_retried(self):
+        self.poll()
+        self.cluster.partition(2)
+        self.revoke()
+        self.cluster.join(2)
+        self.cluster.settle()
+        self.cluster.partition(2)
+        self.poll()
+        self.assertEqual(self.sent, [])
