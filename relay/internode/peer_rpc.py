@@ -29,7 +29,7 @@ from twisted.python.failure import Failure
 from relay.core.internode.interfaces import NO_DEADLINE, PeerCallback
 from relay.errors import InternalError, NotFound, Outcome, RelayError, RemoteProtocolError, Unavailable
 from relay.internode.codec import PEER_REQUEST, PEER_RESPONSE, EncodedError, decode_error, encode_error, numbered_record
-from relay.util.coroutines import AcyclicDeferred, start_coroutine, unwrap_first_error
+from relay.util.coroutines import AcyclicDeferred, error_as_result, start_coroutine, unwrap_first_error
 from relay.util.node_ids import NodeId, NodeMask
 from relay.util.request_table import RequestTable, TrackedRequest
 from relay.util.timer_wheel import TimerWheel
@@ -167,7 +167,7 @@ class BaseRpc(ABC):
 
     def call_each(self, nodes: Iterable[int], method: str, content: object, result_type: Any) -> Deferred[list[Any]]:
         """Send a request to several processes, and return the result or the ``RelayError`` of each."""
-        responses = [self.call(node, method, content, result_type).addErrback(_error_as_result) for node in nodes]
+        responses = [self.call(node, method, content, result_type).addErrback(error_as_result) for node in nodes]
         return gatherResults(responses, consumeErrors=True).addErrback(unwrap_first_error)
 
 
@@ -257,7 +257,7 @@ class PeerRpc(BaseRpc):
     def _request_received(self, node: NodeId, number: int, content: memoryview) -> None:
         def answer(result: Any, error: RelayError | None) -> None:
             if number:
-                # A worker's request can arrive before the link back to it is up, and has no deadline.
+                # A worker that is lost here may not have noticed that, and waits without a deadline.
                 record = numbered_record(PEER_RESPONSE, number, (result, encode_error(error)))
                 self._send(node, record, may_buffer=True)
 
@@ -344,11 +344,6 @@ def _answer_failure(failure: Failure, method: str, sender: int, answer: Answer) 
 def _fail_unanswered(request: _PendingRequest, outcome: Outcome) -> None:
     text = "the node's first worker cannot be reached now" if request.is_for_worker else "another node does not answer"
     request.done(None, Unavailable(text, outcome=outcome))
-
-
-def _error_as_result(failure: Failure) -> object:
-    failure.trap(RelayError)
-    return failure.value
 
 
 @cache

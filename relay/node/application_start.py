@@ -9,12 +9,13 @@ from __future__ import annotations
 import math
 from typing import Final
 
+from relay.core.internode.interfaces import PeerRequests
 from relay.errors import RelayError
 from relay.interfaces.problems import Problem
-from relay.internode.peer_rpc import Answer, WorkerRpc
 from relay.node.core import CoreService
 from relay.node.handlers import HandlerService
 from relay.node.service import NodeService, NodeServices
+from relay.util.coroutines import error_as_result
 
 ASK_AGAIN_S: Final = 0.05
 
@@ -27,12 +28,12 @@ class ApplicationStartService(NodeService):
         self._deadline_s = math.inf
         self._has_started = not (node[CoreService].plugins or node.config.components)
         self._awaited_workers = set(range(1, node.process.count))
-        self._rpc: WorkerRpc | None = None
+        self._rpc: PeerRequests | None = None
         if node.worker is not None:
             from relay.node.workers.links import WorkerLinkService
 
             self._rpc = node[WorkerLinkService].rpc
-            self._rpc.register_callback("application-started", None, self._worker_started)
+            self._rpc.register_with_sender("application-started", None, self._worker_started)
 
     def startService(self) -> None:
         """Start the clock."""
@@ -82,14 +83,15 @@ class ApplicationStartService(NodeService):
     def _ask_first_worker(self) -> None:
         assert self._rpc is not None
         if self.running:
-            self._rpc.request(0, "application-started", None, bool, self._first_worker_answered)
+            response = self._rpc.call(0, "application-started", None, bool)
+            response.addErrback(error_as_result).addCallback(self._first_worker_answered)
 
-    def _first_worker_answered(self, is_starting: bool | None, error: RelayError | None) -> None:
-        if error is None and not is_starting:
+    def _first_worker_answered(self, is_starting: bool | RelayError) -> None:
+        if is_starting is False:
             self._has_started = True
         else:
             self._node.reactor.callLater(ASK_AGAIN_S, self._ask_first_worker)
 
-    def _worker_started(self, worker: int, _: None, answer: Answer) -> None:
+    def _worker_started(self, worker: int, _: None) -> bool:
         self._awaited_workers.discard(worker)
-        answer(self.is_starting, None)
+        return self.is_starting

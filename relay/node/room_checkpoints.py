@@ -22,6 +22,7 @@ import msgspec
 from twisted.internet.interfaces import IReactorTime
 
 from relay import errors
+from relay.core.internode.interfaces import PeerRequests
 from relay.core.rooms.checkpoints.requests import (
     FORMAT,
     HEARTBEAT_S,
@@ -43,13 +44,11 @@ from relay.core.rooms.checkpoints.requests import (
     Write,
 )
 from relay.interfaces.backup_records import KeyRecord
-from relay.internode.peer_rpc import Answer, WorkerRpc
 from relay.keys.kv import internal_keys
 from relay.keys.kv.commands import Compare, Delete, Put, Step, Txn
 from relay.keys.kv.state import KeyValueState
 from relay.keys.kv_client import KeyValueClient
 from relay.node.service import NodeServices
-from relay.util.coroutines import start_coroutine
 
 PREFIX: Final = internal_keys.PREFIX + "rooms."
 HOSTS: Final = PREFIX + "host/"
@@ -292,20 +291,9 @@ def connect_to_store(node: NodeServices) -> SendRequest:
     rpc = node[WorkerLinkService].rpc
     if not node.owns_data:
         return partial(_ask_first_worker, rpc)
-    rpc.register_callback(
-        RPC_METHOD, StoreRequest, lambda _, request, answer: start_coroutine(_serve(store, request, answer))
-    )
+    rpc.register(RPC_METHOD, StoreRequest, store.answer)
     return store.answer
 
 
-async def _serve(store: CheckpointStore, request: StoreRequest, answer: Answer) -> None:
-    try:
-        response = await store.answer(request)
-    except errors.RelayError as error:
-        answer(None, error)
-    else:
-        answer(response, None)
-
-
-async def _ask_first_worker(rpc: WorkerRpc, request: StoreRequest) -> object:
+async def _ask_first_worker(rpc: PeerRequests, request: StoreRequest) -> object:
     return await rpc.call(0, RPC_METHOD, request, RESPONSE_TYPES[type(request)])

@@ -137,7 +137,7 @@ class BridgeService(NodeService):
         arguments_type = tuple[str, BrokerRecord, str]
         self._node.process.on_notice(self._node, "bridged", arguments_type, self._add_record)
         if self._node.worker is not None:
-            self._worker_links().serve_write("store_record", arguments_type, self._store_record)
+            self._worker_links().rpc.register("store_record", arguments_type, lambda row: self._store_record(*row))
 
     def _add_sink(self, config: bridges.Sink, bridge: bridges.Bridge, exporter: RecordExporter) -> None:
         node = self._node

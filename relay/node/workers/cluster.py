@@ -23,17 +23,17 @@ from zope.interface import implementer
 
 from relay.admin.schema.cluster import ClusterShown
 from relay.cluster.slots.manager import slot_number
+from relay.core.internode.interfaces import PeerRequests
 from relay.errors import RelayError, Unavailable
 from relay.interfaces import IQueueRouting
 from relay.interfaces.records import LastValue, OwnedSession, SessionChange, StoredSession
 from relay.interfaces.storage import ISessionHolder, ISharedSessions
-from relay.internode.codec import EncodedError, decode_error, encode_error
 from relay.internode.exchange import MessageExchange
 from relay.internode.history_fanout import HistoryFanout
-from relay.internode.peer_rpc import Answer, WorkerRpc
 from relay.internode.queue_transport import QueueTransport
 from relay.internode.remote_history import PIECE_BYTES
 from relay.node.workers.last_value_batches import split_into_batches
+from relay.util.coroutines import defer_outcome, error_as_result
 
 if TYPE_CHECKING:
     from relay.node.cluster.service import ClusterNodeService
@@ -67,7 +67,7 @@ class ClusterServer:
     def __init__(
         self,
         member: ClusterNodeService,
-        rpc: WorkerRpc,
+        rpc: PeerRequests,
         fanout: HistoryFanout,
         call_soon: Callable[..., object],
     ) -> None:
@@ -86,22 +86,16 @@ class ClusterServer:
         sessions = stores.sessions
         sessions.on_lost.append(partial(rpc.notify_all, "lost"))
 
-        def change(worker: int, request: tuple[str, list[SessionChange]], answer: Answer) -> None:
+        def change(request: tuple[str, list[SessionChange]]) -> Deferred[None]:
             holder, changes = request
-            sessions.change(changes, partial(answer, None), holder)
+            return defer_outcome(lambda done: sessions.change(changes, done, holder))
 
-        def claim(worker: int, request: tuple[Device, int], answer: Answer) -> None:
-            def claimed(result: OwnedSession | RelayError | None) -> None:
-                if isinstance(result, RelayError):
-                    answer((None, encode_error(result)), None)
-                else:
-                    answer((result, None), None)
-
+        def claim(request: tuple[Device, int]) -> Deferred[OwnedSession | None]:
             device, abandoned = request
-            sessions.claim(device, claimed, abandoned)
+            return defer_outcome(lambda done: sessions.claim(device, done, abandoned))
 
-        rpc.register_callback("sessions", tuple[str, list[SessionChange]], change)
-        rpc.register_callback("claim", tuple[Device, int], claim)
+        rpc.register("sessions", tuple[str, list[SessionChange]], change)
+        rpc.register("claim", tuple[Device, int], claim)
 
     def _broadcast_last_values(self, method: str, values: Sequence[LastValue]) -> None:
         for batch in split_into_batches(values):
@@ -130,12 +124,12 @@ class ClusterServer:
 class ClusterView:
     """A secondary worker's copy of the cluster state. Implements ``Leaders``, and calls ``observers`` on updates."""
 
-    def __init__(self, rpc: WorkerRpc) -> None:
+    def __init__(self, rpc: PeerRequests) -> None:
         self.state = ClusterSnapshot()
         self.observers: list[Callable[[], object]] = []
-        rpc.register_callback("state", ClusterSnapshot, self._state_received)
+        rpc.register("state", ClusterSnapshot, self._state_received)
 
-    def _state_received(self, worker: int, state: ClusterSnapshot, answer: Answer) -> None:
+    def _state_received(self, state: ClusterSnapshot) -> None:
         self.state = state
         for observer in self.observers:
             observer()
@@ -205,7 +199,7 @@ class RemoteSessions:
     another worker.
     """
 
-    def __init__(self, rpc: WorkerRpc, view: ClusterView, holder: str, first: int) -> None:
+    def __init__(self, rpc: PeerRequests, view: ClusterView, holder: str, first: int) -> None:
         self.first = first
         self._rpc = rpc
         self._view = view
@@ -213,7 +207,7 @@ class RemoteSessions:
 
     def serve(self, core: ISessionHolder) -> None:
         """Notify ``core`` whenever it loses ownership of a session."""
-        self._rpc.register_callback("lost", int, lambda worker, number, answer: core.lost(number))
+        self._rpc.register("lost", int, core.lost)
 
     @property
     def troubled(self) -> bool:
@@ -224,15 +218,8 @@ class RemoteSessions:
         self, device: Device, done: Callable[[OwnedSession | RelayError | None], object], abandoned: int = 0
     ) -> None:
         """Claim a device's stored session through worker 0."""
-
-        def claimed(reply: tuple[OwnedSession | None, EncodedError | None] | None, error: RelayError | None) -> None:
-            if reply is None:
-                done(error)
-                return
-            session, claim_error = reply
-            done(session or decode_error(claim_error))
-
-        self._rpc.request(0, "claim", (device, abandoned), tuple[OwnedSession | None, EncodedError | None], claimed)
+        response = self._rpc.call(0, "claim", (device, abandoned), OwnedSession | None)
+        response.addErrback(error_as_result).addCallback(done)
 
     def take(self) -> Sequence[StoredSession]:
         """Return no sessions, because a secondary worker has no local store."""
@@ -241,12 +228,14 @@ class RemoteSessions:
     def change(self, batch: Sequence[SessionChange], done: Callable[[RelayError | None], None]) -> None:
         """Send session changes to worker 0, and call ``done`` with the first error or None."""
         *pieces, last = _split_batch(batch)
-        failed: list[RelayError | None] = []
+        errors: list[RelayError | None] = []
         for piece in pieces:
-            self._rpc.request(0, "sessions", (self._holder, piece), None, lambda _, error: failed.append(error))
-        self._rpc.request(
-            0, "sessions", (self._holder, last), None, lambda _, error: done(next(filter(None, failed), error))
-        )
+            self._send_piece(piece).addCallback(errors.append)
+        # Worker 0 finishes batches in order, so the last response comes after all the others.
+        self._send_piece(last).addCallback(lambda error: done(next(filter(None, errors), error)))
+
+    def _send_piece(self, piece: list[SessionChange]) -> Deferred[RelayError | None]:
+        return self._rpc.call(0, "sessions", (self._holder, piece), None).addErrback(error_as_result)
 
 
 def _split_batch(batch: Sequence[SessionChange]) -> Iterator[list[SessionChange]]:

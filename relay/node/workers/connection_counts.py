@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from relay.internode.peer_rpc import Answer
 from relay.node.admission import AdmissionService
 from relay.node.service import NodeService, NodeServices
 from relay.node.workers.links import WorkerLinkService
@@ -27,17 +26,16 @@ class ConnectionCountService(NodeService):
     """
 
     def __init__(self, node: NodeServices) -> None:
-        links = node[WorkerLinkService]
         self._reactor = node.reactor
         self._workers = [number for number in range(node.process.count) if number != node.process.number]
         self._addresses = node[AdmissionService].admission.addresses
-        self._rpc = links.rpc
+        self._rpc = node[WorkerLinkService].rpc
         self._changed: set[str] = set()
         self._send_scheduled = False
         self._worker_counts: dict[int, dict[str, int]] = {}
         self._totals: dict[int, int] = {}
-        self._rpc.register_callback("connections", tuple[int, dict[str, int]], self._counts_received)
-        links.observe_workers(self._worker_lost, self._worker_ready)
+        self._rpc.register_with_sender("connections", tuple[int, dict[str, int]], self._counts_received)
+        self._rpc.observe_peers(on_ready=self._worker_ready, on_lost=self._worker_lost)
         self._addresses.set_change_callback(self._count_changed)
 
     def _count_changed(self, address: str) -> None:
@@ -59,7 +57,7 @@ class ConnectionCountService(NodeService):
             for worker in workers:
                 self._rpc.notify(worker, "connections", (self._addresses.total, dict(rows[start : start + ROWS_MAX])))
 
-    def _counts_received(self, worker: int, content: tuple[int, dict[str, int]], answer: Answer) -> None:
+    def _counts_received(self, worker: int, content: tuple[int, dict[str, int]]) -> None:
         self._totals[worker], counts = content
         worker_counts = self._worker_counts.setdefault(worker, {})
         for address, count in counts.items():

@@ -33,11 +33,11 @@ class DatagramHandoff:
     def open(self, deliver: Callable[[Batch], object]) -> None:
         """Register ``deliver`` to receive the datagrams that other workers forward."""
 
-        def received(worker: int, content: ForwardedDatagram, answer: object) -> None:
+        def received(content: ForwardedDatagram) -> None:
             datagram, address, source = content
             deliver([(datagram, with_source(address, source))])
 
-        self._rpc.register_callback(self._method, ForwardedDatagram, received)
+        self._rpc.register(self._method, ForwardedDatagram, received)
 
     def forward(self, worker: int, datagram: bytes, address: Address) -> None:
         """Forward a datagram and its source address to ``worker``."""

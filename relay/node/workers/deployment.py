@@ -7,14 +7,14 @@ from socket import socket
 from subprocess import Popen
 from typing import Any
 
-from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
 
 from relay.admin.handlers.cluster import ClusterBackend
 from relay.config import Config, Listener
 from relay.config.types import WHOLE_MAX
 from relay.core.stores import Stores
 from relay.errors import RelayError
-from relay.internode.peer_rpc import Answer
 from relay.node.service import NodeService, NodeServices, ServiceClasses
 from relay.node.single_process import SingleProcess
 from relay.node.workers.connection_counts import ConnectionCountService
@@ -27,7 +27,6 @@ from relay.node.workers.remote_stores import RemoteLastValues, RemotePresenceSto
 from relay.node.workers.shared_state import PrimaryStateService, SecondaryStateService, SharedStateService
 from relay.node.workers.supervisor import WorkerSupervisor
 from relay.protocols.listener_context import ListenerContext
-from relay.util.coroutines import start_coroutine
 
 
 class _Worker(SingleProcess):
@@ -68,35 +67,24 @@ class _Worker(SingleProcess):
         install_handoff(context, node, self.worker)
 
     def on_notice(self, node: NodeServices, method: str, arguments_type: Any, handler: Callable[..., object]) -> None:
-        node[WorkerLinkService].rpc.register_callback(
-            method, arguments_type, lambda worker, content, answer: handler(*content)
-        )
+        node[WorkerLinkService].rpc.register(method, arguments_type, lambda arguments: handler(*arguments))
 
     def notify_others(self, node: NodeServices, method: str, *arguments: object) -> None:
         node[WorkerLinkService].rpc.notify_all(method, arguments)
 
     def on_question(self, node: NodeServices, question: str, answer: Callable[[], int]) -> None:
-        def handle(worker: int, content: None, respond: Answer) -> None:
-            # A command that worker 0 sent earlier on the control channel may be read later in this iteration.
-            node.reactor.callLater(0, lambda: respond(int(answer()), None))
-
-        node[WorkerLinkService].rpc.register_callback(question, None, handle)
+        # A command that worker 0 sent earlier on the control channel may be read later in this iteration.
+        node[WorkerLinkService].rpc.register(
+            question, None, lambda _: deferLater(node.reactor, 0, lambda: int(answer()))
+        )
 
     def ask_others(self, node: NodeServices, question: str) -> Deferred[list[int]]:
         rpc = node[WorkerLinkService].rpc
-
-        async def ask(worker: int) -> int | None:
-            try:
-                value: int = await rpc.call(worker, question, None, int)
-            except RelayError:
-                return None  # The worker has exited meanwhile, or has not registered the question yet.
-            return value
-
         # A request to a worker that has exited would be buffered for its successor, and a stopping node starts none.
         others = [worker for worker in range(self.count) if worker != self.number and rpc.is_linked(worker)]
-        answers = [start_coroutine(ask(worker)) for worker in others]
-        gathered = gatherResults(answers, consumeErrors=True)
-        return gathered.addCallback(lambda values: [value for value in values if value is not None])
+        answers = rpc.call_each(others, question, None, int)
+        # An error means that the worker has exited meanwhile, or has not registered the question yet.
+        return answers.addCallback(lambda values: [value for value in values if not isinstance(value, RelayError)])
 
 
 class PrimaryWorker(_Worker):

@@ -12,10 +12,10 @@ import msgspec
 
 from relay.errors import RelayError
 from relay.interfaces.problems import Problem
-from relay.internode.peer_rpc import Answer
 from relay.node.core import CoreService
 from relay.node.service import NodeService, NodeServices
 from relay.node.workers.links import WorkerLinkService
+from relay.util.coroutines import error_as_result
 from relay.util.process_limits import resident_bytes
 
 
@@ -35,14 +35,13 @@ class WorkerHealthService(NodeService):
     """
 
     def __init__(self, node: NodeServices) -> None:
-        links = node[WorkerLinkService]
         self.reports: dict[int, WorkerReport] = {}
         self._node = node
-        self._rpc = links.rpc
+        self._rpc = node[WorkerLinkService].rpc
         self._received: list[Problem] = []
         self._in_flight = False
-        self._rpc.register_callback("health", WorkerReport, self._report_received)
-        links.observe_workers(lambda worker: self.reports.pop(worker, None))
+        self._rpc.register_with_sender("health", WorkerReport, self._report_received)
+        self._rpc.observe_peers(on_lost=lambda worker: self.reports.pop(worker, None))
 
     def other_workers_problems(self) -> Iterator[Problem]:
         """Yield the problems of the other workers."""
@@ -64,15 +63,16 @@ class WorkerHealthService(NodeService):
             return
         self._in_flight = True
         report = WorkerReport(self._node.problems(), len(self._node[CoreService].hub.sessions), resident_bytes())
-        self._rpc.request(0, "health", report, list[Problem], self._response_received)
+        response = self._rpc.call(0, "health", report, list[Problem])
+        response.addErrback(error_as_result).addCallback(self._response_received)
 
-    def _response_received(self, problems: list[Problem] | None, error: RelayError | None) -> None:
+    def _response_received(self, problems: list[Problem] | RelayError) -> None:
         self._in_flight = False
-        if problems is not None:  # After an error, the last list stays in use until the next tick.
+        if not isinstance(problems, RelayError):  # After an error, the last list stays in use until the next tick.
             self._received = problems
 
-    def _report_received(self, worker: int, report: WorkerReport, answer: Answer) -> None:
+    def _report_received(self, worker: int, report: WorkerReport) -> list[Problem]:
         self.reports.pop(worker, None)
         others = [*self._node.problems(), *self.other_workers_problems()]
         self.reports[worker] = report
-        answer(others, None)
+        return others

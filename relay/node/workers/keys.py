@@ -19,9 +19,7 @@ class PrimaryKeyValueService(LocalKeyValueService):
 
     def __init__(self, node: NodeServices) -> None:
         super().__init__(node)
-        links = node[WorkerLinkService]
-        server = ProcedureServer(node[CoreService].hub, links.rpc, self._open)
-        links.observe_workers(server.worker_lost)
+        ProcedureServer(node[CoreService].hub, node[WorkerLinkService].rpc, self._open)
 
     def _keep_memberships(self, stored: list[Membership]) -> None:
         rows = [(MEMBERS, *encode_row(*membership)) for membership in stored]

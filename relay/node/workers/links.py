@@ -14,7 +14,6 @@ import msgspec
 from twisted.internet.defer import Deferred, DeferredList, maybeDeferred
 from twisted.internet.endpoints import serverFromString
 from twisted.internet.protocol import Factory
-from twisted.python.failure import Failure
 
 from relay.cluster.links.frames import LANES
 from relay.cluster.links.handshake import MESSAGES, NONCE_BYTES, REFUSED_NODE, Hello
@@ -22,10 +21,9 @@ from relay.cluster.links.link_log import LinkLog
 from relay.cluster.links.transport import AcceptFactory, LinkOptions, TcpTransport
 from relay.core.collaborators import HubCollaborators
 from relay.core.lifecycle_events import LifecycleEvent, with_current_trace
-from relay.errors import RelayError
 from relay.interfaces.link_version import LINK_VERSION
 from relay.internode.exchange import MessageExchange
-from relay.internode.peer_rpc import Answer, WorkerRpc
+from relay.internode.peer_rpc import WorkerRpc
 from relay.internode.peers import MessageOptions, options_for
 from relay.node.auth import AuthService
 from relay.node.cluster.metrics import MessageCollector
@@ -93,9 +91,7 @@ class WorkerLinkService(NodeService):
 
         core = node[CoreService]
         table_sync = SharedTableSync(core.sessions, node[AuthService].revocation_sync, core.router.queues.schedules)
-        self.tables = WorkerTables(
-            node.worker.number, node.worker.count, table_sync.tables, lambda: self.rpc, table_sync.mark_damaged
-        )
+        self.tables = WorkerTables(node.worker.number, table_sync.tables, lambda: self.rpc, table_sync.mark_damaged)
         self._connect(node, options)
 
         self.rpc.observe_peers(on_ready=self.tables.send_all_rows)
@@ -181,15 +177,7 @@ class WorkerLinkService(NodeService):
 
     def serve_write(self, method: str, arguments_type: Any, write: Callable[..., Deferred[None]]) -> None:
         """Call ``write`` with the arguments of each such request from another worker, and answer when it is done."""
-
-        def handle(worker: int, arguments: tuple[object, ...], answer: Answer) -> None:
-            def failed(failure: Failure) -> None:
-                assert isinstance(failure.value, RelayError)
-                answer(None, failure.value)
-
-            write(*arguments).addCallbacks(lambda _: answer(None, None), failed)
-
-        self.rpc.register_callback(method, arguments_type, handle)
+        self.rpc.register(method, arguments_type, lambda arguments: write(*arguments))
 
     def _remove_socket_directory(self, _: object) -> None:
         shutil.rmtree(self._worker.socket_directory, ignore_errors=True)

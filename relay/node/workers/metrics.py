@@ -13,6 +13,7 @@ from typing import Any, Final
 from prometheus_client.metrics_core import GaugeMetricFamily, Metric
 from prometheus_client.samples import Sample
 from twisted.internet.defer import Deferred, TimeoutError
+from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay.core.hub import Hub
@@ -22,6 +23,9 @@ from relay.node.core import CoreService
 from relay.node.service import NodeServices
 from relay.node.workers.counter_totals import CUMULATIVE_TYPES, CounterTotals, Row
 from relay.node.workers.links import WorkerLinkService
+from relay.util.coroutines import shield
+
+log = Logger()
 
 WAIT_S: Final = 2.0
 """The timeout after which a worker's gauges are skipped, and its counters keep their last values."""
@@ -57,17 +61,10 @@ class MetricsAggregator:
         self._hub = node[CoreService].hub
         self._families = families
         self._totals = CounterTotals(node.reactor)
-        self._links.rpc.register_callback("metrics", None, self._handle_request)
+        self._links.rpc.register("metrics", None, lambda _: _to_rows(families()))
         self._application = application
         if application is not None:
-            self._links.rpc.register_callback("application_metrics", None, self._handle_report_request)
-
-    def _handle_request(self, worker: int, _: None, answer: Callable[..., object]) -> None:
-        answer(_to_rows(self._families()), None)
-
-    def _handle_report_request(self, worker: int, _: None, answer: Callable[..., object]) -> None:
-        assert self._application is not None
-        Deferred.fromCoroutine(self._application.collect()).addCallback(answer, None)
+            self._links.rpc.register("application_metrics", None, lambda _: application.collect())
 
     async def collect_all(self) -> Iterable[Metric]:
         """Return the combined metrics of all workers."""
@@ -80,8 +77,8 @@ class MetricsAggregator:
 
     def _request_report(self, worker: int) -> Deferred[Report | None]:
         """Ask a worker for the application's metrics. The result is None if it does not answer in time."""
-        pending = self._links.rpc.call(worker, "application_metrics", None, Report)
-        return pending.addTimeout(REPORT_WAIT_S, self._reactor).addErrback(_skip_worker)
+        pending = self._links.rpc.call(worker, "application_metrics", None, Report, REPORT_WAIT_S)
+        return pending.addErrback(_skip_worker)
 
     async def _collect_own(self) -> list[Metric]:
         pending = [self._request_from(worker) for worker in range(1, self._count)]
@@ -104,18 +101,18 @@ class MetricsAggregator:
         return [*families.values(), workers]
 
     def _request_from(self, worker: int) -> Deferred[list[Row] | None]:
-        # ``WorkerRpc.call`` would discard a late reply, whose counters must still be recorded.
-        pending: Deferred[list[Row] | None] = Deferred()
-
-        def done(result: list[Row] | None, error: RelayError | None) -> None:
-            # Record a reply as it arrives. Scrapes may overlap, and end in another order than that of their replies.
-            if result is not None:
-                self._record_counters(worker, result)
-            if not pending.called:
-                pending.callback(result)
-
-        self._links.rpc.request(worker, "metrics", None, list[Row], done)
+        # The request outlives the timeout, because the counters of a late reply must still be recorded.
+        pending = shield(self._fetch_rows(worker), lambda failure: log.failure("recording metrics failed", failure))
         return pending.addTimeout(WAIT_S, self._reactor).addErrback(_skip_worker)
+
+    async def _fetch_rows(self, worker: int) -> list[Row] | None:
+        try:
+            rows: list[Row] = await self._links.rpc.call(worker, "metrics", None, list[Row])
+        except RelayError:
+            return None
+        # Record a reply as it arrives. Scrapes may overlap, and end in another order than that of their replies.
+        self._record_counters(worker, rows)
+        return rows
 
     def _record_counters(self, worker: int, rows: list[Row]) -> None:
         [(_, _, started_at)] = next(samples for name, _, _, samples in rows if name == "process_start_time_seconds")

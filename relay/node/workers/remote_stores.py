@@ -9,17 +9,18 @@ from collections.abc import Callable, Sequence
 
 from zope.interface import implementer
 
+from relay.core.internode.interfaces import PeerRequests
 from relay.errors import RelayError
 from relay.interfaces import ILastValues, IPresence
 from relay.interfaces.records import LastValue
-from relay.internode.peer_rpc import WorkerRpc
+from relay.util.coroutines import error_as_result
 
 
 @implementer(IPresence)
 class RemotePresenceStore:
     """Reads and writes users' last-seen times through worker 0."""
 
-    def __init__(self, rpc: Callable[[], WorkerRpc]) -> None:
+    def __init__(self, rpc: Callable[[], PeerRequests]) -> None:
         self._rpc = rpc
 
     def seen(self, batch: Sequence[tuple[str, str, int]]) -> None:
@@ -28,19 +29,19 @@ class RemotePresenceStore:
 
     def last_seen(self, realm: str, user: str, done: Callable[[int | RelayError], None]) -> None:
         """Call ``done`` with the user's last-seen time in Unix milliseconds, or with an error."""
-        self._rpc().request(0, "last seen", (realm, user), int, lambda result, error: done(error or result))
+        self._rpc().call(0, "last seen", (realm, user), int).addErrback(error_as_result).addCallback(done)
 
 
 @implementer(ILastValues)
 class RemoteLastValues:
     """Persists last values (retained messages) through worker 0."""
 
-    def __init__(self, rpc: Callable[[], WorkerRpc]) -> None:
+    def __init__(self, rpc: Callable[[], PeerRequests]) -> None:
         self._rpc = rpc
 
     def keep(self, batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:
         """Store ``batch``, then call ``done`` with an error or None."""
-        self._rpc().request(0, "keep values", batch, None, lambda _, error: done(error))
+        self._rpc().call(0, "keep values", batch, None).addErrback(error_as_result).addCallback(done)
 
     def take(self) -> Sequence[LastValue]:
         """Return nothing. Worker 0 sends the stored values once the link is up."""

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from relay.util.coroutines import defer_outcome, error_as_result
+
 if TYPE_CHECKING:
     from relay.core.hub import Hub
+    from relay.core.internode.interfaces import PeerRequests
     from relay.core.sessions.session import Session
     from relay.core.sessions.stored.subscriptions import OnStored
     from relay.errors import RelayError
-    from relay.internode.peer_rpc import Answer, WorkerRpc
 
 NAMES: Final = "stored subscriptions"
 WAIT: Final = "wait for sessions"
@@ -26,12 +28,12 @@ NameChanges = tuple[bool, list[tuple[str, str]]]
 class SessionWriteServer:
     """The primary worker's side."""
 
-    def __init__(self, hub: Hub, rpc: WorkerRpc) -> None:
+    def __init__(self, hub: Hub, rpc: PeerRequests) -> None:
         self._table = hub.stored_subscriptions
         self._rpc = rpc
         self._workers: set[int] = set()
         self._table.on_changed.append(self._send_change)
-        rpc.register_callback(WAIT, None, self._handle_wait)
+        rpc.register(WAIT, None, lambda _: defer_outcome(self._table.writes.when_stored))
 
     def worker_ready(self, worker: int) -> None:
         """Send all names to a worker that has started or returned."""
@@ -48,19 +50,16 @@ class SessionWriteServer:
         for worker in self._workers:
             self._rpc.notify(worker, NAMES, (is_added, [(realm, name)]))
 
-    def _handle_wait(self, worker: int, _: None, answer: Answer) -> None:
-        self._table.writes.when_stored(lambda error: answer(None, error))
-
 
 class RemoteSessionWrites:
     """Implements ``SessionWrites`` in a secondary worker, and fills its ``Hub.stored_subscriptions``."""
 
-    def __init__(self, hub: Hub, rpc: WorkerRpc) -> None:
+    def __init__(self, hub: Hub, rpc: PeerRequests) -> None:
         self._hub = hub
         self._rpc = rpc
         self._callbacks: list[OnStored] = []
         hub.stored_subscriptions.writes = self
-        rpc.register_callback(NAMES, NameChanges, self._apply_changes)
+        rpc.register(NAMES, NameChanges, self._apply_changes)
 
     def when_stored(self, callback: OnStored) -> None:
         """Ask the primary worker, with one request for all publications of this reactor iteration."""
@@ -76,14 +75,17 @@ class RemoteSessionWrites:
         callbacks = self._callbacks
         self._callbacks = []
 
-        def on_answer(_: None, error: RelayError | None) -> None:
+        def send() -> None:
+            self._rpc.call(0, WAIT, None, None).addErrback(error_as_result).addCallback(report)
+
+        def report(error: RelayError | None) -> None:
             for callback in callbacks:
                 callback(error)
 
         assert self._hub.remote_nodes is not None
-        self._hub.remote_nodes.when_routed(lambda: self._rpc.request(0, WAIT, None, None, on_answer))
+        self._hub.remote_nodes.when_routed(send)
 
-    def _apply_changes(self, worker: int, changes: NameChanges, answer: Answer) -> None:
+    def _apply_changes(self, changes: NameChanges) -> None:
         table = self._hub.stored_subscriptions
         is_added, names = changes
         for key in names:

@@ -6,19 +6,15 @@ handler. A worker that starts later receives all rows.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Mapping
-from functools import partial
-from typing import Any, Final
+from collections.abc import Callable, Mapping
+from typing import Final
 
-from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from relay.core.channels.memberships import MEMBERS, MembershipStore
-from relay.core.internode.interfaces import ISynchronizedTables
-from relay.errors import RelayError
-from relay.internode.peer_rpc import Answer, WorkerRpc
+from relay.core.internode.interfaces import ISynchronizedTables, PeerRequests
 from relay.keys.shared_tables import Changed, MarkDamaged, ReplicatedTables, apply_change
 
 log = Logger()
@@ -39,14 +35,12 @@ class WorkerTables:
     def __init__(
         self,
         number: int,
-        count: int,
         tables: Mapping[str, Changed],
-        rpc: Callable[[], WorkerRpc],
+        rpc: Callable[[], PeerRequests],
         mark_damaged: MarkDamaged = lambda key, is_damaged: None,
     ) -> None:
         self._mark_damaged = mark_damaged
         self._number = number
-        self._count = count
         self._tables = tables
         self._rpc = rpc
         self._rows: dict[tuple[str, str], bytes] = {}
@@ -57,16 +51,16 @@ class WorkerTables:
         self._membership_store = store
         self._apply_rows(stored)
 
-    def serve(self, rpc: WorkerRpc) -> None:
-        """Register the RPC handlers for changes from other workers."""
+    def serve(self, rpc: PeerRequests) -> None:
+        """Register the handlers for changes. Worker 0 sends its own changes to itself, like any other worker."""
         if self._number:
-            rpc.register_callback("changed", list[Row], lambda worker, rows, answer: self._apply_rows(rows))
+            rpc.register("changed", list[Row], self._apply_rows)
         else:
-            rpc.register_callback("put", Row, self._put)
-            rpc.register_callback("want", Row, self._want)
-            rpc.register_callback("synchronize", None, lambda worker, _, answer: answer(None, None))
+            rpc.register("put", Row, self._put)
+            rpc.register("want", Row, self._want)
+            rpc.register("synchronize", None, lambda _: None)
 
-    def serve_cluster(self, rpc: WorkerRpc, shared: ReplicatedTables) -> None:
+    def serve_cluster(self, rpc: PeerRequests, shared: ReplicatedTables) -> None:
         """Register worker 0's RPC handlers for a node that is part of a cluster.
 
         In a cluster, Raft orders the changes instead of worker 0. Changes are written to ``shared``, the replicated
@@ -74,20 +68,14 @@ class WorkerTables:
         the row's name.
         """
 
-        def want(worker: int, row: Row, answer: Answer) -> None:
-            shared.write_for_worker(*row)
-            answer(None, None)
-
         def changed(table: str, key: str, value: bytes | None) -> None:
             if table in self._tables:
                 self._update_row(table, key, value)
                 rpc.notify_all("changed", [(table, key, value)])
 
-        rpc.register_callback("put", Row, lambda worker, row, answer: _answer_after(shared.put(*row), answer))
-        rpc.register_callback(
-            "synchronize", None, lambda worker, _, answer: _answer_after(shared.synchronize(), answer)
-        )
-        rpc.register_callback("want", Row, want)
+        rpc.register("put", Row, lambda row: shared.put(*row))
+        rpc.register("want", Row, lambda row: shared.write_for_worker(*row))
+        rpc.register("synchronize", None, lambda _: shared.synchronize())
         shared.on_changed.append(changed)
 
     def send_all_rows(self, worker: int) -> None:
@@ -101,49 +89,31 @@ class WorkerTables:
 
     async def put(self, table: str, name: str, value: bytes | None) -> None:
         """Set or delete a row on all workers. May raise ``RelayError``."""
-        done: Deferred[None] = Deferred()
-        self._submit("put", (table, name, value), partial(_fire, done))
-        await done
+        await self._rpc().call(0, "put", (table, name, value), None)
 
     async def synchronize(self) -> None:
         """Wait for all committed changes. Worker 0 sends them ahead of its response."""
-        if not self._number:
-            return
-        done: Deferred[None] = Deferred()
-        self._rpc().request(0, "synchronize", None, None, partial(_fire, done))
-        await done
+        await self._rpc().call(0, "synchronize", None, None)
 
     def want(self, table: str, name: str, value: bytes | None) -> None:
         """Set a row without waiting, or delete it if ``value`` is None."""
-        self._submit("want", (table, name, value), _log_failure)
+        self._rpc().call(0, "want", (table, name, value), None).addErrback(_log_failure)
 
-    def _submit(self, method: str, row: Row, done: Answer) -> None:
-        if self._number:
-            self._rpc().request(0, method, row, None, done)
-        elif method == "put":
-            self._put(0, row, done)
-        else:
-            self._want(0, row, done)
-
-    def _put(self, worker: int, row: Row, answer: Answer) -> None:
+    async def _put(self, row: Row) -> None:
         self._broadcast(row)
         table, name, value = row
         if table == MEMBERS and self._membership_store is not None:
-            _answer_after(self._membership_store.write(name, value), answer)
-        else:
-            answer(None, None)
+            await self._membership_store.write(name, value)
 
-    def _want(self, worker: int, row: Row, answer: Answer) -> None:
+    def _want(self, row: Row) -> None:
         self._broadcast(row)
         table, name, value = row
         if table == MEMBERS and self._membership_store is not None:
             self._membership_store.write_soon(name, value)
-        answer(None, None)
 
     def _broadcast(self, row: Row) -> None:
         self._apply_rows([row])
-        for secondary in range(1, self._count):
-            self._rpc().notify(secondary, "changed", [row])
+        self._rpc().notify_all("changed", [row])
 
     def _apply_rows(self, rows: list[Row]) -> None:
         for table, name, value in rows:
@@ -159,22 +129,5 @@ class WorkerTables:
         return before
 
 
-def _answer_after(work: Coroutine[Any, Any, None], answer: Answer) -> None:
-    def failed(failure: Failure) -> None:
-        if not isinstance(failure.value, RelayError):
-            failure.raiseException()
-        answer(None, failure.value)
-
-    Deferred.fromCoroutine(work).addCallbacks(lambda _: answer(None, None), failed)
-
-
-def _fire(done: Deferred[None], result: object, error: RelayError | None) -> None:
-    if error is None:
-        done.callback(None)
-    else:
-        done.errback(error)
-
-
-def _log_failure(result: object, error: RelayError | None) -> None:
-    if error is not None:
-        log.warn("updating a table on all workers failed: {error}", error=str(error))
+def _log_failure(failure: Failure) -> None:
+    log.warn("updating a table on all workers failed: {error}", error=failure.getErrorMessage())

@@ -8,12 +8,15 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Final
 
+from twisted.internet.defer import Deferred
+
+from relay.core.internode.interfaces import PeerRequests
 from relay.core.sessions.session import Session
 from relay.core.sessions.stored.persistence import CORE_PART, WILLS_ONLY
 from relay.core.sessions.wills.stored import WillCopy, create_placeholder, encode_wills
 from relay.interfaces.records import StoredSession
-from relay.internode.peer_rpc import Answer, WorkerRpc
 from relay.node.core import CoreService
+from relay.util.coroutines import error_as_result
 
 COPY_WILLS: Final = "wills"
 AWAIT_WILLS: Final = "wills stored"
@@ -25,7 +28,7 @@ WillChange = tuple[str, WillCopy | None, float | None]
 class WillSender:
     """Sends a secondary worker's wills to worker 0. It is not used if a cluster or Redis stores them."""
 
-    def __init__(self, core: CoreService, rpc: WorkerRpc) -> None:
+    def __init__(self, core: CoreService, rpc: PeerRequests) -> None:
         self._hub = core.hub
         self._sessions = core.sessions
         self._rpc = rpc
@@ -54,23 +57,25 @@ class WillSender:
 
         confirm = self._sessions.wills.confirmations.begin_write()
         if confirm is not None:
-            self._rpc.request(0, AWAIT_WILLS, None, None, lambda result, error: confirm())
+            self._rpc.call(0, AWAIT_WILLS, None, None).addErrback(error_as_result).addCallback(lambda _: confirm())
 
 
 class WillKeeper:
     """Keeps the wills that ``WillSender`` sends to worker 0."""
 
-    def __init__(self, core: CoreService, rpc: WorkerRpc) -> None:
+    def __init__(self, core: CoreService, rpc: PeerRequests) -> None:
         self._hub = core.hub
         self._sessions = core.sessions
         self._copies_by_worker: defaultdict[int, dict[str, tuple[WillCopy, float | None]]] = defaultdict(dict)
-        rpc.register_callback(COPY_WILLS, WillChange, self._copy_received)
-        rpc.register_callback(AWAIT_WILLS, None, self._answer_when_stored)
+        rpc.register_with_sender(COPY_WILLS, WillChange, self._copy_received)
+        rpc.register(AWAIT_WILLS, None, self._when_stored)
 
-    def _answer_when_stored(self, worker: int, content: None, answer: Answer) -> None:
-        self._sessions.local_wills.when_written(lambda: answer(None, None))
+    def _when_stored(self, _: None) -> Deferred[None]:
+        stored: Deferred[None] = Deferred()
+        self._sessions.local_wills.when_written(lambda: stored.callback(None))
+        return stored
 
-    def _copy_received(self, worker: int, change: WillChange, answer: Answer) -> None:
+    def _copy_received(self, worker: int, change: WillChange) -> None:
         session_id, copy, window_s = change
         self._sessions.local_wills.put(session_id, None if window_s is None else copy)
         if copy is None:

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import msgspec
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.internet.task import Clock
 from twisted.internet.testing import MemoryReactorClock
 from twisted.logger import capturedLogs
@@ -22,7 +22,7 @@ from relay.config import Config, Listener, Proxies
 from relay.config.auth import Auth, Jwt
 from relay.dialects.mqtt import codec
 from relay.dialects.mqtt.peek import needs_persistent_session
-from relay.errors import Full, NotFound, RelayError, Unavailable
+from relay.errors import Full, InternalError, NotFound, RelayError, Unavailable
 from relay.interfaces.records import HistoryAppend, Retention
 from relay.internode import history_fanout, peer_rpc
 from relay.internode.history_fanout import HistoryFanout
@@ -124,6 +124,115 @@ class WorkTests(SynchronousTestCase):
         self.request(1)
         self.cluster.partition(2)
         self.assertEqual(self.outcomes, [(Unavailable, "unknown")])
+
+    def test_call_waits_for_a_slow_worker(self) -> None:
+        result: Deferred[int] = Deferred()
+        self.first.register("double", int, lambda number: result)
+        response = self.call(21)
+        self.cluster.settle(30)
+        result.callback(42)
+        self.cluster.settle()
+        self.assertEqual(self.successResultOf(response), 42)
+
+    def test_call_may_have_a_deadline(self) -> None:
+        self.first.register("double", int, lambda number: Deferred())
+        response = self.other.call(0, "double", 21, int, timeout_s=1)
+        self.cluster.settle(1.1)
+        self.assertEqual(self.failureResultOf(response, Unavailable).value.outcome, "unknown")
+
+    def test_response_waits_for_a_worker_that_is_silent(self) -> None:
+        result: Deferred[int] = Deferred()
+        self.first.register("double", int, lambda number: result)
+        response = self.call(21)
+        self.cluster.settle()
+        self.cluster.transports[2].held.add(1)
+        self.cluster.settle(self.cluster.options.silent_s + 2)
+        self.assertFalse(self.first.is_linked(1))
+        result.callback(42)
+        self.cluster.transports[2].held.clear()
+        self.cluster.settle(2)
+        self.assertEqual(self.successResultOf(response), 42)
+
+    def assert_bug_reaches_the_caller(self, response: Deferred[int]) -> None:
+        self.cluster.settle()
+        self.failureResultOf(response, InternalError)
+        self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
+
+    def test_bug_in_a_handler_reaches_the_caller(self) -> None:
+        self.first.register("double", int, {}.__getitem__)
+        self.assert_bug_reaches_the_caller(self.call(21))
+
+    def test_bug_in_a_handler_that_has_waited_reaches_the_caller(self) -> None:
+        stored: Deferred[None] = Deferred()
+
+        async def double(number: int) -> int:
+            await stored
+            raise KeyError(number)
+
+        self.first.register("double", int, double)
+        response = self.call(21)
+        self.cluster.settle()
+        stored.callback(None)
+        self.assert_bug_reaches_the_caller(response)
+
+    def test_result_that_cannot_be_encoded_fails_the_call(self) -> None:
+        self.first.register("double", int, lambda number: succeed(object()))
+        response = self.call(21)
+        self.cluster.settle()
+        self.failureResultOf(response, InternalError)
+        self.assertEqual(len(self.flushLoggedErrors(TypeError)), 1)
+
+    def test_coroutine_that_does_not_wait_answers_before_the_next_request(self) -> None:
+        async def triple(number: int) -> int:
+            return 3 * number
+
+        self.first.register("triple", int, triple)
+        self.request(1, "triple")
+        self.request(1)
+        self.cluster.settle()
+        self.assertEqual(self.outcomes, [3, 2])
+
+
+class WorkerViewTests(SynchronousTestCase):
+    """Processes 3 and 1 are workers 0 and 1 of one node, and process 2 is another node."""
+
+    def setUp(self) -> None:
+        self.cluster = MessageCluster(3)
+        self.requests = {node: exchange.requests for node, exchange in self.cluster.messages.items()}
+        self.first, self.other = (self.requests[node].for_workers([3, 1]) for node in (3, 1))
+
+    def test_handler_learns_the_senders_worker_number(self) -> None:
+        notices: list[tuple[int, str]] = []
+        self.other.register_with_sender("note", str, lambda *notice: notices.append(notice))
+        self.first.notify_all("note", "hello")
+        self.cluster.settle()
+        self.assertEqual(notices, [(0, "hello")])
+
+    def test_only_workers_are_observed(self) -> None:
+        changes: list[tuple[str, int]] = []
+        self.first.observe_peers(
+            on_ready=lambda worker: changes.append(("ready", worker)),
+            on_lost=lambda worker: changes.append(("lost", worker)),
+        )
+        self.cluster.partition(3)
+        self.cluster.join(3)
+        self.cluster.settle()
+        self.assertEqual(changes, [("lost", 1), ("ready", 1)])
+
+    def test_only_workers_are_listed(self) -> None:
+        self.assertEqual(self.first.peers(), [1])
+
+    def test_method_names_are_separate(self) -> None:
+        self.first.register("name", None, lambda _: "worker")
+        self.requests[3].register("name", None, lambda _: "node")
+        responses = [self.other.call(0, "name", None, str), self.requests[1].call(3, "name", None, str)]
+        self.cluster.settle()
+        self.assertEqual([self.successResultOf(response) for response in responses], ["worker", "node"])
+
+    def test_only_the_view_buffers_requests(self) -> None:
+        self.cluster.partition(3)
+        response = self.requests[1].call(3, "name", None, str)
+        self.assertEqual(self.failureResultOf(response, Unavailable).value.outcome, "not_done")
 
 
 class QuestionTests(SynchronousTestCase):
@@ -232,8 +341,8 @@ class TableTests(SynchronousTestCase):
         cluster = MessageCluster(2)
         received: tuple[list[Any], list[Any]] = ([], [])
         rpcs = [cluster.worker_rpc(node) for node in (1, 2)]
-        first = WorkerTables(0, 2, {"t": lambda *change: received[0].append(change)}, lambda: rpcs[0])
-        other = WorkerTables(1, 2, {"t": lambda *change: received[1].append(change)}, lambda: rpcs[1])
+        first = WorkerTables(0, {"t": lambda *change: received[0].append(change)}, lambda: rpcs[0])
+        other = WorkerTables(1, {"t": lambda *change: received[1].append(change)}, lambda: rpcs[1])
         first.serve(rpcs[0])
         other.serve(rpcs[1])
         stored = Deferred.fromCoroutine(other.put("t", "a", b"1"))
@@ -247,7 +356,7 @@ class TableTests(SynchronousTestCase):
         changes = [(b"1", None), (b"2", b"1"), (b"3", None), (None, b"3")]
         self.assertEqual(received, (changes, changes))
         received[1].clear()
-        late = WorkerTables(1, 2, {"t": lambda *change: received[1].append(change)}, lambda: rpcs[1])
+        late = WorkerTables(1, {"t": lambda *change: received[1].append(change)}, lambda: rpcs[1])
         late.serve(rpcs[1])
         first.send_all_rows(1)
         cluster.settle()

@@ -294,20 +294,25 @@ class WorkerTests(WillTestCase):
     def setUp(self):
         super().setUp()
         self.handlers = {}
-        self.keeper = WillKeeper(self.node.core, SimpleNamespace(register_callback=self.register))
+        rpc = SimpleNamespace(register=self.register, register_with_sender=self.register_with_sender)
+        self.keeper = WillKeeper(self.node.core, rpc)
         self.subscribe()
 
     def register(self, method, content_type, handler):
+        self.register_with_sender(method, content_type, lambda sender, content: handler(content))
+
+    def register_with_sender(self, method, content_type, handler):
         self.handlers[method] = content_type, handler
 
     def start_worker(self, number):
-        def notify(worker, method, content, result_type=None, done=None):
+        def send(worker, method, content, result_type=None):
             content_type, handler = self.handlers[method]
-            handler(number, msgspec.msgpack.decode(msgspec.msgpack.encode(content), type=content_type), done)
+            result = handler(number, msgspec.msgpack.decode(msgspec.msgpack.encode(content), type=content_type))
             self.node.turn()
+            return result
 
         worker = MqttNode(core=Core(prefix=f"w{number}"))
-        WillSender(worker.core, SimpleNamespace(notify=notify, request=notify))
+        WillSender(worker.core, SimpleNamespace(notify=send, call=send))
         return worker
 
     def test_will_survives_a_crash_of_all_workers(self):

@@ -10,9 +10,10 @@ from prometheus_client import GC_COLLECTOR, CollectorRegistry, Counter, Gauge, H
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.samples import Exemplar
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import CancelledError, Deferred, maybeDeferred
 from twisted.logger import capturedLogs, formatEvent
 
+from relay.errors import Unavailable
 from relay.hosting.error_log import ErrorLog
 from relay.node import application_metrics
 from relay.node.admin import AdminService
@@ -176,24 +177,16 @@ class Worker(defaultdict):
         application = ApplicationMetrics(clock, ErrorLog(clock.seconds), len(workers))
         self.aggregator = MetricsAggregator(self, own.copy, application)
 
-    def register_callback(self, method, content_type, handler):
+    def register(self, method, content_type, handler):
         self.handlers[method] = handler
 
-    def request(self, worker, method, content, result_type, done):
+    def call(self, worker, method, content, result_type, timeout_s=None):
         if worker < len(self.workers):
-            self.workers[worker].handlers[method](0, content, done)
-        else:
-            self.unanswered[worker, method] = done
-        return worker, method
-
-    def call(self, *arguments):
-        response = Deferred(lambda _: self.unanswered.pop(request))
-        request = self.request(*arguments, lambda result, error: response.callback(result))
+            return maybeDeferred(self.workers[worker].handlers[method], content)
+        response = self.unanswered[worker, method] = Deferred()
+        if timeout_s is not None:
+            self.reactor.callLater(timeout_s, lambda: self.unanswered.pop((worker, method)).errback(Unavailable()))
         return response
-
-    def abandon(self, request):
-        if request in self.unanswered:
-            self.unanswered.pop(request)(None, None)
 
 
 class WorkerTests(MetricsCase):

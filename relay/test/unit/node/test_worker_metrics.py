@@ -8,6 +8,7 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.node.workers.links import WorkerLinkService
 from relay.node.workers.metrics import WAIT_S, MetricsAggregator
 
 
@@ -16,6 +17,7 @@ class NodeWithSilentWorkers(defaultdict):
         super().__init__(mock.Mock)
         self.process = mock.Mock(count=3)
         self.reactor = Clock()
+        self[WorkerLinkService].rpc.call = lambda *request: Deferred()
 
 
 class AbandonedScrapeTests(SynchronousTestCase):
