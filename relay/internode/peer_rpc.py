@@ -189,7 +189,7 @@ class PeerRpc(BaseRpc):
     def for_workers(self, workers: Sequence[NodeId]) -> WorkerRpc:
         """Return the view of this node's workers. ``workers`` lists their numbers on the links, from worker 0 on."""
         self._buffers = {node: [] for node in workers}
-        return WorkerRpc(self, workers)
+        return WorkerRpc(self._exchange, self._wheel, self._pending, workers)
 
     def node_of(self, process: int) -> NodeId:
         return process
@@ -300,12 +300,18 @@ class WorkerRpc(BaseRpc):
 
     timeout_s = NO_DEADLINE
 
-    def __init__(self, rpc: PeerRpc, workers: Sequence[NodeId]) -> None:
-        super().__init__(rpc._exchange, rpc._wheel, rpc._pending)  # noqa: SLF001 - a view shares its owner's state
-        self._rpc = rpc
+    def __init__(
+        self,
+        exchange: MessageExchange,
+        wheel: TimerWheel,
+        pending: RequestTable[_PendingRequest],
+        workers: Sequence[NodeId],
+    ) -> None:
+        super().__init__(exchange, wheel, pending)
+        self._rpc = exchange.requests
         self._nodes = workers
         self._workers_by_node = {node: worker for worker, node in enumerate(workers)}
-        self.node = self._workers_by_node[rpc.node]
+        self.node = self._workers_by_node[self._rpc.node]
 
     def node_of(self, process: int) -> NodeId:
         return self._nodes[process]
