@@ -75,8 +75,10 @@ class PutOrder:
         try:
             while self.waiting and not self.paused:
                 can_pipeline = leader != 0 and leader == self.pipelined_to
-                if self.in_flight and not can_pipeline:
-                    break
+                if not can_pipeline:
+                    if self.in_flight:
+                        break
+                    self.pipelined_to = 0  # The former leader may return while this put is still at its successor.
 
                 put = self.pop()
                 put.request = msgspec.structs.replace(put.request, pipelined=self.in_flight > 0)

@@ -288,6 +288,23 @@ class FailoverTests(QueueClusterCase):
         self.cluster.believed[2] = 1
         self.overtaking_put(partial(setattr, self.cluster, "leader", 1))
 
+    def test_order_when_the_former_leader_returns(self):
+        """The second put is still at a successor that has stalled when the third could go to the first leader."""
+        self.cluster.slow.update({1: [], 3: []})
+        seqs = [self.ann.send(kinds.PUSH, "job", b"1", queue="jobs")]
+        self.cluster.run()
+        self.cluster.believed[2] = 3
+        seqs.append(self.ann.send(kinds.PUSH, "job", b"2", queue="jobs"))
+        self.cluster.arrive(1)
+        self.cluster.run()
+
+        self.cluster.believed[2] = 1
+        seqs.append(self.ann.send(kinds.PUSH, "job", b"3", queue="jobs"))
+        self.cluster.run()
+        self.cluster.arrive(3)
+        self.cluster.run(0.5)
+        self.assertEqual([self.ann.reply_to(seq).get(kinds.OFFSET) for seq in seqs], [1, 2, 3])
+
     def test_order_when_the_store_is_briefly_unavailable(self):
         """The leader's store fails one put, and has recovered when the next one arrives."""
 
