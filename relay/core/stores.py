@@ -6,11 +6,17 @@ Most stores are given as functions, because they are created after the core and 
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 import attrs
 
-from relay.interfaces import IHistory, ILastValues, IPresence, IQueueStore, ISessionStore
+from relay.core.last_values.base import BaseLastValues
+from relay.core.last_values.table import LastValueTable
+from relay.interfaces import IHistory, IPresence, IQueueStore, ISessionStore
 from relay.interfaces.records import HistoryResult
+
+if TYPE_CHECKING:
+    from relay.core.hub import Hub
 
 ConfirmPage = Callable[[tuple[str, str], Callable[[HistoryResult], None], HistoryResult], None]
 
@@ -52,17 +58,17 @@ class Stores:
         queues: Returns the store of the queues that this process runs.
         has_separate_queues: Whether there may be other nodes, each with queues of its own.
         last_seen: Records when users were last seen.
-        last_values: The store to load last values from at start-up, or None if a service does that or there is none.
-        last_value_bytes_max: The size limit of a last value that is sent to another process, or 0 if none is.
-        sessions: Like ``last_values``, for persistent sessions. ``relay.node.sharing`` installs a shared store instead.
+        last_values: Creates the process's last values. By default, it owns them, and holds them only in memory.
+        unshared_values_reason: Why the nodes have no common authority for their last values, or "" if they have one.
+        sessions: The store to load persistent sessions from, unless ``relay.node.sharing`` installs a shared one.
     """
 
     histories: dict[str, HistoryStore] = attrs.Factory(dict)
     queues: Callable[[], IQueueStore] | None = None
     has_separate_queues: bool = False
     last_seen: IPresence | None = None
-    last_values: ILastValues | None = None
-    last_value_bytes_max: int = 0
+    last_values: Callable[[Hub], BaseLastValues] = LastValueTable
+    unshared_values_reason: str = ""
     sessions: ISessionStore | None = None
 
     def history(self, kind: str) -> HistoryStore:

@@ -21,6 +21,7 @@ from relay.core.outbox_store import OutboxStore
 from relay.core.stores import Stores
 from relay.node.auth import AuthService
 from relay.node.core import CoreService
+from relay.node.data_layout import has_separate_stores
 from relay.node.service import NodeServices, ServiceClasses
 from relay.node.single_process import SingleProcess
 from relay.node.storage import StorageService
@@ -91,6 +92,8 @@ class Deployment:
         disk_id = run_id if node.config.store.kind == "memory" else node_id
         stores = self.process.create_stores(node, run_id, disk_id)
         stores.has_separate_queues = self.has_separate_queues
+        if has_separate_stores(node.config):
+            stores.unshared_values_reason = "the nodes share no store, so each has last values of its own"
         return stores
 
     def outbox_store(self, node: NodeServices) -> OutboxStore:

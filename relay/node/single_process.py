@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from socket import socket
 from typing import TYPE_CHECKING, Any
 
@@ -10,6 +11,9 @@ from twisted.internet.defer import Deferred, succeed
 
 from relay.admin.handlers.cluster import ClusterBackend
 from relay.config import Config, Listener
+from relay.core.hub import Hub
+from relay.core.last_values.table import LastValueTable
+from relay.core.last_values.writes import ValueWriter
 from relay.core.stores import Stores, local_histories
 from relay.node.local_keys.service import LocalKeyValueService
 from relay.node.service import NodeService, NodeServices, ServiceClasses
@@ -42,6 +46,7 @@ class SingleProcess:
     key_services: ServiceClasses = (LocalKeyValueService,)
     counting_services: ServiceClasses = ()
     supervisor_services: ServiceClasses = ()
+    _value_writer = ValueWriter
 
     def worker_services(self, *replacements: type[NodeService]) -> ServiceClasses:
         """Return the services that link this process to the node's other workers.
@@ -59,9 +64,16 @@ class SingleProcess:
             histories=local_histories(lambda: factory.history_memory, lambda: factory.history_durable, run_id, disk_id),
             queues=lambda: storage.queues,
             last_seen=storage.presence,
-            last_values=storage.last_values,
+            last_values=partial(self.create_last_values, node),
             sessions=storage.sessions,
         )
+
+    def create_last_values(self, node: NodeServices, hub: Hub) -> LastValueTable:
+        """Create this process's table of the last values in the node's own store."""
+        store = node[StorageService].last_values
+        if store is None:
+            return LastValueTable(hub)
+        return LastValueTable(hub, self._value_writer(hub, store.keep), store.take)
 
     def choose_run_id(self, proposal: str) -> str:
         """Return the ID of this run of the node, which is the proposal of its first process."""

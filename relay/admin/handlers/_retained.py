@@ -9,14 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
-from twisted.internet.defer import Deferred, DeferredList
-from twisted.python.failure import Failure
-
 from relay.admin.handlers.bodies import describe_body
 from relay.admin.pagination import keys_to_scan, name_filter, select_page
 from relay.admin.schema import _retained as schema
 from relay.admin.schema._retained import DeleteRetained, ListRetained, RetainedDeleted, RetainedPage, RetainedShown
 from relay.core.authorization import is_allowed, pattern_reaches, require
+from relay.core.last_values.reader import READS_MAX, LastValueReader, LastValueSource
+from relay.core.last_values.table import LastValueTable
 from relay.core.sessions.internal_session import SEQ
 from relay.errors import LimitExceeded
 from relay.wire import kinds
@@ -27,14 +26,11 @@ if TYPE_CHECKING:
     from relay.admin.dispatcher import AdminDispatcher, Caller
     from relay.admin.handlers.router_requests import RouterRequester
     from relay.core.hub import Hub
-    from relay.core.last_values.pages import LastValueSource
-    from relay.core.last_values.table import LastValueCache, LastValueEntry
+    from relay.core.last_values.base import BaseLastValues, LastValueEntry
     from relay.core.router import Router
 
 NAME_READS_MAX: Final = 10
 """The most pages of names that ``retained.list`` reads from a shared store for one request."""
-VALUE_READS_MAX: Final = 25
-"""The most values that are read from a shared store at the same time."""
 PAGE_BYTES: Final = 1_048_576
 """A page ends once its values have this size."""
 
@@ -44,7 +40,7 @@ Predicate = Callable[[str], bool]
 class RetainedValues:
     """Finds, reads and describes last values. Its coroutines raise ``RelayError``."""
 
-    def __init__(self, hub: Hub, table: LastValueCache) -> None:
+    def __init__(self, hub: Hub, table: BaseLastValues) -> None:
         self._hub = hub
         self._table = table
 
@@ -53,7 +49,7 @@ class RetainedValues:
 
         A shared store is read only by the process that received the request.
         """
-        return self._table.source is None or not caller.forwarded
+        return self._table.is_in_memory or not caller.forwarded
 
     async def first_names(self, realm: str, pattern: str, predicate: Predicate, after: str, count: int) -> list[str]:
         """Return the first ``count`` channels after ``after`` that satisfy ``predicate``, searching all names."""
@@ -80,35 +76,20 @@ class RetainedValues:
         def is_cursor(name: str) -> bool:
             return may_see is None or (may_see(name) and pattern_reaches(pattern, name))
 
-        source = self._table.source
-        if source is None:
+        if isinstance(self._table, LastValueTable):
             candidates = keys_to_scan(self._table.names(realm), pattern)
             return await select_page(self._hub.clock, candidates, is_match, after, count)
         if pattern and not is_pattern(pattern):
             return [pattern] if pattern > after and is_match(pattern) else [], ""
+        assert isinstance(self._table, LastValueReader)
+        source = self._table.get_source()
         return await _search_source(source, realm, pattern.partition("*")[0], is_match, is_cursor, after, count)
 
     async def read(self, realm: str, channels: Sequence[str]) -> dict[str, LastValueEntry]:
         """Return the unexpired last values of those ``channels`` that have one, in the same order."""
-        channels = [channel for channel in channels if not is_pattern(channel)]
-        if self._table.source is None:
-            entries = [entry for channel in channels if (entry := self._table.get(realm, channel))]
-        else:
-            entries = []
-            for start in range(0, len(channels), VALUE_READS_MAX):
-                entries += await self._fetch(realm, channels[start : start + VALUE_READS_MAX])
+        entries = await self._table.read(realm, [channel for channel in channels if not is_pattern(channel)])
         now_ms = int(self._hub.unix_time() * 1000)
         return {entry.name: entry for entry in entries if not 0 < entry.expires_ms <= now_ms}
-
-    async def _fetch(self, realm: str, channels: Sequence[str]) -> list[LastValueEntry]:
-        reads = [Deferred.fromCoroutine(self._table.fetch_page(realm, channel, "")) for channel in channels]
-        entries = []
-        for _, result in await DeferredList(reads, consumeErrors=True):
-            if isinstance(result, Failure):
-                result.raiseException()
-            found, _ = result
-            entries += found
-        return entries
 
     def describe(self, entry: LastValueEntry, caller: Caller) -> RetainedShown:
         """Describe an entry that ``read`` has just returned."""
@@ -177,8 +158,8 @@ class RetainedOperations:
         )
         rows: list[RetainedShown] = []
         size = 0
-        for start in range(0, len(names), VALUE_READS_MAX):
-            entries = await self._values.read(realm, names[start : start + VALUE_READS_MAX])
+        for start in range(0, len(names), READS_MAX):
+            entries = await self._values.read(realm, names[start : start + READS_MAX])
             for entry in entries.values():
                 if size >= PAGE_BYTES:
                     return RetainedPage(values=tuple(rows), next=rows[-1].channel)

@@ -29,8 +29,7 @@ The modules:
     interfaces          Defines the interface of the replica store.
     supervision         Advances a group's time, and detects a replica that is damaged or differs from the others.
     history             Stores durable channel history.
-    last_values         Stores last values (retained messages).
-    replica_values      Keeps a node's table complete in those values.
+    last_values         Stores last values (retained messages), and keeps a node's table complete in them.
     memory_history      Sends requests for in-memory history to the leader of each group, which hosts that history.
     memory_leader       Serves those requests on the leader, and hands the history over to the next leader.
     memory_values       Keeps a process's table complete in the last values of the in-memory histories.

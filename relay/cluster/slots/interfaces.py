@@ -45,17 +45,8 @@ class AppliedEntry(Protocol):
 class ReplicaLastValueStore(Protocol):
     """The replicated last values (retained messages) of one group."""
 
-    def keep(self, batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:
-        """Do nothing, because a replica expires values by the time in its Raft log, not by this node's clock.
-
-        The corresponding method of a single node's store deletes the expired values in ``batch``.
-        """
-
-    def read(self, done: Callable[[Sequence[LastValue]], None]) -> None:
-        """Read all values, once the entries applied so far are visible. A failed read gives none."""
-
-    def try_read(self, done: Callable[[Sequence[LastValue] | RelayError], None]) -> None:
-        """Like ``read``, but pass the error to ``done`` if the read fails."""
+    def read(self, done: Callable[[Sequence[LastValue] | RelayError], None]) -> None:
+        """Read all values, once the entries applied so far are visible."""
 
 
 class ReplicaSessionStore(Protocol):

@@ -15,7 +15,6 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from relay.core.last_values.copies import Page, TablePages, TablePart, read_pages
-from relay.core.last_values.replicated import ReplicatedLastValues
 from relay.errors import RelayError, Unavailable
 from relay.interfaces.records import LastValue
 
@@ -23,8 +22,8 @@ if TYPE_CHECKING:
     from relay.cluster.slots.memory_history import LeaderLookup
     from relay.cluster.slots.memory_leader import MemoryLeader
     from relay.core.hub import Hub
-    from relay.core.last_values.table import LastValueCache
-    from relay.internode.peer_rpc import Answer, PeerRpc
+    from relay.core.last_values.table import LastValueTable
+    from relay.internode.peer_rpc import PeerRpc
 
 READ: Final = "last values"
 """The request for a page. It has a group, its leader's term, and the page's token or None for a mere confirmation."""
@@ -46,7 +45,7 @@ class MemoryValues:
     def __init__(
         self,
         hub: Hub,
-        table: LastValueCache,
+        table: LastValueTable,
         leaders: LeaderLookup,
         rpc: PeerRpc,
         node: int,
@@ -55,7 +54,6 @@ class MemoryValues:
     ) -> None:
         self._hub = hub
         self._table = table
-        self._values = ReplicatedLastValues(hub, table)
         self._leaders = leaders
         self._rpc = rpc
         self._node = node
@@ -66,14 +64,14 @@ class MemoryValues:
         self._leader_by_group: dict[int, tuple[int, int]] = {}
         self._searches: Counter[int] = Counter()
         table.completeness.add(self)
-        rpc.register_callback(READ, tuple[int, int, str | None], self._serve)
+        rpc.register(READ, tuple[int, int, str | None], lambda request: self._serve(*request))
 
     def follow_leaders(self, groups: Iterable[int]) -> None:
         """Copy the values of each of ``groups`` that has another leader or term than at the previous call."""
         for group in set(groups):
             if group not in self._parts:
                 covers = partial(self._covers, group)
-                self._parts[group] = TablePart(self._hub, self._values, covers, partial(self._read, group))
+                self._parts[group] = TablePart(self._hub, self._table, covers, partial(self._read, group))
             leader = self._leaders.leader(group)
             if self._leader_by_group.get(group) != leader:
                 self._leader_by_group[group] = leader
@@ -135,8 +133,7 @@ class MemoryValues:
         page: Page = await self._rpc.call(node, READ, (group, term, token), Page)
         return page
 
-    def _serve(self, node: int, request: tuple[int, int, str | None], answer: Answer) -> None:
-        group, term, token = request
+    def _serve(self, group: int, term: int, token: str | None) -> Page:
         if term != ANY_TERM:
             if self._leader is None or group not in self._parts:
                 raise Unavailable("this process does not lead the group")
@@ -144,4 +141,4 @@ class MemoryValues:
             self._parts[group].check()
 
         self._hub.fan_out.finish()  # The table must have what the other processes have been sent.
-        answer(([], "") if token is None else self._pages.next_page(token, partial(self._covers, group)), None)
+        return ([], "") if token is None else self._pages.next_page(token, partial(self._covers, group))

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from twisted.internet.defer import Deferred
 
+from relay.core.last_values.table import LastValueTable
 from relay.errors import Unsupported
 from relay.interfaces.records import HistoryQuery, HistoryResult
 from relay.wire import kinds
@@ -53,6 +54,8 @@ class HistoryPurger:
         The channel may have got a new value since the purge, and in a mesh this node has a history of its own.
         """
         last_values = self._histories.last_values
+        if not isinstance(last_values, LastValueTable):
+            return
         cached = last_values.get(realm, channel)
         policy = self._histories.policy_for(channel)
         if cached is None or cached.event is None or policy is None:

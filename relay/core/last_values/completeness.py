@@ -35,7 +35,7 @@ class Completeness:
     """
 
     def __init__(self, hub: Hub) -> None:
-        self.unshared_reason = ""
+        self.unshared_reason = hub.stores.unshared_values_reason
         self.is_catching_up: Callable[[], bool] = lambda: False
         self._hub = hub
         self._authorities: list[Authority] = []

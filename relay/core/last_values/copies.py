@@ -1,4 +1,4 @@
-"""Replaces a part of the table of last values with a complete copy, after this process may have missed changes.
+"""Replaces a part of the table of last values with a copy, at a start or after this process may have missed changes.
 
     the values of a Raft group                  come from this node's replica, after a start or a snapshot
     those of a group's in-memory histories      come from the table of the group's leader
@@ -18,19 +18,21 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
-from relay.core.last_values.replicated import VALUES_PER_ITERATION, ReplicatedLastValues
-from relay.core.last_values.table import ChannelKey, record_of
+from relay.core.last_values.base import ChannelKey, record_of
 from relay.errors import RelayError, Unavailable
 from relay.interfaces.records import LastValue
 from relay.util.bounded_table import BoundedTable
 from relay.util.coroutines import start_coroutine
+from relay.wire import kinds
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
-    from relay.core.last_values.table import LastValueCache
+    from relay.core.last_values.table import LastValueTable
 
 log = Logger()
 
+VALUES_PER_ITERATION: Final = 2000
+"""The number of values that are copied in one reactor iteration."""
 RETRY_S_MIN: Final = 0.25
 RETRY_S_MAX: Final = 2.0
 PAGE_BYTES: Final = 262_144
@@ -57,18 +59,27 @@ class TablePart:
 
     Args:
         read: Returns all their values. It is repeated if it raises ``RelayError``.
+        adopt: Applies a value or deletion of a channel without a history, given the time when the copy was requested.
+        on_copied: Called whenever the part has become complete.
 
     Attributes:
         has_loaded: Whether a first copy has been adopted.
     """
 
     def __init__(
-        self, hub: Hub, values: ReplicatedLastValues, covers: Covers, read: Callable[[], Awaitable[Sequence[LastValue]]]
+        self,
+        hub: Hub,
+        table: LastValueTable,
+        covers: Covers,
+        read: Callable[[], Awaitable[Sequence[LastValue]]],
+        adopt: Callable[[LastValue, int], None] = lambda value, requested_ms: None,
+        on_copied: Callable[[], None] = lambda: None,
     ) -> None:
         self.has_loaded = False
         self._hub = hub
-        self._table = values.table
-        self._values = values
+        self._table = table
+        self._adopt = adopt
+        self._on_copied = on_copied
         self._covers = covers
         self._read = read
         self._is_outdated = True
@@ -84,9 +95,14 @@ class TablePart:
             copying.addErrback(lambda failure: log.failure("copying last values has failed", failure))
         self._end_pause()
 
+    @property
+    def is_complete(self) -> bool:
+        """Whether a copy has been adopted, and no change has been missed since."""
+        return not self._is_outdated and not self._is_copying
+
     def check(self) -> None:
         """Raise ``RelayError`` unless the part is complete."""
-        if self._is_outdated or self._is_copying:
+        if not self.is_complete:
             raise Unavailable("this node is still fetching last values")
 
     async def _copy_until_current(self) -> None:
@@ -105,6 +121,7 @@ class TablePart:
 
         self._is_copying = False
         self.has_loaded = True
+        self._on_copied()
 
     async def _pause_for(self, delay_s: float) -> None:
         self._pause = Deferred()
@@ -125,19 +142,39 @@ class TablePart:
                 return  # These values may be older than the table's, and another copy follows.
 
             copy: dict[ChannelKey, LastValue | None] = dict.fromkeys(self._table.list_channels())
-            copy.update(((value.realm, value.channel), value) for value in values)
+            for value in values:
+                key = value.realm, value.channel
+                # If a channel has gained or lost a history, a replica can have a value of each kind.
+                if copy.get(key) is None or not value.frame or self._table.fits_rule(value):
+                    copy[key] = value
 
-            for count, (key, value) in enumerate(copy.items(), 1):
+            for count, (key, copied) in enumerate(copy.items(), 1):
                 if key not in committed_meanwhile and self._covers(*key):
-                    self._values.adopt(value or LastValue(*key, b"", 0), began_ms)
+                    value = copied or LastValue(*key, b"", 0)
+                    if self._table.history_kind(value.channel):
+                        self._adopt_from_history(value)
+                    else:
+                        self._adopt(value, began_ms)
                 if count % VALUES_PER_ITERATION == 0:
                     await deferLater(self._hub.clock, 0)
+
+    def _adopt_from_history(self, value: LastValue) -> None:
+        cached = self._table.get(value.realm, value.channel)
+        event = None if cached is None else cached.event
+        if event is not None and (event.get(kinds.EPOCH), event.get(kinds.OFFSET)) == (value.epoch, value.offset):
+            return
+
+        entry = self._table.entry_of(value)
+        if entry.event is None:
+            self._table.remove(value.realm, value.channel)
+        else:
+            self._table.cache(value.realm, entry.event, value.at_ms, value.expires_ms)
 
 
 class TablePages:
     """Serves the committed values of this process's table to other processes, page by page."""
 
-    def __init__(self, hub: Hub, table: LastValueCache) -> None:
+    def __init__(self, hub: Hub, table: LastValueTable) -> None:
         self._hub = hub
         self._table = table
         self._unsent: BoundedTable[str, list[ChannelKey]] = BoundedTable(COPIES_MAX)

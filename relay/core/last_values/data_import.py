@@ -17,7 +17,7 @@ from relay.interfaces.records import LastValue
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
-    from relay.core.last_values.table import LastValueCache
+    from relay.core.last_values.table import LastValueTable
     from relay.interfaces.storage import ILastValues
 
 log = Logger()
@@ -28,7 +28,7 @@ ATTEMPT_INTERVAL_S: Final = 1.0
 class LastValueImport:
     """Writes the values of ``local_store`` to ``table`` and its replicated store, replacing none that it has."""
 
-    def __init__(self, hub: Hub, table: LastValueCache, local_store: ILastValues) -> None:
+    def __init__(self, hub: Hub, table: LastValueTable, local_store: ILastValues | None) -> None:
         self._hub = hub
         self._table = table
         self._local_store = local_store
@@ -38,7 +38,8 @@ class LastValueImport:
 
     def load(self) -> None:
         """Read the local values. Call this once the node's own store is open."""
-        self._values = [value for value in self._local_store.take() if not value.epoch]
+        if self._local_store is not None:
+            self._values = [value for value in self._local_store.take() if not value.epoch]
 
     def start(self) -> None:
         """Start the import. Call this once the table has the cluster's stored values."""
@@ -49,11 +50,11 @@ class LastValueImport:
     def _add_to_table(self, value: LastValue) -> bool:
         """Offer a value to the table. Return False if it must stay in the local store, as when the table is full."""
         key = value.realm, value.channel
-        if self._table.get(*key) is not None:
+        if self._table.get(*key) is not None or self._table.get_committed(*key).event is not None:
             return True
 
         now_ms = int(self._hub.unix_time() * 1000)
-        self._table.load_value(value, now_ms)
+        self._table.load_value(value)
         entry = self._table.get(*key)
         if entry is None:
             return 0 < value.expires_ms <= now_ms  # Only an expired value may be deleted.
@@ -78,8 +79,8 @@ class LastValueImport:
     def _write(self) -> None:
         self._delete_settled()
         if self._values:
-            assert self._table.store is not None
-            self._table.store.keep(self._values, self._written)
+            assert self._table.writer is not None
+            self._table.writer.keep(self._values, self._written)
 
     def _written(self, error: RelayError | None) -> None:
         if error is None:
@@ -110,7 +111,7 @@ class LastValueImport:
         """Delete the local copies of the values that have been imported or replaced, or have expired."""
         settled = [value for value in self._values if not self._is_pending(value)]
         self._values = [value for value in self._values if self._is_pending(value)]
-        if settled:
+        if settled and self._local_store is not None:
             deletions = [LastValue(value.realm, value.channel, b"", value.at_ms) for value in settled]
             self._local_store.keep(deletions, _log_failed_deletion)
 

@@ -4,24 +4,29 @@
 
 A feed never takes a value from a live publication, which can be lost, late or refused. While any feed exists, the
 process confirms every ``CHECK_S`` that it lacks no acknowledged value. Without one, nothing here runs.
+
+A log is compacted. All views of its pattern share it, and each only remembers a number in it. A slow viewer
+therefore costs nothing, and skips the values that were replaced before it asked.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Callable, Coroutine
+from bisect import bisect_right
+from collections.abc import Callable, Coroutine, Iterator
+from heapq import heapify, heappop, heappush
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred
-from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from relay import errors
 from relay.core.authorization import pattern_reaches
-from relay.core.last_values.log import LastValueLog
-from relay.core.last_values.table import LastValueCache, LastValueEntry
+from relay.core.last_values.base import BaseLastValues, LastValueEntry, content_of
+from relay.core.sessions.session import buffered_bytes
 from relay.util.coroutines import start_coroutine
-from relay.wire.names import PatternTable, matches
+from relay.wire.names import PatternTable
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -35,8 +40,98 @@ FRESH_S: Final = 3.0
 TICK_S: Final = 0.25
 FEED_BYTES: Final = 2048
 """The estimated memory cost of an empty feed."""
-LOADED_PER_ITERATION: Final = 1000
 NO_SPACE: Final = "the views of this node take too much memory (last_values.bytes_max); view a narrower pattern"
+ENTRY_BYTES: Final = 384
+"""The estimated memory cost of an entry, excluding its message and name."""
+REMOVALS_MIN: Final = 1000
+"""A removal is remembered for at least this many further changes."""
+
+
+class LastValueLog:
+    """The latest change of each channel, numbered. An entry whose event is None is a removal.
+
+    Args:
+        owns_events: Whether the events count towards ``bytes``, because no table holds them anyway.
+
+    Attributes:
+        entries: The latest change of each channel, by name.
+        head: The number of the latest change.
+        floor: The number of the latest removal that has been forgotten. A viewer from before that must start again.
+        bytes: The estimated memory use.
+    """
+
+    def __init__(self, owns_events: bool) -> None:
+        self.entries: dict[str, LastValueEntry] = {}
+        self.head = 0
+        self.floor = 0
+        self.bytes = 0
+        self._owns_events = owns_events
+        self._changes: list[LastValueEntry] = []
+        """All entries in the order of their numbers. One that has been replaced since has the size 0."""
+        self._compact_at = 2 * REMOVALS_MIN
+        self._expiries: list[tuple[int, int, LastValueEntry]] = []
+
+    def put(self, source: LastValueEntry, now_ms: int) -> None:
+        """Record a value or a removal, unless it changes nothing. A value that has expired is a removal."""
+        entry = LastValueEntry(source.realm, source.name) if 0 < source.expires_ms <= now_ms else source.copy()
+        previous = self.entries.get(entry.name)
+        if _is_same(previous, entry):
+            return
+        if previous is not None:
+            self.bytes -= previous.size
+            previous.size = 0
+            previous.event = None
+
+        self.head += 1
+        entry.number = self.head
+        entry.size = ENTRY_BYTES + len(entry.name)
+        if entry.event is not None and self._owns_events:
+            entry.size += buffered_bytes(entry.event)
+        self.bytes += entry.size
+        self.entries[entry.name] = entry
+        self._changes.append(entry)
+        if entry.event is not None and entry.expires_ms:
+            heappush(self._expiries, (entry.expires_ms, entry.number, entry))
+
+        if len(self._changes) >= self._compact_at:
+            self._compact()
+
+    def take_expired(self, now_ms: int) -> LastValueEntry | None:
+        """Return a value whose time is up, or None. The caller must pass it to ``put``."""
+        while self._expiries and self._expiries[0][0] <= now_ms:
+            _, _, entry = heappop(self._expiries)
+            if entry.size:
+                return entry
+        return None
+
+    def changes_after(self, number: int) -> Iterator[LastValueEntry]:
+        """Yield the latest change of each channel that has changed since ``number``, oldest first."""
+        changes = self._changes
+        for index in range(bisect_right(changes, number, key=attrgetter("number")), len(changes)):
+            if changes[index].size:
+                yield changes[index]
+
+    def _compact(self) -> None:
+        """Drop the replaced entries and the old removals."""
+        forget_until = self.head - max(REMOVALS_MIN, len(self.entries) // 2)
+        for entry in self._changes[: bisect_right(self._changes, forget_until, key=attrgetter("number"))]:
+            if entry.size and entry.event is None:
+                del self.entries[entry.name]
+                self.floor = entry.number
+                self.bytes -= entry.size
+                entry.size = 0
+
+        self._changes = [entry for entry in self._changes if entry.size]
+        self._compact_at = 2 * (len(self._changes) + REMOVALS_MIN)
+        self._expiries = [expiry for expiry in self._expiries if expiry[2].size]
+        heapify(self._expiries)
+
+
+def _is_same(previous: LastValueEntry | None, entry: LastValueEntry) -> bool:
+    if previous is None or previous.event is None:
+        return entry.event is None
+    has_same_times = (previous.at_ms, previous.expires_ms) == (entry.at_ms, entry.expires_ms)
+    return has_same_times and content_of(previous.event) == content_of(entry.event)
 
 
 class Feed:
@@ -70,7 +165,7 @@ class LastValueFeeds:
         bytes: Their estimated memory use, which ``last_values.bytes_max`` limits.
     """
 
-    def __init__(self, hub: Hub, table: LastValueCache) -> None:
+    def __init__(self, hub: Hub, table: BaseLastValues) -> None:
         self.bytes = 0
         self._hub = hub
         self._table = table
@@ -124,7 +219,7 @@ class LastValueFeeds:
             raise errors.LimitExceeded(NO_SPACE)
         if not self._feeds:
             self._table.on_committed.append(self._table_changed)
-        values = LastValueLog(owns_events=self._table.source is not None)
+        values = LastValueLog(owns_events=not self._table.is_in_memory)
         feed = self._feeds[realm, pattern] = Feed(realm, pattern, values)
         self._patterns.add(pattern, feed)
         self.bytes += FEED_BYTES
@@ -269,8 +364,9 @@ class LastValueFeeds:
 
     async def _load_once(self, feed: Feed, changed: set[str]) -> None:
         unseen = set(feed.log.entries)
-        read = self._read_table if self._table.source is None else self._read_source
-        async for entries in read(feed):
+        async for entries in self._table.read_committed(feed.realm, feed.pattern):
+            if feed.is_closed:
+                break
             now_ms = self._now_ms()
             for entry in entries:
                 unseen.discard(entry.name)
@@ -280,30 +376,6 @@ class LastValueFeeds:
         for name in unseen - changed:
             self._record(feed, LastValueEntry(feed.realm, name), self._now_ms())
         feed.has_loaded = True
-
-    async def _read_source(self, feed: Feed) -> AsyncIterator[list[LastValueEntry]]:
-        entries, after = await self._table.fetch_page(feed.realm, feed.pattern, "")
-        yield entries
-        while after and not feed.is_closed:
-            entries, after = await self._table.fetch_page(feed.realm, feed.pattern, after)
-            yield entries
-
-    async def _read_table(self, feed: Feed) -> AsyncIterator[list[LastValueEntry]]:
-        table = self._table
-        # A live deletion has left the table, although it may never be committed.
-        uncommitted = [name for realm, name in table.uncommitted or () if realm == feed.realm]
-        names = [name for name in uncommitted if matches(feed.pattern, name) and pattern_reaches(feed.pattern, name)]
-        for step, entries in enumerate(table.find_in_steps(feed.realm, feed.pattern)):
-            names += [entry.name for entry in entries]
-            if step:
-                await deferLater(self._hub.clock, 0)
-
-        for start in range(0, len(names), LOADED_PER_ITERATION):
-            if start:
-                await deferLater(self._hub.clock, 0)
-            if feed.is_closed:
-                return
-            yield [table.get_committed(feed.realm, name) for name in names[start : start + LOADED_PER_ITERATION]]
 
 
 def _call_each(functions: list[Callable[[], None]]) -> Job:

@@ -13,10 +13,8 @@ has read the previous page.
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections.abc import Callable, Iterable
 from functools import partial
-from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from twisted.internet.defer import Deferred
@@ -26,21 +24,22 @@ from relay import errors
 from relay.core.channel_access import authorize_read, is_excluded
 from relay.core.channels.event_filters import has_tags, is_from
 from relay.core.channels.recovery import FIRST_BYTES
+from relay.core.last_values.reader import LastValueReader
+from relay.core.last_values.table import LastValueTable
 from relay.core.sessions.session import buffered_bytes
+from relay.util.coroutines import run_eagerly
 from relay.wire import kinds, names
 from relay.wire.handshake import LastValuesEnd, LastValuesOptions, read, write
 
 if TYPE_CHECKING:
     from relay.core.channels.recovery import RecoveryLimiter
     from relay.core.hub import Hub
-    from relay.core.last_values.table import LastValueCache, LastValueEntry
+    from relay.core.last_values.base import BaseLastValues, LastValueEntry
     from relay.core.realm import Subscription
     from relay.core.sessions.session import Session
     from relay.util.scheduler import Job
     from relay.wire.message import Message
 
-NAME_CACHE_S: Final = 10.0
-"""How long the sorted list of names from the first page is reused for later pages."""
 RETRY_S: Final = 1.0
 
 CallWhenReady = Callable[[Callable[[], object]], object]
@@ -54,7 +53,7 @@ class LastValueReplay:
     """
 
     def __init__(
-        self, hub: Hub, read_slots: RecoveryLimiter, table: LastValueCache, session: Session, subscription: Subscription
+        self, hub: Hub, read_slots: RecoveryLimiter, table: BaseLastValues, session: Session, subscription: Subscription
     ) -> None:
         self._hub = hub
         self._read_slots = read_slots
@@ -71,6 +70,7 @@ class LastValueReplay:
         when_acknowledged(lambda: self._hub.scheduler.run(self._find_values()))
 
     def _find_values(self) -> Job:
+        assert isinstance(self._table, LastValueTable)
         parts = self._table.find_in_steps(self._session.realm.name, self._subscription.channel.name)
         self._values = next(parts, [])  # A small search is never interrupted, so that live events follow its values.
         for entries in parts:
@@ -123,16 +123,18 @@ class LastValueReplay:
 
 
 class FetchingReplay(LastValueReplay):
-    """A replay that reads each page from the table's ``source``."""
+    """A replay that reads each page from the store, for a process that holds no values."""
 
     def __init__(
-        self, hub: Hub, read_slots: RecoveryLimiter, table: LastValueCache, session: Session, subscription: Subscription
+        self, hub: Hub, read_slots: RecoveryLimiter, table: BaseLastValues, session: Session, subscription: Subscription
     ) -> None:
         super().__init__(hub, read_slots, table, session, subscription)
+        assert isinstance(table, LastValueReader)
+        self._observers = table.change_observers
         self._changed_channels: set[str] = set()
         self._continue_after = ""
         self._has_more_pages = True
-        table.change_observers.add(subscription.channel.name, self._value_changed)
+        self._observers.add(subscription.channel.name, self._value_changed)
         hub.wheel.call_later(RETRY_S, self._stop_observing_when_done)
 
     def start(self, send_reply: Callable[[], None], when_acknowledged: CallWhenReady) -> None:
@@ -159,13 +161,14 @@ class FetchingReplay(LastValueReplay):
         self._read_slots.acquire(lambda: acquired.callback(None))
         await acquired
         try:
-            self._values, self._continue_after = await self._table.fetch_page(
+            entries, self._continue_after = await self._table.fetch_page(
                 self._session.realm.name, self._subscription.channel.name, self._continue_after
             )
         except errors.RelayError:
             return False  # The node reports the outage, and the subscription works meanwhile.
         finally:
             self._read_slots.release()
+        self._values = list(entries)
         self._values.reverse()
         self._has_more_pages = bool(self._continue_after)
         return True
@@ -195,19 +198,16 @@ class FetchingReplay(LastValueReplay):
         if self._is_unfinished:
             self._hub.wheel.call_later(RETRY_S, self._stop_observing_when_done)
         else:
-            self._table.change_observers.remove(self._subscription.channel.name, self._value_changed)
+            self._observers.remove(self._subscription.channel.name, self._value_changed)
 
 
 class LastValueRequestHandler:
     """Handles ``last_values`` requests for the router."""
 
-    def __init__(self, hub: Hub, read_slots: RecoveryLimiter, table: LastValueCache) -> None:
+    def __init__(self, hub: Hub, read_slots: RecoveryLimiter, table: BaseLastValues) -> None:
         self._hub = hub
         self._read_slots = read_slots
         self._table = table
-        self._cached_names: list[str] = []
-        self._cached_query = "", ""
-        self._cache_expires_at = 0.0
 
     def handle(self, session: Session, message: Message) -> None:
         """Validate a request and send the page that it asks for. This waits if too many reads are in progress."""
@@ -220,10 +220,7 @@ class LastValueRequestHandler:
         authorize_read(session, "subscribe", name)
 
         def respond() -> None:
-            if self._table.source is None:
-                self._respond_from_table(session, message, options)
-            else:
-                Deferred.fromCoroutine(self._respond_from_source(session, message, options))
+            run_eagerly(self._respond(session, message, options))
 
         request_slot = partial(self._read_slots.acquire_for, session, respond, FIRST_BYTES)
         if options.after:
@@ -231,21 +228,7 @@ class LastValueRequestHandler:
         else:
             self._table.completeness.when_caught_up(request_slot)
 
-    def _respond_from_table(self, session: Session, message: Message, options: LastValuesOptions) -> None:
-        self._read_slots.release()
-        if session.ended:
-            return
-
-        realm = session.realm.name
-        channels = self._sorted_names(realm, message.name, options.after)
-        remaining = islice(channels, bisect_right(channels, options.after), None)
-        entries = filter(None, (self._table.get(realm, name) for name in remaining))
-        continue_after = self._send_values(session, message, options, entries)
-        if not continue_after:
-            self._cached_names = []
-        session.send(write(kinds.REPLY, LastValuesEnd(continue_after), message.seq))
-
-    async def _respond_from_source(self, session: Session, message: Message, options: LastValuesOptions) -> None:
+    async def _respond(self, session: Session, message: Message, options: LastValuesOptions) -> None:
         try:
             entries, page_end = await self._table.fetch_page(session.realm.name, message.name, options.after)
             while page_end and not entries and not session.ended:
@@ -258,13 +241,16 @@ class LastValueRequestHandler:
         if session.ended:
             return
 
-        continue_after = self._send_values(session, message, options, entries)
-        if page_end and not continue_after:
-            continue_after = entries[-1].name  # ``page_end`` may name a channel that the client must not know of.
+        continue_after = self._send_values(session, message, options, entries, has_more=bool(page_end))
         session.send(write(kinds.REPLY, LastValuesEnd(continue_after), message.seq))
 
     def _send_values(
-        self, session: Session, message: Message, options: LastValuesOptions, entries: Iterable[LastValueEntry]
+        self,
+        session: Session,
+        message: Message,
+        options: LastValuesOptions,
+        entries: Iterable[LastValueEntry],
+        has_more: bool,
     ) -> str:
         """Send as many entries as fit in a page. Return the last name examined if any are left, and otherwise ""."""
         limits = self._hub.config.history
@@ -286,24 +272,8 @@ class LastValueRequestHandler:
             event.seq = message.seq
             event.flags |= kinds.MORE
             self._hub.replay(session, event)
-        return ""
-
-    def _sorted_names(self, realm: str, pattern: str, after: str) -> list[str]:
-        """Return the sorted names of the matching channels.
-
-        The list is cached between pages, because sorting a million names takes a second.
-        """
-        now = self._hub.clock.seconds()
-        if (
-            not after
-            or not self._cached_names
-            or self._cached_query != (realm, pattern)
-            or now >= self._cache_expires_at
-        ):
-            self._cached_names = sorted([entry.name for entry in self._table.find(realm, pattern)])
-            self._cached_query = realm, pattern
-            self._cache_expires_at = now + NAME_CACHE_S
-        return self._cached_names
+        # The end of the store's page may be a channel that the client must not know of, so it is not used.
+        return last_name if has_more else ""
 
 
 def _may_receive(event: Message, session: Session) -> bool:

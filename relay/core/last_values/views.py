@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
     from relay.core.hub import Hub
     from relay.core.identity import Identity
-    from relay.core.last_values.table import LastValueCache, LastValueEntry
+    from relay.core.last_values.base import BaseLastValues, LastValueEntry
     from relay.core.sessions.session import Session
 
 WAIT_S: Final = 4.0
@@ -256,7 +256,7 @@ class LastValueViews:
         check_limits: Raises ``LimitExceeded`` unless a session may have another subscription to a name or pattern.
     """
 
-    def __init__(self, hub: Hub, table: LastValueCache, check_limits: Callable[[Session, str], None]) -> None:
+    def __init__(self, hub: Hub, table: BaseLastValues, check_limits: Callable[[Session, str], None]) -> None:
         self.table = table
         self.feeds = LastValueFeeds(hub, table)
         self._hub = hub

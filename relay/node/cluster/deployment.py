@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection
+from typing import Final
 
 import attrs
 
 from relay.admin.handlers.cluster import ClusterBackend
 from relay.cluster.clock import ClusterClock
 from relay.config import Config
+from relay.core.hub import Hub
+from relay.core.last_values.following import FollowingTable
+from relay.core.last_values.table import LastValueTable
+from relay.core.last_values.writes import SharedValueWriter
 from relay.core.stores import Stores
 from relay.node.bridges.webhook_handover import WebhookHandoverService
 from relay.node.cluster import workers
@@ -21,6 +26,12 @@ from relay.node.deployment import Deployment
 from relay.node.service import NodeServices, ServiceClasses
 from relay.node.single_process import SingleProcess
 from relay.util.monotonic_clock import monotonic_with_suspend
+
+ENVELOPE_BYTES: Final = 1024
+"""The bytes that a Raft command needs in addition to the last value (retained message) that it carries.
+
+This overhead includes names, each of which has up to 255 bytes.
+"""
 
 
 class _ClusterDeployment(Deployment):
@@ -48,7 +59,11 @@ class _ClusterDeployment(Deployment):
         return super().create_stores(node, run_id, node_id)
 
     def _create_replicated_stores(self, node: NodeServices) -> Stores:
-        return self.process.create_stores(node, run_id="", disk_id="")  # Epochs must be the same on all nodes.
+        stores = self.process.create_stores(node, run_id="", disk_id="")  # Epochs must be the same on all nodes.
+        if node.config.last_values.kind != "durable":
+            stores.last_values = LastValueTable  # No log orders them, so each process has its own.
+            stores.unshared_values_reason = "the cluster does not store last values (last_values.kind)"
+        return stores
 
 
 class RaftDeployment(_ClusterDeployment):
@@ -70,11 +85,17 @@ class RaftDeployment(_ClusterDeployment):
             assert slot_stores is not None
             return slot_stores
 
+        def follow_log(hub: Hub) -> FollowingTable:
+            writer = SharedValueWriter(hub, lambda batch, done: slots().last_values.keep(batch, done))
+            return FollowingTable(hub, writer, self._section.proposal_bytes_max - ENVELOPE_BYTES, self.is_time_trusted)
+
         stores = super()._create_replicated_stores(node)
+        if node.config.last_values.kind == "durable":
+            stores.last_values = follow_log
         stores.replace_history("memory", lambda: slots().memory_history)
         stores.replace_history("durable", lambda: slots().history)
-        # ``ClusterNodeService`` loads the last values and sessions, and imports those of the node's own store.
-        return attrs.evolve(stores, queues=lambda: slots().queues, last_values=None, sessions=None)
+        # ``ClusterNodeService`` loads the sessions, and imports those of the node's own store.
+        return attrs.evolve(stores, queues=lambda: slots().queues, sessions=None)
 
     def cluster_backend(self, node: NodeServices) -> ClusterBackend:
         return node[ClusterNodeService]

@@ -12,7 +12,7 @@ from relay.core.sessions.send_buffer import BufferedPeer
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
-    from relay.core.last_values.table import LastValueCache
+    from relay.core.last_values.base import BaseLastValues
     from relay.core.sessions.session import Session
     from relay.store.factory import StoreFactory
 
@@ -30,7 +30,7 @@ LAST_VALUE_BYTES: Final = 1000
 class DataSize:
     """Estimates the size of one process's data."""
 
-    def __init__(self, hub: Hub, last_values: LastValueCache, stores: StoreFactory) -> None:
+    def __init__(self, hub: Hub, last_values: BaseLastValues, stores: StoreFactory) -> None:
         self._hub = hub
         self._last_values = last_values
         self._stores = stores

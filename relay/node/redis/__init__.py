@@ -29,6 +29,5 @@ Modules:
     queues: Runs the queues of the partitions that are assigned to this process.
     keys: The key-value store, with revocations and memberships.
     names, history_interest, last_values: Ensure that this process receives what its clients need.
-    last_value_changes: Feeds the views of last values.
     local_data, move: Read the data directories of stopped nodes, and write their contents to Redis.
 """

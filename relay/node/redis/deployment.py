@@ -9,6 +9,7 @@ from typing import Final
 from relay.admin.handlers.cluster import ClusterBackend
 from relay.config import Config
 from relay.core.auth.clock_skew import ClockSkew
+from relay.core.last_values.reader import LastValueReader
 from relay.core.outbox_store import OutboxStore
 from relay.core.stores import HistoryStore, Stores
 from relay.node.auth import AuthService
@@ -101,11 +102,7 @@ class RedisStoreDeployment(RedisDeployment):
         return self.process.worker_services(RedisWorkerLinkService, RedisWorkerStateService)
 
     def create_stores(self, node: NodeServices, run_id: str, node_id: str) -> Stores:
-        """Return the stores of histories, queues and last-seen times.
-
-        Sessions and last values are not among them. Their stores need the core, so ``RedisStateService`` creates and
-        attaches them afterwards.
-        """
+        """Return the stores. That of the sessions needs the core, so ``RedisStateService`` attaches it afterwards."""
         history = HistoryStore(
             lambda: node[RedisStateService].history,
             backs_sessions=True,
@@ -118,6 +115,7 @@ class RedisStoreDeployment(RedisDeployment):
             histories=dict.fromkeys(("memory", "durable", "redis"), history),
             queues=(lambda: node[RedisStateService].queues) if node.owns_data else None,
             last_seen=node[RedisStorageService].presence,
+            last_values=lambda hub: LastValueReader(hub, lambda: node[RedisStateService].last_values),
         )
 
     def outbox_store(self, node: NodeServices) -> OutboxStore:

@@ -26,13 +26,12 @@ from relay.cluster.slots.manager import slot_number
 from relay.core.internode.interfaces import PeerRequests
 from relay.errors import RelayError, Unavailable
 from relay.interfaces import IQueueRouting
-from relay.interfaces.records import LastValue, OwnedSession, SessionChange, StoredSession
+from relay.interfaces.records import OwnedSession, SessionChange, StoredSession
 from relay.interfaces.storage import ISessionHolder, ISharedSessions
 from relay.internode.exchange import MessageExchange
 from relay.internode.history_fanout import HistoryFanout
 from relay.internode.queue_transport import QueueTransport
 from relay.internode.remote_history import PIECE_BYTES
-from relay.node.workers.last_value_batches import split_into_batches
 from relay.util.coroutines import defer_outcome, error_as_result
 
 if TYPE_CHECKING:
@@ -80,9 +79,7 @@ class ClusterServer:
             return
 
         stores.slots.on_leader.append(lambda group: call_soon(self.poll))
-        stores.set_worker_callbacks(
-            fanout.forward, partial(rpc.notify_all, "missed", None), self._broadcast_last_values
-        )
+        stores.set_worker_callbacks(fanout.forward, partial(rpc.notify_all, "missed", None))
         sessions = stores.sessions
         sessions.on_lost.append(partial(rpc.notify_all, "lost"))
 
@@ -96,10 +93,6 @@ class ClusterServer:
 
         rpc.register("sessions", tuple[str, list[SessionChange]], change)
         rpc.register("claim", tuple[Device, int], claim)
-
-    def _broadcast_last_values(self, method: str, values: Sequence[LastValue]) -> None:
-        for batch in split_into_batches(values):
-            self._rpc.notify_all(method, batch)
 
     def send_state(self, worker: int) -> None:
         """Send the current state to a worker that has just connected."""

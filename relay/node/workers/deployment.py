@@ -12,7 +12,9 @@ from twisted.internet.task import deferLater
 
 from relay.admin.handlers.cluster import ClusterBackend
 from relay.config import Config, Listener
-from relay.config.types import WHOLE_MAX
+from relay.core.hub import Hub
+from relay.core.last_values.following import FollowingTable
+from relay.core.last_values.writes import SharedValueWriter
 from relay.core.stores import Stores
 from relay.errors import RelayError
 from relay.node.service import NodeService, NodeServices, ServiceClasses
@@ -22,8 +24,9 @@ from relay.node.workers.datagram_handoff import install_handoff
 from relay.node.workers.health import WorkerHealthService
 from relay.node.workers.identity import WorkerIdentity
 from relay.node.workers.keys import PrimaryKeyValueService, SecondaryKeyValueService
+from relay.node.workers.last_values import keep_through_primary
 from relay.node.workers.links import WorkerLinkService
-from relay.node.workers.remote_stores import RemoteLastValues, RemotePresenceStore
+from relay.node.workers.remote_stores import RemotePresenceStore
 from relay.node.workers.shared_state import PrimaryStateService, SecondaryStateService, SharedStateService
 from relay.node.workers.supervisor import WorkerSupervisor
 from relay.protocols.listener_context import ListenerContext
@@ -34,6 +37,7 @@ class _Worker(SingleProcess):
 
     worker: WorkerIdentity
     _state_service: type[SharedStateService]
+    _value_writer = SharedValueWriter
     counting_services = (ConnectionCountService,)
 
     def __init__(self, worker: WorkerIdentity) -> None:
@@ -50,7 +54,6 @@ class _Worker(SingleProcess):
         stores = super().create_stores(node, run_id, disk_id)
         stores.replace_history("memory", lambda: node[SharedStateService].histories["memory"])
         stores.replace_history("durable", lambda: node[SharedStateService].histories["durable"])
-        stores.last_value_bytes_max = WHOLE_MAX
         return stores
 
     def choose_run_id(self, proposal: str) -> str:
@@ -127,6 +130,12 @@ class SecondaryWorker(_Worker):
         stores = super().create_stores(node, run_id, disk_id)
         stores.queues = None
         stores.last_seen = RemotePresenceStore(lambda: node[WorkerLinkService].rpc)
-        if node.config.last_values.kind == "durable":
-            stores.last_values = RemoteLastValues(lambda: node[WorkerLinkService].rpc)
         return stores
+
+    def create_last_values(self, node: NodeServices, hub: Hub) -> FollowingTable:
+        if node.config.last_values.kind != "durable":
+            return FollowingTable(hub, writer=None)
+        writer = SharedValueWriter(
+            hub, lambda batch, done: keep_through_primary(node[WorkerLinkService].rpc, batch, done)
+        )
+        return FollowingTable(hub, writer)

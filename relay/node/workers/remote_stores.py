@@ -11,8 +11,7 @@ from zope.interface import implementer
 
 from relay.core.internode.interfaces import PeerRequests
 from relay.errors import RelayError
-from relay.interfaces import ILastValues, IPresence
-from relay.interfaces.records import LastValue
+from relay.interfaces import IPresence
 from relay.util.coroutines import error_as_result
 
 
@@ -30,19 +29,3 @@ class RemotePresenceStore:
     def last_seen(self, realm: str, user: str, done: Callable[[int | RelayError], None]) -> None:
         """Call ``done`` with the user's last-seen time in Unix milliseconds, or with an error."""
         self._rpc().call(0, "last seen", (realm, user), int).addErrback(error_as_result).addCallback(done)
-
-
-@implementer(ILastValues)
-class RemoteLastValues:
-    """Persists last values (retained messages) through worker 0."""
-
-    def __init__(self, rpc: Callable[[], PeerRequests]) -> None:
-        self._rpc = rpc
-
-    def keep(self, batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:
-        """Store ``batch``, then call ``done`` with an error or None."""
-        self._rpc().call(0, "keep values", batch, None).addErrback(error_as_result).addCallback(done)
-
-    def take(self) -> Sequence[LastValue]:
-        """Return nothing. Worker 0 sends the stored values once the link is up."""
-        return ()

@@ -3,8 +3,8 @@
 A running node holds all last values in memory. They are written in the background and read once, when the store opens.
 Channels that do have a history keep their last values in the ``retained`` table, which this module only reads.
 
-In a cluster, last values arrive through the Raft log and are stored by ``write``. ``ReplicaLastValues`` reads them once
-the node has caught up with the log.
+In a cluster, last values arrive through the Raft log and are stored by ``write``. ``ReplicaLastValues`` reads them when
+the node starts, and after a snapshot.
 """
 
 from __future__ import annotations
@@ -91,15 +91,8 @@ class ReplicaLastValues(SqliteLastValues):
         """
         done(None)
 
-    def read(self, done: Callable[[Sequence[LastValue]], None]) -> None:
-        """Call ``done`` with all last values, once the Raft entries applied so far have been written.
-
-        If the store is closed, ``done`` receives no values.
-        """
-        self.try_read(lambda result: done(() if isinstance(result, RelayError) else result))
-
-    def try_read(self, done: Callable[[Sequence[LastValue] | RelayError], None]) -> None:
-        """Like ``read``, but pass the error to ``done`` if the read fails."""
+    def read(self, done: Callable[[Sequence[LastValue] | RelayError], None]) -> None:
+        """Call ``done`` with all last values or an error, once the Raft entries applied so far have been written."""
 
         def on_written(_: object) -> None:
             self._store.submit_read(ReadOp(lambda reader: reader.in_snapshot(read_all), done, lambda error: error))

@@ -151,7 +151,6 @@ PACKAGES_WITH_CODE = (
 EXCEPTIONS = {
     "relay.admin.grpc.schema has a recursive closure in collect_structs": "it runs only to build the schema",
     "relay.cli.config_docs has a recursive closure in sections": "it runs only to generate the reference",
-    "relay.core.last_values.replicated has a recursive closure in reconcile": "it polls until the node stops",
     "relay.core.sessions.admission has a recursive closure in drain": "it runs only when the node stops",
     "relay.bridges.brokers.redis imports relay.redis.connection": "a bus reuses the connection, but no store",
     "relay.dialects.registry imports relay.compat.registry": "for the specs; declaration_violations keeps it pure",

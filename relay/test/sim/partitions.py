@@ -22,7 +22,6 @@ import shutil
 import sys
 import tempfile
 from collections import Counter
-from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Final
@@ -31,13 +30,15 @@ import msgspec
 from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.task import LoopingCall
 
-from relay.cluster.slots.last_values import SlotLastValues
+from relay.cluster.slots.last_values import LoggedValues, SlotLastValues
 from relay.config import ChannelRule, Config, Timing
 from relay.config.history import ChannelHistory
 from relay.core.auth.revocation_entries import Revocation
 from relay.core.auth.revocation_sync import RevocationSync
 from relay.core.auth.revocations import Revocations
-from relay.core.last_values.replicated import ReplicatedLastValues
+from relay.core.last_values.data_import import LastValueImport
+from relay.core.last_values.following import FollowingTable
+from relay.core.last_values.writes import SharedValueWriter
 from relay.errors import Unavailable
 from relay.keys.shared_tables import ReplicatedTables
 from relay.node.shared_tables import SharedTableSync
@@ -135,13 +136,19 @@ class Client(ReconnectingClient):
         self.world.counts["events"] += 1
 
 
+def _follow_log(slots, hub):
+    values = SlotLastValues(slots, COMMAND_BYTES_MAX)
+    values.start()
+    return FollowingTable(hub, SharedValueWriter(hub, values.keep), COMMAND_BYTES_MAX)
+
+
 class World:
     """One run, determined by its seed."""
 
     def __init__(self, seed: int) -> None:
         self.dice = Random(seed)
         self.directory = tempfile.mkdtemp(prefix="relay-partitions-")
-        self.cluster = WholeCluster(self.directory, CONFIG, seed=seed)
+        self.cluster = WholeCluster(self.directory, CONFIG, seed=seed, last_values=_follow_log)
         self.violations: list[str] = []
         self.counts: Counter[str] = Counter()
         self.revocations: dict[int, Revocations] = {}
@@ -154,11 +161,8 @@ class World:
 
     def _share_tables(self, node: int) -> None:
         core, member = self.cluster.cores[node], self.cluster.slots.nodes[node]
-        values = SlotLastValues(member.slots, COMMAND_BYTES_MAX)
-        core.router.last_values.load(values, COMMAND_BYTES_MAX)
-        replicated = ReplicatedLastValues(core.hub, core.router.last_values)
-        values.start_reporting(replicated.apply_committed, replicated.merge_stored, lambda: None)
-        replicated.reconcile(partial(values.reread, replicated.apply_committed))
+        table = core.router.last_values
+        LoggedValues(core.hub, table, member.slots, LastValueImport(core.hub, table, None)).start()
         self.revocations[node] = Revocations(Path(self.directory), core.hub.unix_time, maybeDeferred, writes=False)
         sync = self.revocation_syncs[node] = RevocationSync(core.hub, core.sessions, self.revocations[node])
         tables = ReplicatedTables(core.clock, SharedTableSync(core.sessions, sync, core.router.queues.schedules).tables)

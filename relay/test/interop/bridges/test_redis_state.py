@@ -9,7 +9,7 @@ from txredisapi import ResponseError
 
 from relay.config import LastValues
 from relay.config.store import Store
-from relay.core.last_values.pages import RestrictedLastValue
+from relay.core.last_values.reader import RestrictedLastValue
 from relay.errors import Full, Gone, Unavailable, Unsupported
 from relay.interfaces.records import ACKED, LastValue, QueuePut, QueueSettlement, SessionChange, StoredSession
 from relay.keys import majority_check

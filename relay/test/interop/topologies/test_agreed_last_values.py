@@ -9,13 +9,37 @@ from functools import partial
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.client.aio import connect
-from relay.test.support.polling import until, until_response, when_available
-from relay.test.support.scenarios.workers import WORKERS, connect_to_each_worker
-from relay.test.support.servers.cluster_processes import cluster
-from relay.test.support.servers.node_process import running
+from relay.test.support.polling import until, until_response, wait_until, when_available
+from relay.test.support.scenarios.workers import WORKERS, connect_to_each_worker, worker_of
+from relay.test.support.servers.cluster_processes import ClusterProcesses, cluster
+from relay.test.support.servers.node_process import NodeProcess, running
 
 CHANNELS = [{"pattern": f"{kind}.*", "history": {"kind": kind, "messages_max": 2}} for kind in ("memory", "durable")]
 FAMILIES = ("plain", "memory", "durable")
+RECORDER = """
+import os
+from pathlib import Path
+
+from zope.interface import implementer
+
+from relay.interfaces import IRelayPlugin
+from relay.internode.peer_rpc import PeerRpc
+
+def record_in(handle):
+    def recording(self, node, number, content):
+        with Path(__file__).with_name(f"received-{os.getpid()}").open("ab") as file:
+            file.write(content)
+        handle(self, node, number, content)
+    return recording
+
+PeerRpc._request_received = record_in(PeerRpc._request_received)
+PeerRpc._response_received = record_in(PeerRpc._response_received)
+
+@implementer(IRelayPlugin)
+class Recorder:
+    name = "recorder"
+"""
+"""A plugin that records the requests and responses that reach its process."""
 
 
 async def retain(client, changes):
@@ -81,3 +105,47 @@ class AgreementTests(SynchronousTestCase):
             node.stop()
             node.start()
             await self.assert_everywhere(nodes, in_each_family(kept=1, replaced=2, added=2))
+
+
+class StartTests(SynchronousTestCase):
+    RECORDING = {"workers": WORKERS, "channels": CHANNELS, "handlers": {"plugins": ["recorder:Recorder"]}}
+    VALUES = {"plain.a": "counted", "plain.b": "counted", "durable.a": "counted"}
+
+    async def store(self, node):
+        async with await connect(node.tcp) as client:
+            await retain(client, self.VALUES)
+
+    async def assert_received_once(self, node):
+        async with AsyncExitStack() as stack:
+            _, secondary = sorted(await connect_to_each_worker(stack, node.tcp), key=worker_of)
+            self.assertEqual(await last_values(secondary), self.VALUES)
+        await asyncio.sleep(0.5)  # A second copy would arrive meanwhile.
+        (pid,) = node.child_pids()
+        self.assertEqual((node.folder / f"received-{pid}").read_bytes().count(b"counted"), len(self.VALUES))
+
+    def test_restarted_worker_receives_each_value_once(self):
+        node = NodeProcess(self.RECORDING)
+        self.addCleanup(node.close)
+        (node.folder / "recorder.py").write_text(RECORDER)
+        node.start()
+        asyncio.run(self.store(node))
+
+        (killed,) = node.child_pids()
+        os.kill(killed, signal.SIGKILL)
+        wait_until(lambda: node.child_pids() not in ([], [killed]))
+        asyncio.run(self.assert_received_once(node))
+
+    def test_worker_of_a_node_without_a_majority_receives_each_value_once(self):
+        nodes = ClusterProcesses(voters=2, channels=CHANNELS, cluster={"messages": {"meeting_s": 0.5}})
+        self.addCleanup(nodes.close)
+        first, second = nodes.nodes.values()
+        first.start()
+        second.start()
+        asyncio.run(self.store(first))
+        first.stop()
+        second.stop()
+
+        first.config |= self.RECORDING
+        (first.folder / "recorder.py").write_text(RECORDER)
+        first.start()
+        asyncio.run(self.assert_received_once(first))

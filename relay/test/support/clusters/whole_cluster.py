@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from relay.cluster.slots.memory_leader import MemoryLeader
@@ -11,6 +12,7 @@ from relay.cluster.slots.orphaned_sessions import OrphanAdopter
 from relay.cluster.slots.sessions import SlotSessions
 from relay.config import Config
 from relay.core.journal.filters import TABLE as JOURNAL_FILTERS
+from relay.core.last_values.table import LastValueTable
 from relay.core.sessions.stored.replication import ReplicatedSessions
 from relay.keys.shared_tables import ReplicatedTables
 from relay.node.cluster.slot_stores import CATCH_UP_S
@@ -21,9 +23,22 @@ from relay.test.support.fixtures.core import Core
 
 
 class WholeCluster:
-    """Combines a ``MessageCluster`` and a ``SlotCluster``. ``own`` maps nodes to data that they stored locally."""
+    """Combines a ``MessageCluster`` and a ``SlotCluster``.
 
-    def __init__(self, directory: str, config: Config, own: dict[int, Any] | None = None, seed: int = 1) -> None:
+    Args:
+        own: Maps nodes to data that they stored locally.
+        last_values: Creates a core's last values, given its node's slots and its hub.
+    """
+
+    def __init__(
+        self,
+        directory: str,
+        config: Config,
+        own: dict[int, Any] | None = None,
+        seed: int = 1,
+        last_values: Callable[..., Any] = lambda slots, hub: LastValueTable(hub),
+    ) -> None:
+        self._last_values = last_values
         self.slots = SlotCluster(directory, seed=seed)
         self.config = config
         self.messages = MessageCluster(0, config)
@@ -44,7 +59,13 @@ class WholeCluster:
         prefix = f"s{self.messages.boots + 1}"
         clock = groups.clock_of(groups[node])
         clock.advance = groups.clock.advance
-        core = Core(self.config, clock=clock, prefix=prefix, led=lambda: memory.history)
+        core = Core(
+            self.config,
+            clock=clock,
+            prefix=prefix,
+            led=lambda: memory.history,
+            last_values=partial(self._last_values, slots),
+        )
         self.messages.made.append(core)
         self.messages.begin(node)
 

@@ -6,10 +6,12 @@ import msgspec
 
 from relay.admin.handlers import _retained
 from relay.admin.handlers._retained import RetainedOperations
+from relay.config import Config
 from relay.config.api import Api as ApiConfig
 from relay.core.authorization import RESPONSE_CHANNEL_PREFIX
-from relay.core.last_values.pages import LastValuePage
-from relay.test.support.fixtures.api import ApiCase, key
+from relay.core.last_values.reader import LastValuePage, LastValueReader
+from relay.test.support.fixtures.api import RULES, ApiCase, key
+from relay.test.support.fixtures.core import Core
 from relay.wire import kinds
 from relay.wire.message import Message
 
@@ -113,9 +115,6 @@ class SharedStore:
     def __init__(self):
         self._values = {}
 
-    def take(self):
-        return ()
-
     def keep(self, batch, done):
         self._values |= {(value.realm, value.channel): value for value in batch}
         self._values = {name: value for name, value in self._values.items() if value.frame}
@@ -131,10 +130,12 @@ class SharedStore:
 
 
 class SharedStoreTests(BrowsingTests, RetainedCase):
+    def make_core(self):
+        store = SharedStore()
+        return Core(Config(channels=RULES), last_values=lambda hub: LastValueReader(hub, lambda: store))
+
     def setUp(self):
         super().setUp()
-        store = SharedStore()
-        self.core.router.last_values.load(store, source=store)
         self.patch(_retained, "NAME_READS_MAX", 2)
 
     def test_search_is_bounded_and_can_continue(self):

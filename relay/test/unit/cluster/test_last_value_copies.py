@@ -6,20 +6,34 @@ from msgspec import structs
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from relay.cluster.slots.replica_values import LEADER_SEARCH_S, ReplicaValues
+from relay.cluster.slots.last_values import LEADER_SEARCH_S, ReplicaValues
 from relay.core.last_values import completeness as last_value_completeness
 from relay.core.last_values import copies as last_value_copies
 from relay.core.last_values.completeness import CATCH_UP_WAIT_S
 from relay.core.last_values.copies import PAGE_WAIT_S, RETRY_S_MIN, TablePages, TablePart, read_pages
-from relay.core.last_values.replicated import QUIET_MS, ReplicatedLastValues, WorkerLastValues
+from relay.core.last_values.following import QUIET_MS, FollowingTable
+from relay.core.last_values.table import LastValueTable
+from relay.core.last_values.writes import WRITE_S, SharedValueWriter
 from relay.errors import Unavailable
 from relay.interfaces.records import LastValue, Publication
+from relay.node.workers.last_values import (
+    LoggedClient,
+    OrderedClient,
+    OrderingServer,
+    ReplicaServer,
+    UnloggedClient,
+    keep_through_primary,
+)
+from relay.test.support.clusters.message_cluster import MessageCluster
+from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.last_values import (
     FakeLastValueStore,
-    core_with_last_values,
+    config_with_rules,
+    following_core,
     publish_retained,
     request_last_values,
 )
+from relay.util.coroutines import start_coroutine
 from relay.wire import kinds
 from relay.wire.binary import decode_frame, encode_frame
 from relay.wire.message import Message
@@ -30,19 +44,18 @@ QUIET_S = QUIET_MS / 1000
 class TableCase(SynchronousTestCase):
     """A table whose values are committed elsewhere."""
 
-    values_class = ReplicatedLastValues
     limits = {}
 
     def setUp(self):
         self.disk = FakeLastValueStore()
-        self.core = core_with_last_values(**self.limits)
+        self.core = following_core(self.disk, **self.limits)
         self.table = self.core.router.last_values
-        self.table.load(self.disk, 1000)
-        self.table.uncommitted = {}
-        self.values = self.values_class(self.core.hub, self.table)
         self.ann = self.core.connect("ann")
         self.reads = []
-        self.part = TablePart(self.core.hub, self.values, lambda realm, name: name != "other", self.read)
+        self.part = TablePart(self.core.hub, self.table, lambda realm, name: name != "other", self.read, self.adopt)
+
+    def adopt(self, value, requested_ms):
+        self.table.adopt(value, requested_ms - QUIET_MS)
 
     def read(self):
         self.reads.append(Deferred())
@@ -78,11 +91,11 @@ class CommitTests(TableCase):
 
     def commit_own_writes(self):
         self.core.pass_time(1.1)
-        self.values.apply_committed([value for batch, _ in self.disk.waiting for value in batch])
+        self.table.apply_committed([value for batch, _ in self.disk.waiting for value in batch])
         self.disk.complete_writes()
 
     def test_live_value_is_committed_only_by_the_log(self):
-        self.values.apply_committed([self.stored("a", b"old")])
+        self.table.apply_committed([self.stored("a", b"old")])
         self.publish("a", b"first")
         self.publish("a", b"second")
         self.assertEqual((self.visible(), self.committed("a")), ({"a": b"second"}, b"old"))
@@ -97,24 +110,24 @@ class CommitTests(TableCase):
         self.assertEqual(self.table.changes, 1)
 
     def test_replay_sends_a_value_that_the_log_has_replaced_meanwhile(self):
-        self.values.apply_committed([self.stored("a", b"old")])
+        self.table.apply_committed([self.stored("a", b"old")])
         self.ann.peer.queued_bytes = lambda: 1 << 30
         self.ann.send(kinds.SUBSCRIBE, "*", {"retained": True})
-        self.values.apply_committed([self.stored("a", b"new")])
+        self.table.apply_committed([self.stored("a", b"new")])
         del self.ann.peer.queued_bytes
         self.core.pass_time(2)
         self.assertEqual([event.body for event in self.ann.receive(kinds.EVENT)], [b"new"])
 
     def test_replacement_that_has_expired_removes_the_old_value(self):
-        self.values.apply_committed([self.stored("a", b"old")])
+        self.table.apply_committed([self.stored("a", b"old")])
         replacement = self.stored("a", b"new", expires_in_ms=500)
         self.core.pass_time(1)
-        self.values.apply_committed([replacement])
+        self.table.apply_committed([replacement])
         self.assertEqual(self.visible(), {})
 
     def test_same_body_with_another_expiry_replaces_the_value(self):
-        self.values.apply_committed([self.stored("a", b"1")])
-        self.values.apply_committed([self.stored("a", b"1", expires_in_ms=500)])
+        self.table.apply_committed([self.stored("a", b"1")])
+        self.table.apply_committed([self.stored("a", b"1", expires_in_ms=500)])
         self.core.pass_time(1)
         self.assertEqual(self.visible(), {})
 
@@ -122,17 +135,17 @@ class CommitTests(TableCase):
         self.publish("a", b"1")
         self.core.pass_time(1.1)
         ((value,), _), *_ = self.disk.waiting
-        self.values.apply_committed([structs.replace(value, expires_ms=value.at_ms + 2000)])
+        self.table.apply_committed([structs.replace(value, expires_ms=value.at_ms + 2000)])
         self.core.pass_time(QUIET_S + 1.1)
         self.assertEqual(self.visible(), {})
 
     def test_older_commit_does_not_revive_a_live_deletion(self):
         self.publish("a", b"")
-        self.values.apply_committed([self.stored("a", b"older")])
+        self.table.apply_committed([self.stored("a", b"older")])
         self.assertEqual((self.visible(), self.committed("a")), ({}, b"older"))
 
     def test_refused_value_does_not_wait_for_a_commit(self):
-        self.values.apply_committed([self.stored(name, b"1") for name in "abc"])
+        self.table.apply_committed([self.stored(name, b"1") for name in "abc"])
         self.publish("d", b"1")
         self.assertEqual(self.table.uncommitted, {})
 
@@ -144,7 +157,7 @@ class CommitTests(TableCase):
 
 class CopyTests(TableCase):
     def test_copy_replaces_and_removes_values_of_its_part(self):
-        self.values.apply_committed([self.stored(name, b"old") for name in ("replaced", "removed", "other")])
+        self.table.apply_committed([self.stored(name, b"old") for name in ("replaced", "removed", "other")])
         self.copy(self.stored("replaced", b"new"), self.stored("added", b"new"))
         self.assertEqual(self.visible(), {"replaced": b"new", "added": b"new", "other": b"old"})
 
@@ -153,19 +166,13 @@ class CopyTests(TableCase):
         self.copy(self.stored("mem.a", b"new", offset=2))
         self.assertEqual(self.visible(), {"mem.a": b"new"})
 
-    def test_copy_keeps_a_value_that_is_still_being_imported(self):
-        before = FakeLastValueStore()
-        before.values = {("default", "a"): self.stored("a", b"before")}
-        importer = self.values.prepare_import(before)
-        importer.load()
-        importer.start()
-        self.core.pass_time(QUIET_S + 1)
-        self.copy()
-        self.assertEqual(self.visible(), {"a": b"before"})
+    def test_value_from_a_former_history_does_not_hide_the_present_one(self):
+        self.copy(self.stored("a", b"present"), self.stored("a", b"former", offset=1))
+        self.assertEqual(self.visible(), {"a": b"present"})
 
     def test_copy_does_not_undo_a_later_commit(self):
         self.begin_copy()
-        self.values.apply_committed([self.stored("a", b"new"), self.stored("b", b"")])
+        self.table.apply_committed([self.stored("a", b"new"), self.stored("b", b"")])
         self.reads.pop().callback([self.stored("a", b"old"), self.stored("b", b"old")])
         self.assertEqual(self.visible(), {"a": b"new"})
 
@@ -191,7 +198,7 @@ class CopyTests(TableCase):
         self.assertEqual((self.visible(), len(self.reads)), ({}, 1))
 
     def test_failed_read_keeps_the_values_and_is_repeated(self):
-        self.values.apply_committed([self.stored("a", b"1")])
+        self.table.apply_committed([self.stored("a", b"1")])
         self.begin_copy()
         self.reads.pop().errback(Unavailable("no leader"))
         self.assertRaises(Unavailable, self.part.check)
@@ -202,24 +209,195 @@ class CopyTests(TableCase):
         self.part.check()
 
 
-class WorkerCopyTests(TableCase):
-    values_class = WorkerLastValues
+class UnconfirmedCopyTests(TableCase):
+    def adopt(self, value, requested_ms):
+        self.table.adopt_unconfirmed(value)
 
-    def test_copy_replaces_an_earlier_live_value_at_once_and_in_the_store(self):
-        self.publish("a", b"outdated")
-        self.copy(self.stored("a", b"new"))
+    def test_live_value_stays_ahead_of_the_copied_one(self):
+        self.publish("a", b"live")
+        self.copy(self.stored("a", b"old"))
+        self.core.pass_time(QUIET_S + 2)
+        self.assertEqual((self.visible(), self.committed("a")), ({"a": b"live"}, b"old"))
+
+    def test_copy_supersedes_a_commit_that_waits_for_a_quiet_channel(self):
+        self.publish("a", b"live")
+        self.table.apply_committed([self.stored("a", b"older")])
+        self.copy(self.stored("a", b"newer"))
+        self.core.pass_time(QUIET_S + 2)
+        self.assertEqual(self.visible(), {"a": b"newer"})
+
+
+class WorkerCase(TableCase):
+    """Worker 0 has the table ``primary``, and worker 1 has ``table``."""
+
+    def create_table(self, hub):
+        return FollowingTable(hub, SharedValueWriter(hub, lambda *write: keep_through_primary(self.rpc, *write)))
+
+    def setUp(self):
+        self.disk = FakeLastValueStore()
+        first = Core(
+            config_with_rules(),
+            prefix="s1",
+            last_values=lambda hub: LastValueTable(hub, SharedValueWriter(hub, self.disk.keep)),
+        )
+        self.core = Core(config_with_rules(), clock=first.clock, prefix="s2", last_values=self.create_table)
+        self.cluster = MessageCluster(2, made=(first, self.core))
+        self.primary = first.router.last_values
+        self.table = self.core.router.last_values
+        self.primary_rpc = self.cluster.worker_rpc(1)
+        self.rpc = self.cluster.worker_rpc(2)
+        self.primary_hub = first.hub
+        self.bob = self.cluster.connect(2, "bob")
+
+    def visible(self):
+        return request_last_values(self.core, self.bob, "**")[0]
+
+    def load(self):
+        loading = start_coroutine(self.client.load())
+        self.core.pass_time(0.2)
+        self.successResultOf(loading)
+
+    def receive_live(self, channel, body):
+        self.table.publish("default", Message(kinds.EVENT, channel, body), arrived=True)
+
+
+class OrderedWorkerTests(WorkerCase):
+    def setUp(self):
+        super().setUp()
+        self.primary.load_value(self.stored("a", b"new"))
+        OrderingServer(self.primary_hub, self.primary, self.primary_rpc, 2)
+        self.client = OrderedClient(self.core.hub, self.table, self.rpc)
+
+    def written(self):
+        self.core.pass_time(WRITE_S + 0.2)
+        self.disk.complete_writes()
+        return {value.channel: decode_frame(value.frame).body for value in self.disk.values.values()}
+
+    def test_loading_ends_only_when_the_table_has_the_copy(self):
+        counts = []
+        start_coroutine(self.client.load()).addCallback(lambda _: counts.append(self.table.count))
+        self.core.pass_time(0.2)
+        self.assertEqual(counts, [1])
+
+    def test_nothing_is_copied_before_the_worker_loads(self):
+        self.client.invalidate()
+        self.core.pass_time(0.2)
+        self.assertEqual(self.visible(), {})
+
+    def test_first_copy_is_not_written_back(self):
+        self.load()
+        self.assertEqual((self.visible(), self.written()), ({"a": b"new"}, {}))
+
+    def test_first_copy_replaces_an_earlier_live_value_at_once_and_in_the_store(self):
+        self.table.publish("default", Message(kinds.EVENT, "a", b"outdated"))
+        self.core.pass_time(0.1)
+        self.load()
+        self.assertEqual((self.visible(), self.written()), ({"a": b"new"}, {"a": b"new"}))
+
+    def test_later_copy_replaces_a_committed_value_in_the_store_too(self):
+        self.load()
+        self.table.apply_committed([self.stored("a", b"outdated")])
+        self.client.invalidate()
+        self.assertEqual((self.written(), self.visible()), ({"a": b"new"}, {"a": b"new"}))
+
+
+class Replicas:
+    """The replicas of a node, which at first has no majority."""
+
+    def __init__(self):
+        self.on_committed = []
+        self.on_copied = []
+        self.has_majority = False
+
+    async def confirm(self):
+        if not self.has_majority:
+            raise Unavailable("no leader is known")
+
+
+class ClusterWorkerCase(WorkerCase):
+    client_class = LoggedClient
+
+    def setUp(self):
+        super().setUp()
+        self.primary.load_value(self.stored("a", b"old"))
+        self.replicas = Replicas()
+        ReplicaServer(self.primary_hub, self.primary, self.primary_rpc, self.replicas)
+        self.client = self.client_class(self.core.hub, self.table, self.rpc)
+
+
+class LoggedWorkerTests(ClusterWorkerCase):
+    def test_first_copy_needs_no_majority(self):
+        self.load()
+        self.assertEqual(self.visible(), {"a": b"old"})
+
+    def test_worker_copies_again_once_the_replicas_are_loaded_and_keeps_its_live_values(self):
+        self.load()
+        self.receive_live("a", b"live")
+        self.primary.load_value(self.stored("b", b"loaded"))
+        for copied in self.replicas.on_copied:
+            copied()
+        self.core.pass_time(QUIET_S + 2)
+        self.assertEqual(self.visible(), {"a": b"live", "b": b"loaded"})
+
+    def test_first_copy_replaces_a_value_from_before_the_link(self):
+        self.cluster.partition(2)
+        self.receive_live("a", b"superseded")
+        self.core.pass_time(0.1)
+        self.cluster.join(2)
+        self.load()
+        self.assertEqual(self.visible(), {"a": b"old"})
+
+    def test_copy_after_missed_changes_waits_for_a_majority(self):
+        self.load()
+        self.receive_live("a", b"live")
+        self.client.invalidate()
+        self.core.pass_time(QUIET_S + 2)
+        self.assertEqual(self.visible(), {"a": b"live"})
+
+        self.replicas.has_majority = True
+        self.core.pass_time(3)
+        self.assertEqual(self.visible(), {"a": b"old"})
+
+
+class UnloggedWorkerTests(ClusterWorkerCase):
+    client_class = UnloggedClient
+
+    def create_table(self, hub):
+        return LastValueTable(hub)
+
+    def test_only_the_first_copy_has_the_values_without_a_history(self):
+        self.load()
+        self.assertEqual(self.visible(), {"a": b"old"})
+
+        self.receive_live("a", b"")
+        self.replicas.has_majority = True
+        self.client.invalidate()
+        self.core.pass_time(1)
+        self.assertEqual(self.visible(), {})
+
+    def test_first_copy_does_not_replace_a_later_value(self):
+        self.core.pass_time(0.1)
+        self.receive_live("a", b"new")
+        self.load()
         self.assertEqual(self.visible(), {"a": b"new"})
 
-        self.core.pass_time(1.1)
-        self.disk.complete_writes()
-        self.assertEqual(decode_frame(self.disk.values["default", "a"].frame).body, b"new")
+    def test_first_copy_does_not_undo_a_deletion_on_its_way(self):
+        self.cluster.transports[1].held.add(2)
+        loading = start_coroutine(self.client.load())
+        self.core.pass_time(0.2)
+        self.receive_live("a", b"")
+        self.cluster.transports[1].held.clear()
+        self.cluster.transports[1].carry(2)
+        self.core.pass_time(0.2)
+        self.successResultOf(loading)
+        self.assertEqual(self.visible(), {})
 
 
 class PageTests(TableCase):
     def setUp(self):
         super().setUp()
         self.patch(last_value_copies, "PAGE_BYTES", 1)
-        self.values.apply_committed([self.stored(name, b"old") for name in "abc"])
+        self.table.apply_committed([self.stored(name, b"old") for name in "abc"])
         self.pages = TablePages(self.core.hub, self.table)
 
     async def request(self, token):
@@ -243,7 +421,7 @@ class StartTests(TableCase):
     def setUp(self):
         super().setUp()
         self.table.completeness.add(self.part)
-        self.values.apply_committed([self.stored("a", b"old")])
+        self.table.apply_committed([self.stored("a", b"old")])
         self.begin_copy()
         self.is_behind = True
         self.table.completeness.delay_readers_while(lambda: self.is_behind)
@@ -298,27 +476,25 @@ class StartTests(TableCase):
 
 
 class LaggingGroup:
-    """A Raft group that never confirms a read."""
+    """An empty Raft group that never confirms a read."""
 
     def __init__(self):
         self.group = SimpleNamespace(leader=0)
         self.caught_up = False
+        self.store = SimpleNamespace(damage="", last_values=SimpleNamespace(read=lambda done: done([])))
+
+    def watch_last_values(self, values, restored):
+        self.restored = restored
 
     def catch_up(self, done, flush):
         pass
-
-
-class Groups(list):
-    def __init__(self, *groups):
-        super().__init__(groups)
-        self.on_skipped = []
 
 
 class CatchingUpTests(TableCase):
     def setUp(self):
         super().setUp()
         self.slot = LaggingGroup()
-        self.replica = ReplicaValues(self.core.hub, self.values, Groups(self.slot))
+        self.replica = ReplicaValues(self.core.hub, self.table, [self.slot])
         self.is_catching_up = self.table.completeness.is_catching_up
 
     def test_node_is_behind_until_it_has_loaded_its_stored_values(self):
@@ -330,6 +506,15 @@ class CatchingUpTests(TableCase):
         self.core.pass_time(2 * LEADER_SEARCH_S)
         self.assertTrue(self.is_catching_up())
         self.slot.caught_up = True
+        self.assertFalse(self.is_catching_up())
+
+    def test_starting_node_is_behind_until_it_has_copied_a_snapshot(self):
+        self.replica.start()
+        self.core.pass_time(0.1)
+        self.slot.restored()
+        self.slot.caught_up = True
+        self.assertTrue(self.is_catching_up())
+        self.core.pass_time(0.1)
         self.assertFalse(self.is_catching_up())
 
     def test_node_that_finds_no_leader_has_nobody_to_catch_up_with(self):

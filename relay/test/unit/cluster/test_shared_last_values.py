@@ -2,23 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
 from functools import partial
 
 from msgspec import structs
 from twisted.trial.unittest import SynchronousTestCase
-from zope.interface.verify import verifyObject
 
-from relay.cluster.slots.last_values import SlotLastValues
-from relay.core.last_values.replicated import QUIET_MS, ReplicatedLastValues
+from relay.cluster.slots.last_values import CONFIRM_S, LoggedValues, SlotLastValues
+from relay.core.last_values.data_import import LastValueImport
+from relay.core.last_values.following import QUIET_MS
 from relay.errors import LimitExceeded, RelayError, Unavailable
-from relay.interfaces import ILastValues
 from relay.interfaces.records import LastValue, Publication
 from relay.test.support.clusters.slot_cluster import COMMAND_BYTES_MAX, NOW_MS, SlotCluster
 from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.last_values import (
     FakeLastValueStore,
-    core_with_last_values,
+    following_core,
     publish_retained,
     request_last_values,
 )
@@ -28,25 +26,57 @@ from relay.wire.message import Message
 
 
 class Node:
-    """Records the latest frame of each channel that one node has learned."""
+    """The table of one node, with a core of its own.
+
+    Attributes:
+        reads: The number of reads of its replicas.
+    """
 
     def __init__(self, cluster: SlotCluster, node: int) -> None:
-        self.frames: dict[str, bytes] = {}
-        self.begun: list[bool] = []
         self.cluster = cluster
-        self.values = SlotLastValues(cluster.nodes[node].slots, COMMAND_BYTES_MAX)
+        self.slots = cluster.nodes[node].slots
+        self.values = SlotLastValues(self.slots, COMMAND_BYTES_MAX)
+        self.core = following_core(FakeLastValueStore(), clock=cluster.groups.clock)
+        self.core.set_clock(cluster.now_ms() / 1000 - self.core.hub.unix_time())
+        self.table = self.core.router.last_values
+        self.own_store = FakeLastValueStore()
+        self.importer = LastValueImport(self.core.hub, self.table, self.own_store)
+        self.replicas = LoggedValues(self.core.hub, self.table, self.slots, self.importer)
+        self.reads = 0
+        for slot in self.slots:
+            slot.store.last_values.read = partial(self._count_read, slot.store.last_values.read)
+
+    def _count_read(self, read, done):
+        self.reads += 1
+        read(done)
 
     def begin(self) -> Node:
-        """Start receiving the stored values."""
-        self.values.start_reporting(self.values_stored, self.values_loaded, lambda: self.begun.append(True))
+        """Start loading the stored values."""
+        self.importer.load()
+        self.replicas.start()
+        self.values.start()
         return self
 
-    def values_loaded(self, values: Sequence[LastValue], done: Callable[[], None]) -> None:
-        self.values_stored(values)
-        done()
+    def load(self) -> Node:
+        """Load the stored values."""
+        self.begin()
+        self.cluster.until(lambda: not self.replicas.is_loading)
+        return self
 
-    def values_stored(self, values: Sequence[LastValue]) -> None:
-        self.frames.update({entry.channel: entry.frame for entry in values})
+    def copy_again(self) -> None:
+        """Make the node copy its replicas, as it does after a snapshot."""
+        for slot in self.slots:
+            for imported in slot.on_imported:
+                imported()
+        self.cluster.groups.run(0.5)
+
+    def receive_live(self, channel: str, body: bytes) -> None:
+        self.table.publish("r", Message(kinds.EVENT, channel, body), arrived=True)
+
+    @property
+    def bodies(self) -> dict[str, bytes]:
+        """The body of each value."""
+        return {entry.name: entry.event.body for entry in self.table.find("r", "**")}
 
     def keep(self, *values: LastValue) -> RelayError | None:
         """Store ``values``, and return the error or None."""
@@ -56,7 +86,8 @@ class Node:
         return errors[0]
 
 
-def value(channel: str, frame: bytes, expires_ms: int = 0) -> LastValue:
+def value(channel: str, body: bytes, expires_ms: int = 0) -> LastValue:
+    frame = encode_frame(Message(kinds.EVENT, channel, body)) if body else b""
     return LastValue("r", channel, frame, NOW_MS, expires_ms)
 
 
@@ -68,10 +99,9 @@ class SlotTests(SynchronousTestCase):
     def test_last_values_reach_every_node(self) -> None:
         cluster = self.cluster
         nodes = {node: Node(cluster, node).begin() for node in (1, 2, 3)}
-        verifyObject(ILastValues, nodes[1].values)
         expected = {f"c{number}": b"%d" % number for number in range(20)}
         self.assertIsNone(nodes[1].keep(*(value(*entry) for entry in expected.items())))
-        cluster.until(lambda: all(node.frames == expected for node in nodes.values()))
+        cluster.until(lambda: all(node.bodies == expected for node in nodes.values()))
 
         cluster.kill(3)
         self.assertIsNone(nodes[2].keep(value("c1", b"new"), value("c2", b"")))
@@ -79,7 +109,7 @@ class SlotTests(SynchronousTestCase):
         restarted = Node(cluster, 3).begin()
         expected["c1"] = b"new"
         del expected["c2"]
-        cluster.until(lambda: {name: frame for name, frame in restarted.frames.items() if frame} == expected)
+        cluster.until(lambda: restarted.bodies == expected)
 
     def test_lagging_node_gets_values_from_snapshot(self) -> None:
         cluster = self.cluster
@@ -94,7 +124,7 @@ class SlotTests(SynchronousTestCase):
 
         cluster.restart(absent)
         restarted = Node(cluster, absent).begin()
-        cluster.until(lambda: restarted.frames.get("c") == b"2")
+        cluster.until(lambda: restarted.bodies.get("c") == b"2")
 
     def test_expired_value_is_deleted_by_the_log(self) -> None:
         """A value is deleted when the cluster's time has passed its expiry, not when one node says so."""
@@ -104,9 +134,11 @@ class SlotTests(SynchronousTestCase):
         node.keep(value("old", b"", NOW_MS + 5), value("new", b"", NOW_MS + 9000))
         self.cluster.ahead_s = 1.0
         self.cluster.groups.run(3.5)
-        again = Node(self.cluster, 1).begin()
-        self.cluster.until(lambda: again.begun)
-        self.assertEqual(again.frames, {"new": b"2"})
+        stored = []
+        for slot in node.slots:
+            slot.store.last_values.read(stored.extend)
+        self.cluster.groups.run(0.1)
+        self.assertEqual(stored, [value("new", b"2", NOW_MS + 9000)])
 
     def test_oversized_value_does_not_affect_others(self) -> None:
         node = Node(self.cluster, 1)
@@ -115,8 +147,79 @@ class SlotTests(SynchronousTestCase):
         node.begin()
         refused = node.keep(value("large", bytes(COMMAND_BYTES_MAX)), value("c", b"1"))
         self.assertIsInstance(refused, LimitExceeded)
-        self.cluster.until(lambda: len(node.frames) == 2)
-        self.assertEqual(node.frames, {"early": b"1", "c": b"1"})
+        self.cluster.until(lambda: len(node.bodies) == 2)
+        self.assertEqual(node.bodies, {"early": b"1", "c": b"1"})
+
+    def store(self, *values):
+        """Store values before any table is there to follow them."""
+        writer = Node(self.cluster, 1)
+        writer.values.start()
+        self.assertIsNone(writer.keep(*values))
+        self.cluster.groups.run(0.5)
+
+    def cut_off_node_3(self):
+        for other in (1, 2):
+            self.cluster.groups.cut(3, other)
+
+    def test_starting_node_reads_each_replica_once(self):
+        self.store(value("a", b"1"))
+        node = Node(self.cluster, 3).load()
+        self.cluster.groups.run(CONFIRM_S + 1)
+        self.assertEqual((node.bodies, node.reads), ({"a": b"1"}, len(list(node.slots))))
+
+    def test_first_copy_needs_no_majority(self):
+        self.store(value("a", b"1"))
+        self.cut_off_node_3()
+        self.assertEqual(Node(self.cluster, 3).load().bodies, {"a": b"1"})
+
+    def test_replica_that_is_behind_does_not_undo_live_values(self):
+        self.store(value("replaced", b"old"), value("deleted", b"old"))
+        self.cut_off_node_3()
+        node = Node(self.cluster, 3)
+        node.receive_live("replaced", b"new")
+        node.receive_live("deleted", b"")
+        node.load()
+        self.cluster.groups.run(QUIET_MS / 1000 + 2)
+        self.assertEqual(node.bodies, {"replaced": b"new"})
+
+    def test_live_value_that_never_reaches_the_log_is_replaced(self):
+        self.store(value("a", b"old"))
+        node = Node(self.cluster, 3)
+        node.receive_live("a", b"lost")
+        node.receive_live("b", b"lost")
+        node.load()
+        self.cluster.until(lambda: node.bodies == {"a": b"old"}, 2 * CONFIRM_S + 1)
+
+    def test_live_value_is_checked_at_once_after_a_later_copy(self):
+        self.store(value("a", b"stored"))
+        node = Node(self.cluster, 3).load()
+        node.receive_live("a", b"lost")
+        self.cluster.groups.run(QUIET_MS / 1000)
+        node.copy_again()
+        self.assertEqual(node.bodies, {"a": b"stored"})
+
+    def test_value_that_is_committed_in_time_is_not_read_again(self):
+        node = Node(self.cluster, 3).load()
+        node.receive_live("a", b"1")
+        self.cluster.groups.run(CONFIRM_S + 1)
+        node.keep(value("a", b"1"))
+        self.cluster.groups.run(CONFIRM_S)
+        self.assertEqual(node.reads, len(list(node.slots)))
+
+    def test_unreadable_replica_does_not_hold_up_the_others(self):
+        self.store(value("a", b"1"))
+        node = Node(self.cluster, 3)
+        broken = next(slot for slot in node.slots if slot is not node.slots.group_for("r", "a"))
+        broken.store.last_values.read = lambda done: done(Unavailable("the file is damaged"))
+        self.assertEqual(node.load().bodies, {"a": b"1"})
+
+    def test_import_starts_after_the_first_copy_and_outlasts_later_ones(self):
+        self.store(value("a", b"cluster"))
+        node = Node(self.cluster, 3)
+        node.own_store.values = {("r", name): value(name, b"own") for name in "ab"}
+        node.load()
+        node.copy_again()
+        self.assertEqual(node.bodies, {"a": b"cluster", "b": b"own"})
 
 
 class CatchUpTests(SynchronousTestCase):
@@ -124,10 +227,8 @@ class CatchUpTests(SynchronousTestCase):
 
     def setUp(self) -> None:
         self.disk = FakeLastValueStore()
-        self.core = core_with_last_values()
-        table = self.core.router.last_values
-        table.load(self.disk, 1000)
-        self.replicated = ReplicatedLastValues(self.core.hub, table)
+        self.core = following_core(self.disk)
+        self.table = self.core.router.last_values
         self.ann = self.core.connect("ann")
 
     def stored(self, channel: str, body: bytes, since_ms: int = 0) -> LastValue:
@@ -140,35 +241,27 @@ class CatchUpTests(SynchronousTestCase):
         return request_last_values(self.core, self.core.connect("bob"), "*")[0]
 
     def test_live_value_stands_until_log_is_quiet(self) -> None:
-        self.replicated.apply_committed([self.stored("a", b"1"), self.stored("b", b"1")])
+        self.table.apply_committed([self.stored("a", b"1"), self.stored("b", b"1")])
         self.assertEqual(self.visible_values(), {"a": b"1", "b": b"1"})
 
         publish_retained(self.ann, "a", b"live")
-        self.replicated.apply_committed([self.stored("a", b"older"), self.stored("b", b"")])
+        self.table.apply_committed([self.stored("a", b"older"), self.stored("b", b"")])
         self.core.clock.advance(QUIET_MS / 1000 - 1)
         self.assertEqual(self.visible_values()["a"], b"live")
         self.core.clock.pump([1.0] * 3)
         self.assertEqual(self.visible_values()["a"], b"older")
 
-    def test_stale_load_does_not_overwrite_newer_value(self) -> None:
-        old = [self.stored(name, b"old", since_ms=10) for name in ("a", "b", "c")]
-        self.replicated.apply_committed([self.stored("a", b"new"), self.stored("b", b"")])
-        done: list[bool] = []
-        self.replicated.merge_stored(old, lambda: done.append(True))
-        self.assertEqual(done, [True])
-        self.assertEqual(self.visible_values(), {"a": b"new", "c": b"old"})
-
     def start_import(self):
         before = FakeLastValueStore()
         before.values = {("default", name): self.stored(name, b"before") for name in ("a", "b")}
-        self.importer = self.replicated.prepare_import(before)
+        self.importer = LastValueImport(self.core.hub, self.table, before)
         self.importer.load()
         self.importer.start()
         self.core.clock.advance(1)
         return before
 
     def test_local_values_move_to_cluster(self) -> None:
-        self.replicated.apply_committed([self.stored("a", b"1")])
+        self.table.apply_committed([self.stored("a", b"1")])
         before = self.start_import()
         self.assertEqual(self.visible_values(), {"a": b"1", "b": b"before"})
         self.assertEqual([entry.channel for batch, _ in self.disk.waiting for entry in batch], ["b"])
@@ -178,6 +271,12 @@ class CatchUpTests(SynchronousTestCase):
         before.complete_writes()
         self.assertEqual(before.values, {})
         self.assertEqual(list(self.importer.problems()), [])
+
+    def test_import_does_not_undo_the_live_deletion_of_a_stored_value(self):
+        self.table.apply_committed([self.stored("a", b"1")])
+        self.table.publish("default", Message(kinds.EVENT, "a", b""), arrived=True)
+        self.start_import()
+        self.assertEqual(self.visible_values(), {"b": b"before"})
 
     def test_local_values_outlast_an_unavailable_cluster(self):
         before = self.start_import()
@@ -208,7 +307,7 @@ class CatchUpTests(SynchronousTestCase):
     def test_refused_local_value_is_kept_for_the_next_start(self):
         before = self.start_import()
         self.disk.complete_writes(LimitExceeded("b is too large"))
-        self.replicated.apply_committed([self.stored("a", b"before")])
+        self.importer.committed([self.stored("a", b"before")])
         self.core.clock.advance(100)
         before.complete_writes()
         self.assertEqual(list(before.values), [("default", "b")])

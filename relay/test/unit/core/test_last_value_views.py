@@ -5,15 +5,16 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import HistoryLimits
-from relay.core.last_values.feeds import CHECK_S, FEED_BYTES, FRESH_S
-from relay.core.last_values.log import ENTRY_BYTES, REMOVALS_MIN, LastValueLog
-from relay.core.last_values.pages import LastValuePage
-from relay.core.last_values.replicated import ReplicatedLastValues
-from relay.core.last_values.table import LastValueEntry
+from relay.core.last_values.base import LastValueEntry
+from relay.core.last_values.feeds import CHECK_S, ENTRY_BYTES, FEED_BYTES, FRESH_S, REMOVALS_MIN, LastValueLog
+from relay.core.last_values.following import FollowingTable
+from relay.core.last_values.reader import LastValuePage, LastValueReader
+from relay.core.last_values.table import LastValueTable
 from relay.core.last_values.views import IDLE_S, SLACK_S, WAIT_S
 from relay.errors import Unavailable
 from relay.interfaces.records import LastValue
-from relay.test.support.fixtures.last_values import core_with_last_values, publish_retained
+from relay.test.support.fixtures.core import Core
+from relay.test.support.fixtures.last_values import config_with_rules, publish_retained
 from relay.test.support.fixtures.views import Viewer
 from relay.wire import kinds
 from relay.wire.audience import USER, Audience, AudienceList
@@ -45,8 +46,8 @@ class ViewCase(SynchronousTestCase):
     def setUp(self):
         self.start()
 
-    def start(self, **limits):
-        self.core = core_with_last_values(**limits)
+    def start(self, last_values=LastValueTable, **limits):
+        self.core = Core(config_with_rules(**limits), last_values=last_values)
         self.table = self.core.router.last_values
         self.feeds = self.core.router.channels.views.feeds
         self.ann = self.core.connect("ann")
@@ -224,16 +225,15 @@ class CurrentTests(ViewCase):
         self.assertEqual(returning.result(WAIT_S + 0.1), "unavailable")
 
     def test_only_committed_values_are_viewed(self):
-        self.table.uncommitted = {}
-        values = ReplicatedLastValues(self.core.hub, self.table)
-        values.apply_committed([stored(name, b"old") for name in "ab"])
+        self.start(lambda hub: FollowingTable(hub, writer=None))
+        self.table.apply_committed([stored(name, b"old") for name in "ab"])
         self.retain("a", b"")
         self.retain("b", b"live")
         viewer = self.open("*")
         self.retain("c", b"live")
         self.assertEqual((viewer.values, viewer.ask()), ({"a": b"old", "b": b"old"}, "waiting"))
 
-        values.apply_committed([LastValue("default", "a", b"", 0)])
+        self.table.apply_committed([LastValue("default", "a", b"", 0)])
         viewer.result()
         self.assertEqual(viewer.values, {"b": b"old"})
 
@@ -272,8 +272,8 @@ class Source:
 
 class ReloadTests(ViewCase):
     def setUp(self):
-        super().setUp()
-        self.source = self.table.source = Source()
+        self.source = Source()
+        self.start(lambda hub: LastValueReader(hub, lambda: self.source))
         self.viewer = Viewer(self.bob, "*")
         self.viewer.open()
         self.source.answer(kept=b"1", removed=b"1")

@@ -12,16 +12,18 @@ from zope.interface.verify import verifyObject
 from relay import errors
 from relay.config import HistoryLimits
 from relay.config.auth import Permit
-from relay.core.last_values import requests as last_value_requests
 from relay.core.last_values import table as last_values
+from relay.core.last_values.writes import WRITE_S, ValueWriter
 from relay.interfaces import ILastValues
 from relay.interfaces.records import LastValue
 from relay.store.sqlite.store import SqliteStore
 from relay.test.support.faults.sqlite_faults import FileCase
+from relay.test.support.fixtures.core import Core
 from relay.test.support.fixtures.earlier_schemas import TO_VERSION
 from relay.test.support.fixtures.history import outcome, settle, subscribe
 from relay.test.support.fixtures.last_values import (
     FakeLastValueStore,
+    config_with_rules,
     core_with_last_values,
     publish_retained,
     request_last_values,
@@ -211,7 +213,7 @@ class QueryTests(SynchronousTestCase):
         self.assertEqual(request_last_values(core, ann, "a.3"), ({"a.3": b"a.3"}, ""))
 
     def test_pages_share_one_name_listing(self) -> None:
-        self.patch(last_value_requests, "NAME_CACHE_S", 600.0)
+        self.patch(last_values, "NAME_CACHE_S", 600.0)
         core = core_with_last_values()
         ann = core.connect("ann")
         for number in range(10, 40):
@@ -273,7 +275,7 @@ class OnDiskTests(SynchronousTestCase):
         ann = core.connect("ann")
         for number in range(100):
             publish_retained(ann, f"a.{number % 2}", b"%d" % number, seq=0)
-        core.pass_time(last_values.WRITE_S + 0.1)
+        core.pass_time(WRITE_S + 0.1)
         self.assertEqual(disk.complete_writes(), 2)
 
         publish_retained(ann, "a.0", b"", seq=0)
@@ -311,9 +313,12 @@ class OnDiskTests(SynchronousTestCase):
         core.router.last_values.submit()
         disk.complete_writes()
 
-        restarted = core_with_last_values()
+        restarted = Core(
+            config_with_rules(),
+            last_values=lambda hub: last_values.LastValueTable(hub, ValueWriter(hub, disk.keep), disk.take),
+        )
         restarted.clock.advance(1)
-        restarted.router.last_values.load(disk)
+        restarted.router.last_values.start()
         _, (event,) = subscribe(restarted, restarted.connect("bob"), "**", retained=True)
         self.assertEqual((event.name, event.body, event.get(kinds.FROM_USER)), ("a", b"1", "ann"))
         self.assertEqual((event.get(kinds.METADATA), event.get(kinds.ACCEPTED_AT)), ({"k": "v"}, 10**12))

@@ -1,6 +1,7 @@
 """Tests that a retained will does not replace, in the cluster's log, a value that was published after it."""
 
-from relay.core.last_values.table import WRITE_S
+from relay.core.last_values.table import LastValueTable
+from relay.core.last_values.writes import WRITE_S, SharedValueWriter
 from relay.test.support.clusters.stored_session_case import StoredSessionCase
 from relay.test.support.fixtures.last_values import FakeLastValueStore
 from relay.test.support.fixtures.mqtt import publish, subscribe
@@ -11,9 +12,9 @@ class RetainedWillTests(StoredSessionCase):
     """The will is published on node 1, whose writes the test completes. ``bob`` publishes on node 2."""
 
     def setUp(self):
-        self.begin()
         self.store = FakeLastValueStore()
-        self.all.cores[1].router.last_values.load(self.store, shared_bytes_max=1000)
+        stores = iter((self.store, FakeLastValueStore(), FakeLastValueStore()))
+        self.begin(last_values=lambda slots, hub: LastValueTable(hub, SharedValueWriter(hub, next(stores).keep)))
 
     def publish_will(self):
         self.connected(1, "ann", will=("status", b"offline", 1, True)).lose()

@@ -6,6 +6,8 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import alsoProvides
 
+from relay.core.last_values.table import LastValueTable
+from relay.core.last_values.writes import ValueWriter
 from relay.errors import Full
 from relay.interfaces import ISharedHistory
 from relay.interfaces.records import Publication
@@ -117,15 +119,17 @@ class OwnEventTests(SynchronousTestCase):
 
 
 class JournalTests(Qos2Case):
+    def begin(self, **more):
+        disk = self.disk = FakeLastValueStore()
+        super().begin(last_values=lambda slots, hub: LastValueTable(hub, ValueWriter(hub, disk.keep)), **more)
+
     def test_waits_for_the_last_value(self):
         for node in self.all.cores:
             self.all.share_journal(node)
         self.listen("plain/a")
-        disk = FakeLastValueStore()
         core = self.all.cores[2]
-        core.router.last_values.load(disk)
         client = publish_to_self(core, "plain.a", lambda: self.all.run(0.5), retain=True)
         self.all.run(0.5)
         self.assertEqual(received_codes(client), [EVENT])
-        disk.complete_writes()
+        self.disk.complete_writes()
         self.assertEqual(received_codes(client), [PUBLISHED])
