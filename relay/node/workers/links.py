@@ -6,7 +6,6 @@ import os
 import random
 import shutil
 import tempfile
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
@@ -54,6 +53,9 @@ class WorkerLinkService(NodeService):
     """Links this worker to all the others. On the links, worker ``n`` has node number ``n + 1``.
 
     In a cluster or on Redis, a subclass adds these links to an exchange that also reaches other nodes.
+
+    Attributes:
+        rpc: The ``PeerRequests`` that reach this node's workers, by their numbers from 0.
     """
 
     name = "worker-link"
@@ -118,13 +120,6 @@ class WorkerLinkService(NodeService):
         workers = [process_of(node, worker) for worker in range(self._worker.count)]
         self.rpc = self.exchange.requests.for_workers(workers)
 
-    def observe_workers(self, lost: Callable[[int], object], on_ready: Callable[[int], object] = _noop) -> None:
-        """Register callbacks for changes in the other workers.
-
-        ``lost(worker)`` is called when a worker exits or stops responding, and ``on_ready(worker)`` when one connects.
-        """
-        self.rpc.observe_peers(on_ready=on_ready, on_lost=lost)
-
     def startService(self) -> None:
         """Listen for links and connect to the other workers, which may not have started yet."""
         super().startService()
@@ -174,10 +169,6 @@ class WorkerLinkService(NodeService):
     def store_event(node: NodeServices, event: LifecycleEvent, event_id: str, is_repeated: bool) -> Deferred[None]:
         """Implement ``Hub.store_lifecycle_event`` by asking worker 0."""
         return node[WorkerLinkService].rpc.call(0, "store_event", (event, event_id, is_repeated), None)
-
-    def serve_write(self, method: str, arguments_type: Any, write: Callable[..., Deferred[None]]) -> None:
-        """Call ``write`` with the arguments of each such request from another worker, and answer when it is done."""
-        self.rpc.register(method, arguments_type, lambda arguments: write(*arguments))
 
     def _remove_socket_directory(self, _: object) -> None:
         shutil.rmtree(self._worker.socket_directory, ignore_errors=True)
