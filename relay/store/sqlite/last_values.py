@@ -84,11 +84,7 @@ class ReplicaLastValues(SqliteLastValues):
     """The last values in a Raft replica."""
 
     def keep(self, batch: Sequence[LastValue], done: Callable[[RelayError | None], None]) -> None:
-        """Ignore ``batch``, and report success.
-
-        In a cluster, ``batch`` holds only values that have expired by this node's clock. They are not deleted here,
-        because a replica deletes expired values according to the time recorded in its Raft log.
-        """
+        """Ignore ``batch``, because only the Raft log may change a replica."""
         done(None)
 
     def read(self, done: Callable[[Sequence[LastValue] | RelayError], None]) -> None:

@@ -1,5 +1,6 @@
 """Tests how a table of last values tells committed values from live ones, and replaces itself with a copy."""
 
+from functools import partial
 from types import SimpleNamespace
 
 from msgspec import structs
@@ -330,6 +331,16 @@ class LoggedWorkerTests(ClusterWorkerCase):
         self.load()
         self.assertEqual(self.visible(), {"a": b"old"})
 
+    def test_copy_includes_the_publications_that_worker_0_has_queued(self):
+        queue = [partial(self.primary.load_value, self.stored("disk.a", b"queued", offset=1))]
+        self.patch(self.primary_hub, "fan_out", SimpleNamespace(run=queue.append))
+        start_coroutine(self.client.load())
+        self.core.pass_time(0.2)
+        for deliver in queue:
+            deliver()
+        self.core.pass_time(0.2)
+        self.assertEqual(self.visible(), {"a": b"old", "disk.a": b"queued"})
+
     def test_worker_copies_again_once_the_replicas_are_loaded_and_keeps_its_live_values(self):
         self.load()
         self.receive_live("a", b"live")
@@ -498,6 +509,12 @@ class CatchingUpTests(TableCase):
         self.is_catching_up = self.table.completeness.is_catching_up
 
     def test_node_is_behind_until_it_has_loaded_its_stored_values(self):
+        self.assertTrue(self.is_catching_up())
+
+    def test_node_without_a_leader_is_behind_while_it_reads_its_replica(self):
+        self.slot.store.last_values.read = lambda done: None
+        self.replica.start()
+        self.core.pass_time(2 * LEADER_SEARCH_S)
         self.assertTrue(self.is_catching_up())
 
     def test_node_is_behind_until_its_leader_has_confirmed(self):
