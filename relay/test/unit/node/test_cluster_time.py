@@ -176,9 +176,9 @@ class StartUpTests(SynchronousTestCase):
         for revocation in self.rows:
             frame = encode_frame(Message(kinds.EVENT, revocation.token, b"x"))
             stored.append(LastValue("default", revocation.token, frame, at_ms=1, expires_ms=revocation.until * 1000))
-        store = SimpleNamespace(take=lambda: stored, keep=lambda batch, done: deleted.extend(batch))
         values = self.core.router.last_values
-        values.load(store, 1000, self.core.is_time_trusted)
+        self.patch(values.writer, "keep", lambda batch, done: deleted.extend(batch))
+        values.apply_committed(stored)
         values.sweep()
         values.submit()
         self.assertEqual((values.count, deleted), (2, []))
