@@ -9,6 +9,7 @@ from functools import partial
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.client.aio import connect
+from relay.cluster.slots.last_values import CONFIRM_S
 from relay.test.support.polling import until, until_response, wait_until, when_available
 from relay.test.support.scenarios.workers import WORKERS, connect_to_each_worker, worker_of
 from relay.test.support.servers.cluster_processes import ClusterProcesses, cluster
@@ -77,6 +78,17 @@ class AgreementTests(SynchronousTestCase):
 
         with running({"workers": WORKERS}) as node:
             asyncio.run(scenario(node))
+
+    def test_cluster_keeps_values_that_are_not_in_its_log(self):
+        async def scenario(nodes):
+            await nodes.founded("durable.a")
+            async with await connect(nodes.url(1)) as client:
+                await retain(client, {"plain.a": 1})
+                await asyncio.sleep(2 * CONFIRM_S + 1)
+                self.assertEqual(await last_values(client), {"plain.a": 1})
+
+        with cluster(voters=2, channels=CHANNELS, last_values={"kind": "memory"}) as nodes:
+            asyncio.run(scenario(nodes))
 
     def test_nodes_learn_what_they_have_missed(self):
         """The steps share one cluster, because starting it takes most of the time."""
