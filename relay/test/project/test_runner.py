@@ -14,8 +14,8 @@ from unittest import SkipTest, mock
 
 from hypothesis import given
 from hypothesis import strategies as st
+from twisted.trial import runner
 from twisted.trial.reporter import Reporter
-from twisted.trial.runner import TestLoader
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.test.support import requirements
@@ -26,6 +26,8 @@ from relay.test.tools.discovery import UnknownTestError, find_test_files, module
 from relay.test.tools.report import Results
 
 WAIT_S = 120
+TestLoader = next(cls for cls in runner.TestLoader.__mro__ if cls.__module__ == runner.__name__)
+"""Trial's own loader. The suite that runs this module may have replaced it with a subclass that leaves tests out."""
 
 
 class NameTests(SynchronousTestCase):
