@@ -15,6 +15,7 @@ async function joinRoom(options) {
     state: "open",
     session: "first",
     options: { requestTimeoutMs: 60_000, pendingMax: 3 },
+    _warnings: { checkOptions() {} },
     onPush: (name, handler) => handlers.set(name, handler),
     addEventListener: (name, listener) => handlers.set(name, listener),
     push: async () => {},
