@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from twisted.internet.defer import Deferred
 
     from relay.util.node_ids import NodeId, NodeMask
-    from relay.wire.internode import MessageOrigin, PresenceQuery, QueueRequest, Target
+    from relay.wire.internode import Device, MessageOrigin, PresenceQuery, QueueRequest, RivalSession, Target
     from relay.wire.message import Message
 
 
@@ -92,13 +92,8 @@ class ILocalNode(Interface):
         The C fast path (``lane``) cannot filter those messages, so it must not be used while this is true.
         """
 
-    def devices() -> Iterator[tuple[str, str, str, str, bool]]:
-        """Yield a tuple for each device that has a session on this node.
-
-        The tuple holds the realm, the user, the device name, the session's age and whether the client is connected.
-
-        The age is a sortable string, as returned by ``relay.core.internode.outbound.age_of``.
-        """
+    def devices() -> Iterator[tuple[Device, RivalSession]]:
+        """Yield each device that has a session on this node, with what to report to nodes that may have another one."""
 
     def ask(question: PresenceQuery, done: Callable[[Any], None]) -> None:
         """Answer a presence query about this node. ``done`` receives the result or a ``RelayError``."""

@@ -10,6 +10,10 @@ the higher number wins. If both nodes have a session for the device after a netw
 (see ``exchange``).
 
 A connected session takes precedence over a disconnected one, whatever their ages.
+
+Claims travel as messages to the device, rather than as ``PeerRequests``, for two reasons. With a table of names, the
+server that looks the user up also forwards them, in order with the messages around them. Without one, each login of a
+device goes to all processes, which one record and one query do much more cheaply than a request for each.
 """
 
 from __future__ import annotations
@@ -17,13 +21,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from relay import errors
+from relay.internode.codec import encode, message_record
 from relay.util.node_ids import NodeId
 from relay.util.timer_wheel import TimerCall, TimerWheel
-from relay.wire import internode
-from relay.wire.internode import DeliveryTally, Target
+from relay.wire import internode, kinds
+from relay.wire.handshake import write
+from relay.wire.internode import DeliveryTally, Device, DeviceLogin, Done, RivalSession, Target
+from relay.wire.message import Message
 
-Device = tuple[str, str, str]
-"""Realm, user and device."""
 FinishClaim = Callable[[], errors.RelayError | None]
 
 
@@ -67,7 +72,7 @@ class DeviceClaims:
     def __init__(
         self,
         node: NodeId,
-        send_claim: Callable[[str, Target, Callable[[DeliveryTally], object]], bool],
+        send_claim: Callable[[str, Target, Message, Done], bool],
         wheel: TimerWheel,
         wait_s: float,
     ) -> None:
@@ -107,7 +112,8 @@ class DeviceClaims:
         claim = DeviceClaim(instance, lambda: done(finish))
         self._pending_claims.setdefault(device, {})[claim] = None
         realm, user, device_id = device
-        target = Target(internode.DEVICE, user, device_id, check_only=refuse, instance=instance)
+        target = Target(internode.DEVICE, user, device_id)
+        message = write(kinds.HELLO, DeviceLogin(instance, check_only=refuse))
 
         def answered(tally: DeliveryTally) -> None:
             is_connected_elsewhere = refuse and tally.reached > 0
@@ -115,7 +121,7 @@ class DeviceClaims:
                 claim.is_own_rival = True
             claim.end(refused=tally.error is not None or is_connected_elsewhere)
 
-        if self._send_claim(realm, target, answered):
+        if self._send_claim(realm, target, message, answered):
             claim.timer = self._wheel.call_later(self._wait_s, lambda: claim.end(refused=False))
         else:
             claim.end(refused=False)
@@ -134,3 +140,10 @@ class DeviceClaims:
                 claim.lost = True
                 claim.is_own_rival = bool(instance) and instance == claim.instance
         return node < self._node
+
+
+def device_record(device: Device, body: DeviceLogin | RivalSession) -> bytes:
+    """Encode a record that tells one peer about a device's login or session on this node."""
+    realm, user, device_id = device
+    what = internode.DEVICE if isinstance(body, DeviceLogin) else internode.DEVICE_SESSION
+    return message_record(realm.encode(), write(kinds.HELLO, body), encode(Target(what, user, device_id)))

@@ -5,24 +5,27 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
 from relay.core.fan_out import FanOutQueue
+from relay.core.internode.round_trips import PING, round_trip
 from relay.interfaces import ILocalNode, INodeTransport
-from relay.internode.codec import PeerInfo, encode, message_record
+from relay.internode.codec import PeerInfo
+from relay.internode.device_claims import device_record
 from relay.internode.directory import InterestDirectory
 from relay.internode.fastpath import FastPathArrivals
 from relay.internode.inbound import InboundDispatcher
 from relay.internode.interest import CHANNEL, KEYS_PER_STEP, OCCUPIED, Key, LocalInterest
 from relay.internode.interest_announcer import InterestAnnouncer
-from relay.internode.outbound import EMPTY_MESSAGE, RemoteNodes
+from relay.internode.outbound import RemoteNodes
 from relay.internode.peer_rpc import PeerRpc
 from relay.internode.peers import MessageOptions, PeerNode, PeerNodes
 from relay.internode.remote_presence import RemotePresence
 from relay.util.node_ids import NodeId
 from relay.util.timer_wheel import TimerWheel
 from relay.wire import internode
-from relay.wire.internode import Target
+from relay.wire.internode import Device, DeviceLogin, RivalSession, Target
 from relay.wire.message import Message
 
 WATCHERS: Final = Target(internode.WATCHERS)
@@ -85,6 +88,7 @@ class MessageExchange:
             node, local_node, self.peers, delivery.queries, delivery.calls, delivery.claims, self.remote_presence
         )
         self.requests = PeerRpc(self, wheel)
+        self.requests.register(PING, None, lambda _: None)
 
     def _create_senders(
         self,
@@ -95,8 +99,19 @@ class MessageExchange:
     ) -> None:
         self.announcer = InterestAnnouncer(self.peers, self.interest, wheel)
         self.remote_nodes = RemoteNodes(
-            node, self.local_node, self.peers, self.announcer, self.directory, self.remote_presence, wheel, random
+            node,
+            self.local_node,
+            self.peers,
+            self.announcer,
+            self.directory,
+            self.remote_presence,
+            wheel,
+            random,
+            self._round_trip,
         )
+
+    def _round_trip(self, method: str) -> Deferred[bool]:
+        return round_trip(self.requests, method)
 
     def add_peer_callbacks(self, on_lost: Callable[[NodeId], object], on_ready: Callable[[NodeId], object]) -> None:
         """Register two callbacks, each of which receives a node number.
@@ -140,12 +155,12 @@ class MessageExchange:
     def _notify_watchers(self, realm: str, message: Message) -> None:
         self.local_node.tell(realm, WATCHERS, message)
 
-    def _close_older_device_sessions(self, peer: PeerNode, devices: Iterator[tuple[str, str, str, str, bool]]) -> None:
-        for index, (realm, user, device, age, connected) in enumerate(devices):
+    def _close_older_device_sessions(self, peer: PeerNode, devices: Iterator[tuple[Device, RivalSession]]) -> None:
+        for index, (device, rival) in enumerate(devices):
+            realm, user, _ = device
             # Anonymous devices are not announced, so any peer may have one.
             if not user or self.directory.nodes_with_user(realm, user) & peer.interest.bit:
-                target = encode(Target(internode.OLDER, user, device, age=age, connected=connected))
-                self.peers.batcher.send(peer, message_record(realm.encode(), EMPTY_MESSAGE, target))
+                self.peers.batcher.send(peer, device_record(device, rival))
             if index >= KEYS_PER_STEP:
                 self._clock.callLater(0, self._close_older_device_sessions, peer, devices)
                 return
@@ -206,9 +221,8 @@ class MessageExchange:
         """
         # Race with logins in progress: their claims went out while this peer was unreachable, and they have no session
         # yet for ``_resolve_duplicates`` to find.
-        for realm, user, device in self.remote_nodes.claims:
-            claim = encode(Target(internode.DEVICE, user, device))
-            self.peers.batcher.send(peer, message_record(realm.encode(), EMPTY_MESSAGE, claim))
+        for device in self.remote_nodes.claims:
+            self.peers.batcher.send(peer, device_record(device, DeviceLogin()))
 
         self._resolve_duplicates(peer)
         for on_ready in self._on_peer_ready:

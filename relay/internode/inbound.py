@@ -23,12 +23,10 @@ from relay.internode.codec import (
     ERROR,
     RESET,
     OriginCache,
-    encode,
     iter_records,
-    message_record,
     numbered_record,
 )
-from relay.internode.device_claims import DeviceClaims
+from relay.internode.device_claims import DeviceClaims, device_record
 from relay.internode.peers import PeerNode, PeerNodes
 from relay.internode.queries import PendingQueries
 from relay.internode.remote_calls import RemoteCalls
@@ -37,7 +35,7 @@ from relay.util.node_ids import NodeId
 from relay.wire import internode, kinds
 from relay.wire.error_cases import restore_case
 from relay.wire.handshake import Members, UserPresence
-from relay.wire.internode import PresenceQuery, Target
+from relay.wire.internode import Device, DeviceLogin, PresenceQuery, Target
 from relay.wire.message import Message
 
 log = Logger()
@@ -49,6 +47,7 @@ ANSWERS: Final[dict[str, Any]] = {
     internode.USERS: msgspec.json.Decoder(list[str]),
 }
 _TARGET: Final = msgspec.msgpack.Decoder(Target)
+_DEVICE_LOGIN: Final = msgspec.json.Decoder(DeviceLogin)
 _QUERY: Final = msgspec.msgpack.Decoder(PresenceQuery)
 _ANSWER: Final = msgspec.msgpack.Decoder(tuple[str, bytes])
 _ERROR: Final = msgspec.msgpack.Decoder(codec.EncodedError)
@@ -138,18 +137,20 @@ class InboundDispatcher:
             if not self._presence.apply_event(peer.interest.bit, realm, message, target.migrated):
                 return
         elif target.what == internode.DEVICE:
-            self._source.sent_after = peer.last_received_at if target.repeated else peer.sent_after
+            login = _decode(_DEVICE_LOGIN, message.body)
+            self._source.sent_after = peer.last_received_at if login.repeated else peer.sent_after
             device = realm, target.name, target.device or ""
-            if self._claims.resolve_conflict(device, peer.node, target.instance):
-                is_own_rival = target.instance and target.instance == self._claims.instance_of(device)
+            if self._claims.resolve_conflict(device, peer.node, login.instance):
+                is_own_rival = login.instance and login.instance == self._claims.instance_of(device)
                 refusal = errors.Unavailable if is_own_rival else errors.Conflict
                 self._send_error(peer, number, message, refusal(f"the device is connecting to node {self._node}"))
-                # The refusal may arrive too late.
-                self._peers.batcher.send(peer, _repeated_claim_record(self._claims, realm, target, message))
+                self._repeat_claim(peer, device)  # The refusal may arrive too late.
                 return
-        elif target.what == internode.OLDER and (realm, target.name, target.device or "") in self._claims:
-            # A session of this device is about to start here, and that node missed the claim.
-            self._peers.batcher.send(peer, _repeated_claim_record(self._claims, realm, target, message))
+        elif target.what == internode.DEVICE_SESSION:
+            device = realm, target.name, target.device or ""
+            if device in self._claims:
+                # A session of this device is about to start here, and that node missed the claim.
+                self._repeat_claim(peer, device)
 
         try:
             result = self._local_node.tell(realm, target, message)
@@ -165,6 +166,10 @@ class InboundDispatcher:
                 lambda failure: self._send_error(peer, number, message, failure.value),
             ).addErrback(self._response_failed)
 
+    def _repeat_claim(self, peer: PeerNode, device: Device) -> None:
+        login = DeviceLogin(self._claims.instance_of(device), repeated=True)
+        self._peers.batcher.send(peer, device_record(device, login))
+
     def _decode_target(self, packed: bytes) -> Target:
         target = self._targets.get(packed)
         if target is None:
@@ -172,7 +177,8 @@ class InboundDispatcher:
                 target = _TARGET.decode(packed)
             except msgspec.DecodeError as error:
                 raise RemoteProtocolError(f"a target that cannot be read: {error}") from None
-            if target.journal_entry or target.session_id or target.move or target.age or target.credential:
+            is_rival = target.what == internode.DEVICE_SESSION
+            if is_rival or target.journal_entry or target.session_id or target.move or target.credential:
                 return target  # used only once, so not worth caching
             if len(self._targets) >= codec.CACHED_ORIGINS_MAX:
                 self._targets.clear()
@@ -311,16 +317,6 @@ class InboundDispatcher:
 
 def _with_encoded_infos(listing: Members) -> Members:
     return Members(listing.count, tuple(map(with_encoded_info, listing.members)))
-
-
-def _repeated_claim_record(claims: DeviceClaims, realm: str, device: Target, message: Message) -> bytes:
-    """Build a record that repeats this node's claim on a device, for a peer that may have missed the claim.
-
-    A claim says that the device is connecting to this node (see ``device_claims``).
-    """
-    instance = claims.instance_of((realm, device.name, device.device or ""))
-    claim = Target(internode.DEVICE, device.name, device.device, instance=instance, repeated=True)
-    return message_record(realm.encode(), message, encode(claim))
 
 
 def _attach_trace_id(message: Message, correlation_id: str) -> None:

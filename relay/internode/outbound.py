@@ -21,6 +21,8 @@ from twisted.internet.defer import Deferred, succeed
 from relay import errors
 from relay.core.authorization import USER_CHANNEL_PREFIX
 from relay.core.internode.peers import Hosts, OnPresence, OnRouted, OnRunCounted
+from relay.core.internode.round_trips import PING
+from relay.core.sessions.migration.barrier import AWAIT_ARRIVALS
 from relay.interfaces import ILocalNode
 from relay.interfaces.links import ANY_SIZE, CallRoute, LinkRoute, LoadKey, OnReply
 from relay.internode.backpressure import PeerBackpressure
@@ -49,8 +51,6 @@ from relay.wire.names import is_pattern
 CACHED_REALMS_MAX: Final = 10_000
 ENCODABLE_MASK_MAX: Final = 2**64 - 1
 WHOLE_RUN: Final = slice(None)
-EMPTY_MESSAGE: Final = Message(0)
-"""An empty message, used in records whose ``target`` field carries all the information."""
 
 
 class RemoteNodes:
@@ -68,6 +68,7 @@ class RemoteNodes:
         presence: RemotePresence,
         wheel: TimerWheel,
         random: Callable[[], float],
+        round_trip: Callable[[str], Deferred[bool]],
     ) -> None:
         self.node_id = node
         self.cached_members = presence.members
@@ -77,9 +78,8 @@ class RemoteNodes:
         self.end_holds = presence.end_holds
         self.was_paused = peers.was_paused
         self.when_announced = self.when_findable = announcements.when_acked
-        round_trip = partial(self.send_message, "-", Target(internode.ARRIVED), EMPTY_MESSAGE, None)
-        self.startup = StartupSync(peers, wheel.clock, round_trip)
-        self._uncounted = UncountedMessages(peers.batcher, peers.options.queue_bytes_max, round_trip)
+        self.startup = StartupSync(peers, wheel.clock, partial(round_trip, AWAIT_ARRIVALS))
+        self._uncounted = UncountedMessages(peers.batcher, peers.options.queue_bytes_max, partial(round_trip, PING))
 
         self.providers = ProviderSelector(node, directory, peers, random)
         self.choose_provider = self.providers.choose
@@ -90,7 +90,7 @@ class RemoteNodes:
 
         self.claims = DeviceClaims(
             node,
-            lambda realm, target, done: self.send_message(realm, target, EMPTY_MESSAGE, None, done),
+            lambda realm, target, message, done: self.send_message(realm, target, message, None, done),
             wheel,
             peers.options.ack_wait_s,
         )
@@ -160,6 +160,10 @@ class RemoteNodes:
         """Whether any other process is reachable."""
         return bool(self._peers.usable_mask)
 
+    def mask_of(self, sender: NodeId) -> NodeMask:
+        """Return the bit of the peer whose request is being handled."""
+        return self._peers.by_node[sender].interest.bit
+
     @property
     def has_shared_subscriptions(self) -> bool:
         """Whether any other node has subscribers of a shared subscription."""
@@ -198,8 +202,8 @@ class RemoteNodes:
                 return migrated_mask & -migrated_mask  # the lowest set bit
             return self._peers.find_session_issuer(target.name) & node_mask
 
-        # Anonymous devices are not announced, so an OLDER target without a user goes to all nodes.
-        if target.what == internode.USER or (target.what == internode.OLDER and target.name):
+        # Anonymous devices are not announced, so a DEVICE_SESSION target without a user goes to all nodes.
+        if target.what == internode.USER or (target.what == internode.DEVICE_SESSION and target.name):
             node_mask &= self._directory.nodes_with_user(realm, target.name)
         elif target.what in internode.TO_NODES or target.node:
             node_mask &= target.node
@@ -418,7 +422,7 @@ class RemoteNodes:
     def _send_calls(self, peer: PeerNode, load_key: LoadKey, sender: Any, records: bytes, count: int) -> None:
         self.providers.in_flight[load_key] += count
         if peer.has_backlog:
-            self.backpressure.admit_record(peer, EMPTY_MESSAGE, b"", sender)
+            self.backpressure.pause_if_congested(self._batcher.waiting_bytes(peer), sender)
         self._batcher.send(peer, records, count)
 
     # --- presence queries -----------------------------------------------------------------------------------------

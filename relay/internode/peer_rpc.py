@@ -165,9 +165,13 @@ class BaseRpc(ABC):
         number = self.request(node, method, content, result_type, done)
         return response
 
-    def call_each(self, nodes: Iterable[int], method: str, content: object, result_type: Any) -> Deferred[list[Any]]:
+    def call_each(
+        self, nodes: Iterable[int], method: str, content: object, result_type: Any, timeout_s: float | None = None
+    ) -> Deferred[list[Any]]:
         """Send a request to several processes, and return the result or the ``RelayError`` of each."""
-        responses = [self.call(node, method, content, result_type).addErrback(error_as_result) for node in nodes]
+        responses = [
+            self.call(node, method, content, result_type, timeout_s).addErrback(error_as_result) for node in nodes
+        ]
         return gatherResults(responses, consumeErrors=True).addErrback(unwrap_first_error)
 
 

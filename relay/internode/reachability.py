@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from twisted.internet.defer import Deferred
@@ -16,11 +17,9 @@ from twisted.internet.interfaces import IReactorTime
 
 from relay import errors
 from relay.core.internode.interfaces import PeerRequests
+from relay.core.internode.round_trips import PING, SharedRequest, round_trip
 from relay.internode.exchange import MessageExchange
-from relay.internode.outbound import EMPTY_MESSAGE
 from relay.util.node_ids import NodeId
-from relay.wire import internode
-from relay.wire.internode import DeliveryTally, Target
 
 DEPARTURE: Final = "gaps.departure"
 REJOIN_S: Final = 3.0
@@ -54,7 +53,7 @@ class PeerReachability:
         self._departing: set[NodeId] = set()
         self._loss_count = 0
         self.reunion_count = 0
-        self._waiting_for_round: list[Deferred[DeliveryTally]] = []
+        self._ping_all: SharedRequest[bool] = SharedRequest(partial(clock.callLater, 0), self._send_pings)
         exchange.add_peer_callbacks(self._peer_lost, self._peer_ready)
         requests.register(DEPARTURE, NodeId, self._peer_departing)
 
@@ -88,8 +87,10 @@ class PeerReachability:
         """Wait until all messages since ``mark`` have arrived. Raise ``Unavailable`` if some may have been lost."""
         # A link loses no message without losing all later ones. A peer that is silent for long enough is lost.
         while self._loss_count == mark and not self.count_unreachable():
-            tally = await self._round_trip()
-            if not tally.unsure and self._loss_count == mark:
+            answered: Deferred[bool] = Deferred()
+            self._ping_all(answered.callback)
+            have_all_answered = await answered
+            if have_all_answered and self._loss_count == mark:
                 return
         raise errors.Unavailable("a node became unreachable, and may have missed the message", outcome="unknown")
 
@@ -98,24 +99,8 @@ class PeerReachability:
         responses = self._requests.call_each(self._requests.peers(), DEPARTURE, self._requests.node, None)
         return responses.addCallback(lambda _: None)
 
-    def _round_trip(self) -> Deferred[DeliveryTally]:
-        """Wait for a response from each peer. The callers of one reactor iteration share the request."""
-        if not self._waiting_for_round:
-            self._clock.callLater(0, self._start_round)
-        answered: Deferred[DeliveryTally] = Deferred()
-        self._waiting_for_round.append(answered)
-        return answered
-
-    def _start_round(self) -> None:
-        waiting = self._waiting_for_round
-        self._waiting_for_round = []
-
-        def finish(tally: DeliveryTally) -> None:
-            for answered in waiting:
-                answered.callback(tally)
-
-        if not self._remote_nodes.send_message("-", Target(internode.ARRIVED), EMPTY_MESSAGE, None, finish):
-            finish(DeliveryTally())
+    def _send_pings(self, done: Callable[[bool], object]) -> None:
+        round_trip(self._requests, PING).addCallback(done)
 
     def _peer_departing(self, node: NodeId) -> None:
         self._departing.add(node)

@@ -13,11 +13,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 
 from relay.internode.peers import PeerNodes
-from relay.wire.internode import Done
 
 log = Logger()
 
@@ -39,16 +39,16 @@ class StartupSync:
     """Waits for the peer nodes at start-up.
 
     Args:
-        send_barrier: Sends a request to each peer, and returns False if there is no peer to ask. Each peer delays
-            its response until its own incoming session migrations have finished. Those migrations may have started
-            without this node, so messages from this node could otherwise reach the sessions out of order (see
+        send_barrier: Sends a request to each peer, and waits for the responses. Each peer delays its response until
+            its own incoming session migrations have finished. Those migrations may have started without this node, so
+            messages from this node could otherwise reach the sessions out of order (see
             ``relay.core.sessions.migration.barrier``).
 
     Attributes:
         is_finished: Whether clients may be served. It is also True before ``begin`` is called.
     """
 
-    def __init__(self, peers: PeerNodes, clock: IReactorTime, send_barrier: Callable[[Done], bool]) -> None:
+    def __init__(self, peers: PeerNodes, clock: IReactorTime, send_barrier: Callable[[], Deferred[bool]]) -> None:
         self.is_finished = True
         self._peers = peers
         self._clock = clock
@@ -106,10 +106,9 @@ class StartupSync:
         self._poll_call = self._clock.callLater(POLL_S, self._poll, expected, within_s)
         if not missing and not self._barrier_sent and not self._is_discovering():
             self._barrier_sent = True
-            if not self._send_barrier(self._finish):
-                self._finish()
+            self._send_barrier().addCallback(lambda _: self._finish())
 
-    def _finish(self, answers: object = None) -> None:
+    def _finish(self) -> None:
         self.stop()
         self.is_finished = True
         self._peers.reset_pauses()  # start-up blocks the process at times, and early connections are held anyway

@@ -17,8 +17,9 @@ message's name, because the user's nodes must deny it if that name is a procedur
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import Final
+
+from twisted.internet.defer import Deferred
 
 from relay.internode.batcher import RecordBatcher
 from relay.util.node_ids import NodeMask
@@ -33,10 +34,10 @@ class UncountedMessages:
     """Decides whether a message may go without counts, and reports when it has been handed on.
 
     Args:
-        probe: Sends a message that every peer answers, behind all earlier ones. Returns False if there is no peer.
+        probe: Sends a request to every peer, behind all earlier messages, and returns whether all have answered.
     """
 
-    def __init__(self, batcher: RecordBatcher, queue_bytes_max: int, probe: Callable[[Done], bool]) -> None:
+    def __init__(self, batcher: RecordBatcher, queue_bytes_max: int, probe: Callable[[], Deferred[bool]]) -> None:
         self._batcher = batcher
         self._probe = probe
         self._window_bytes = queue_bytes_max // WINDOWS_PER_QUEUE
@@ -54,12 +55,12 @@ class UncountedMessages:
         return unconfirmed_bytes <= self._window_bytes
 
     def _send_probe(self) -> None:
-        self._is_probing = self._probe(partial(self._probe_answered, self._batcher.sent_bytes))
+        self._probe().addCallback(self._probe_answered, self._batcher.sent_bytes)
 
-    def _probe_answered(self, sent_bytes: int, tally: DeliveryTally) -> None:
+    def _probe_answered(self, have_all_answered: bool, sent_bytes: int) -> None:
         self._is_probing = False
         # A peer that did not answer is probed again, until it has caught up or is lost.
-        if not tally.unsure:
+        if have_all_answered:
             self._confirmed_bytes = sent_bytes
 
     def when_handed_on(self, node_mask: NodeMask, done: Done) -> None:

@@ -77,6 +77,7 @@ class NodeConnector:
         self._features = features
 
         self._requests = self.exchange.requests
+        local.serve(self._requests)
         core.sessions.memberships.serve(self._requests)
         core.router.purger.serve(self._requests)
         core.router.channels.journal.filters.serve(self._requests)

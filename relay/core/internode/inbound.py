@@ -19,11 +19,11 @@ from relay.core.internode.outbound import (
     POSSIBLE_COPY_REPLY,
     able_to_receive,
     age_of,
-    claim_of,
     has_connected_receiver,
     is_replicated,
     may_be_copy,
     receivers_of_broadcast,
+    report_rival,
     resolve_remote_target,
     run_commands,
 )
@@ -34,11 +34,12 @@ from relay.core.sessions.migration.manager import MigrationManager
 from relay.interfaces import ILocalNode
 from relay.wire import internode, kinds
 from relay.wire.handshake import Member, read
-from relay.wire.internode import DeliveryTally, MessageOrigin, PresenceQuery, Target
+from relay.wire.internode import DeliveryTally, Device, DeviceLogin, MessageOrigin, PresenceQuery, RivalSession, Target
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
+    from relay.core.internode.interfaces import PeerRequests
     from relay.core.router import Router
     from relay.core.sessions.manager import SessionManager
     from relay.core.sessions.session import Session
@@ -49,8 +50,8 @@ HANDLED_LOCALLY: Final = frozenset(
         internode.GROUP,
         internode.PROCEDURE,
         internode.COMMANDS,
-        internode.OLDER,
-        internode.ABSENT_MEMBER,
+        internode.FRAME_OF,
+        internode.DEVICE_SESSION,
     )
 )
 """The kinds of target that the receiving node handles on its own behalf.
@@ -93,6 +94,11 @@ class LocalNode:
         self._hub = hub
         self._router = router
         self._sessions = sessions
+
+    def serve(self, requests: PeerRequests) -> None:
+        """Start exchanging requests about migrating sessions and absent members. Call this before any link is up."""
+        self.migrations.serve(requests)
+        self._router.presence.handover.serve(requests)
 
     def publish(self, realm: str, event: Message) -> int:
         """Deliver an event to the local subscribers and return the number reached."""
@@ -220,40 +226,27 @@ class LocalNode:
         accepted = int(run_commands(self._hub, realm, target, message.body))
         return accepted, accepted
 
-    def _migration_step(self, realm: str, target: Target, message: Message) -> Outcome:
-        done = self.migrations.handle_message(target, message)
-        return done, done
-
-    def _await_departures(self, realm: str, target: Target, message: Message) -> Outcome:
-        return self.migrations.departures.when_finished()
-
-    def _await_arrivals(self, realm: str, target: Target, message: Message) -> Outcome:
-        return self.migrations.arrivals.when_finished()
-
-    def _take_origin(self) -> NodeMask:
-        """Return the node that sent the current request, and treat any resulting messages as this node's own."""
-        origin_mask = self.source.node
-        self.source.node = 0
-        return origin_mask
-
-    def _send_absent_members(self, realm: str, target: Target, message: Message) -> Outcome:
-        sent = self._router.presence.handover.send_device(realm, target.name, target.device or "", self._take_origin())
-        return (0, 0) if sent is None else sent.addCallback(lambda _: 0)
-
-    def _adopt_absent_member(self, realm: str, target: Target, message: Message) -> Outcome:
-        announced = self._router.presence.handover.adopt(message, target.grace_ms / 1000)
-        return (0, 0) if announced is None else announced.addCallback(lambda _: 1)
+    def _handle_migrated_frame(self, realm: str, target: Target, message: Message) -> Outcome:
+        departed = self.migrations.departed.get(target.name, {}).get(target.move)
+        if departed is not None:
+            self._router.handlers[message.kind](departed.session, message)
+        return 0, 0
 
     def _yield_device(self, realm: str, target: Target, message: Message) -> Outcome:
         """Handle a device claim. The members of a session that it replaces continue on the claiming node."""
-        origin_mask = self._take_origin()
-        addressed, reached = self._replace_device(realm, target, message)
-        if target.check_only:
+        origin_mask = self.source.node
+        self.source.node = 0  # any resulting messages originate from this node
+        login = read(message, DeviceLogin)
+        addressed, reached = self._replace_device(realm, target, login)
+        if login.check_only:
             return addressed, reached
         sent = self._router.presence.handover.send_device(realm, target.name, target.device or "", origin_mask)
         return (addressed, reached) if sent is None else sent.addCallback(lambda _: reached)
 
-    def _replace_device(self, realm: str, target: Target, message: Message) -> tuple[int, int]:
+    def _compare_with_rival(self, realm: str, target: Target, message: Message) -> Outcome:
+        return self._replace_device(realm, target, read(message, RivalSession))
+
+    def _replace_device(self, realm: str, target: Target, other: DeviceLogin | RivalSession) -> tuple[int, int]:
         """Close a device's local session if the device has started a newer session on another node."""
         local_realm = self._hub.realms.get(realm)
         if local_realm is None:
@@ -265,15 +258,15 @@ class LocalNode:
         connection = self._sessions.connections.get(session)
         if self._sessions.wills.is_placeholder(session):
             keep_existing = False  # The device has been back since this node crashed, so its will is outdated.
-        elif target.what == internode.OLDER:
-            if age_of(session) == target.age:
+        elif isinstance(other, RivalSession):
+            if age_of(session) == other.age:
                 return 0, 0  # it is the same session, which is migrating
-            if may_be_copy(session) and target.age in (POSSIBLE_COPY, POSSIBLE_COPY_REPLY):
-                self._check_copy(session, target)
+            if may_be_copy(session) and other.age in (POSSIBLE_COPY, POSSIBLE_COPY_REPLY):
+                self._check_copy(session, other)
                 return 0, 0
             is_in_use = _is_in_use(session)
-            keep_existing = is_in_use if is_in_use != target.connected else age_of(session) > target.age
-        elif target.check_only:
+            keep_existing = is_in_use if is_in_use != other.connected else age_of(session) > other.age
+        elif other.check_only:
             return (1, 1) if session.peer is not None else (0, 0)
         else:
             # The other node may have claimed the device before the local connection was opened. The local session then
@@ -283,30 +276,23 @@ class LocalNode:
         if keep_existing:
             # The remote session must close. Its node may not know that there was a partition.
             instance = "" if connection is None else connection.instance
-            local_claim = Target(
-                internode.OLDER,
-                target.name,
-                target.device,
-                age=age_of(session),
-                connected=_is_in_use(session),
-                instance=instance,
-            )
-            self.migrations.remote_nodes.send_message(local_realm.name, local_claim, Message(0), None, None)
+            rival = RivalSession(age_of(session), connected=_is_in_use(session), instance=instance)
+            report_rival(self.migrations.remote_nodes, realm, session.user, session.device, rival)
             return 0, 0
 
-        self._sessions.note_successor(session, target.instance)
+        self._sessions.note_successor(session, other.instance)
         self._sessions.close(session, kinds.REPLACED, "the same device connected to another node")
         return 1, 1
 
-    def _check_copy(self, session: Session, target: Target) -> None:
-        """Have the store decide between ``session`` and its copy on the node that sent ``target``."""
+    def _check_copy(self, session: Session, copy: RivalSession) -> None:
+        """Have the store decide between ``session`` and its copy on another node."""
         replicated = self._sessions.persistence.replicated
         if replicated is None or not is_replicated(session):
             return  # It is migrating, and makes a claim of its own when it has arrived.
         replicated.check_ownership(session)
-        if target.age == POSSIBLE_COPY:
-            reply = Target(internode.OLDER, target.name, target.device, age=POSSIBLE_COPY_REPLY)
-            self.migrations.remote_nodes.send_message(session.realm.name, reply, Message(0), None, None)
+        if copy.age == POSSIBLE_COPY:
+            reply = RivalSession(POSSIBLE_COPY_REPLY)
+            report_rival(self.migrations.remote_nodes, session.realm.name, session.user, session.device, reply)
 
     def _push_procedure(self, realm: str, target: Target, message: Message) -> Outcome:
         local_realm = self._hub.realms.get(realm)
@@ -355,16 +341,17 @@ class LocalNode:
         session = None if message.sender is None else self._hub.sessions.get(message.sender.session)
         return session is not None and message.name in session.subscriptions
 
-    def devices(self) -> Iterator[tuple[str, str, str, str, bool]]:
-        """Yield ``(realm, user, device, age, in_use)`` for each session that has a device name.
-
-        ``age`` is a string by which newer sessions sort last (see ``claim_of``). ``in_use`` tells whether the
-        session's client is connected or is resuming the session (see ``_is_in_use``).
-        """
+    def devices(self) -> Iterator[tuple[Device, RivalSession]]:
+        """Yield each device that has a session here, with what to report to nodes that may have another one."""
         for realm in list(self._hub.realms.values()):
             for (user, device), session in list(realm.devices.items()):
-                if not self._sessions.wills.is_placeholder(session):  # It must never replace a real session.
-                    yield realm.name, user, device, *claim_of(session, is_in_use=_is_in_use(session))
+                if self._sessions.wills.is_placeholder(session):
+                    continue  # It must never replace a real session.
+                if may_be_copy(session):
+                    rival = RivalSession(POSSIBLE_COPY)
+                else:
+                    rival = RivalSession(age_of(session), connected=_is_in_use(session))
+                yield (realm.name, user, device), rival
 
     def pull(
         self, realm: str, target: Target, message: Message, reply: Callable[[Message], object]
@@ -446,15 +433,7 @@ _HANDLERS: Final[dict[int, Callable[[LocalNode, str, Target, Message], Outcome]]
     internode.ROOM: LocalNode._notify_room,
     internode.COMMANDS: LocalNode._run_commands,
     internode.DEVICE: LocalNode._yield_device,
-    internode.ABSENT_OF: LocalNode._send_absent_members,
-    internode.ABSENT_MEMBER: LocalNode._adopt_absent_member,
-    internode.OLDER: LocalNode._replace_device,
-    internode.MARK: LocalNode._migration_step,
-    internode.MARKED: LocalNode._migration_step,
-    internode.FRAME_OF: LocalNode._migration_step,
-    internode.OWNER: LocalNode._migration_step,
-    internode.OFFER: LocalNode._migration_step,
-    internode.BEHIND: LocalNode._await_departures,
-    internode.ARRIVED: LocalNode._await_arrivals,
+    internode.DEVICE_SESSION: LocalNode._compare_with_rival,
+    internode.FRAME_OF: LocalNode._handle_migrated_frame,
 }
 """The method for each kind of ``Target``. Kinds that are not listed address the sessions of a user, or one session."""

@@ -86,7 +86,9 @@ class PeerRequests(Protocol):
         ``not_done`` if the request was never sent, and otherwise ``unknown``. Cancelling only discards the response.
         """
 
-    def call_each(self, nodes: Iterable[NodeId], method: str, content: object, result_type: Any) -> Deferred[list[Any]]:
+    def call_each(
+        self, nodes: Iterable[NodeId], method: str, content: object, result_type: Any, timeout_s: float | None = None
+    ) -> Deferred[list[Any]]:
         """Send a request to several processes, and return the result or the ``RelayError`` of each."""
 
     def notify(self, node: NodeId, method: str, content: object) -> None:

@@ -24,27 +24,37 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 from twisted.internet.defer import Deferred, gatherResults
 
+from relay.core.internode.round_trips import ask_peers
 from relay.core.presence.grace import AbsentMember, listed_name, owner_of
+from relay.errors import RelayError
 from relay.wire import internode, kinds
 from relay.wire.handshake import Member, read, write
-from relay.wire.internode import DeliveryTally, Target
+from relay.wire.internode import Target
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
+    from relay.core.internode.interfaces import PeerRequests
     from relay.core.internode.peers import Hosts, Peers
     from relay.core.presence.members import Presence
     from relay.core.sessions.session import Session
-    from relay.util.node_ids import NodeMask
+    from relay.util.node_ids import NodeId, NodeMask
+
+FETCH: Final = "presence.fetch_absent"
+"""A request for the absent members of a realm's user and device. It is answered once they have been handed over."""
+ADOPT: Final = "presence.adopt_absent"
+"""A request to list the member in a ``joined`` event for so many seconds. It returns whether the receiver does."""
 
 
 class AbsenceHandover:
     """Sends absent members to other processes, and adopts theirs. It is unused in a process that has no peers."""
+
+    _requests: PeerRequests
 
     def __init__(self, hub: Hub, presence: Presence) -> None:
         self._hub = hub
@@ -56,8 +66,11 @@ class AbsenceHandover:
         assert self._hub.remote_nodes is not None
         return self._hub.remote_nodes
 
-    def _keep_reachable(self, node_mask: NodeMask) -> NodeMask:
-        return node_mask & sum(peer.bit for peer in self._peers.describe_peers())
+    def serve(self, requests: PeerRequests) -> None:
+        """Start exchanging absent members with the other processes."""
+        self._requests = requests
+        requests.register_with_sender(FETCH, tuple[str, str, str], self._send_requested)
+        requests.register(ADOPT, tuple[Message, float], self._adopt)
 
     # --- the new process --------------------------------------------------------------------------------------------
 
@@ -71,18 +84,17 @@ class AbsenceHandover:
 
         def request(found: list[Hosts]) -> None:
             of_user, of_absences = found
-            node_mask = self._keep_reachable(of_user.known | of_absences.known)
-            target = Target(internode.ABSENT_OF, user, device, node=node_mask)
-            if not self._peers.send_message(realm, target, Message(0), None, lambda _: then()):
-                then()
+            node_mask = of_user.known | of_absences.known
+            ask_peers(self._requests, FETCH, (realm, user, device), None, node_mask).addCallback(lambda _: then())
 
         # Race with the end of the previous session: its process may not have announced the absent members yet. It
         # does so before it withdraws the user, so one of these lookups finds it.
         names = user, listed_name(user, device)
         gatherResults([self._peers.locate(realm, Target(internode.USER, name)) for name in names]).addCallback(request)
 
-    def adopt(self, message: Message, remaining_s: float) -> Deferred[None] | None:
-        """List a member that a peer has sent. Return None to refuse it, or a Deferred that fires when peers know."""
+    def _adopt(self, request: tuple[Message, float]) -> Deferred[bool] | bool:
+        """List a member that a peer has sent. Return False to refuse it, or else True once the peers know."""
+        message, remaining_s = request
         hub = self._hub
         presence = self._presence
         sender = message.sender
@@ -92,7 +104,7 @@ class AbsenceHandover:
         if member.info is not None:
             member = msgspec.structs.replace(member, info=msgspec.Raw(msgspec.json.encode(member.info)))
         if len(self._absences) >= hub.config.limits.absent_members_max or presence.is_local_member(message):
-            return None
+            return False
 
         was_occupied = presence.is_occupied_here(sender.realm, name)
         self._absences.add(name, hub.sessions.get(member.session), member, sender, remaining_s)
@@ -101,11 +113,15 @@ class AbsenceHandover:
         presence.announce_arrival(name, member, sender)
 
         # If the old process withdrew its member any earlier, the channel could appear to be empty.
-        announced: Deferred[None] = Deferred()
-        self._peers.when_announced(partial(announced.callback, None))
+        announced: Deferred[bool] = Deferred()
+        self._peers.when_announced(partial(announced.callback, True))
         return announced
 
     # --- the old process --------------------------------------------------------------------------------------------
+
+    def _send_requested(self, sender: NodeId, request: tuple[str, str, str]) -> Deferred[object] | None:
+        realm, user, device = request
+        return self.send_device(realm, user, device, self._peers.mask_of(sender))
 
     def send_device(self, realm: str, user: str, device: str, node: NodeMask) -> Deferred[object] | None:
         """Send the members that a device's next session may continue. Return None if there is nothing to wait for."""
@@ -120,7 +136,7 @@ class AbsenceHandover:
 
     def _send_all(self, absences: Iterable[AbsentMember], node: NodeMask) -> Deferred[object] | None:
         movable = [absence for absence in absences if not absence.is_handed_over]
-        if not movable or not self._keep_reachable(node):
+        if not movable or not self._requests.peers(node):
             return None
         finished: Deferred[object] = Deferred()
         sent = gatherResults([self._send(absence, node) for absence in movable])
@@ -129,23 +145,20 @@ class AbsenceHandover:
         return finished
 
     def _send(self, absence: AbsentMember, node: NodeMask) -> Deferred[None]:
-        remaining_ms = int(self._absences.remaining_s(absence) * 1000)
+        remaining_s = self._absences.remaining_s(absence)
         absence.is_handed_over = True
         absence.cancel()  # It must not be reported as having left while the new process is about to list it.
 
         event = write(kinds.JOINED, absence.member, 0, absence.channel)
         event.sender = absence.sender
-        target = Target(internode.ABSENT_MEMBER, node=node, grace_ms=remaining_ms)
-        answered: Deferred[DeliveryTally] = Deferred()
-        if not self._peers.send_message(absence.sender.realm, target, event, None, answered.callback):
-            answered.callback(DeliveryTally())
+        answered = ask_peers(self._requests, ADOPT, (event, remaining_s), bool, node)
         return answered.addCallback(partial(self._finish, absence))
 
-    def _finish(self, absence: AbsentMember, tally: DeliveryTally) -> None:
+    def _finish(self, absence: AbsentMember, results: list[object]) -> None:
         if absence not in self._absences:
             return  # Its own session has returned to this process meanwhile.
-        if not tally.reached:
-            absence.is_handed_over = bool(tally.unsure)
+        if True not in results:
+            absence.is_handed_over = any(isinstance(result, RelayError) for result in results)
             self._absences.restart_timer(absence)
             return
 

@@ -11,6 +11,7 @@ from typing import Any
 from twisted.internet.defer import Deferred
 
 from relay.core.internode.lookups import SharedNameTable
+from relay.core.internode.outbound import report_rival
 from relay.internode.codec import OCCUPANCY
 from relay.internode.exchange import MessageExchange
 from relay.internode.interest import KEYS_PER_STEP, Key
@@ -22,12 +23,10 @@ from relay.internode.lookups.outbound import LookupRemoteNodes
 from relay.internode.lookups.reconciler import OccupancyReconciler
 from relay.internode.lookups.rounds import LookupRounds
 from relay.internode.lookups.watched import WatchedOccupancy
-from relay.internode.outbound import EMPTY_MESSAGE
 from relay.internode.peers import REPLACED_MAX, PeerNode
 from relay.util.node_ids import NodeId
 from relay.util.timer_wheel import TimerWheel
-from relay.wire import internode
-from relay.wire.internode import Target
+from relay.wire.internode import Device, RivalSession
 
 
 class LookupExchange(MessageExchange):
@@ -45,7 +44,7 @@ class LookupExchange(MessageExchange):
         self.on_peers_changed: list[Callable[[], object]] = []
         self._table = table
         self._on_occupancy = on_occupancy
-        self._unchecked_devices: Iterator[tuple[str, str, str, str, bool]] | None = None
+        self._unchecked_devices: Iterator[tuple[Device, RivalSession]] | None = None
         self._lost_nodes: deque[NodeId] = deque(maxlen=REPLACED_MAX)
         super().__init__(*arguments)
         self.reconciler = OccupancyReconciler(self, table, self._clock)
@@ -85,6 +84,7 @@ class LookupExchange(MessageExchange):
             self.remote_presence,
             wheel,
             random,
+            self._round_trip,
             self.rounds,
             self.hosts,
             self.occupancy,
@@ -115,7 +115,7 @@ class LookupExchange(MessageExchange):
     def _occupancy_changed(self, key: Key, occupied: bool) -> None:
         """Ignore announced occupancy, because the table decides."""
 
-    def _close_older_device_sessions(self, peer: PeerNode, devices: Iterator[tuple[str, str, str, str, bool]]) -> None:
+    def _close_older_device_sessions(self, peer: PeerNode, devices: Iterator[tuple[Device, RivalSession]]) -> None:
         """Check the devices against all peers. When many peers return at once, they share one pass."""
         is_running = self._unchecked_devices is not None
         self._unchecked_devices = devices
@@ -128,9 +128,8 @@ class LookupExchange(MessageExchange):
         if not devices or not self.remote_nodes.has_peers:
             self._unchecked_devices = None
             return
-        for realm, user, device, age, connected in devices:
-            target = Target(internode.OLDER, user, device, age=age, connected=connected)
-            self.remote_nodes.send_message(realm, target, EMPTY_MESSAGE, sender=None, done=None)
+        for (realm, user, device), rival in devices:
+            report_rival(self.remote_nodes, realm, user, device, rival)
         self.rounds.when_finished(lambda: self._clock.callLater(0, self._check_next_devices))
 
     def _refresh_peers(self) -> None:

@@ -50,11 +50,12 @@ class LookupRemoteNodes(RemoteNodes):
         presence: RemotePresence,
         wheel: TimerWheel,
         random: Callable[[], float],
+        round_trip: Callable[[str], Deferred[bool]],
         rounds: LookupRounds,
         hosts: HostResolver,
         occupancy: OccupancyReporter,
     ) -> None:
-        super().__init__(node, local_node, peers, announcer, directory, presence, wheel, random)
+        super().__init__(node, local_node, peers, announcer, directory, presence, wheel, random, round_trip)
         self.when_findable = announcer.when_listed
         self._announcer = announcer
         self._rounds = rounds
@@ -151,7 +152,7 @@ class LookupRemoteNodes(RemoteNodes):
             key = key_of_session(target.name)
         elif target.what == internode.USER:
             key = USER, realm, target.name
-        elif target.what in (internode.DEVICE, internode.OLDER) and not self._hosts.announcing_mask:
+        elif target.what in (internode.DEVICE, internode.DEVICE_SESSION) and not self._hosts.announcing_mask:
             # Peers without the table do not announce anonymous devices, so with such peers a claim goes to all.
             key = USER, realm, target.name or anonymous_user(target.device or "")
         else:

@@ -26,9 +26,8 @@ import attrs
 from relay.core.lifecycle_events import LifecycleEvent
 from relay.core.sessions.migration.incoming import IncomingMigration
 from relay.core.sessions.migration.manager import MigrationManager
+from relay.core.sessions.migration.markers import MARK, MarkerRequest
 from relay.core.sessions.migration.outgoing import MARKER_TIMEOUT_S, OutgoingMigration
-from relay.wire.internode import MARK, Target
-from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.test.sim.slow_links import SlowCluster
@@ -72,14 +71,12 @@ class MoveInvariants:
     def begins(self, node: int) -> None:
         """Start observing a new incarnation of ``node``."""
         moves = _migrations(self._cluster, node)
-        told = moves.handle_message
 
-        def overheard(target: Target, message: Message) -> int:
-            if target.what == MARK:
-                self._asked.add((node, target.move))
-            return told(target, message)
+        def overheard(new_node: int, request: MarkerRequest) -> None:
+            self._asked.add((node, request.move))
+            moves._send_markers(new_node, request)
 
-        moves.handle_message = overheard  # type: ignore[method-assign]  # it is passed on
+        moves.requests.register_with_sender(MARK, MarkerRequest, overheard)
         moves.hub.on_lifecycle_event = self._occurred
 
     def _occurred(self, what: LifecycleEvent) -> None:
@@ -199,6 +196,7 @@ def at_rest(cluster: SlowCluster) -> list[str]:
             "arriving clients": moves.backlog._counts,
             "listing": moves.member_list_waiters,
             "queries": delivery.queries,
+            "requests": cluster.messages[node].requests._pending,
             "calls": delivery.calls,
             "claims": delivery.claims,
             "arrivals": not moves.arrivals.when_finished().called,

@@ -54,8 +54,8 @@ PLANTS = (
     (
         "claims-not-repeated",
         "internode.exchange",
-        "for realm, user, device in self.remote_nodes.claims:",
-        "for realm, user, device in ():",
+        "for device in self.remote_nodes.claims:",
+        "for device in ():",
     ),
     (
         "push-to-one-place",

@@ -64,8 +64,8 @@ PLANTS = (
     (
         "claim-not-repeated",
         "internode.inbound",
-        "elif target.what == internode.OLDER and (realm,",
-        "elif False and (realm,",
+        "if device in self._claims:",
+        "if False:",
     ),
     (
         "loss-ends-all-questions",

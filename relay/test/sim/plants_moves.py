@@ -50,7 +50,7 @@ PLANTS = (
         "bool(session.outgoing_calls or session.incoming_calls)",
         "bool(session.incoming_calls)",
     ),
-    ("marks-of-any-move", "core.sessions.migration.manager", "and moving.name == target.move:", ":"),
+    ("marks-of-any-move", "core.sessions.migration.manager", "and moving.name == marker.move:", ":"),
     (
         "taken-while-it-moves",
         "core.sessions.migration.manager",
@@ -123,9 +123,9 @@ PLANTS = (
     ),
     (
         "behind-answered-at-once",
-        "core.internode.inbound",
-        "return self.migrations.departures.when_finished()",
-        "return 1, 1",
+        "core.sessions.migration.manager",
+        "lambda _: self.departures.when_finished()",
+        "lambda _: None",
     ),
     (
         "push-to-session-unmarked",

@@ -21,7 +21,7 @@ Calls that were in flight continue to pass through the old node until they finis
     outgoing        the old node's side of a migration
     incoming        the new node's side
     markers         decides which of the two sides keeps a message
-    pacing          limits concurrent migrations, and lets them share round trips
+    pacing          limits concurrent migrations
     handover        migrates all sessions at shutdown
     barrier         preserves the order of a session's messages across a migration
     fences          drops what a stalled link delivers after a migration
@@ -30,7 +30,7 @@ Calls that were in flight continue to pass through the old node until they finis
     presence        sends the presence changes that a session missed during its migration
     pattern_presence  does the same for the watchers of patterns
     tables          adds and removes a migrating session without notifying watchers
-    messages        the messages that nodes exchange
+    messages        the takeover request and its replies
 
 Invariant:
     At most one of the two nodes serves the session's client, and each message is kept by exactly one of them. If a

@@ -1,9 +1,9 @@
 """A barrier that keeps a session's messages in order across a migration.
 
-    session leaves ─▶ its writes finish ─▶ ``BEHIND`` to every node ─▶ all reply ─▶ the new node may continue
+    session leaves ─▶ its writes finish ─▶ a request to every node ─▶ all reply ─▶ the new node may continue
 
 After a migration, a message that the session sends from its new node could overtake one that it sent from its old node.
-To prevent this, the old node sends a ``BEHIND`` request to every node, and the session waits for the replies. Each node
+To prevent this, the old node sends ``AWAIT_DEPARTURES`` to every node, and the session waits for the replies. Each node
 replies only after processing everything that it received earlier from the old node.
 
 Before replying, a node also waits for its own outgoing migrations to finish. This protects a *subscriber* that is
@@ -22,8 +22,14 @@ from __future__ import annotations
 
 from collections import deque
 from itertools import count
+from typing import Final
 
 from twisted.internet.defer import Deferred, succeed
+
+AWAIT_DEPARTURES: Final = "migration.await_departures"
+"""A request that is answered once the receiver's outgoing migrations so far have finished."""
+AWAIT_ARRIVALS: Final = "migration.await_arrivals"
+"""A request that is answered once the receiver's incoming migrations so far have finished."""
 
 
 class MigrationBarrier:
@@ -32,7 +38,7 @@ class MigrationBarrier:
     def __init__(self) -> None:
         self._tickets = count(1)
         self._open: dict[int, None] = {}
-        self._waiting: deque[tuple[int, Deferred[int]]] = deque()
+        self._waiting: deque[tuple[int, Deferred[None]]] = deque()
 
     def __len__(self) -> int:
         return len(self._open)
@@ -52,12 +58,12 @@ class MigrationBarrier:
             if oldest_open is not None and oldest_open < waiter_ticket:
                 break
             self._waiting.popleft()
-            deferred.callback(1)
+            deferred.callback(None)
 
-    def when_finished(self) -> Deferred[int]:
-        """Return a Deferred that fires with 1 once all migrations started so far have ended."""
+    def when_finished(self) -> Deferred[None]:
+        """Return a Deferred that fires once all migrations started so far have ended."""
         if not self._open:
-            return succeed(1)
-        waiting: Deferred[int] = Deferred()
+            return succeed(None)
+        waiting: Deferred[None] = Deferred()
         self._waiting.append((next(self._tickets), waiting))
         return waiting

@@ -35,9 +35,9 @@ from collections.abc import Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from relay.util.node_ids import NodeMask
+from relay.core.internode.round_trips import PING, ask_peers
+from relay.util.node_ids import NodeId, NodeMask
 from relay.wire import kinds
-from relay.wire.internode import OFFER, OWNER, DeliveryTally, Target
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -45,6 +45,8 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
     from relay.util.timer_wheel import TimerEntry
 
+ANNOUNCE_OWNER: Final = "migration.owner"
+"""A notification that the sender now has a session. Its content is the session's ID and the announcement's number."""
 FENCE_S: Final = 60.0
 """How long an announcement applies.
 
@@ -118,9 +120,12 @@ class MigrationFences:
         self._send(session, self._migrations.others_mask())
 
     def _send(self, session: Session, nodes_mask: NodeMask) -> None:
-        if nodes_mask:
-            target = Target(OWNER, session.id, node=nodes_mask, announcement=self.announcement_numbers[session])
-            self._migrations.remote_nodes.send_message("-", target, Message(0), None, None)
+        self._migrations.notify(nodes_mask, ANNOUNCE_OWNER, (session.id, self.announcement_numbers[session]))
+
+    def announcement_received(self, sender: NodeId, announcement: tuple[str, int]) -> None:
+        """Handle another node's ``ANNOUNCE_OWNER``."""
+        session, number = announcement
+        self.record_owner(session, self._migrations.remote_nodes.mask_of(sender), number)
 
     def record_owner(self, session: str, node: NodeMask, number: int) -> None:
         """Record that ``node`` has a session, unless a later announcement has already arrived."""
@@ -189,11 +194,11 @@ class MigrationFences:
             self._probe(peer.bit)
 
     def _probe(self, node: NodeMask) -> None:
-        """Ask ``node`` whether it is running, and let fenced sessions receive the messages that follow its reply."""
+        """Ping ``node``, and let fenced sessions receive the messages that follow its reply."""
         waiting = [session for session, nodes_mask in self.receivers.items() if not nodes_mask & node] if node else []
 
-        def answered(tally: DeliveryTally) -> None:
-            if tally.addressed and not tally.unsure:
+        def answered(results: list[object]) -> None:
+            if results == [None]:
                 # Part of the backlog may still be waiting for the store.
                 self._migrations.unstored.when_delivered(lift_fences)
 
@@ -205,7 +210,7 @@ class MigrationFences:
                     self.receivers[session] |= node
 
         if waiting:
-            self._migrations.remote_nodes.send_message("-", Target(OFFER, node=node), Message(0), None, answered)
+            ask_peers(self._migrations.requests, PING, None, None, node).addCallback(answered)
 
 
 def _was_adopted(session: Session) -> bool:

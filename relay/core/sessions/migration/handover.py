@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Final
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
+from relay.core.internode.round_trips import ask_peers
 from relay.core.sessions.migration.outgoing import OutgoingMigration
-from relay.wire.internode import OFFER, DeliveryTally, Target, worker_of
-from relay.wire.message import Message
+from relay.wire.internode import worker_of
 
 if TYPE_CHECKING:
     from relay.core.sessions.migration.manager import MigrationManager
@@ -25,6 +25,10 @@ if TYPE_CHECKING:
 
 log = Logger()
 
+OFFER: Final = "migration.offer"
+"""A notification that asks the receiver to take over the session with the given ID, unless it is stopping too."""
+IS_STOPPING: Final = "migration.is_stopping"
+"""A request that returns whether the receiver is handing over its own sessions."""
 POLL_S: Final = 0.1
 QUIET_S: Final = 0.5
 """If no session has been fetched for this long, the remaining sessions are offered to other nodes."""
@@ -111,14 +115,17 @@ class ShutdownHandover:
 
     def _query_nodes(self, idle: bool) -> bool:
         """Ask the other nodes whether they will keep running. Return False if there are none."""
+        requests = self._migrations.requests
+        if not requests.peers():
+            return False
 
-        def on_tally(tally: DeliveryTally) -> None:
-            self._is_last_node = not (tally.reached or tally.unsure)
+        def answered(results: list[object]) -> None:
+            self._is_last_node = all(result is True for result in results)  # One that does not answer may stay.
             if idle:
                 self._idle_rounds += 1
 
-        target = Target(OFFER, node=self._migrations.others_mask())
-        return self._migrations.remote_nodes.send_message("-", target, Message(0), None, on_tally)
+        ask_peers(requests, IS_STOPPING, None, bool).addCallback(answered)
+        return True
 
     def _offer(self, waiting: list[Session], now_s: float) -> None:
         """Offer the next waiting sessions to the other nodes in turn."""
@@ -136,8 +143,7 @@ class ShutdownHandover:
                 continue
 
             self.offered[session.id] = now_s
-            offer = Target(OFFER, session.id, node=successor)
-            self._migrations.remote_nodes.send_message("-", offer, Message(0), None, None)
+            self._migrations.notify(successor, OFFER, session.id)
 
     def _choose_successor(self, session: Session) -> int:
         """Return the next node to offer ``session`` to, as a bitmask of nodes with only that node's bit set.

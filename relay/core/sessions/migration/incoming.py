@@ -21,7 +21,7 @@ from twisted.logger import Logger
 
 from relay import errors
 from relay.core.channel_access import SubscriptionGrant
-from relay.core.internode.outbound import POSSIBLE_COPY, age_of, is_replicated
+from relay.core.internode.outbound import POSSIBLE_COPY, age_of, is_replicated, report_rival
 from relay.core.journal.cursor import covered_by_journal
 from relay.core.queues.migration import import_consumers
 from relay.core.realm import procedure_key
@@ -29,7 +29,7 @@ from relay.core.rpc.pending_calls import RoutedCall, error_of
 from relay.core.sessions.manager import get_or_create_realm
 from relay.core.sessions.migration import messages, positions, presence
 from relay.core.sessions.migration.locations import AFTER_ARRIVAL_S
-from relay.core.sessions.migration.markers import Markers
+from relay.core.sessions.migration.markers import MARK, MARKED, Marker, MarkerRequest, Markers
 from relay.core.sessions.migration.pending_calls import LINGER_S, PreviousNode
 from relay.core.sessions.migration.tables import (
     announce_failed_arrival,
@@ -45,7 +45,7 @@ from relay.dialects.registry import SPECS_BY_NAME
 from relay.util.node_ids import NodeMask
 from relay.wire import kinds
 from relay.wire.handshake import RegisterOptions
-from relay.wire.internode import MARK, MARKED, OLDER, TAKE, Target
+from relay.wire.internode import TAKE, RivalSession, Target
 from relay.wire.message import Message
 
 if TYPE_CHECKING:
@@ -70,8 +70,6 @@ SEQ_GAP: Final = 1 << 20
 The old node may still be numbering calls to the session, and the gap keeps the two nodes from using the same number. It
 is small enough that the sequence number wraps around only after many migrations.
 """
-EMPTY_MESSAGE: Final = Message(0)
-"""An empty message, for notifications that consist only of a target."""
 
 Done = Callable[[Session | None, errors.RelayError | None], object]
 
@@ -90,7 +88,7 @@ class IncomingMigration:
         self.name = request.move
         self._migrations = migrations
         self._ticket = migrations.arrivals.begin()
-        self._marker_request: Target | None = None
+        self._marker_request: MarkerRequest | None = None
         self._requested_mask = 0
         self._requested_s = 0.0
         """The nodes most recently asked for markers, and when."""
@@ -211,7 +209,7 @@ class IncomingMigration:
         self._send_marker(session, presence.NOT_YET if self.name else presence.describe_links(self._migrations))
 
         def prepared() -> None:
-            self._marker_request = Target(MARK, session.id, move=self.name, origin_prefix=f"{initial_state.node}-")
+            self._marker_request = MarkerRequest(session.id, self.name, old_prefix=initial_state.node)
             self._remote_nodes.when_announced(on_announced)
 
         def on_announced() -> None:
@@ -225,8 +223,7 @@ class IncomingMigration:
 
     def _send_marker(self, session: Session, text: str) -> None:
         """Send a marker to the old node. See ``OutgoingMigration.on_marker`` for ``text``."""
-        marked = Target(MARKED, session.id, node=self._old_node_mask, move=self.name, linked_nodes=text)
-        self._remote_nodes.send_message("-", marked, EMPTY_MESSAGE, None, None)
+        self._migrations.notify(self._old_node_mask, MARKED, Marker(session.id, self.name, linked_nodes=text))
 
     def _request_markers(self) -> None:
         unmarked_mask = self._migrations.others_mask() & ~self._old_node_mask & ~self._markers.mask
@@ -235,9 +232,7 @@ class IncomingMigration:
         if unmarked_mask and is_due and self._marker_request is not None and self._done is not None:
             self._requested_mask = unmarked_mask
             self._requested_s = now_s
-            self._remote_nodes.send_message(
-                "-", msgspec.structs.replace(self._marker_request, node=unmarked_mask), EMPTY_MESSAGE, None, None
-            )
+            self._migrations.notify(unmarked_mask, MARK, self._marker_request)
 
     def _create_session(self, initial_state: messages.InitialState) -> Session:
         hub = self._hub
@@ -377,10 +372,10 @@ class IncomingMigration:
         if session.device:
             # The device may have started another session meanwhile, on a node that could not be notified.
             if is_replicated(session):
-                older = Target(OLDER, session.user, session.device, age=POSSIBLE_COPY)
+                rival = RivalSession(POSSIBLE_COPY)
             else:
-                older = Target(OLDER, session.user, session.device, age=age_of(session), connected=True)
-            self._remote_nodes.send_message(session.realm.name, older, EMPTY_MESSAGE, None, None)
+                rival = RivalSession(age_of(session), connected=True)
+            report_rival(self._remote_nodes, session.realm.name, session.user, session.device, rival)
         presence.send_changes(self._migrations, session, known_members)
 
         self._hub.wheel.call_later(LINGER_S, self._origin.release_if_idle)

@@ -14,11 +14,12 @@ import msgspec
 from twisted.internet.defer import Deferred
 
 from relay import errors
+from relay.core.internode.round_trips import SharedRequest, round_trip
 from relay.core.sessions.manager import can_resume
 from relay.core.sessions.migration import messages
-from relay.core.sessions.migration.barrier import MigrationBarrier
-from relay.core.sessions.migration.fences import MigrationFences
-from relay.core.sessions.migration.handover import ShutdownHandover
+from relay.core.sessions.migration.barrier import AWAIT_ARRIVALS, AWAIT_DEPARTURES, MigrationBarrier
+from relay.core.sessions.migration.fences import ANNOUNCE_OWNER, MigrationFences
+from relay.core.sessions.migration.handover import IS_STOPPING, OFFER, ShutdownHandover
 from relay.core.sessions.migration.incoming import ARRIVE_S, IncomingMigration
 from relay.core.sessions.migration.locations import LocationAnnouncements
 from relay.core.sessions.migration.lookup import (
@@ -28,20 +29,21 @@ from relay.core.sessions.migration.lookup import (
     SessionLookup,
     is_confirmed,
 )
-from relay.core.sessions.migration.markers import UnstoredPublications
+from relay.core.sessions.migration.markers import MARK, MARKED, Marker, MarkerRequest, UnstoredPublications
 from relay.core.sessions.migration.outgoing import POLL_S, OutgoingMigration, Reply
-from relay.core.sessions.migration.pacing import MigrationBacklog, MigrationLimit, SharedRequest
+from relay.core.sessions.migration.pacing import MigrationBacklog, MigrationLimit
 from relay.core.sessions.migration.pattern_presence import PatternRepairs
 from relay.core.sessions.resume_window import ResumeWindow
 from relay.dialects.registry import SPECS_BY_NAME
-from relay.util.node_ids import NodeMask
+from relay.util.node_ids import NodeId, NodeMask
 from relay.wire import internode, kinds
-from relay.wire.internode import DeliveryTally, Target
+from relay.wire.internode import Target
 from relay.wire.message import Message
 from relay.wire.names import is_pattern
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
+    from relay.core.internode.interfaces import PeerRequests
     from relay.core.internode.peers import Peers
     from relay.core.router import Router
     from relay.core.sessions.connection import Connection
@@ -62,7 +64,10 @@ class MigrationManager:
     Attributes:
         source: Identifies the node whose message is currently being handled.
         prefix: The ID prefix of sessions started on this node.
+        requests: Reaches the other nodes' managers. It is set by ``serve``.
     """
+
+    requests: PeerRequests
 
     def __init__(self, hub: Hub, router: Router, sessions: SessionManager, source: MessageOrigin, prefix: str) -> None:
         self.hub = hub
@@ -169,6 +174,17 @@ class MigrationManager:
 
     # --- requests from other nodes ----------------------------------------------------------------------------------
 
+    def serve(self, requests: PeerRequests) -> None:
+        """Start exchanging requests with the other nodes' managers."""
+        self.requests = requests
+        requests.register_with_sender(MARK, MarkerRequest, self._send_markers)
+        requests.register_with_sender(MARKED, Marker, self._marker_received)
+        requests.register_with_sender(ANNOUNCE_OWNER, tuple[str, int], self.fences.announcement_received)
+        requests.register(AWAIT_DEPARTURES, None, lambda _: self.departures.when_finished())
+        requests.register(AWAIT_ARRIVALS, None, lambda _: self.arrivals.when_finished())
+        requests.register(OFFER, str, self._accept_offer)
+        requests.register(IS_STOPPING, None, lambda _: self._handing_over is not None)
+
     def handle_request(self, node: NodeMask, message: Message, reply: Reply) -> Callable[[], None]:
         """Start migrating a session to ``node``, sending each step to ``reply``.
 
@@ -235,35 +251,24 @@ class MigrationManager:
         is_claimable = session.secret_hash if session.protocol_state is None else session in self.dialects
         return bool(is_claimable) and session.unacked is not None and not has_local_consumers
 
-    def handle_message(self, target: Target, message: Message) -> int:
-        """Handle a migration message from another node. Return 0 to decline an offer, and otherwise 1."""
-        origin_mask = self.source.node
-        kind = target.what
-        self.source.node = 0  # any resulting messages originate from this node
-        departed = self.departed.get(target.name, {}).get(target.move)
+    def _send_markers(self, new_node: NodeId, request: MarkerRequest) -> None:
+        old_node_mask = self.remote_nodes.find_known("-", Target(internode.SESSION, f"{request.old_prefix}-"))
+        if old_node_mask:  # otherwise both nodes would keep the same messages once the link to the old one recovers
+            both_mask = old_node_mask | self.remote_nodes.mask_of(new_node)
+            self.notify(both_mask, MARKED, Marker(request.session, request.move))
 
-        if kind == internode.MARK:
-            old_node_mask = self.remote_nodes.find_known("-", Target(internode.SESSION, target.origin_prefix))
-            if old_node_mask:  # otherwise both nodes would keep the same messages once the link to the old one recovers
-                both = Target(internode.MARKED, target.name, node=origin_mask | old_node_mask, move=target.move)
-                self.remote_nodes.send_message("-", both, message, None, None)
-        elif kind == internode.MARKED:
-            session = self.hub.sessions.get(target.name)
-            moving = None if session is None else session.migration
-            if moving is None or departed:
-                moving = departed
-            if isinstance(moving, OutgoingMigration | IncomingMigration) and moving.name == target.move:
-                moving.on_marker(origin_mask, target.linked_nodes)
-        elif kind == internode.OWNER:
-            self.fences.record_owner(target.name, origin_mask, target.announcement)
-        elif kind == internode.OFFER:
-            if self._handing_over is not None:
-                return 0
-            if target.name:
-                self.fetch(messages.TakeoverRequest(target.name), _noop)
-        elif kind == internode.FRAME_OF and departed is not None:
-            self.router.handlers[message.kind](departed.session, message)
-        return 1
+    def _marker_received(self, sender: NodeId, marker: Marker) -> None:
+        session = self.hub.sessions.get(marker.session)
+        departed = self.departed.get(marker.session, {}).get(marker.move)
+        moving = None if session is None else session.migration
+        if departed is not None:
+            moving = departed
+        if isinstance(moving, OutgoingMigration | IncomingMigration) and moving.name == marker.move:
+            moving.on_marker(self.remote_nodes.mask_of(sender), marker.linked_nodes)
+
+    def _accept_offer(self, session_id: str) -> None:
+        if self._handing_over is None:
+            self.fetch(messages.TakeoverRequest(session_id), _noop)
 
     def hand_over(self, timeout_s: float, within_s: float = math.inf) -> Deferred[int]:
         """Hand the remaining sessions to other nodes at shutdown, after the clients have been disconnected.
@@ -292,13 +297,14 @@ class MigrationManager:
             then(True)
 
     def _confirm_delivery(self, done: Callable[[bool], object]) -> None:
-        are_all_linked = all(peer.bit for peer in self.remote_nodes.describe_peers())
+        are_all_linked = len(self.requests.peers()) == len(self.remote_nodes.describe_peers())
+        answered = round_trip(self.requests, AWAIT_DEPARTURES)
+        answered.addCallback(lambda have_all_answered: done(are_all_linked and have_all_answered))
 
-        def answered(tally: DeliveryTally) -> None:
-            done(are_all_linked and not tally.unsure)
-
-        if not self.remote_nodes.send_message("-", Target(internode.BEHIND), Message(0), None, answered):
-            answered(DeliveryTally())
+    def notify(self, node_mask: NodeMask, method: str, content: object) -> None:
+        """Notify the linked nodes in ``node_mask``, behind the messages that this node has sent them so far."""
+        for node in self.requests.peers(node_mask):
+            self.requests.notify(node, method, content)
 
     def others_mask(self) -> int:
         """Return a bitmask of the other nodes."""

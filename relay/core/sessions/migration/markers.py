@@ -1,5 +1,7 @@
 """Decides whether a message from another node precedes or follows that node's marker.
 
+A marker is a notification, which keeps its place among the sender's messages on every link (see ``PeerRequests``).
+
 Most messages are delivered as they arrive. But if each node has its own copy of a durable history, a publication is
 delivered only once it has been stored, and a marker can overtake it meanwhile. Such publications are therefore numbered
 as they arrive.
@@ -11,13 +13,42 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final, NamedTuple
 
+import msgspec
 from twisted.internet.interfaces import IReactorTime
 
 from relay.core.sessions.migration.barrier import MigrationBarrier
 from relay.util.node_ids import NodeMask
 from relay.wire.internode import MessageOrigin
 
+MARK: Final = "migration.mark"
+MARKED: Final = "migration.marked"
 STORE_WAIT_S: Final = 5.0
+
+
+class MarkerRequest(msgspec.Struct, frozen=True, array_like=True):
+    """The content of ``MARK``, with which a session's new node asks for a marker to itself and the old node.
+
+    Attributes:
+        move: The name of the migration.
+        old_prefix: The prefix of the old node's session IDs.
+    """
+
+    session: str
+    move: str
+    old_prefix: str
+
+
+class Marker(msgspec.Struct, frozen=True, array_like=True):
+    """The content of ``MARKED``. The sender's later messages for the session are kept by its new node.
+
+    Attributes:
+        move: The name of the migration.
+        linked_nodes: Is set only by the new node (see ``OutgoingMigration.on_marker``).
+    """
+
+    session: str
+    move: str
+    linked_nodes: str = ""
 
 
 class Receipt(NamedTuple):

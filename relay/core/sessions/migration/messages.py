@@ -1,4 +1,4 @@
-"""The messages that nodes exchange to migrate a session.
+"""The request with which a node takes over a session, and the replies that carry that session.
 
 They are encoded as JSON, like stored subscription options.
 """

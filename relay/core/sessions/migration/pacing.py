@@ -1,4 +1,4 @@
-"""Keeps a storm of migrations efficient: they share their round trips, and only as many start as can finish.
+"""Keeps a storm of migrations efficient: only as many start as can finish.
 
 While at least half as many clients wait as may migrate at once, the default reactor starts only 50 TLS handshakes a
 second. That slows down every kind of TLS client, but wastes no handshake on one that gives up meanwhile.
@@ -8,19 +8,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
-
-from twisted.logger import Logger
-
-log = Logger()
+from typing import Final
 
 TARGET_S: Final = 1.0
 """How long a migration may take under load. Those that take much longer miss their deadlines and start again."""
 CONCURRENT_MIN: Final = 128
 SMOOTHING: Final = 0.05
 """The weight of one migration in the average duration."""
-
-T = TypeVar("T")
 
 
 class MigrationLimit:
@@ -79,34 +73,3 @@ class MigrationBacklog:
         """Return the number of clients that are waiting for nodes that have not stalled."""
         since = self._seconds() - TARGET_S
         return sum(count for node_mask, count in self._counts.items() if self._progress_times[node_mask] > since)
-
-
-class SharedRequest(Generic[T]):
-    """Makes one request at the end of a reactor iteration for all callers in that iteration.
-
-    A caller never joins a request that is already in flight, because its result could be too old.
-    """
-
-    def __init__(
-        self, at_turn_end: Callable[[Callable[[], None]], object], request: Callable[[Callable[[T], None]], object]
-    ) -> None:
-        self._at_turn_end = at_turn_end
-        self._request = request
-        self._callbacks: list[Callable[[T], object]] = []
-
-    def __call__(self, callback: Callable[[T], object]) -> None:
-        """Call ``callback`` with the result of the next request."""
-        self._callbacks.append(callback)
-        if len(self._callbacks) == 1:
-            self._at_turn_end(self._send)
-
-    def _send(self) -> None:
-        callbacks = self._callbacks
-        self._callbacks = []
-
-        def on_result(result: T) -> None:
-            for callback in callbacks:
-                with log.failuresHandled("continuing a migration"):
-                    callback(result)
-
-        self._request(on_result)

@@ -127,6 +127,7 @@ class MessageCluster:
             self.options,
             core.hub.fan_out,
         )
+        local_node.serve(messages.requests)
         transport.receiver = messages.peers
         core.add_collaborators(
             directory=messages.announcer, remote_nodes=messages.remote_nodes, migrations=local_node.migrations

@@ -39,6 +39,25 @@ class LateMessageTests(RaceTestCase):
             [message.body for message in self.bob.receive(kinds.EVENT, kinds.PUSH)], b"0 0 3 3 4 4".split()
         )
 
+    def test_messages_are_not_late_while_their_counts_are_awaited(self):
+        self.ask(self.bob, kinds.SUBSCRIBE, "room")
+        release = self.stall_link(1, 2)
+        self.ann_sends(b"1")
+        self.ann.disconnect()
+        self.start_resume(3)
+        self.all.settle(1.2 * self.all.options.answer_s)
+        release()
+        self.assertEqual(self.bodies(self.bob, kinds.EVENT), [b"1"])
+
+    def test_announcement_counts_although_the_link_back_is_down(self):
+        fences = self.all.cores[2].hub.migrations.fences
+        new_node_mask = self.all.messages[2].peers.by_node[3].interest.bit
+        [session] = self.all.cores[3].hub.sessions.values()
+        self.all.transports[2].cut(3)
+        self.all.cores[3].hub.migrations.fences.announce(session, 1)
+        self.all.settle()
+        self.assertEqual(fences.owners[session.id].node, new_node_mask)
+
     def test_backlog_is_not_delivered_again_to_a_migrated_subscriber(self):
         """An event that the old node delivered is not repeated when a stalled link brings it to the new node."""
         self.ask(self.ann.client, kinds.SUBSCRIBE, "room")
@@ -53,6 +72,18 @@ class LateMessageTests(RaceTestCase):
         self.bob_publishes(b"2")
         self.assertEqual(self.ann.bodies(), [b"1", b"2"])
         self.assertEqual(self.bodies(self.eve, kinds.EVENT), [b"1", b"2"])
+
+    def test_fence_stays_while_the_stalled_node_does_not_answer(self):
+        self.ask(self.ann.client, kinds.SUBSCRIBE, "room")
+        self.ask(self.eve, kinds.SUBSCRIBE, "room")
+        release = self.stall_link(2, 3)
+        self.bob_publishes(b"1")
+        self.ann.disconnect()
+        self.start_resume(3)
+        self.all.settle(6.0)
+        release()
+        self.bob_publishes(b"2")
+        self.assertEqual(self.ann.bodies(), [b"1", b"2"])
 
     def test_withheld_leave_does_not_count_as_seen(self):
         """A leave that the old node left to the new one is undone in the list that it reports, in case it is lost."""

@@ -10,7 +10,7 @@ from relay import errors
 from relay.config import Config, Limits, Timing
 from relay.core.sessions import admission
 from relay.core.sessions.migration.barrier import MigrationBarrier
-from relay.internode.codec import TARGETED
+from relay.internode.codec import PEER_REQUEST
 from relay.test.support.clusters.migration import KEPT, MigratingClient, RaceTestCase, migrations_of
 from relay.test.support.fixtures.core import FakeClient
 from relay.wire import kinds
@@ -110,6 +110,21 @@ class StopTests(RaceTestCase):
     def test_wait_at_shutdown_is_limited(self):
         self.assertEqual(self.leave_slowly(1.8), 5)
 
+    def test_node_that_does_not_answer_is_not_taken_for_stopping(self):
+        self.ann.disconnect()
+        self.stall_link(2, 1)
+        self.stall_link(3, 1)
+        left = migrations_of(self.all.cores[1]).hand_over(4.0)
+        self.all.settle(2.0)
+        self.assertNoResult(left)
+
+    def test_stopping_node_declines_an_offer(self):
+        self.ann.disconnect()
+        migrations_of(self.all.cores[2]).hand_over(4.0)
+        migrations_of(self.all.cores[1]).hand_over(4.0)
+        self.all.settle(3.0)
+        self.assertEqual([migrations_of(self.all.cores[node]).migrated_in for node in (2, 3)], [0, 1])
+
     def test_goodbyes_are_paced_by_migration_speed(self):
         self.patch(admission, "GOODBYES_PER_S", 1)
         guests = [FakeClient(self.all.cores[1]) for _ in range(40)]
@@ -155,9 +170,9 @@ class MeanwhileTests(RaceTestCase):
         release = self.stall_link(3, 2)
         self.start_resume(2)
         self.all.settle(0.3)
-        requests_before = self.all.transports[2].ops[3, TARGETED]
+        requests_before = self.all.transports[2].ops[3, PEER_REQUEST]
         self.all.settle(1.0)
-        self.assertIn(self.all.transports[2].ops[3, TARGETED] - requests_before, range(2, 6))
+        self.assertIn(self.all.transports[2].ops[3, PEER_REQUEST] - requests_before, range(2, 6))
         release()
         self.assertEqual(self.resumed(self.ann.client), [True])
 
@@ -171,6 +186,13 @@ class MeanwhileTests(RaceTestCase):
         release()
         self.assertEqual(self.bodies(self.eve, kinds.EVENT), [b"1", b"2"])
 
+    def test_delivery_is_not_confirmed_while_a_node_is_lost(self):
+        self.all.partition(3)
+        confirmations = []
+        migrations_of(self.all.cores[1]).confirm_delivery(confirmations.append)
+        self.all.settle(0.1)
+        self.assertEqual(confirmations, [False])
+
     def test_waiting_covers_only_started_migrations(self):
         in_flight = MigrationBarrier()
         first, second = in_flight.begin(), in_flight.begin()
@@ -179,7 +201,7 @@ class MeanwhileTests(RaceTestCase):
         in_flight.end(second)
         self.assertNoResult(over)
         in_flight.end(first)
-        self.assertEqual(self.successResultOf(over), 1)
+        self.successResultOf(over)
 
     def late(self, kind: int, name: str, **more: Any) -> list[Message]:
         """Send a message from Eve that reaches Ann's old node after she has migrated. Return Ann's copies."""

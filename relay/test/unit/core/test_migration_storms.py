@@ -7,15 +7,10 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.config import Config, Limits, Timing
+from relay.core.internode.round_trips import SharedRequest
 from relay.core.presence.members import member_of
 from relay.core.sessions.migration.messages import TakeoverRequest
-from relay.core.sessions.migration.pacing import (
-    CONCURRENT_MIN,
-    TARGET_S,
-    MigrationBacklog,
-    MigrationLimit,
-    SharedRequest,
-)
+from relay.core.sessions.migration.pacing import CONCURRENT_MIN, TARGET_S, MigrationBacklog, MigrationLimit
 from relay.internode.remote_presence import HOLD_S, with_encoded_info
 from relay.test.support.clusters.migration import MigratingClient, RaceTestCase, migrations_of
 from relay.test.support.fixtures.core import FakeClient
