@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -22,7 +23,7 @@ from relay.hosting.contexts import CURRENT_TRACE
 from relay.hosting.portable_deferred import PortableDeferred
 from relay.interfaces import ICountingNode
 from relay.interfaces.records import HistoryQuery, HistoryResult
-from relay.util.coroutines import start_coroutine
+from relay.util.coroutines import defer_outcome, start_coroutine
 from relay.wire import internode, kinds
 from relay.wire.events import Event, History, compose
 from relay.wire.handshake import SubscribeOptions
@@ -265,9 +266,7 @@ class NodeApi:
         while True:
             count = min(limit - len(events), limits.page_messages_max)
             query = HistoryQuery(realm, channel, after, before, since_time, count, limits.page_bytes_max, backwards)
-            read: Deferred[HistoryResult] = Deferred()
-            store.read(query, read.callback)
-            page = await read
+            page: HistoryResult = await defer_outcome(partial(store.read, query))
             if page.error is not None:
                 raise page.error
 

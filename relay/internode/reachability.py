@@ -19,6 +19,7 @@ from relay import errors
 from relay.core.internode.interfaces import PeerRequests
 from relay.core.internode.round_trips import PING, SharedRequest, round_trip
 from relay.internode.exchange import MessageExchange
+from relay.util.coroutines import defer_outcome
 from relay.util.node_ids import NodeId
 
 DEPARTURE: Final = "gaps.departure"
@@ -87,9 +88,7 @@ class PeerReachability:
         """Wait until all messages since ``mark`` have arrived. Raise ``Unavailable`` if some may have been lost."""
         # A link loses no message without losing all later ones. A peer that is silent for long enough is lost.
         while self._loss_count == mark and not self.count_unreachable():
-            answered: Deferred[bool] = Deferred()
-            self._ping_all(answered.callback)
-            have_all_answered = await answered
+            have_all_answered = await defer_outcome(self._ping_all)
             if have_all_answered and self._loss_count == mark:
                 return
         raise errors.Unavailable("a node became unreachable, and may have missed the message", outcome="unknown")

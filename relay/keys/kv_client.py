@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 from enum import Enum, auto
+from functools import partial
 from typing import Final
 
 from twisted.internet.defer import Deferred
@@ -46,7 +47,7 @@ from relay.keys.kv.state import KeyValueState
 from relay.keys.kv.watch_history import UNLIMITED_BYTES
 from relay.keys.majority_check import MajorityCheck
 from relay.util.backoff import Backoff
-from relay.util.coroutines import APPLICATION_EXCEPTIONS
+from relay.util.coroutines import APPLICATION_EXCEPTIONS, as_deferred
 from relay.util.cycles import copy_error
 
 classImplements(KeyValueMachine, IStateMachine)  # declared here because ``kv`` must not import the interfaces
@@ -293,7 +294,7 @@ class KeyValueClient:
             while True:
                 try:
                     command = Command(operation, client, seq, ack())
-                    result = await self._propose(encode(command))
+                    result = await as_deferred(partial(self.group.propose, encode(command)))
                     return result, is_outcome_unknown
                 except errors.RelayError as error:
                     is_outcome_unknown = is_outcome_unknown or error.outcome == "unknown"
@@ -342,20 +343,6 @@ class KeyValueClient:
         """Remove a write that was cancelled while it waited for the session to open."""
         self._session_waiters.pop(opened, None)
 
-    def _propose(self, data: bytes) -> Deferred[Result]:
-        deferred: Deferred[Result] = Deferred()
-
-        def done(result: Result, error: errors.RelayError | None) -> None:
-            if deferred.called:
-                return  # cancelled
-            if error is None:
-                deferred.callback(result)
-            else:
-                deferred.errback(error)
-
-        self.group.propose(data, done)
-        return deferred
-
     def propose_unnumbered(
         self, operation: Operation, done: Callable[[Result, errors.RelayError | None], None]
     ) -> None:
@@ -370,18 +357,7 @@ class KeyValueClient:
         Reading ``state`` is then linearizable until the next ``await``. If the barrier fails, the error is a
         ``RelayError``.
         """
-        deferred: Deferred[None] = Deferred()
-
-        def done(_: None, error: errors.RelayError | None) -> None:
-            if deferred.called:
-                return
-            if error is None:
-                deferred.callback(None)
-            else:
-                deferred.errback(error)
-
-        self.group.read_index(done)
-        return deferred
+        return as_deferred(self.group.read_index)
 
     # --- watching -------------------------------------------------------------------------------------------------
 

@@ -40,11 +40,10 @@ from __future__ import annotations
 import re
 from collections.abc import AsyncGenerator, Callable
 from contextlib import closing
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
-from twisted.internet.defer import Deferred
 
 from relay import app, errors
 from relay.cluster.raft.types import ConfState
@@ -52,6 +51,7 @@ from relay.keys.kv import commands, elections
 from relay.keys.kv.internal_keys import covers_internal, is_internal
 from relay.keys.kv_client import KeyValueClient
 from relay.keys.majority_check import as_unavailable
+from relay.util.coroutines import as_deferred
 
 PAIRS_MAX: Final = 1000
 """The maximum number of pairs in one ``range`` response."""
@@ -502,22 +502,6 @@ def _check_key(key: str) -> None:
 
 def _members_response(members: ConfState) -> dict[str, object]:
     return {"members": {"voters": members.voters, "learners": members.learners, "outgoing": members.voters_outgoing}}
-
-
-def as_deferred(function: Callable[[Callable[[Any, errors.RelayError | None], object]], object]) -> Deferred[Any]:
-    """Call ``function`` with a ``done(result, error)`` callback, and return the outcome as a Deferred."""
-    deferred: Deferred[Any] = Deferred()
-
-    def done(result: Any, error: errors.RelayError | None) -> None:
-        if deferred.called:
-            return  # cancelled: the caller has gone
-        if error is None:
-            deferred.callback(result)
-        else:
-            deferred.errback(error)
-
-    function(done)
-    return deferred
 
 
 # --- wire conversions ---------------------------------------------------------------------------------------------

@@ -142,15 +142,34 @@ def error_as_result(failure: Failure) -> RelayError:
     return failure.value
 
 
-def defer_outcome(start: Callable[[Callable[[Any], None]], object]) -> Deferred[Any]:
-    """Call ``start`` with a callback that takes a result or a ``RelayError``, and return that outcome as a Deferred."""
+def defer_outcome(start: Callable[[Callable[..., None]], object]) -> Deferred[Any]:
+    """Call ``start`` with a callback, and return the outcome that the callback receives as a Deferred.
+
+    The outcome is a result, which is None if it is omitted, or a ``RelayError``, with which the Deferred fails.
+    """
     deferred: Deferred[Any] = AcyclicDeferred()
 
-    def done(outcome: object) -> None:
+    def done(outcome: object = None) -> None:
         if isinstance(outcome, RelayError):
             deferred.errback(outcome)
         else:
             deferred.callback(outcome)
 
     start(done)
+    return deferred
+
+
+def as_deferred(function: Callable[[Callable[[Any, RelayError | None], object]], object]) -> Deferred[Any]:
+    """Call ``function`` with a ``done(result, error)`` callback, and return the outcome as a Deferred."""
+    deferred: Deferred[Any] = Deferred()
+
+    def done(result: Any, error: RelayError | None) -> None:
+        if deferred.called:
+            return  # cancelled: the caller has gone
+        if error is None:
+            deferred.callback(result)
+        else:
+            deferred.errback(error)
+
+    function(done)
     return deferred

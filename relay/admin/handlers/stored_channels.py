@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, TypeVar
+from functools import partial
 
-from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
 from relay.admin.pagination import select_page
 from relay.admin.schema.base import Missing
-from relay.errors import RelayError
 from relay.interfaces.storage import IHistoryCatalog
-
-T = TypeVar("T")
+from relay.util.coroutines import defer_outcome
 
 
 class StoredChannels:
@@ -40,7 +37,7 @@ class StoredChannels:
             cursor = after
             missing = count
             while missing:
-                names, cursor = await _run_query(catalog.names, realm, cursor)
+                names, cursor = await defer_outcome(partial(catalog.names, realm, cursor))
                 matching, _ = await select_page(self._clock, names, predicate, after, missing)
                 result += matching
                 missing -= len(matching)
@@ -58,20 +55,5 @@ class StoredChannels:
 
         result: dict[str, int] = {}
         for catalog in list(self._catalogs()):
-            result |= await _run_query(catalog.counts, realm, names)
+            result |= await defer_outcome(partial(catalog.counts, realm, names))
         return result
-
-
-def _run_query(
-    query: Callable[[str, Any, Callable[[T | RelayError], None]], None], realm: str, argument: Any
-) -> Deferred[T]:
-    result: Deferred[T] = Deferred()
-
-    def done(outcome: T | RelayError) -> None:
-        if isinstance(outcome, RelayError):
-            result.errback(outcome)
-        else:
-            result.callback(outcome)
-
-    query(realm, argument, done)
-    return result

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
-
-from twisted.internet.defer import Deferred
 
 from relay.admin.dispatcher import AdminDispatcher, Caller
 from relay.admin.pagination import keys_to_scan, name_filter, select_page
 from relay.admin.schema import users as schema
 from relay.admin.schema.users import AskUser, ListUsers, MembershipShown, UserPage, UserSeen, UserShown
 from relay.core.queues.enqueue import inbox_of
-from relay.errors import RelayError
+from relay.util.coroutines import defer_outcome
 
 if TYPE_CHECKING:
     from relay.core.channels.memberships import Memberships
@@ -62,11 +61,7 @@ class UserOperations:
 
     async def _show(self, request: AskUser, caller: Caller) -> UserSeen:
         realm = caller.realm or "default"
-        lookup: Deferred[UserPresence | RelayError] = Deferred()
-        self._users.find(realm, request.user, lookup.callback)
-        presence = await lookup
-        if isinstance(presence, RelayError):
-            raise presence
+        presence: UserPresence = await defer_outcome(partial(self._users.find, realm, request.user))
 
         inbox = self._queues.find(realm, inbox_of(request.user))
         memberships = self._memberships.channel_roles(realm, request.user)

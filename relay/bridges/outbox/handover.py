@@ -6,16 +6,16 @@ An event is deleted here only after the other node has stored it. It keeps its I
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final
 
 import msgspec
-from twisted.internet.defer import Deferred
 
 from relay.bridges.outbox.outbox import DurableOutbox, event_of
 from relay.bridges.outbox.partitions import OutboxEntry
 from relay.core.outbox_store import OutboxStore
-from relay.errors import RelayError
 from relay.interfaces.records import ACKED, QueueItem, QueueSettlement
+from relay.util.coroutines import defer_outcome
 
 PAGE_EVENTS_MAX: Final = 200
 
@@ -35,18 +35,14 @@ async def hand_over(
     realm = outbox.config.realm
     after = 0
     while True:
-        loaded: Deferred[Sequence[QueueItem] | RelayError] = Deferred()
-        store.load(realm, outbox.queue, after, PAGE_EVENTS_MAX, False, loaded.callback)
-        items = await loaded
-        if isinstance(items, RelayError):
-            raise items
+        load_page = partial(store.load, realm, outbox.queue, after, PAGE_EVENTS_MAX, False)
+        items: Sequence[QueueItem] = await defer_outcome(load_page)
         if not items:
             return
 
         await send([PendingEvent(item.ordering_key, event_of(item), item.at_ms) for item in items])
-        deleted: Deferred[Sequence[QueueSettlement]] = Deferred()
-        store.settle([QueueSettlement(realm, outbox.queue, item.number, ACKED) for item in items], deleted.callback)
-        await deleted
+        settlements = [QueueSettlement(realm, outbox.queue, item.number, ACKED) for item in items]
+        await defer_outcome(partial(store.settle, settlements))
         after = items[-1].number
 
 

@@ -33,7 +33,7 @@ from relay.core.queues.registry import WEBHOOKS
 from relay.errors import Full, NotFound, RelayError, RemoteProtocolError, Unavailable
 from relay.interfaces.records import ACKED, RETRY, QueueItem, QueuePut, QueueSettlement, is_end
 from relay.util.backoff import backoff_s, equal_jitter
-from relay.util.coroutines import start_coroutine
+from relay.util.coroutines import defer_outcome, start_coroutine
 from relay.util.timer_wheel import TimerWheel
 from relay.wire import kinds
 from relay.wire.binary import decode_frame, encode_frame
@@ -238,9 +238,8 @@ class DurableOutbox:
         for entry in entries:
             self._usage.count(entry, 1)
 
-        stored: Deferred[Sequence[QueuePut]] = Deferred()
-        self._store.put([self._put_request(entry) for entry in entries], stored.callback)
-        batch = await stored
+        puts = [self._put_request(entry) for entry in entries]
+        batch: Sequence[QueuePut] = await defer_outcome(partial(self._store.put, puts))
         errors = []
         for put in batch:
             if put.error is not None:  # The caller still has this event, and will offer it again.

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Final
-
-from twisted.internet.defer import Deferred
 
 from relay.core.last_values.table import LastValueTable
 from relay.errors import Unsupported
 from relay.interfaces.records import HistoryQuery, HistoryResult
+from relay.util.coroutines import defer_outcome
 from relay.wire import kinds
 
 if TYPE_CHECKING:
@@ -36,11 +36,7 @@ class HistoryPurger:
         if policy is None:
             raise Unsupported(f"channel {channel} keeps no history; set `history` in its rule in `channels`")
 
-        purged: Deferred[None] = Deferred()
-        self._histories.store_for(policy).purge(
-            realm, channel, lambda error: purged.callback(None) if error is None else purged.errback(error)
-        )
-        await purged
+        await defer_outcome(partial(self._histories.store_for(policy).purge, realm, channel))
 
         await self._discard_last_value(realm, channel)
         peers = self._hub.peer_requests
@@ -62,9 +58,8 @@ class HistoryPurger:
             return
 
         event = cached.event
-        reading: Deferred[HistoryResult] = Deferred()
-        self._histories.store_for(policy).read(HistoryQuery(realm, channel, limit=0), reading.callback)
-        page = await reading
+        store = self._histories.store_for(policy)
+        page: HistoryResult = await defer_outcome(partial(store.read, HistoryQuery(realm, channel, limit=0)))
         if cached.event is event and page.epoch != event.get(kinds.EPOCH):
             last_values.note_commit(realm, channel)
             last_values.remove(realm, channel)

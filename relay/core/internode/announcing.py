@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, succeed
+
+from relay.util.coroutines import defer_outcome
 
 if TYPE_CHECKING:
     from relay.core.hub import Hub
@@ -12,9 +14,6 @@ if TYPE_CHECKING:
 
 def until_announced(hub: Hub) -> Deferred[None]:
     """Return a Deferred that fires once all peers can see the changes so far, or after a short timeout."""
-    announced: Deferred[None] = Deferred()
     if hub.remote_nodes is None:
-        announced.callback(None)
-    else:
-        hub.remote_nodes.when_announced(lambda: announced.callback(None))
-    return announced
+        return succeed(None)
+    return defer_outcome(hub.remote_nodes.when_announced)

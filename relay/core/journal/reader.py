@@ -7,6 +7,7 @@ that comes from another node has a position of its own until it has caught up.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from twisted.internet.defer import Deferred
@@ -18,6 +19,7 @@ from relay.core.channels.event_filters import is_from, subscribers_of
 from relay.core.journal.entries import BEGINNING, JOURNAL_REALM, decode_entry, journal_channel, position_of
 from relay.core.sessions.stored.positions import Position
 from relay.interfaces.records import HistoryQuery, HistoryResult, Publication
+from relay.util.coroutines import defer_outcome
 from relay.util.log_throttle import LogThrottle
 from relay.wire import kinds
 from relay.wire.binary import frame_name
@@ -171,9 +173,7 @@ class JournalReader:
             bytes_max=limits.page_bytes_max,
             backwards=backwards,
         )
-        result: Deferred[HistoryResult] = Deferred()
-        self._store.read(query, result.callback)
-        page = await result
+        page: HistoryResult = await defer_outcome(partial(self._store.read, query))
         if page.error is not None:
             raise page.error
         if page.stale:

@@ -27,7 +27,7 @@ from relay.core.channels.recovery import FIRST_BYTES
 from relay.core.last_values.reader import LastValueReader
 from relay.core.last_values.table import LastValueTable
 from relay.core.sessions.session import buffered_bytes
-from relay.util.coroutines import run_eagerly
+from relay.util.coroutines import defer_outcome, run_eagerly
 from relay.wire import kinds, names
 from relay.wire.handshake import LastValuesEnd, LastValuesOptions, read, write
 
@@ -144,9 +144,7 @@ class FetchingReplay(LastValueReplay):
     async def _replay(self, send_reply: Callable[[], None], when_acknowledged: CallWhenReady) -> None:
         is_store_available = await self._fetch_page()
         send_reply()
-        acknowledged: Deferred[None] = Deferred()
-        when_acknowledged(lambda: acknowledged.callback(None))
-        await acknowledged
+        await defer_outcome(when_acknowledged)
         while self._is_unfinished:
             if self._values:
                 await self._send_when_ready()
@@ -157,9 +155,7 @@ class FetchingReplay(LastValueReplay):
 
     async def _fetch_page(self) -> bool:
         """Read the next page, and return whether that has succeeded."""
-        acquired: Deferred[None] = Deferred()
-        self._read_slots.acquire(lambda: acquired.callback(None))
-        await acquired
+        await defer_outcome(self._read_slots.acquire)
         try:
             entries, self._continue_after = await self._table.fetch_page(
                 self._session.realm.name, self._subscription.channel.name, self._continue_after
@@ -175,9 +171,7 @@ class FetchingReplay(LastValueReplay):
 
     async def _send_when_ready(self) -> None:
         if not self._read_slots.is_peer_ready(self._session, FIRST_BYTES):
-            ready: Deferred[None] = Deferred()
-            self._read_slots.acquire_for(self._session, lambda: ready.callback(None), FIRST_BYTES)
-            await ready
+            await defer_outcome(lambda ready: self._read_slots.acquire_for(self._session, ready, FIRST_BYTES))
             self._read_slots.release()
         self._send_page()
 

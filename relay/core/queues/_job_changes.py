@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from twisted.internet.defer import Deferred
@@ -32,6 +33,7 @@ from relay.core.queues.tracking.ends import JobEnd
 from relay.core.queues.tracking.labels import handle_digest_of
 from relay.core.queues.window import CANCELLED_MARK, DELAYED, LEASED, OVERHEAD_BYTES, READY, RETRYING
 from relay.interfaces.records import ACKED, RETRY, QueueItem, QueueSettlement
+from relay.util.coroutines import defer_outcome
 from relay.wire import kinds
 from relay.wire.binary import decode_frame
 
@@ -204,10 +206,8 @@ def _due_time_and_deliveries(queue: Queue, item: QueueItem) -> tuple[int, int]:
 
 async def _store(queue: Queue, settlement: QueueSettlement) -> bool:
     """Store a change, and return False if the job no longer exists. Raises ``RelayError``."""
-    stored: Deferred[object] = Deferred()
     queue.registry.flush()  # A buffered retry of this job would otherwise overwrite the change.
-    queue.registry.store.settle([settlement], stored.callback)
-    await stored
+    await defer_outcome(partial(queue.registry.store.settle, [settlement]))
 
     if not _is_led_here(queue):
         # The new leader has not withheld the job, and may have delivered it before it saw the change.

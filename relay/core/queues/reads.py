@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 from twisted.internet.defer import Deferred
 
-from relay import errors
+from relay.util.coroutines import defer_outcome
 
 if TYPE_CHECKING:
     from relay.interfaces import IQueueStore
@@ -18,16 +19,7 @@ def read_items(
     store: IQueueStore, realm: str, name: str, after: int, limit: int, is_dead: bool = False
 ) -> Deferred[Sequence[QueueItem]]:
     """Read a page of a queue's waiting messages or dead letters. Fails with ``RelayError``."""
-    result: Deferred[Sequence[QueueItem]] = Deferred()
-
-    def loaded(items: Sequence[QueueItem] | errors.RelayError) -> None:
-        if isinstance(items, errors.RelayError):
-            result.errback(items)
-        else:
-            result.callback(items)
-
-    store.load(realm, name, after, limit, is_dead, loaded)
-    return result
+    return defer_outcome(partial(store.load, realm, name, after, limit, is_dead))
 
 
 async def read_item(store: IQueueStore, realm: str, name: str, number: int, is_dead: bool = False) -> QueueItem | None:

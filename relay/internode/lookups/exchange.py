@@ -24,6 +24,7 @@ from relay.internode.lookups.reconciler import OccupancyReconciler
 from relay.internode.lookups.rounds import LookupRounds
 from relay.internode.lookups.watched import WatchedOccupancy
 from relay.internode.peers import REPLACED_MAX, PeerNode
+from relay.util.coroutines import defer_outcome
 from relay.util.node_ids import NodeId
 from relay.util.timer_wheel import TimerWheel
 from relay.wire.internode import Device, RivalSession
@@ -99,9 +100,7 @@ class LookupExchange(MessageExchange):
 
     def finish_rounds(self) -> Deferred[None]:
         """Wait for all reads and writes so far."""
-        finished: Deferred[None] = Deferred()
-        self.rounds.when_finished(lambda: finished.callback(None))
-        return finished
+        return defer_outcome(self.rounds.when_finished)
 
     def send_postponed(self) -> Deferred[None] | None:
         """Wait until the messages that need lookups have been passed to the links. Return None if there are none."""

@@ -54,12 +54,12 @@ from relay.interfaces.slot_commands import ImportEnd, ImportRecords, encode
 from relay.keys.kv.commands import Compare, Put, SkipRevisions, Txn
 from relay.keys.kv.internal_keys import describes_cluster
 from relay.keys.kv_client import KeyValueClient
-from relay.keys.procedures import as_deferred
 from relay.node.local_keys.moving import StagedKeys
 from relay.node.room_checkpoints import OWNERS, STATES
 from relay.store.sqlite.rollback_markers import NUMBERS_SKIPPED
 from relay.store.sqlite.row_cache import EPOCH_BYTES
 from relay.store.sqlite.tools.export import StagedData
+from relay.util.coroutines import as_deferred, defer_outcome
 from relay.wire.key_groups import DEFAULT_GROUP
 
 log = Logger()
@@ -436,7 +436,7 @@ class DataImport:
 
 
 async def _find_forwarding_records(slot: SlotGroup, jobs: MovedJobs) -> list[QueueRecord]:
-    await as_deferred(lambda done: slot.catch_up(partial(done, None)))
+    await defer_outcome(slot.catch_up)
     return await jobs.forwarding_records(slot.store.queues, int(time.time() * 1000))
 
 

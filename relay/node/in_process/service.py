@@ -32,6 +32,7 @@ from relay.node.admission import AdmissionService
 from relay.node.core import CoreService
 from relay.node.data_layout import has_other_nodes
 from relay.node.service import NodeService, NodeServices
+from relay.util.coroutines import defer_outcome
 
 if TYPE_CHECKING:
     from relay.client.api import Client
@@ -149,9 +150,7 @@ class InProcessService(NodeService):
         peers = admission.hub.remote_nodes
         if identity.user and peers is not None and peers.startup.is_finished:
             # As after a login, the other processes can reach the user by the time that the client is returned.
-            announced: Deferred[None] = Deferred()
-            peers.when_findable(lambda: announced.callback(None))
-            await announced
+            await defer_outcome(peers.when_findable)
         return client
 
     def _is_draining(self) -> bool:

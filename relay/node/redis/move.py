@@ -13,10 +13,10 @@ import secrets
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
-from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
 from relay.config import Config
@@ -28,7 +28,7 @@ from relay.core.queues.schedules import LATE_S
 from relay.core.queues.tracking.renumbering import MovedJobs
 from relay.core.sessions.stored.persistence import CORE_PART, decode_core_state
 from relay.core.sessions.stored.positions import Position, encode_positions, last_events
-from relay.errors import ConfigError, Full, NotFound, RelayError, Unavailable
+from relay.errors import ConfigError, Full, NotFound, Unavailable
 from relay.interfaces.backup_records import KeyRecord, QueueRecord
 from relay.interfaces.records import (
     DEAD,
@@ -45,7 +45,6 @@ from relay.keys.key_quota import with_shared_space
 from relay.keys.kv.commands import Put, SetLimits, Txn
 from relay.keys.kv.machine import KeyValueMachine
 from relay.keys.kv_client import KeyValueClient
-from relay.keys.procedures import as_deferred
 from relay.keys.shared_tables import row_key
 from relay.node.redis.local_data import Identity, LocalData, Name, identify
 from relay.node.redis.storage import client_for, key_prefix
@@ -61,6 +60,7 @@ from relay.redis.state.retaining_history import RetainingHistory
 from relay.redis.state.roster import Roster
 from relay.redis.state.sessions import RedisSessions
 from relay.util.blocking import run_with_reactor
+from relay.util.coroutines import as_deferred, defer_outcome
 from relay.util.reactor_interface import IReactor
 from relay.wire import kinds
 from relay.wire.binary import decode_frame
@@ -373,12 +373,7 @@ def run_move(config: Config, data: LocalData) -> Counter[str]:
 
 async def _call(method: Callable[..., None], *arguments: object) -> Any:
     """Call a store's method, and return the result that it passes to ``done``, or raise it if it is an error."""
-    done: Deferred[Any] = Deferred()
-    method(*arguments, done.callback)
-    result = await done
-    if isinstance(result, RelayError):
-        raise result
-    return result
+    return await defer_outcome(partial(method, *arguments))
 
 
 def _raise_first_error(records: Sequence[Any]) -> None:

@@ -8,15 +8,13 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Final
 
-from twisted.internet.defer import Deferred
-
 from relay.core.internode.interfaces import PeerRequests
 from relay.core.sessions.session import Session
 from relay.core.sessions.stored.persistence import CORE_PART, WILLS_ONLY
 from relay.core.sessions.wills.stored import WillCopy, create_placeholder, encode_wills
 from relay.interfaces.records import StoredSession
 from relay.node.core import CoreService
-from relay.util.coroutines import error_as_result
+from relay.util.coroutines import defer_outcome, error_as_result
 
 COPY_WILLS: Final = "wills"
 AWAIT_WILLS: Final = "wills stored"
@@ -68,12 +66,7 @@ class WillKeeper:
         self._sessions = core.sessions
         self._copies_by_worker: defaultdict[int, dict[str, tuple[WillCopy, float | None]]] = defaultdict(dict)
         rpc.register_with_sender(COPY_WILLS, WillChange, self._copy_received)
-        rpc.register(AWAIT_WILLS, None, self._when_stored)
-
-    def _when_stored(self, _: None) -> Deferred[None]:
-        stored: Deferred[None] = Deferred()
-        self._sessions.local_wills.when_written(lambda: stored.callback(None))
-        return stored
+        rpc.register(AWAIT_WILLS, None, lambda _: defer_outcome(self._sessions.local_wills.when_written))
 
     def _copy_received(self, worker: int, change: WillChange) -> None:
         session_id, copy, window_s = change

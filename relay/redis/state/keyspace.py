@@ -11,12 +11,13 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from relay.errors import Full, RelayError
+from relay.errors import Full
 from relay.redis.client import RedisClient
 from relay.redis.connection import Word
 from relay.redis.history import to_relay_error
 from relay.redis.lua_files import read_lua
 from relay.redis.scripts import REPLICATION_ID
+from relay.util.coroutines import error_as_result
 
 log = Logger()
 
@@ -93,10 +94,5 @@ def partition_of(name: str, count: int) -> int:
 
 def report_to(done: Callable[[Any], object], operation: Deferred[Any]) -> None:
     """Call ``done`` with the result of ``operation`` or with its ``RelayError``, as the store interfaces require."""
-
-    def unwrap(failure: Failure) -> object:
-        failure.trap(RelayError)
-        return failure.value
-
-    operation.addErrback(unwrap).addCallback(done)
+    operation.addErrback(error_as_result).addCallback(done)
     operation.addErrback(lambda failure: log.failure("handling a reply from Redis failed", failure))

@@ -6,6 +6,7 @@ A history can be read only by its channel's name. The copies let nodes find them
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred
@@ -16,6 +17,7 @@ from relay.interfaces import IRunHistory, ISharedHistory
 from relay.interfaces.records import HistoryAppend, HistoryQuery, HistoryResult, LastValue
 from relay.redis.state.keyspace import OrderedResults, report_to
 from relay.redis.state.last_values import RedisLastValues
+from relay.util.coroutines import defer_outcome
 from relay.wire.binary import decode_frame
 
 
@@ -78,9 +80,8 @@ class RetainingHistory:
         The first attempt may have failed between the two writes. The repeat itself must not be copied: it has a later
         expiry, and the value may have been replaced or cleared since.
         """
-        reading: Deferred[HistoryResult] = Deferred()
-        self._history.read(HistoryQuery(repeat.realm, repeat.channel, limit=0), reading.callback)
-        page = await reading
+        query = HistoryQuery(repeat.realm, repeat.channel, limit=0)
+        page: HistoryResult = await defer_outcome(partial(self._history.read, query))
         if page.error is not None:
             raise page.error
 

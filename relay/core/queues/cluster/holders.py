@@ -23,10 +23,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import attrs
-from twisted.internet.defer import Deferred
 
 from relay import errors
 from relay.core.hub import error_message
@@ -36,6 +36,7 @@ from relay.core.queues.consumers import SessionConsumer
 from relay.core.queues.registry import rule_of
 from relay.core.rpc.pending_calls import error_of
 from relay.util.bounded_table import BoundedTable
+from relay.util.coroutines import defer_outcome
 from relay.util.node_ids import NodeId
 from relay.wire import internode, kinds
 from relay.wire.internode import QueueRequest, node_of
@@ -126,9 +127,7 @@ class JobHolders:
                 await self._ask(node, queue.realm, question)
 
     async def _ask(self, node: NodeId, realm: str, question: QueueRequest) -> None:
-        answered: Deferred[Message] = Deferred()
-        self._requests.ask_node(node, realm, question, answered.callback)
-        answer = await answered
+        answer: Message = await defer_outcome(partial(self._requests.ask_node, node, realm, question))
         if answer.kind == kinds.ERROR:
             # Whatever became of the question, the job has not been changed.
             raise errors.Unavailable(str(error_of(answer)), outcome="not_done")

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Callable, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import count
 from typing import TYPE_CHECKING, Final, NamedTuple
 from zlib import crc32
@@ -43,7 +43,7 @@ from relay.interfaces.records import (
     QueueSettlement,
     is_end,
 )
-from relay.util.coroutines import start_coroutine
+from relay.util.coroutines import defer_outcome, start_coroutine
 from relay.util.log_throttle import LogThrottle
 from relay.util.timer_wheel import TimerCall
 from relay.wire import kinds
@@ -364,13 +364,8 @@ class JobEnds:
                 return True
         return False
 
-    async def _delete_log(self, realm: str, name: str) -> int:
-        purged: Deferred[int | errors.RelayError] = Deferred()
-        self._registry.store.purge(realm, name, False, purged.callback)
-        outcome = await purged
-        if isinstance(outcome, errors.RelayError):
-            raise outcome
-        return outcome
+    def _delete_log(self, realm: str, name: str) -> Deferred[int]:
+        return defer_outcome(partial(self._registry.store.purge, realm, name, False))
 
     async def _delete_records(self, realm: str, name: str, records: Sequence[int]) -> int:
         deleted = 0

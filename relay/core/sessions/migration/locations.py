@@ -8,7 +8,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from twisted.internet.defer import Deferred
+from relay.util.coroutines import defer_outcome
 
 if TYPE_CHECKING:
     from relay.core.sessions.migration.manager import MigrationManager
@@ -43,9 +43,7 @@ class LocationAnnouncements:
         """Like ``announce``, and wait until all nodes know."""
         self.announce(session)
         if session in self._reviews:
-            acknowledged: Deferred[None] = Deferred()
-            self._migrations.remote_nodes.when_announced(lambda: acknowledged.callback(None))
-            await acknowledged
+            await defer_outcome(self._migrations.remote_nodes.when_announced)
 
     def withdraw(self, session: Session) -> None:
         """Withdraw a session's announcement, if it has one."""
