@@ -31,7 +31,7 @@ from urllib.parse import parse_qsl
 
 import attrs
 import msgspec
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import CancelledError
 
 from relay.admin.dispatcher import Caller
 from relay.admin.key_redemption import (
@@ -348,7 +348,7 @@ class ApiKeyAuthenticator:
         async def watch() -> None:
             try:
                 while True:
-                    await self._sleep(STREAM_CHECK_S)
+                    await self._wheel.sleep(STREAM_CHECK_S)
                     await self._revalidate(caller)
             except RelayError as error:
                 auth_errors.append(error)
@@ -381,14 +381,6 @@ class ApiKeyAuthenticator:
             raise Unauthenticated(KEY_REVOKED)
         if caller.expires_at is not None and self._wall() >= caller.expires_at:
             raise Expired("the login has expired (api.login_s)")
-
-    async def _sleep(self, seconds: float) -> None:
-        delay: Deferred[None] = Deferred()
-        call = self._wheel.call_later(seconds, lambda: delay.callback(None))
-        try:
-            await delay
-        finally:
-            call.cancel()
 
     def identify_subscriber(self, request: Request) -> Identity | str | Awaitable[Identity | str]:
         """Authenticate a request that subscribes to channels through ``/events``.
@@ -593,7 +585,7 @@ class ApiKeyAuthenticator:
 
         self._delayed_rejections += 1
         try:
-            await self._sleep(WRONG_KEY_DELAY_S)
+            await self._wheel.sleep(WRONG_KEY_DELAY_S)
         finally:
             self._delayed_rejections -= 1
         raise HttpError(HTTPStatus.UNAUTHORIZED, reason, CHALLENGE)

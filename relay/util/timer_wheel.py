@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
+from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 
@@ -130,6 +131,15 @@ class TimerWheel:
         call = TimerCall(function)
         self.add(call, delay_s)
         return call
+
+    async def sleep(self, delay_s: float) -> None:
+        """Wait for ``delay_s``. Cancelling the wait removes its deadline."""
+        elapsed: Deferred[None] = Deferred()
+        call = self.call_later(delay_s, lambda: elapsed.callback(None))
+        try:
+            await elapsed
+        finally:
+            call.cancel()
 
     def __len__(self) -> int:
         return sum(map(len, self._buckets.values()))

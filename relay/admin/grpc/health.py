@@ -9,7 +9,6 @@ from collections.abc import AsyncGenerator, Callable, Collection
 from typing import Final
 
 from google.protobuf.message import DecodeError
-from twisted.internet.defer import Deferred
 
 from relay.http.message import Request
 from relay.http2 import status
@@ -86,12 +85,4 @@ class Health:
             if state != last_state:
                 yield self._encode_response(state)
                 last_state = state
-            await self._sleep(POLL_S)
-
-    async def _sleep(self, seconds: float) -> None:
-        delay: Deferred[None] = Deferred()
-        timer = self._wheel.call_later(seconds, lambda: delay.callback(None))
-        try:
-            await delay
-        finally:
-            timer.cancel()
+            await self._wheel.sleep(POLL_S)

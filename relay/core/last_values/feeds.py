@@ -18,7 +18,6 @@ from heapq import heapify, heappop, heappush
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
-from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from relay import errors
@@ -316,7 +315,8 @@ class LastValueFeeds:
                     # Redis keeps its list of changes only from the first check on, so loading has waited for that.
                     self._has_checked = True
                     self.reload()
-                await self._sleep(TICK_S if self._check_error is not None and self._check_error.temporary else CHECK_S)
+                should_retry = self._check_error is not None and self._check_error.temporary
+                await self._hub.wheel.sleep(TICK_S if should_retry else CHECK_S)
         finally:
             self._is_checking = self._has_checked = False
 
@@ -339,11 +339,6 @@ class LastValueFeeds:
             for feed in self._feeds.values():
                 self._wake(feed)
 
-    async def _sleep(self, delay_s: float) -> None:
-        elapsed: Deferred[None] = Deferred()
-        self._hub.wheel.call_later(delay_s, lambda: elapsed.callback(None))
-        await elapsed
-
     # --- loading --------------------------------------------------------------------------------------------------
 
     def _load(self, feed: Feed) -> None:
@@ -358,7 +353,7 @@ class LastValueFeeds:
                 await self._load_once(feed, changed)
             except errors.RelayError:
                 feed.is_outdated = True  # The node reports the store's outage.
-                await self._sleep(CHECK_S)
+                await self._hub.wheel.sleep(CHECK_S)
         feed.changed_while_loading = None
         self._wake(feed)
 

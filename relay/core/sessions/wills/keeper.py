@@ -432,9 +432,7 @@ class Wills:
     async def _ask_store_when_linked(self) -> None:
         hub = self._hub
         for _ in range(1 + POLLS_MAX):
-            poll: Deferred[None] = Deferred()
-            hub.wheel.call_later(POLL_S, partial(poll.callback, None))
-            await poll
+            await hub.wheel.sleep(POLL_S)
             is_linked = hub.reachability is None or not hub.reachability.count_unreachable()
             if is_linked and not self._was_paused():
                 break

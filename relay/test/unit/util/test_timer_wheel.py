@@ -7,6 +7,7 @@ from functools import partial
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -46,6 +47,19 @@ class DeadlineTests(SynchronousTestCase):
                 self.assertGreaterEqual(fired[number], delay - 1e-9)
                 self.assertLessEqual(fired[number], delay + 2 * TICK_S + 1e-9)
         self.assertEqual(len(wheel), 0)
+
+    def test_sleep_ends_after_its_delay(self):
+        sleeping = Deferred.fromCoroutine(self.wheel.sleep(1))
+        self.clock.advance(1 - TICK_S)
+        self.assertNoResult(sleeping)
+        self.clock.advance(3 * TICK_S)
+        self.successResultOf(sleeping)
+
+    def test_cancelled_sleep_leaves_no_deadline(self):
+        sleeping = Deferred.fromCoroutine(self.wheel.sleep(1))
+        sleeping.cancel()
+        self.failureResultOf(sleeping, CancelledError)
+        self.assertEqual(len(self.wheel), 0)
 
     def test_cancelled_deadlines_do_not_pile_up(self):
         fired = []
