@@ -70,12 +70,12 @@ class SharedLogins:
     def share(self, key_hash: bytes, holder: KeyHolder) -> None:
         """Give every process a copy of a new login."""
         self._add_newest((key_hash, holder))
-        self._requests.call_each(self._requests.peers(), ADD, (key_hash, holder), None)
+        self._requests.notify_all(ADD, (key_hash, holder))
 
     def withdraw(self, key_hash: bytes) -> None:
         """Delete the copies of a login that its issuer has evicted."""
         self._remove(key_hash)
-        self._requests.call_each(self._requests.peers(), REMOVE, key_hash, None)
+        self._requests.notify_all(REMOVE, key_hash)
 
     def get(self, key_hash: bytes) -> KeyHolder | None:
         """Return this process's copy of a login, if it has one."""

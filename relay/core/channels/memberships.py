@@ -131,7 +131,7 @@ class Memberships:
         elif self.store is not None:
             self.store.write_soon(*encode_row(realm, user, channel, role))
         elif requests is not None:
-            requests.call_each(requests.peers(), APPLY_CHANGE, (realm, user, channel, role), None)
+            requests.notify_all(APPLY_CHANGE, (realm, user, channel, role))
 
     async def subscribe_sessions(self, request: SessionSubscription) -> bool:
         """Subscribe a user's current sessions in all processes, and return whether any subscription has changed.

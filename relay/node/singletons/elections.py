@@ -25,7 +25,6 @@ from relay.client.tx import TwistedRuntime
 from relay.config import Config
 from relay.config.cluster import ClusterKeys
 from relay.core.internode.interfaces import PeerRequests
-from relay.errors import RelayError
 from relay.interfaces import ICandidacy
 from relay.keys.candidacy import ELECTED, Candidacy
 from relay.keys.heartbeat_elections import INTERVAL_S, MISSED_HEARTBEATS_MAX, HeartbeatElections
@@ -133,9 +132,6 @@ class LightElections:
         return "" if candidacy is None else candidacy.duty.partition(".")[0]
 
     def _broadcast(self, heartbeat: bytes) -> None:
-        if self._requests is None:
-            return
-        for peer in self._requests.peers():
-            # Heartbeats may be lost. Processes that are not candidates reject them.
-            sent = self._requests.call(peer, HEARTBEAT, heartbeat, None, INTERVAL_S)
-            sent.addErrback(lambda failure: failure.trap(RelayError))
+        if self._requests is not None:
+            # Heartbeats may be lost. Processes that are not candidates ignore them.
+            self._requests.notify_all(HEARTBEAT, heartbeat)
