@@ -14,6 +14,7 @@ from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
+from relay.core.internode.interfaces import NO_DEADLINE
 from relay.core.last_values.copies import Page, TablePages, TablePart, read_pages
 from relay.errors import RelayError, Unavailable
 from relay.interfaces.records import LastValue
@@ -130,7 +131,8 @@ class MemoryValues:
         return await self._ask(leader, group, term, token)
 
     async def _ask(self, node: int, group: int, term: int, token: str | None) -> Page:
-        page: Page = await self._rpc.call(node, READ, (group, term, token), Page)
+        # A leader that gave up on a slow peer would lack that peer's values, and all nodes would then delete them.
+        page: Page = await self._rpc.call(node, READ, (group, term, token), Page, NO_DEADLINE)
         return page
 
     def _serve(self, group: int, term: int, token: str | None) -> Page:

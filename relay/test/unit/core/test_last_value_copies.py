@@ -8,10 +8,11 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.cluster.slots.last_values import LEADER_SEARCH_S, ReplicaValues
+from relay.cluster.slots.memory_values import MemoryValues
 from relay.core.last_values import completeness as last_value_completeness
 from relay.core.last_values import copies as last_value_copies
 from relay.core.last_values.completeness import CATCH_UP_WAIT_S
-from relay.core.last_values.copies import PAGE_WAIT_S, RETRY_S_MIN, TablePages, TablePart, read_pages
+from relay.core.last_values.copies import PAGE_WAIT_S, RETRY_S_MAX, RETRY_S_MIN, TablePages, TablePart, read_pages
 from relay.core.last_values.following import QUIET_MS, FollowingTable
 from relay.core.last_values.table import LastValueTable
 from relay.core.last_values.writes import WRITE_S, SharedValueWriter
@@ -402,6 +403,44 @@ class UnloggedWorkerTests(ClusterWorkerCase):
         self.core.pass_time(0.2)
         self.successResultOf(loading)
         self.assertEqual(self.visible(), {})
+
+
+class MemoryHistoryTests(SynchronousTestCase):
+    """Node 1 has just restarted, and leads the only group. Node 2 still has a value from before."""
+
+    def setUp(self):
+        self.cluster = MessageCluster(2, config_with_rules())
+        self.values = {
+            1: self.share_values(1, SimpleNamespace(served_store=lambda *_: SimpleNamespace(list_last_values=tuple))),
+            2: self.share_values(2, leader=None),
+        }
+        self.take_from_history(2, "mem.old")
+
+    def table(self, node):
+        return self.cluster.cores[node].router.last_values
+
+    def share_values(self, node, leader):
+        leaders = SimpleNamespace(group=lambda realm, channel: 1, leader=lambda group: (1, 2))
+        rpc = self.cluster.messages[node].requests
+        return MemoryValues(self.cluster.cores[node].hub, self.table(node), leaders, rpc, node, leader, rpc.peers)
+
+    def take_from_history(self, node, channel):
+        event = Message(kinds.EVENT, channel, b"1", fields={kinds.EPOCH: "epoch", kinds.OFFSET: 1})
+        self.table(node).take_from_history("default", event, at_ms=1, expires_ms=0)
+
+    def test_leader_waits_for_the_values_of_a_slow_peer(self):
+        """A leader that went on without them would make the peer delete them too."""
+        self.take_from_history(1, "mem.new")
+        self.cluster.transports[2].held.add(1)
+        for values in self.values.values():
+            values.follow_leaders([1])
+        self.cluster.settle(2 * self.cluster.options.answer_s)
+
+        self.cluster.transports[2].held.clear()
+        self.cluster.transports[2].carry(1)
+        self.cluster.settle(RETRY_S_MAX)
+        for node in (1, 2):
+            self.assertCountEqual(self.table(node).names("default"), ["mem.old", "mem.new"])
 
 
 class PageTests(TableCase):
