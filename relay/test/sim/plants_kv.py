@@ -48,8 +48,8 @@ PLANTS = (
     (
         "read-without-barrier",
         "kv_client",
-        "        self.group.read_index(done)\n",
-        "        done(None, None)\n",
+        "as_deferred(self.group.read_index)",
+        "as_deferred(lambda done: done(None, None))",
     ),
     (
         "history-forgets-where-it-begins",
@@ -127,13 +127,14 @@ PLANTS = (
     (
         "barrier-is-left-out-while-writes-are-under-way",
         "kv_client",
-        "        self.group.read_index(done)\n",
-        "        done(None, None) if any(self._writes_in_flight.values()) else self.group.read_index(done)\n",
+        "as_deferred(self.group.read_index)",
+        "as_deferred((lambda done: done(None, None)) if any(self._writes_in_flight.values()) "
+        "else self.group.read_index)",
     ),
     (
         "barrier-is-left-out-on-the-leader",
         "kv_client",
-        "        self.group.read_index(done)\n",
-        "        done(None, None) if self.group.leading else self.group.read_index(done)\n",
+        "as_deferred(self.group.read_index)",
+        "as_deferred((lambda done: done(None, None)) if self.group.leading else self.group.read_index)",
     ),
 )
