@@ -15,8 +15,9 @@ class Store(Section, frozen=True, kw_only=True):
     kind: Annotated[
         Literal["sqlite", "memory", "redis"],
         Meta(
-            description="store of durable histories and queues; `memory`: they are lost when the node stops; "
-            "`redis`: all state is in the server of the `redis` section, and nodes share it"
+            description="store of durable histories and queues; `memory`: they are lost when the node stops, "
+            "unless a cluster replicates them; `redis`: all state is in the server of the `redis` section, and nodes "
+            "share it"
         ),
     ] = "sqlite"
     file: Annotated[Text, Meta(description="file of the SQLite store, relative to `data`")] = "relay.db"
