@@ -42,7 +42,7 @@ from relay.node.nat.proxy.service import ProxyService
 from relay.node.nat.tunnels.service import TunnelService
 from relay.node.process.fd_limit import FdExhaustionMonitor
 from relay.node.process.kept_sockets import KeptListener
-from relay.node.service import POLL_S, NodeService, NodeServices, wait_while
+from relay.node.service import POLL_S, NodeService, NodeServices, wait_until
 from relay.protocols.http.events import EventsEndpoint
 from relay.protocols.http.server import AdmittedRoutes
 from relay.protocols.listener import KEPT_KINDS, ListenerService, endpoint_words, update_socket
@@ -125,7 +125,7 @@ class ListenersService(NodeService, MultiService):
             return any(context.in_setup for context in contexts) or admission.has_logins()
 
         await deferLater(reactor, POLL_S)  # The reactor may have accepted connections that it has not reported yet.
-        await wait_while(reactor, has_handshakes, reactor.seconds() + HANDSHAKES_S_MAX)
+        await wait_until(reactor, lambda: not has_handshakes(), HANDSHAKES_S_MAX)
         self.stop_accepting()
         for context in contexts:
             if context.http is not None:

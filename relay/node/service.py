@@ -9,12 +9,14 @@ services are rolled back to the old one.
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from twisted.application.service import MultiService, Service
 from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
@@ -48,10 +50,13 @@ TICK_S: Final = 1.0
 POLL_S: Final = 0.02
 
 
-async def wait_while(reactor: IReactor, is_busy: Callable[[], bool], deadline_s: float) -> None:
-    """Wait until ``is_busy`` returns False, or until the reactor's time is ``deadline_s``."""
-    while is_busy() and reactor.seconds() < deadline_s:
-        await deferLater(reactor, POLL_S)
+async def wait_until(
+    clock: IReactorTime, condition: Callable[[], object], timeout_s: float = math.inf, poll_s: float = POLL_S
+) -> None:
+    """Poll until ``condition`` holds or the time is up."""
+    deadline_s = clock.seconds() + timeout_s
+    while not condition() and clock.seconds() < deadline_s:
+        await deferLater(clock, poll_s)
 
 
 class NodeService(Service):

@@ -9,7 +9,6 @@ from typing import Final
 import attrs
 from twisted.internet.defer import Deferred
 from twisted.internet.defer import TimeoutError as DeferredTimeout
-from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from relay.bridges.outbox.handover import PendingEvent, hand_over, take_over
@@ -17,7 +16,7 @@ from relay.bridges.outbox.outbox import DurableOutbox
 from relay.core.metrics import DeliveryCounts
 from relay.errors import NotFound, RelayError, Unavailable
 from relay.node.bridges.webhooks import WebhookService
-from relay.node.service import NodeService, NodeServices
+from relay.node.service import NodeService, NodeServices, wait_until
 from relay.wire.internode import worker_of
 
 log = Logger()
@@ -66,9 +65,7 @@ class WebhookHandoverService(NodeService):
 
     async def _deliver_or_hand_over(self) -> None:
         reactor = self._node.reactor
-        deadline_s = reactor.seconds() + DELIVERY_S
-        while reactor.seconds() < deadline_s and any(sender.counts.waiting for sender in self._senders()):
-            await deferLater(reactor, POLL_S)
+        await wait_until(reactor, lambda: not any(each.counts.waiting for each in self._senders()), DELIVERY_S, POLL_S)
 
         handovers = [
             Deferred.fromCoroutine(self._hand_over(sender)) for sender in self._senders() if sender.counts.waiting

@@ -24,7 +24,7 @@ from relay.node.config_sources.mirror import Mirror, log
 from relay.node.config_sources.records import directory_key, election_name
 from relay.node.core import CoreService
 from relay.node.data_layout import has_other_nodes
-from relay.node.service import NodeService, NodeServices
+from relay.node.service import NodeService, NodeServices, wait_until
 from relay.node.singletons.elections import StrictElections
 from relay.util.log_throttle import LogThrottle
 from relay.util.threads import PARSING
@@ -32,7 +32,6 @@ from relay.util.threads import PARSING
 DIRECTORY_POLL_S: Final = 1.0
 SETTLE_S: Final = 0.2
 """The pause before a changed document is read again."""
-STOP_POLL_S: Final = 0.02
 LOG_REPEAT_S: Final = 60.0
 PATHS_SHOWN_MAX: Final = 3
 
@@ -118,9 +117,7 @@ class _SourceTask:
         if running is None:
             return
         running.cancel()
-        deadline_s = self._reactor.seconds() + CLEANUP_S_MAX
-        while not self._has_ended and self._reactor.seconds() < deadline_s:
-            await deferLater(self._reactor, STOP_POLL_S)
+        await wait_until(self._reactor, lambda: self._has_ended, CLEANUP_S_MAX)
 
     async def _run(self) -> None:
         try:

@@ -24,7 +24,7 @@ from relay.node.core import CoreService
 from relay.node.data_layout import has_other_nodes
 from relay.node.in_process.component_callbacks import ComponentCallbacks
 from relay.node.in_process.component_session import ComponentConnection, import_component
-from relay.node.service import NodeService, NodeServices, wait_while
+from relay.node.service import NodeService, NodeServices, wait_until
 
 if TYPE_CHECKING:
     from twisted.internet.interfaces import IDelayedCall
@@ -177,7 +177,7 @@ class ComponentService(NodeService):
     async def _continue_after(self, position: int) -> None:
         runner = self.runners[position]
         reactor = self._node.reactor
-        await wait_while(reactor, runner.is_joining, reactor.seconds() + runner.component.join_wait_s)
+        await wait_until(reactor, lambda: not runner.is_joining(), runner.component.join_wait_s)
         if not self.running or self._node.is_draining:
             return
         if runner.is_joining():

@@ -12,25 +12,24 @@ Whatever ends the roster's generation takes the process's work away, and starts 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IReactorTime
-from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay.internode.interest import HERE, PROCESS
 from relay.internode.lookups.exchange import LookupExchange
 from relay.node.redis.readiness import Readiness
+from relay.node.service import wait_until
 from relay.redis.client import RedisClient
 from relay.redis.state.roster import Roster
 from relay.redis.transport import RedisTransport
 
 log = Logger()
 
-POLL_S: Final = 0.02
 LACKS_SERVER_KEY: Final = (PROCESS, "", "lacks a server")
 """The announcement of a process that is not connected to all servers of its Redis."""
 
@@ -135,10 +134,3 @@ class Membership:
         peers = self._exchange.peers.all
         ready = {peer.info.prefix for peer in peers if peer.info is not None and not peer.was_unusable}
         return self._roster.holders - {self._roster.holder} <= ready
-
-
-async def wait_until(clock: IReactorTime, condition: Callable[[], bool], timeout_s: float = math.inf) -> None:
-    """Poll until ``condition`` holds or the time is up."""
-    deadline = clock.seconds() + timeout_s
-    while not condition() and clock.seconds() < deadline:
-        await deferLater(clock, POLL_S)

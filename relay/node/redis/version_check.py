@@ -22,8 +22,8 @@ from txredisapi import RedisError, ResponseError
 from relay.config import Config
 from relay.errors import RelayError
 from relay.interfaces.link_version import IncompatibleNodes
-from relay.node.redis.membership import wait_until
 from relay.node.redis.storage import client_for, key_prefix
+from relay.node.service import wait_until
 from relay.redis.client import RedisClient
 from relay.redis.server_clock import is_forbidden
 from relay.redis.state import roster
