@@ -347,20 +347,23 @@ def plain_record(op: int, content: object, flags: int = 0) -> bytes:
 
 def read_interest_ack(frame: bytes, start: int, end: int) -> InterestAck:
     """Decode an INTEREST_ACK record. Raises ``RemoteProtocolError``."""
-    return _decode(_INTEREST_ACK, frame, start, end)
+    return decode_content(_INTEREST_ACK, memoryview(frame)[start:end])
 
 
 def read_peer_info(frame: bytes, start: int, end: int) -> PeerInfo:
     """Decode a PEER_INFO record. Raises ``RemoteProtocolError``."""
-    return _decode(_PEER_INFO, frame, start, end)
+    return decode_content(_PEER_INFO, memoryview(frame)[start:end])
 
 
 _INTEREST_ACK: Final = msgspec.msgpack.Decoder(InterestAck)
 _PEER_INFO: Final = msgspec.msgpack.Decoder(PeerInfo)
 
 
-def _decode(decoder: msgspec.msgpack.Decoder[T], frame: bytes, start: int, end: int) -> T:
+def decode_content(
+    decoder: msgspec.msgpack.Decoder[T] | msgspec.json.Decoder[T], content: bytes | memoryview, name: str = "a record"
+) -> T:
+    """Decode a record's content, or raise a ``RemoteProtocolError`` that calls the record ``name``."""
     try:
-        return decoder.decode(memoryview(frame)[start:end])
+        return decoder.decode(content)
     except (msgspec.DecodeError, RecursionError) as error:
-        raise RemoteProtocolError(f"a record that cannot be read: {error}") from None
+        raise RemoteProtocolError(f"{name} that cannot be read: {error}") from None

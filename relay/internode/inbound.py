@@ -18,14 +18,7 @@ from relay import errors
 from relay.errors import RemoteProtocolError
 from relay.interfaces import ILocalNode
 from relay.internode import codec
-from relay.internode.codec import (
-    BEGIN,
-    ERROR,
-    RESET,
-    OriginCache,
-    iter_records,
-    numbered_record,
-)
+from relay.internode.codec import BEGIN, ERROR, RESET, OriginCache, decode_content, iter_records, numbered_record
 from relay.internode.device_claims import DeviceClaims, device_record
 from relay.internode.peers import PeerNode, PeerNodes
 from relay.internode.queries import PendingQueries
@@ -137,7 +130,7 @@ class InboundDispatcher:
             if not self._presence.apply_event(peer.interest.bit, realm, message, target.migrated):
                 return
         elif target.what == internode.DEVICE:
-            login = _decode(_DEVICE_LOGIN, message.body)
+            login = decode_content(_DEVICE_LOGIN, message.body)
             self._source.sent_after = peer.last_received_at if login.repeated else peer.sent_after
             device = realm, target.name, target.device or ""
             if self._claims.resolve_conflict(device, peer.node, login.instance):
@@ -213,7 +206,7 @@ class InboundDispatcher:
 
     def _handle_query(self, peer: PeerNode, frame: bytes, flags: int, start: int, end: int) -> None:
         number, packed = codec.read_number(frame, start, end)
-        query = _decode(_QUERY, packed)
+        query = decode_content(_QUERY, packed)
 
         def answer(result: Any) -> None:
             if isinstance(result, errors.RelayError):
@@ -232,12 +225,12 @@ class InboundDispatcher:
         number, packed = codec.read_number(frame, start, end)
         answer: Any
         if flags & ERROR:
-            answer = codec.decode_error(_decode(_ERROR, packed))
+            answer = codec.decode_error(decode_content(_ERROR, packed))
         else:
-            kind, text = _decode(_ANSWER, packed)
+            kind, text = decode_content(_ANSWER, packed)
             if kind not in ANSWERS:
                 raise RemoteProtocolError(f"an answer to an unknown query {kind!r}")
-            answer = _decode(ANSWERS[kind], text)
+            answer = decode_content(ANSWERS[kind], text)
             if isinstance(answer, Members):
                 answer = _with_encoded_infos(answer)
             elif isinstance(answer, dict):
@@ -322,10 +315,3 @@ def _with_encoded_infos(listing: Members) -> Members:
 def _attach_trace_id(message: Message, correlation_id: str) -> None:
     """Attach the trace ID from the sending node, so that the message can be traced here too."""
     message.fields = {**(message.fields or {}), kinds.FOLLOWED: correlation_id}
-
-
-def _decode(decoder: Any, packed: Any) -> Any:
-    try:
-        return decoder.decode(packed)
-    except (msgspec.DecodeError, RecursionError) as error:
-        raise RemoteProtocolError(f"a record that cannot be read: {error}") from None

@@ -25,7 +25,7 @@ import msgspec
 from msgspec import Meta
 
 from relay.errors import RemoteProtocolError
-from relay.internode.codec import BATCH, join_records, plain_record
+from relay.internode.codec import BATCH, decode_content, join_records, plain_record
 
 PROBE: Final = 64
 ECHO: Final = 65
@@ -109,10 +109,7 @@ def control_frame(op: int, content: object) -> bytes:
 
 def read(decoder: msgspec.msgpack.Decoder[T], frame: bytes) -> T:
     """Decode a PROBE, ECHO or PATHS frame. Raises ``RemoteProtocolError``."""
-    try:
-        return decoder.decode(memoryview(frame)[CONTENT_AT:])
-    except (msgspec.DecodeError, RecursionError) as error:
-        raise RemoteProtocolError(f"a record about routes that cannot be read: {error}") from None
+    return decode_content(decoder, memoryview(frame)[CONTENT_AT:], "a record about routes")
 
 
 def forwarded_frame(
