@@ -25,7 +25,7 @@ Modules:
     sockets: The listening sockets of all workers.
     links: Message links between the workers, using ``relay.internode``.
     http_handoff, datagram_handoff: Pass connections and datagrams to the worker that must handle them.
-    shared_state, remote_stores: Access to the primary worker's histories, queues and last-seen times.
+    shared_state: Access to the primary worker's histories, queues and last-seen times.
     last_values: Keeps the last values of all workers in step with those of the primary worker.
     session_writes: Makes publishers wait until the primary worker has stored its sessions.
     shared_tables: Memberships and revoked tokens, replicated to all workers.

@@ -26,8 +26,12 @@ from relay.node.workers.identity import WorkerIdentity
 from relay.node.workers.keys import PrimaryKeyValueService, SecondaryKeyValueService
 from relay.node.workers.last_values import keep_through_primary
 from relay.node.workers.links import WorkerLinkService
-from relay.node.workers.remote_stores import RemotePresenceStore
-from relay.node.workers.shared_state import PrimaryStateService, SecondaryStateService, SharedStateService
+from relay.node.workers.shared_state import (
+    PrimaryStateService,
+    RemotePresenceStore,
+    SecondaryStateService,
+    SharedStateService,
+)
 from relay.node.workers.supervisor import WorkerSupervisor
 from relay.protocols.listener_context import ListenerContext
 
