@@ -15,8 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 from zlib import crc32
 
-from twisted.internet.defer import Deferred, gatherResults, succeed
-from twisted.python.failure import Failure
+from twisted.internet.defer import Deferred, succeed
 
 from relay.errors import RelayError
 from relay.util.bounded_table import BoundedTable
@@ -109,13 +108,14 @@ class Births:
         assert requests is not None
         wills = [will for will, _ in questions]
 
-        def report(answers: list[list[int]]) -> None:
+        def report(responses: list[list[int] | RelayError]) -> None:
+            # Let the wills be published if a process is lost, or runs a version that does not know the question.
+            answers = [response for response in responses if not isinstance(response, RelayError)]
             outdated = set(self._find_outdated(wills)).union(*answers)
             for index, (_, answer) in enumerate(questions):
                 answer.callback(index in outdated)
 
-        calls = [requests.call(peer, FIND_OUTDATED, wills, list[int], ANSWER_S) for peer in requests.peers()]
-        gatherResults([call.addErrback(_assume_no_births) for call in calls]).addCallback(report)
+        requests.call_each(requests.peers(), FIND_OUTDATED, wills, list[int], ANSWER_S).addCallback(report)
 
     def _find_outdated(self, wills: Sequence[RestoredWill]) -> list[int]:
         return [index for index, will in enumerate(wills) if self._is_outdated_here(will)]
@@ -134,9 +134,3 @@ class Births:
         # The time of the crash is unknown, so an earlier birth may be that of a predecessor, or of another device.
         session = self._hub.sessions.get(birth.session_id)
         return session is not None and session.peer is not None
-
-
-def _assume_no_births(failure: Failure) -> list[int]:
-    """Let the wills be published if a process is lost, or runs a version that does not know the question."""
-    failure.trap(RelayError)
-    return []
