@@ -21,7 +21,6 @@ import math
 from typing import Final
 
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
-from twisted.logger import Logger
 
 from relay.errors import RelayError
 from relay.keys.key_quota import limits_to_replicate
@@ -37,8 +36,6 @@ RECORDS_PER_TTL: Final = 10
 RECORD_MS_MIN: Final = 2000
 """The shortest interval between records. It is long enough for an otherwise idle group to stop its heartbeats."""
 RECORD_MS_MAX: Final = 60_000
-
-log = Logger()
 
 
 class LeaseClock:

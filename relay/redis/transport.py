@@ -244,7 +244,6 @@ class RedisTransport:
         self.on_interrupted: list[Callable[[], object]] = []
         self._receiver: IRaftReceiver | None = None
         self.waiting = 0
-        self.ignored_frames = 0  # ignored frames: malformed, or from stale links or unknown nodes
         self._publisher = connect(self._publisher_up, self._publisher_down)
         # All commands use one key, so that no frame overtakes a script that has to be repeated.
         self._commands = ScriptSender(lambda key, words, durable: self._publisher.execute(*words))
@@ -512,14 +511,12 @@ class RedisTransport:
 
     def _frame_received(self, content: bytes) -> None:
         if len(content) <= _HEADER.size:
-            self.ignored_frames += 1
-            return
+            return  # It is malformed.
 
         node, generation = _HEADER.unpack_from(content)
         peer = self._touch_peer(node)
         if peer is None or generation < peer.publisher_generation or self._receiver is None:
-            self.ignored_frames += 1
-            return
+            return  # It comes from an unknown node or a stale link.
 
         peer.publisher_generation = generation
         try:

@@ -311,7 +311,7 @@ class FanoutRequest:
             return error
         return set_origin(reply, str(node_of(self._local_node))) if self._local_node else reply
 
-    def _send(self, peer: NodeInfo, request: Request, only_rows: tuple[str, ...]) -> Deferred[Any]:
+    def _send(self, peer: NodeInfo, request: Request, only_rows: tuple[str, ...]) -> Deferred[bytes]:
         operation = self._operation
         caller = self._caller
         if not peer.bit:
@@ -320,12 +320,9 @@ class FanoutRequest:
         message = encode_request(operation, request, caller, only_rows)
         return send_request(self._hub, peer.bit, message, self._timeout_s, run_to_completion=not operation.is_read_only)
 
-    async def _decode_reply(self, node: NodeId, deferred: Deferred[Any]) -> Reply | errors.RelayError:
+    async def _decode_reply(self, node: NodeId, deferred: Deferred[bytes]) -> Reply | errors.RelayError:
         try:
-            result = await deferred
-            reply: Reply = result
-            if not isinstance(result, Reply):
-                reply = msgspec.msgpack.decode(result, type=self._operation.reply)
+            reply: Reply = msgspec.msgpack.decode(await deferred, type=self._operation.reply)
         except errors.RelayError as error:
             return error
         except msgspec.MsgspecError as error:

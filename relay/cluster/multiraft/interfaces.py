@@ -133,3 +133,7 @@ class RaftStores:
             if (identity.position, identity.term) == (index, term):
                 return identity
         raise FileNotFoundError(f"snapshot {index} of group {group}")
+
+
+def ignore_outcome(result: object, error: BaseException | None) -> None:
+    """Ignore the outcome of ``RaftStores.background``, for work such as aborting a writer or closing a reader."""

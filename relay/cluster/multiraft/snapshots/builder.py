@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, Final, Protocol
 
-from relay.cluster.multiraft.interfaces import SnapshotWriter
+from relay.cluster.multiraft.interfaces import SnapshotWriter, ignore_outcome
 from relay.cluster.multiraft.replica import Replica, ReplicaHost
 from relay.cluster.multiraft.requests import Done
 from relay.cluster.raft.errors import SnapshotUnavailable
@@ -287,7 +287,7 @@ class SnapshotBuilder:
 
         def written(_: object, error: BaseException | None) -> None:
             if error is not None:
-                self._stores.background(writer.abort, _ignore)
+                self._stores.background(writer.abort, ignore_outcome)
                 self._finish(0, error)
             else:
                 self._write_next(writer, chunks)
@@ -345,7 +345,3 @@ def _split(chunks: Iterator[bytes], size: int) -> Iterator[bytes]:
         else:
             for offset in range(0, len(chunk), size):
                 yield chunk[offset : offset + size]
-
-
-def _ignore(_: object, error: BaseException | None) -> None:
-    """Ignore the result of an abort."""

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from relay.cluster.links.frames import SnapshotChunk, SnapshotChunkResponse
-from relay.cluster.multiraft.interfaces import Snapshots
+from relay.cluster.multiraft.interfaces import Snapshots, ignore_outcome
 from relay.cluster.multiraft.replica import Replica
 from relay.cluster.multiraft.snapshots.builder import SnapshotHost
 from relay.cluster.raft.codec import decode_message
@@ -200,7 +200,7 @@ class SnapshotReceiver:
             if transfer.writer is not None:
                 transfer.writer.abort()
 
-        self._stores.background(work, _ignore)
+        self._stores.background(work, ignore_outcome)
 
     def unlinked(self, node: NodeId) -> None:
         """Abort the transfer from ``node``, whose link was lost."""
@@ -240,7 +240,3 @@ def _read_chunks(snapshots: Snapshots, identity: Any) -> Iterator[bytes]:
         yield from reader
     finally:
         reader.close()
-
-
-def _ignore(_: object, error: BaseException | None) -> None:
-    """Ignore the result of an abort."""

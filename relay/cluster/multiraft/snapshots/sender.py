@@ -23,6 +23,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from relay.cluster.links.frames import SnapshotChunk, SnapshotChunkResponse
+from relay.cluster.multiraft.interfaces import ignore_outcome
 from relay.cluster.multiraft.replica import Replica
 from relay.cluster.multiraft.snapshots.builder import SnapshotHost
 from relay.cluster.raft.codec import encode_message
@@ -87,7 +88,7 @@ class SnapshotSender:
         def opened(reader: Any, error: BaseException | None) -> None:
             if transfer.ended:
                 if error is None:
-                    stores.background(reader.close, _ignore)
+                    stores.background(reader.close, ignore_outcome)
             elif error is not None:
                 self._fail_transfer(transfer, str(error))
             else:
@@ -201,7 +202,7 @@ class SnapshotSender:
             self._host.sending -= 1
             self._replica.copying_to.discard(node)
             if transfer.reader is not None:
-                self._stores.background(transfer.reader.close, _ignore)
+                self._stores.background(transfer.reader.close, ignore_outcome)
 
     def _report_to_core(self, node: NodeId, *, failed: bool) -> None:
         self._replica.raw.report_snapshot(node, failed=failed)
@@ -227,7 +228,3 @@ class SnapshotSender:
         due = self._host.ticks - transfer.tick >= self._host.options.election_ticks
         if due and transfer.chunks is not None and transfer.acknowledged == transfer.sent:
             self._send_chunk(transfer, b"")
-
-
-def _ignore(_: object, error: BaseException | None) -> None:
-    """Ignore the result of closing a reader."""
