@@ -131,6 +131,12 @@ class RecordCatalog(ServiceCatalog, Protocol):
         A node has only one registration, so use either this method or ``register``.
         """
 
+    async def instances(self, service: str, port_name: str) -> list[Instance]:
+        return to_instances(await self.records(service))
+
+    async def register(self, service: str, instance: Instance) -> None:
+        await self.register_record(service, record_of(instance))
+
 
 class _Entry(msgspec.Struct, frozen=True):
     """The JSON value of a registry entry.

@@ -15,14 +15,12 @@ from urllib.parse import quote
 import msgspec
 
 from relay.bridges.registries.base import (
-    Instance,
     Record,
+    RecordCatalog,
     SkippedEntries,
     VersionedKey,
     log,
     record_at,
-    record_of,
-    to_instances,
 )
 from relay.bridges.registries.http_client import RegistryServers, decode_entries, decode_response
 from relay.config.addresses import host_and_port
@@ -63,7 +61,7 @@ class _Key(msgspec.Struct, rename="pascal"):
     flags: int = 0
 
 
-class Consul:
+class Consul(RecordCatalog):
     """A ``DocumentCatalog`` and ``RecordCatalog`` backed by Consul.
 
     The argument ``close_connections`` is a function that closes the HTTP connections of ``servers``.
@@ -82,10 +80,6 @@ class Consul:
         self._filtered: set[str] = set()
         """The services for which Consul's ACLs hid some instances. This is tracked to log each service only once."""
 
-    async def instances(self, service: str, port_name: str) -> list[Instance]:
-        """List the instances of ``service`` whose checks pass."""
-        return to_instances(await self.records(service))
-
     async def records(self, service: str) -> list[Record]:
         """List the instances of ``service`` whose checks pass, with their metadata."""
         response = await self._servers.request(b"GET", f"/v1/health/service/{service}?passing=true", self._headers)
@@ -102,10 +96,6 @@ class Consul:
         entries = decode_response(response, list[msgspec.Raw])
         records = [_to_record(row) for row in decode_entries(entries, _Health, service, self._skipped)]
         return [record for record in records if record is not None]
-
-    async def register(self, service: str, instance: Instance) -> None:
-        """Renew the instance's check, or register the instance if the agent does not know it."""
-        await self.register_record(service, record_of(instance))
 
     async def register_record(self, service: str, record: Record) -> None:
         """Renew the TTL check, or register ``record`` if it has changed or the agent does not know it."""

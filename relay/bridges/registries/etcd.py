@@ -15,7 +15,7 @@ from typing import Annotated, Final, TypeVar
 
 import msgspec
 
-from relay.bridges.registries.base import Instance, Record, VersionedKey, record_of, to_instances
+from relay.bridges.registries.base import Record, RecordCatalog, VersionedKey
 from relay.bridges.registries.http_client import RegistryServers, decode_response
 from relay.config.registry import Registry
 from relay.errors import Unavailable
@@ -68,7 +68,7 @@ class _Token(msgspec.Struct):
         return masked_repr(self, "token")
 
 
-class Etcd:
+class Etcd(RecordCatalog):
     """A ``DocumentCatalog`` and ``RecordCatalog`` backed by etcd.
 
     The argument ``close_connections`` is a function that closes the HTTP connections of ``servers``.
@@ -84,20 +84,12 @@ class Etcd:
         self._lease = ""
         self._registered = b""
 
-    async def instances(self, service: str, port_name: str) -> list[Instance]:
-        """List the instances of ``service``, skipping invalid entries."""
-        return to_instances(await self.records(service))
-
     async def records(self, service: str) -> list[Record]:
         """Return the raw values registered under ``service``."""
         start = f"{self._section.prefix}/{service}/".encode()
         request = {"key": start, "range_end": start[:-1] + b"0", "limit": self._section.instances_max}
         response = await self._call("kv/range", request, _Range)
         return [Record(value=pair.value) for pair in response.kvs]
-
-    async def register(self, service: str, instance: Instance) -> None:
-        """Register ``instance``, or renew its lease."""
-        await self.register_record(service, record_of(instance))
 
     async def register_record(self, service: str, record: Record) -> None:
         """Register the value of ``record`` under ``service`` and its ID, or renew its lease."""

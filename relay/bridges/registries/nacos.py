@@ -16,7 +16,12 @@ from urllib.parse import urlencode
 import msgspec
 from twisted.logger import Logger
 
-from relay.bridges.registries.base import Instance, Record, SkippedEntries, record_at, record_of, to_instances
+from relay.bridges.registries.base import (
+    Record,
+    RecordCatalog,
+    SkippedEntries,
+    record_at,
+)
 from relay.bridges.registries.http_client import RegistryServers, decode_entries, decode_response
 from relay.config.addresses import host_and_port
 from relay.config.registry import Registry
@@ -64,7 +69,7 @@ class _Token(msgspec.Struct, rename="camel"):
         return masked_repr(self, "access_token")
 
 
-class Nacos:
+class Nacos(RecordCatalog):
     """A ``KeyValueCatalog`` and ``RecordCatalog`` backed by Nacos.
 
     The argument ``close_connections`` is a function that closes the HTTP connections of ``servers``.
@@ -81,10 +86,6 @@ class Nacos:
         self._token = ""
         self._registered: tuple[str, Record] | None = None
 
-    async def instances(self, service: str, port_name: str) -> list[Instance]:
-        """List the healthy, enabled instances of ``service``."""
-        return to_instances(await self.records(service))
-
     async def records(self, service: str) -> list[Record]:
         """List the healthy, enabled instances of ``service``, with their metadata."""
         query = self._service_parameters(service) | {"clusters": self._section.cluster, "healthyOnly": "false"}
@@ -94,10 +95,6 @@ class Nacos:
         scale = 1 if all(host.weight.is_integer() for host in usable) else WEIGHT_SCALE
         records = (record_at(host.ip, host.port, round(host.weight * scale), host.metadata) for host in usable)
         return [record for record in records if record]
-
-    async def register(self, service: str, instance: Instance) -> None:
-        """Register ``instance``, or send its heartbeat."""
-        await self.register_record(service, record_of(instance))
 
     async def register_record(self, service: str, record: Record) -> None:
         """Send a heartbeat, and register ``record`` if it has changed or the server does not know it."""

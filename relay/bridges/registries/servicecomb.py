@@ -15,7 +15,14 @@ from urllib.parse import quote, urlencode, urlsplit
 
 import msgspec
 
-from relay.bridges.registries.base import Instance, Record, SkippedEntries, record_at, record_of, to_instances
+from relay.bridges.registries.base import (
+    Instance,
+    Record,
+    RecordCatalog,
+    SkippedEntries,
+    record_at,
+    to_instances,
+)
 from relay.bridges.registries.http_client import RegistryServers, decode_entries, decode_response
 from relay.config.addresses import host_and_port
 from relay.config.registry import Registry
@@ -73,7 +80,7 @@ class _Token(msgspec.Struct):
         return masked_repr(self, "token")
 
 
-class ServiceComb:
+class ServiceComb(RecordCatalog):
     """A ``RecordCatalog`` backed by a service center.
 
     The argument ``close_connections`` is a function that closes the HTTP connections of ``servers``.
@@ -115,10 +122,6 @@ class ServiceComb:
         if response is None:
             return []
         return decode_response(response, _Instances).instances or []
-
-    async def register(self, service: str, instance: Instance) -> None:
-        """Register ``instance``, or send its heartbeat."""
-        await self.register_record(service, record_of(instance))
 
     async def register_record(self, service: str, record: Record) -> None:
         """Send a heartbeat, and update any properties that changed.

@@ -15,7 +15,7 @@ from kazoo.security import make_acl, make_digest_acl
 from twisted.internet.defer import Deferred, FirstError, TimeoutError, gatherResults
 from twisted.python.failure import Failure
 
-from relay.bridges.registries.base import Instance, Record, SkippedEntries, record_of, to_instances
+from relay.bridges.registries.base import Record, RecordCatalog, SkippedEntries
 from relay.config.registry import Registry
 from relay.errors import Unavailable
 from relay.util.reactor_interface import IReactor
@@ -26,7 +26,7 @@ class _Denied(Unavailable):
     """A znode's ACL forbids the request."""
 
 
-class ZooKeeper:
+class ZooKeeper(RecordCatalog):
     """A ``RecordCatalog`` backed by ZooKeeper.
 
     If a username is configured, the znodes that it creates are read-only for everyone else.
@@ -50,10 +50,6 @@ class ZooKeeper:
         self._connected_event: Any = None
         self._path = ""
         self._skipped = SkippedEntries()
-
-    async def instances(self, service: str, port_name: str) -> list[Instance]:
-        """List the instances of ``service``, skipping invalid entries."""
-        return to_instances(await self.records(service))
 
     async def records(self, service: str) -> list[Record]:
         """Return the data of the znodes under ``service``."""
@@ -80,10 +76,6 @@ class ZooKeeper:
             error.subFailure.raiseException()
         self._skipped.report(service, denials, len(names))
         return [Record(value=znode[0] or b"") for znode in znodes if znode]
-
-    async def register(self, service: str, instance: Instance) -> None:
-        """Create the instance's znode, unless this session already owns it."""
-        await self.register_record(service, record_of(instance))
 
     async def register_record(self, service: str, record: Record) -> None:
         """Create the znode for ``record``. If this session already owns the znode, update its data if necessary."""
