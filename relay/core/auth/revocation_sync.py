@@ -284,7 +284,7 @@ class RevocationSync:
                 entries = [entry for key in batch if (entry := self.revocations.get(key)) is not None]
                 calls = [requests.call(peer, APPLY, entry, None, REPLICATE_S) for entry in entries]
                 results = await DeferredList(calls, consumeErrors=True)
-                # A version that does not know the request will never accept it.
+                # As in ``confirm``, a process that is still starting gets the entries from the table.
                 failed = [
                     entry.key
                     for entry, (succeeded, result) in zip(entries, results, strict=True)

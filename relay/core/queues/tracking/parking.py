@@ -97,10 +97,7 @@ class Parking:
         """Return the numbers of the jobs that may have changed, or None for all. Raises ``RelayError``."""
         wait_s = max(0.0, first.deadline_s - self._hub.clock.seconds())
         command = JobCommand(op="changes", version=queue.position.epoch, after=queue.position.offset, wait_s=wait_s)
-        try:
-            reply = await self._forwarder.ask_leader(first.client, first.user, queue.realm, queue.name, command)
-        except errors.BadBody:
-            return None  # The queue's new leader runs a version without this command.
+        reply = await self._forwarder.ask_leader(first.client, first.user, queue.realm, queue.name, command)
         return read(reply, _Changes).offsets
 
     def _answer_unchanged(self, queue: IdleQueue) -> None:

@@ -19,8 +19,7 @@ A *fence* is a filter that discards such late messages, which would be duplicate
 Once a session has been announced, it is announced again after each later migration. The announcements are numbered, so
 that a delayed announcement cannot replace a newer one.
 
-Announcements start only when all nodes have the feature ``fences``. Their fence is lifted after 60 seconds, or by the
-next announcement.
+The fence of an announcement is lifted after 60 seconds, or by the next announcement.
 
 A session that is adopted from a lost node (see ``relay.core.sessions.stored.replication``) gets the first kind of fence
 too, because that node may have delivered the backlog of any link to the client. No markers are sent in an adoption, so

@@ -109,7 +109,7 @@ class Births:
         wills = [will for will, _ in questions]
 
         def report(responses: list[list[int] | RelayError]) -> None:
-            # Let the wills be published if a process is lost, or runs a version that does not know the question.
+            # Let the wills be published if a process does not answer.
             answers = [response for response in responses if not isinstance(response, RelayError)]
             outdated = set(self._find_outdated(wills)).union(*answers)
             for index, (_, answer) in enumerate(questions):
