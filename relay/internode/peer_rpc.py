@@ -27,8 +27,16 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay.core.internode.interfaces import NO_DEADLINE, PeerCallback
-from relay.errors import InternalError, NotFound, Outcome, RelayError, RemoteProtocolError, Unavailable
-from relay.internode.codec import PEER_REQUEST, PEER_RESPONSE, EncodedError, decode_error, encode_error, numbered_record
+from relay.errors import InternalError, NotFound, Outcome, RelayError, Unavailable
+from relay.internode.codec import (
+    PEER_REQUEST,
+    PEER_RESPONSE,
+    EncodedError,
+    decode_content,
+    decode_error,
+    encode_error,
+    numbered_record,
+)
 from relay.util.coroutines import AcyclicDeferred, error_as_result, start_coroutine, unwrap_first_error
 from relay.util.node_ids import NodeId, NodeMask
 from relay.util.request_table import RequestTable, TrackedRequest
@@ -265,7 +273,7 @@ class PeerRpc(BaseRpc):
                 record = numbered_record(PEER_RESPONSE, number, (result, encode_error(error)))
                 self._send(node, record, may_buffer=True)
 
-        method, encoded = _decode(_REQUEST, content)
+        method, encoded = decode_content(_REQUEST, content)
         self._handle(node, method, encoded, answer, is_encoded=True)
 
     def _handle(self, sender: NodeId, method: str, content: object, answer: Answer, *, is_encoded: bool) -> None:
@@ -275,19 +283,19 @@ class PeerRpc(BaseRpc):
 
         decoder, handler = self._handlers[method]
         try:
-            handler(sender, _decode(decoder, content) if is_encoded else content, answer)
+            handler(sender, decode_content(decoder, content) if is_encoded else content, answer)
         except RelayError as error:
             answer(None, error)
         except Exception:  # noqa: BLE001 - a bug in a handler fails one request, not the link
             _answer_failure(Failure(), method, sender, answer)
 
     def _response_received(self, node: NodeId, number: int, content: memoryview) -> None:
-        encoded, encoded_error = _decode(_RESPONSE, content)
+        encoded, encoded_error = decode_content(_RESPONSE, content)
         request = self._pending.get(number)
         if request is not None:
             error = None if encoded_error is None else decode_error(encoded_error)
             # Decode first: if that fails, the link is closed and the request must still be there for ``_peer_lost``.
-            result = _decode(_decoder(request.result_type), encoded) if error is None else None
+            result = decode_content(_decoder(request.result_type), encoded) if error is None else None
             del self._pending[number]
             request.done(result, error)
 
@@ -359,10 +367,3 @@ def _fail_unanswered(request: _PendingRequest, outcome: Outcome) -> None:
 @cache
 def _decoder(content_type: Any) -> msgspec.msgpack.Decoder[Any]:
     return msgspec.msgpack.Decoder(content_type)
-
-
-def _decode(decoder: msgspec.msgpack.Decoder[Any], encoded: Any) -> Any:
-    try:
-        return decoder.decode(encoded)
-    except (msgspec.DecodeError, RecursionError) as error:
-        raise RemoteProtocolError(f"a record from another process cannot be read: {error}") from None
