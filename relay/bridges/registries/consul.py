@@ -8,7 +8,6 @@ Source: https://developer.hashicorp.com/consul/api-docs (agent/service, agent/ch
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from typing import Final
 from urllib.parse import quote
 
@@ -62,17 +61,11 @@ class _Key(msgspec.Struct, rename="pascal"):
 
 
 class Consul(RecordCatalog):
-    """A ``DocumentCatalog`` and ``RecordCatalog`` backed by Consul.
+    """A ``DocumentCatalog`` and ``RecordCatalog`` backed by Consul."""
 
-    The argument ``close_connections`` is a function that closes the HTTP connections of ``servers``.
-    """
-
-    def __init__(
-        self, section: Registry, servers: RegistryServers, close_connections: Callable[[], Awaitable[None]] | None
-    ) -> None:
+    def __init__(self, section: Registry, servers: RegistryServers) -> None:
         self._section = section
         self._servers = servers
-        self._close_connections = close_connections
         self._skipped = SkippedEntries()
         self._headers = {b"X-Consul-Token": str(section.token).encode()} if section.token else {}
         self._id = ""
@@ -168,8 +161,7 @@ class Consul(RecordCatalog):
 
     async def close(self) -> None:
         """Close all connections."""
-        if self._close_connections is not None:
-            await self._close_connections()
+        await self._servers.close()
 
 
 def _to_record(row: _Health) -> Record | None:

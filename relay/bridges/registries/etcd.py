@@ -9,7 +9,7 @@ Source: https://etcd.io/docs/v3.5/dev-guide/api_grpc_gateway/.
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from http import HTTPStatus
 from typing import Annotated, Final, TypeVar
 
@@ -69,17 +69,11 @@ class _Token(msgspec.Struct):
 
 
 class Etcd(RecordCatalog):
-    """A ``DocumentCatalog`` and ``RecordCatalog`` backed by etcd.
+    """A ``DocumentCatalog`` and ``RecordCatalog`` backed by etcd."""
 
-    The argument ``close_connections`` is a function that closes the HTTP connections of ``servers``.
-    """
-
-    def __init__(
-        self, section: Registry, servers: RegistryServers, close_connections: Callable[[], Awaitable[None]] | None
-    ) -> None:
+    def __init__(self, section: Registry, servers: RegistryServers) -> None:
         self._section = section
         self._servers = servers
-        self._close_connections = close_connections
         self._token = b""
         self._lease = ""
         self._registered = b""
@@ -143,8 +137,7 @@ class Etcd(RecordCatalog):
 
     async def close(self) -> None:
         """Close all connections."""
-        if self._close_connections is not None:
-            await self._close_connections()
+        await self._servers.close()
 
     async def _renew_lease(self, lease: str) -> bool:
         """Renew a lease. Return False if it has already expired."""

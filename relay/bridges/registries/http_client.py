@@ -121,9 +121,15 @@ def blocking_sender(section: Registry) -> Send:
 class RegistryServers:
     """Sends requests to one of a registry's servers, switching to the next after a failure."""
 
-    def __init__(self, urls: Sequence[str], send: Send) -> None:
+    def __init__(self, urls: Sequence[str], send: Send, close: Callable[[], Awaitable[None]] | None = None) -> None:
         self._urls = [url.rstrip("/") for url in urls]
         self._send = send
+        self._close = close
+
+    async def close(self) -> None:
+        """Close the connections that ``send`` keeps open, if it keeps any."""
+        if self._close is not None:
+            await self._close()
 
     async def request(
         self,

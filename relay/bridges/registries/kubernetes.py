@@ -7,7 +7,7 @@ Source: https://kubernetes.io/docs/reference/kubernetes-api/service-resources/en
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -64,20 +64,12 @@ class Kubernetes:
     """A ``ServiceCatalog`` backed by the Kubernetes API.
 
     Args:
-        close_connections: Closes the connections of ``servers``.
         account: The service account directory, with the pod's token and namespace.
     """
 
-    def __init__(
-        self,
-        section: Registry,
-        servers: RegistryServers,
-        close_connections: Callable[[], Awaitable[None]],
-        account: Path,
-    ) -> None:
+    def __init__(self, section: Registry, servers: RegistryServers, account: Path) -> None:
         self._section = section
         self._servers = servers
-        self._close_connections = close_connections
         self._skipped = SkippedEntries()
         self._account = account
 
@@ -111,7 +103,7 @@ class Kubernetes:
 
     async def close(self) -> None:
         """Close all connections."""
-        await self._close_connections()
+        await self._servers.close()
 
     def _read_account_file(self, name: str) -> str:
         try:

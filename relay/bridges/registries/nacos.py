@@ -9,7 +9,7 @@ Source: https://nacos.io/docs/v1/open-api/.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Final
 from urllib.parse import urlencode
 
@@ -70,17 +70,11 @@ class _Token(msgspec.Struct, rename="camel"):
 
 
 class Nacos(RecordCatalog):
-    """A ``KeyValueCatalog`` and ``RecordCatalog`` backed by Nacos.
+    """A ``KeyValueCatalog`` and ``RecordCatalog`` backed by Nacos."""
 
-    The argument ``close_connections`` is a function that closes the HTTP connections of ``servers``.
-    """
-
-    def __init__(
-        self, section: Registry, servers: RegistryServers, close_connections: Callable[[], Awaitable[None]] | None
-    ) -> None:
+    def __init__(self, section: Registry, servers: RegistryServers) -> None:
         self._section = section
         self._servers = servers
-        self._close_connections = close_connections
         self._skipped = SkippedEntries()
         self._group = section.group or DEFAULT_GROUP
         self._token = ""
@@ -140,8 +134,7 @@ class Nacos(RecordCatalog):
 
     async def close(self) -> None:
         """Close all connections."""
-        if self._close_connections is not None:
-            await self._close_connections()
+        await self._servers.close()
 
     def _service_parameters(self, service: str) -> dict[str, object]:
         return {"serviceName": f"{self._group}@@{service}", "namespaceId": self._section.namespace or "public"}

@@ -9,7 +9,7 @@ Source: docs/openapi/v4.yaml in https://github.com/apache/servicecomb-service-ce
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 from urllib.parse import quote, urlencode, urlsplit
 
@@ -81,17 +81,11 @@ class _Token(msgspec.Struct):
 
 
 class ServiceComb(RecordCatalog):
-    """A ``RecordCatalog`` backed by a service center.
+    """A ``RecordCatalog`` backed by a service center."""
 
-    The argument ``close_connections`` is a function that closes the HTTP connections of ``servers``.
-    """
-
-    def __init__(
-        self, section: Registry, servers: RegistryServers, close_connections: Callable[[], Awaitable[None]]
-    ) -> None:
+    def __init__(self, section: Registry, servers: RegistryServers) -> None:
         self._section = section
         self._servers = servers
-        self._close_connections = close_connections
         self._skipped = SkippedEntries()
         self._application = section.group or DEFAULT
         self._token = ""
@@ -143,7 +137,7 @@ class ServiceComb(RecordCatalog):
 
     async def close(self) -> None:
         """Close all connections."""
-        await self._close_connections()
+        await self._servers.close()
 
     async def _create(self, service: str, address: str, properties: dict[str, str]) -> str:
         """Register an instance and return its path.

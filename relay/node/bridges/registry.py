@@ -155,13 +155,13 @@ def catalog_for(section: Registry, reactor: IReactor, account: str = ACCOUNT) ->
     client = RegistryHttpClient(
         reactor, load_tls_context(ca, "registry.ca"), section.timeout_s, section.answer_bytes_max
     )
-    servers = RegistryServers(servers_of(section, os.environ), client.send)
+    servers = RegistryServers(servers_of(section, os.environ), client.send, client.close)
 
     if section.kind == "kubernetes":
-        return Kubernetes(section, servers, client.close, Path(account))
+        return Kubernetes(section, servers, Path(account))
     if section.kind == "servicecomb":
-        return ServiceComb(section, servers, client.close)
-    return KEY_VALUE_CATALOGS[section.kind](section, servers, client.close)
+        return ServiceComb(section, servers)
+    return KEY_VALUE_CATALOGS[section.kind](section, servers)
 
 
 def _directory_for(service: OutsideService, section: Registry, catalog: ServiceCatalog) -> ServiceDirectory:

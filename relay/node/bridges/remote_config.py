@@ -109,9 +109,7 @@ def fetch_at_start(section: Registry, data: str, apply: Callable[[], object]) ->
     for problem in check_registry(Config(registry=section)):
         raise ConfigError(problem)
 
-    catalog = KEY_VALUE_CATALOGS[section.kind](
-        section, RegistryServers(section.addresses, blocking_sender(section)), None
-    )
+    catalog = KEY_VALUE_CATALOGS[section.kind](section, RegistryServers(section.addresses, blocking_sender(section)))
     remote_config = RemoteConfig(section, data, catalog, apply)
     reason = ""
     for _ in section.addresses:

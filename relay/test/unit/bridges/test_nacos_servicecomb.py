@@ -24,7 +24,7 @@ class CatalogTests:
 
     def catalog(self, **settings):
         section = Registry(kind=self.server.kind, ttl_s=20, **settings)
-        return self.client(section, RegistryServers(section.addresses, self.server.send), None)
+        return self.client(section, RegistryServers(section.addresses, self.server.send))
 
     def result_of(self, coroutine):
         return self.successResultOf(Deferred.fromCoroutine(coroutine))

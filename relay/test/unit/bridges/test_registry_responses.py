@@ -47,7 +47,7 @@ class KubernetesTests(SynchronousTestCase):
     def instances(self, *slices):
         body = {"items": [{"endpoints": endpoints, "ports": [{"port": 80}]} for endpoints in slices]}
         section = Registry(kind="kubernetes", namespace="prod", token="token")
-        catalog = Kubernetes(section, answering(body, {}), None, Path())
+        catalog = Kubernetes(section, answering(body, {}), Path())
         return self.successResultOf(Deferred.fromCoroutine(catalog.instances("billing", "")))
 
     def test_api_server_comes_from_the_environment(self):
@@ -79,7 +79,7 @@ class KubernetesTests(SynchronousTestCase):
 class ConsulTests(SynchronousTestCase):
     def test_filtered_results_are_logged_once(self):
         headers = {}
-        catalog = Consul(Registry(kind="consul"), answering([], headers), None)
+        catalog = Consul(Registry(kind="consul"), answering([], headers))
         with capturedLogs() as events:
             for filtered, warnings in (("false", 0), ("true", 1), ("true", 1), ("false", 1), ("true", 2)):
                 headers["X-Consul-Results-Filtered-By-ACLs"] = [filtered]
@@ -102,7 +102,7 @@ class InvalidEntryTests(SynchronousTestCase):
 
     def consul(self, *ports):
         rows = [{"Node": {}, "Service": {"Address": "10.0.0.1", "Port": port}} for port in ports]
-        return Consul(Registry(kind="consul"), answering(rows, {}), None)
+        return Consul(Registry(kind="consul"), answering(rows, {}))
 
     def zookeeper(self, error):
         """Return a catalog that fails with ``error`` to read the first of two znodes."""
@@ -128,16 +128,16 @@ class InvalidEntryTests(SynchronousTestCase):
 
     def test_nacos(self):
         hosts = [{"ip": "10.0.0.2", "port": 80, "metadata": {"zone": None}}, {"ip": "10.0.0.1", "port": 80}]
-        self.assert_skips_one(Nacos(Registry(kind="nacos"), answering({"hosts": hosts}, {}), None))
+        self.assert_skips_one(Nacos(Registry(kind="nacos"), answering({"hosts": hosts}, {})))
 
     def test_servicecomb(self):
         rows = [{"endpoints": None}, {"endpoints": ["rest://10.0.0.1:80"]}]
-        self.assert_skips_one(ServiceComb(Registry(kind="servicecomb"), answering({"instances": rows}, {}), None))
+        self.assert_skips_one(ServiceComb(Registry(kind="servicecomb"), answering({"instances": rows}, {})))
 
     def test_kubernetes(self):
         slices = [{"endpoints": [each], "ports": [{"port": 80}]} for each in ({}, endpoint("a", "10.0.0.1"))]
         section = Registry(kind="kubernetes", namespace="prod", token="token")
-        self.assert_skips_one(Kubernetes(section, answering({"items": slices}, {}), None, Path()))
+        self.assert_skips_one(Kubernetes(section, answering({"items": slices}, {}), Path()))
 
     def test_forbidden_znode(self):
         self.assert_skips_one(self.zookeeper(NoAuthError()))
@@ -168,7 +168,7 @@ class EtcdTokenTests(SynchronousTestCase):
     EXPIRED = (401, {"error": "etcdserver: invalid auth token", "code": 16})
 
     def read(self, servers):
-        catalog = Etcd(Registry(kind="etcd", username="root", password="pw"), servers, None)
+        catalog = Etcd(Registry(kind="etcd", username="root", password="pw"), servers)
         return Deferred.fromCoroutine(catalog.read("key"))
 
     def test_expired_token_is_renewed_at_the_same_server(self):
@@ -187,13 +187,13 @@ class EtcdTokenTests(SynchronousTestCase):
 class RegistrySourceTests(SynchronousTestCase):
     def test_consul_key_keeps_its_flags(self):
         servers = ScriptedServers((200, [{"Key": "a", "ModifyIndex": 7, "Flags": 42}]), (200, True))
-        catalog = Consul(Registry(kind="consul"), servers, None)
+        catalog = Consul(Registry(kind="consul"), servers)
         self.assertTrue(self.successResultOf(Deferred.fromCoroutine(catalog.replace("a", b"1", 7))))
         self.assertEqual(servers.urls[-1], "first/v1/kv/a?cas=7&flags=42")
 
     def test_consul_flags_follow_a_change_of_format(self):
         servers = ScriptedServers((200, [{"Key": "a.json", "ModifyIndex": 7, "Flags": 42}]), *[(200, True)] * 2)
-        source = RegistrySource(Consul(Registry(kind="consul"), servers, None), "/")
+        source = RegistrySource(Consul(Registry(kind="consul"), servers), "/")
         attributes = self.successResultOf(source.read_attributes("a.json"))
         self.successResultOf(source.write("b.yaml", b"1", None, None))
         self.successResultOf(source.write("a.yaml", b"1", None, attributes))
@@ -203,7 +203,7 @@ class RegistrySourceTests(SynchronousTestCase):
         async def send(*request):
             return FetchResponse(200, b"", f"{TOO_LARGE} 10 bytes", Headers())
 
-        source = RegistrySource(Consul(Registry(kind="consul"), RegistryServers(["first"], send), None), "/shop")
+        source = RegistrySource(Consul(Registry(kind="consul"), RegistryServers(["first"], send)), "/shop")
         self.failureResultOf(Deferred.fromCoroutine(source.read()), SourceTooLarge)
 
     def test_clients_may_fill_the_whole_answer(self):
