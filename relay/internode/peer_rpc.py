@@ -49,6 +49,8 @@ log = Logger()
 
 BUFFERED_RECORDS_MAX: Final = 10_000
 """The most records that are buffered for one worker while there is no link to it."""
+GRACE_S: Final = 0.5
+"""A deadline that is noticed this late is extended by as much, once, because the response may be waiting to be read."""
 WORKER_PREFIX: Final = "worker:"
 """Keeps the method names of ``WorkerRpc`` apart from those of ``PeerRpc``."""
 
@@ -165,11 +167,17 @@ class BaseRpc(ABC):
             if timer is not None:
                 timer.cancel()
 
+        def expire() -> None:
+            nonlocal timer
+            if self._wheel.clock.seconds() < deadline_s + GRACE_S:
+                self.abandon(number)
+            else:
+                timer = self._wheel.call_later(GRACE_S, partial(self.abandon, number))
+
         response: Deferred[Any] = AcyclicDeferred(cancel)
         timeout_s = timeout_s or self.timeout_s
-        timer = None
-        if timeout_s != NO_DEADLINE:
-            timer = self._wheel.call_later(timeout_s, lambda: self.abandon(number))
+        deadline_s = self._wheel.clock.seconds() + timeout_s
+        timer = None if timeout_s == NO_DEADLINE else self._wheel.call_later(timeout_s, expire)
         number = self.request(node, method, content, result_type, done)
         return response
 

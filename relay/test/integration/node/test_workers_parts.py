@@ -140,6 +140,23 @@ class WorkTests(SynchronousTestCase):
         self.cluster.settle(1.1)
         self.assertEqual(self.failureResultOf(response, Unavailable).value.outcome, "unknown")
 
+    def test_caller_that_was_blocked_reads_the_response_before_it_gives_up(self) -> None:
+        self.cluster.settle()
+        self.cluster.transports[1].held.add(2)
+        response = self.other.call(0, "double", 21, int, timeout_s=1)
+        self.cluster.clock.advance(2)
+        self.cluster.transports[1].held.clear()
+        self.cluster.transports[1].carry(2)
+        self.cluster.settle()
+        self.assertEqual(self.successResultOf(response), 42)
+
+    def test_call_of_a_blocked_caller_still_ends(self) -> None:
+        self.first.register("double", int, lambda number: Deferred())
+        response = self.other.call(0, "double", 21, int, timeout_s=1)
+        self.cluster.clock.advance(2)
+        self.cluster.clock.advance(2)
+        self.failureResultOf(response, Unavailable)
+
     def test_response_waits_for_a_worker_that_is_silent(self) -> None:
         result: Deferred[int] = Deferred()
         self.first.register("double", int, lambda number: result)
