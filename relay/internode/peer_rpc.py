@@ -168,11 +168,10 @@ class BaseRpc(ABC):
                 timer.cancel()
 
         def expire() -> None:
-            nonlocal timer
             if self._wheel.clock.seconds() < deadline_s + GRACE_S:
                 self.abandon(number)
             else:
-                timer = self._wheel.call_later(GRACE_S, partial(self.abandon, number))
+                self._wheel.call_later(GRACE_S, partial(self.abandon, number))
 
         response: Deferred[Any] = AcyclicDeferred(cancel)
         timeout_s = timeout_s or self.timeout_s
@@ -284,7 +283,7 @@ class PeerRpc(BaseRpc):
         method, encoded = decode_content(_REQUEST, content)
         self._handle(node, method, encoded, answer, is_encoded=True)
 
-    def _handle(self, sender: NodeId, method: str, content: object, answer: Answer, *, is_encoded: bool) -> None:
+    def _handle(self, sender: NodeId, method: str, content: Any, answer: Answer, *, is_encoded: bool) -> None:
         if method not in self._handlers:
             answer(None, NotFound("this worker does not do that"))  # For example, a listener that has been removed.
             return
