@@ -145,9 +145,12 @@ class FakeNode:
 
     pull_session = call_session
 
-    async def push_user_and_count(self, realm: str, user: str, device: str, message: Message) -> tuple[int, int]:
+    def push_user(self, realm: str, user: str, device: str, message: Message) -> tuple[int, int]:
         self.pushed_to_users.append((realm, user, device, message))
         return 2, 1
+
+    async def push_user_and_count(self, realm: str, user: str, device: str, message: Message) -> tuple[int, int]:
+        return self.push_user(realm, user, device, message)
 
     def publish(self, realm: str, message: Message) -> Any:
         self.published.append((realm, message))
