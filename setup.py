@@ -30,7 +30,8 @@ def compiled(name: str, folder: str) -> Extension:
     """Build the C files in ``folder`` as one module. It is optional: without a compiler, relay uses Python instead."""
     headers = sorted({*glob(f"{folder}/*.h"), "relay/wire/frames.h"})
     # Export only the module's entry point, so that calls between its files are direct.
-    flags = ["-fvisibility=hidden"]
+    # "gnu2x" is the name of C23 that Debian's compilers understand too.
+    flags = ["-std=gnu2x", "-fvisibility=hidden"]
     return Extension(name, sorted(glob(f"{folder}/*.c")), depends=headers, extra_compile_args=flags, optional=True)
 
 

@@ -49,7 +49,7 @@ def relay_server(pytestconfig: pytest.Config, relay_settings: dict[str, Any]) ->
 
 
 @pytest.hookimpl(hookwrapper=True)
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any]:
     """Add the end of the node's log to the report of a failed test that uses it."""
     report = (yield).get_result()
     server = item.config.stash.get(_RUNNING, None)

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
 import attrs
 
@@ -21,11 +21,6 @@ from relay.wire.states.extension import search_cell
 
 if TYPE_CHECKING:
     from relay.interfaces import IConnectableNode
-
-Key = TypeVar("Key")
-Thing = TypeVar("Thing")
-_Method = TypeVar("_Method", bound=Callable[..., Any])
-RoomClass = TypeVar("RoomClass", bound="type[Room]")
 
 
 @attrs.define(eq=False)
@@ -211,7 +206,7 @@ class Room:
         """Close the room after sending a final state snapshot."""
         self.runner.close()
 
-    def near(self, things: Mapping[Key, Thing], x: float, y: float, radius: float) -> dict[Key, Thing]:
+    def near[Key, Thing](self, things: Mapping[Key, Thing], x: float, y: float, radius: float) -> dict[Key, Thing]:
         """Return the entries of ``things`` within ``radius`` of a point. Intended for use in ``view``.
 
         Each value must have ``x`` and ``y`` as keys or attributes. The spatial index is built once and shared by the
@@ -227,7 +222,7 @@ class Room:
 Room.interruption = _Interruption()  # type: ignore[assignment]  # a descriptor
 
 
-def checkpointed(*, every_s: float = 5.0) -> Callable[[RoomClass], RoomClass]:
+def checkpointed[RoomClass: type[Room]](*, every_s: float = 5.0) -> Callable[[RoomClass], RoomClass]:
     """Return a class decorator that makes a game's rooms survive a stop or a crash of their node.
 
     Each room is saved every ``every_s`` seconds, which may be from 0.5 to 60, and goes back to that checkpoint after a
@@ -241,7 +236,9 @@ def checkpointed(*, every_s: float = 5.0) -> Callable[[RoomClass], RoomClass]:
     return decorate
 
 
-def matchmaking(*, tries: int = 3, rejoin_by_user: bool = False) -> Callable[[RoomClass], RoomClass]:
+def matchmaking[RoomClass: type[Room]](
+    *, tries: int = 3, rejoin_by_user: bool = False
+) -> Callable[[RoomClass], RoomClass]:
     """Return a class decorator that sets how a join finds its seat. Subclasses inherit the decorator.
 
     Args:
@@ -259,7 +256,7 @@ def matchmaking(*, tries: int = 3, rejoin_by_user: bool = False) -> Callable[[Ro
     return decorate
 
 
-def state_converter(method: _Method) -> _Method:
+def state_converter[Method: Callable[..., Any]](method: Method) -> Method:
     """Mark the method that adapts a state that another release of your game may have saved.
 
     It gets the state as JSON values, and returns it. The result is validated against the annotation of the room's
@@ -269,7 +266,7 @@ def state_converter(method: _Method) -> _Method:
     return method
 
 
-def backend_method(method: _Method) -> _Method:
+def backend_method[Method: Callable[..., Any]](method: Method) -> Method:
     """Mark a room's method as one that back ends and plugins may call, with the operation ``room.call``.
 
     Its arguments are passed by name, and checked against their annotations. It must not wait. Players cannot call it.

@@ -24,12 +24,11 @@ jobs:
       matrix:
         include:
           # The oldest Python runs everything, because only it can install the oldest dependencies.
-          - {python: "3.11", arguments: --shard 1/4}
-          - {python: "3.11", arguments: --shard 2/4}
-          - {python: "3.11", arguments: --shard 3/4}
-          - {python: "3.11", arguments: --shard 4/4}
-          - {python: "3.13", arguments: --version-tests}  # The Docker image's.
-          - {python: "3.15", arguments: --version-tests}  # The newest.
+          - {python: "3.14", arguments: --shard 1/4}
+          - {python: "3.14", arguments: --shard 2/4}
+          - {python: "3.14", arguments: --shard 3/4}
+          - {python: "3.14", arguments: --shard 4/4}
+          - {python: "3.15", arguments: --version-tests}  # The Docker image's.
     # .ci/run installs Debian's packages, and its fault tests create network namespaces and mounts.
     container: &container
       image: python:${{ matrix.python }}-bookworm
@@ -41,18 +40,18 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/setup-go@v6
         with:
-          go-version: stable
+          go-version: "1.27"
           cache: false
       - uses: actions/setup-node@v5
         with:
-          node-version: 20
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v3
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: .ci/run ${{ matrix.arguments }}
         env:
-          PYTHON: /usr/local/bin/python${{ matrix.python }}  # Otherwise .ci/run prefers Debian's, which is 3.11.
+          PYTHON: /usr/local/bin/python${{ matrix.python }}
 
   weekly:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
@@ -61,6 +60,6 @@ jobs:
     strategy:
       matrix:
         include:
-          - {python: "3.11", arguments: --weekly}
+          - {python: "3.14", arguments: --weekly}
     container: *container
     steps: *steps

@@ -18,7 +18,7 @@ jobs:
         deployment: [single, workers, cluster, one-group, colocated, discovery, small-log, redis, sentinel, redis-cluster, redis-histories, to-cluster, to-redis]
     # The faults need network namespaces, mounts and ptrace.
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v5

@@ -57,7 +57,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-node@v5
         with:
-          node-version: 24
+          node-version: 26
       - run: npm pack ./relay/client/browser
       - uses: actions/upload-artifact@v6
         with:
@@ -159,7 +159,7 @@ jobs:
     steps:
       - uses: actions/setup-node@v5
         with:
-          node-version: 24  # Its npm supports trusted publishers.
+          node-version: 26
       - uses: actions/download-artifact@v6
         with:
           name: npm

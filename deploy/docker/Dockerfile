@@ -2,7 +2,7 @@
 #
 #   docker build -f deploy/docker/Dockerfile --build-arg EXTRAS=redis,grpc -t relay .
 
-ARG PYTHON_VERSION=3.13
+ARG PYTHON_VERSION=3.15
 
 # This image has a C compiler for relay's extensions; the slim one does not.
 FROM python:${PYTHON_VERSION} AS build

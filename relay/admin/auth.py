@@ -26,7 +26,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from hashlib import sha256
 from http import HTTPStatus
-from typing import Final, TypeVar
+from typing import Final
 from urllib.parse import parse_qsl
 
 import attrs
@@ -59,8 +59,6 @@ from relay.http.origin import allows, same_host
 from relay.util.coroutines import start_coroutine
 from relay.util.timer_wheel import TimerCall, TimerWheel
 from relay.wire.trace_context import fields_of_headers
-
-T = TypeVar("T")
 
 PREFIX: Final = "relay_"
 """The prefix of every key, so that secret scanners can recognize leaked keys."""
@@ -325,7 +323,7 @@ class ApiKeyAuthenticator:
             raise Unauthenticated(KEY_REVOKED)
         return identity
 
-    async def while_valid(self, caller: Caller, replies: AsyncGenerator[T, None]) -> AsyncGenerator[T, None]:
+    async def while_valid[T](self, caller: Caller, replies: AsyncGenerator[T]) -> AsyncGenerator[T]:
         """Yield from ``replies`` for as long as the caller's credentials are valid.
 
         When the credentials become invalid, raise a ``RelayError`` that says why.
@@ -339,7 +337,7 @@ class ApiKeyAuthenticator:
                 await self._revalidate(caller)
                 yield reply
 
-    async def _next_while_valid(self, caller: Caller, replies: AsyncGenerator[T, None]) -> T:
+    async def _next_while_valid[T](self, caller: Caller, replies: AsyncGenerator[T]) -> T:
         """Wait for the next reply, checking the caller's credentials at intervals."""
 
         async def next_reply() -> T:

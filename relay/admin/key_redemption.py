@@ -50,7 +50,7 @@ def seal_token(token: str, key: bytes) -> bytes:
 def _unseal_token(sealed: bytes, key: bytes) -> str:
     try:
         return _cipher_for(key).decrypt(sealed[:NONCE_BYTES], sealed[NONCE_BYTES:], None).decode()
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         raise RemoteProtocolError("its response cannot be decrypted") from None
 
 

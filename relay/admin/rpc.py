@@ -60,8 +60,8 @@ def _make_procedure(
 
 def _make_streaming_procedure(
     dispatcher: AdminDispatcher, operation: Operation[Any, Any], keys: ApiKeySessions
-) -> Callable[..., AsyncGenerator[Reply, None]]:
-    async def procedure(ctx: Context, request: Request) -> AsyncGenerator[Reply, None]:
+) -> Callable[..., AsyncGenerator[Reply]]:
+    async def procedure(ctx: Context, request: Request) -> AsyncGenerator[Reply]:
         trace_filter = _TraceFilter(ctx.session)
         async with aclosing(dispatcher.start_stream(operation, request, _identify_caller(ctx, keys))) as replies:
             async for reply in replies:

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from relay.app.routing import CLASS_ROUTE, marks_of
 
-F = TypeVar("F", bound=Callable[..., Any])
-Decorated = TypeVar("Decorated", bound=Any)
 
-
-def call(function: F) -> F:
+def call[F: Callable[..., Any]](function: F) -> F:
     """Make a method handle calls only. Another method may handle pushes to the same name."""
     marks_of(function).pull = True
     return function
@@ -20,13 +17,13 @@ def call(function: F) -> F:
 pull = call  # The protocol's name for a call.
 
 
-def push(function: F) -> F:
+def push[F: Callable[..., Any]](function: F) -> F:
     """Make a method handle one-way pushes only."""
     marks_of(function).push = True
     return function
 
 
-def unknown(function: F) -> F:
+def unknown[F: Callable[..., Any]](function: F) -> F:
     """Make a method handle the messages for which there is no other handler or provider.
 
     The method receives only messages whose name starts with the route name of its class. If that route name is empty,
@@ -36,7 +33,7 @@ def unknown(function: F) -> F:
     return function
 
 
-def route(name: str) -> Callable[[Decorated], Decorated]:
+def route[Decorated: Any](name: str) -> Callable[[Decorated], Decorated]:
     """Override the route name of a method or class. If ``name`` is "", that segment of the name is omitted."""
 
     def decorate(target: Decorated) -> Decorated:
@@ -49,7 +46,7 @@ def route(name: str) -> Callable[[Decorated], Decorated]:
     return decorate
 
 
-def alias(*names: str) -> Callable[[F], F]:
+def alias[F: Callable[..., Any]](*names: str) -> Callable[[F], F]:
     """Give a method additional route names. They are full names, to which no prefix is added."""
 
     def decorate(function: F) -> F:

@@ -58,7 +58,7 @@ def send_reply(answer: IResponder, result: Any, codec: int, more: bool = False) 
 
 
 async def stream_replies(
-    generator: AsyncGenerator[Any, None],
+    generator: AsyncGenerator[Any],
     session: Session,
     answer: IResponder,
     codec: int,

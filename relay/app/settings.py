@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, ClassVar, Generic, Self, TypeVar, overload
+from typing import Any, ClassVar, Self, overload
 from weakref import WeakSet
 
 import msgspec
 
 from relay.util.redaction import MASK
 from relay.wire.typed.pydantic_bodies import is_model_class
-
-SettingsT = TypeVar("SettingsT")
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 class Secret(str):
@@ -24,7 +21,7 @@ class Secret(str):
         return repr(MASK)
 
 
-class PluginSettings(Generic[SettingsT]):
+class PluginSettings[SettingsT]:
     """Declares the settings of a plugin, as a class attribute with any name.
 
     On the plugin, that attribute holds the current settings from the time that ``routes`` is called. A reload replaces
@@ -48,7 +45,7 @@ class PluginSettings(Generic[SettingsT]):
     def __set_name__(self, owner: type, name: str) -> None:
         self._owner = owner
 
-    def changed(self, method: F) -> F:
+    def changed[F: Callable[..., Any]](self, method: F) -> F:
         """Decorate a method to call with the previous settings after a reload has changed them. It may be async."""
         self._listeners.append(method)
         return method

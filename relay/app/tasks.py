@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable
-from typing import Any, ClassVar, TypeVar, overload
+from typing import Any, ClassVar, overload
 from weakref import WeakSet
-
-F = TypeVar("F", bound=Callable[..., Awaitable[Any]])
 
 
 class SingletonMethod:
@@ -45,11 +43,11 @@ class SingletonMethod:
 
 
 @overload
-def singleton(function: F, /) -> F: ...
+def singleton[F: Callable[..., Awaitable[Any]]](function: F, /) -> F: ...
 
 
 @overload
-def singleton(*, light: bool = False) -> Callable[[F], F]: ...
+def singleton[F: Callable[..., Awaitable[Any]]](*, light: bool = False) -> Callable[[F], F]: ...
 
 
 def singleton(function: Any = None, /, *, light: bool = False) -> Any:

@@ -13,7 +13,7 @@ import secrets
 import time
 from collections.abc import Generator, Mapping
 from datetime import datetime
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -35,8 +35,7 @@ class Request(NamedTuple):
     fields: dict[str, Any]
 
 
-ResultT = TypeVar("ResultT")
-Operation: TypeAlias = Generator[Request, dict[str, Any], ResultT]
+type Operation[ResultT] = Generator[Request, dict[str, Any], ResultT]
 
 
 def _request(operation: str, /, **fields: Any) -> Request:

@@ -10,7 +10,7 @@ from typing import Any, Self
 
 from relay.backend import _operations
 from relay.backend._http import HttpSettings
-from relay.backend._operations import JobFollower, Operation, ResultT
+from relay.backend._operations import JobFollower, Operation
 from relay.backend._tokens import TokenSigner
 from relay.backend.results import CreatedRoom, Enqueued, LoggedOut, Published, Pushed, RoomList
 from relay.backend.transport import HttpTransport
@@ -213,7 +213,7 @@ class Backend(TokenSigner):
         self.close()
 
 
-def _run(backend: Backend, operation: Operation[ResultT]) -> ResultT:
+def _run[ResultT](backend: Backend, operation: Operation[ResultT]) -> ResultT:
     """Send an operation's requests, and return its result."""
     request = next(operation)
     while True:

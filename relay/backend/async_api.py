@@ -11,7 +11,7 @@ from typing import Any, Self
 
 from relay.backend import _operations
 from relay.backend._http import HttpSettings
-from relay.backend._operations import JobFollower, Operation, ResultT
+from relay.backend._operations import JobFollower, Operation
 from relay.backend._tokens import TokenSigner
 from relay.backend.results import CreatedRoom, Enqueued, LoggedOut, Published, Pushed, RoomList
 from relay.errors import ConfigError, RelayError
@@ -151,7 +151,7 @@ class AsyncBackend(TokenSigner):
         await self.close()
 
 
-async def _run(backend: AsyncBackend, operation: Operation[ResultT]) -> ResultT:
+async def _run[ResultT](backend: AsyncBackend, operation: Operation[ResultT]) -> ResultT:
     """Send an operation's requests, and return its result."""
     request = next(operation)
     while True:

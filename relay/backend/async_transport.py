@@ -175,7 +175,7 @@ def _create_session(settings: HttpSettings) -> aiohttp.ClientSession:
     )
 
 
-async def _keep_open(session: aiohttp.ClientSession) -> AsyncGenerator[None, None]:
+async def _keep_open(session: aiohttp.ClientSession) -> AsyncGenerator[None]:
     """Keep a session open until this generator is closed.
 
     asyncio has no hook for the end of a loop, but it closes each started generator then, or when that becomes garbage.

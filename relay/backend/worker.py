@@ -17,7 +17,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from contextlib import ExitStack, nullcontext, suppress
 from functools import partial
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
@@ -44,7 +44,6 @@ _LOOP_ERRORS: Final = ("Event loop is closed", "attached to a different loop", "
 """asyncio has no exception class for these."""
 _LOOP_ADVICE: Final = "run() gives each job a new event loop; to share clients, use asyncio.run(worker.serve())"
 
-T = TypeVar("T")
 
 _log = logging.getLogger("relay.backend")
 
@@ -72,7 +71,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         delivery: Delivery | None = getattr(self, "_delivery", None)
         return "" if delivery is None else delivery.interruption
 
-    def decode(self, type: type[T]) -> T:
+    def decode[T](self, type: type[T]) -> T:
         """Return the body as ``type``: a generated Protobuf class, or any type that msgspec or pydantic supports.
 
         Raises ``BadBody`` if the body does not fit.
@@ -98,9 +97,6 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         delivery: Delivery | None = getattr(self, "_delivery", None)
         if delivery is not None:
             delivery.check()
-
-
-_Handler = TypeVar("_Handler", bound=Callable[[Job], object])
 
 
 class _Registration(NamedTuple):
@@ -159,7 +155,7 @@ class _Runner(NamedTuple):
         self.threads.submit(partial(context.run, call_with_own_decimal_context, run_job))
         try:
             result = await outcome
-        except (RuntimeError, FailJob):
+        except RuntimeError, FailJob:
             # The client logs the failure in this task, which is the job's own. A tracker reads the variables then.
             _adopt_variables(context)
             raise
@@ -209,7 +205,7 @@ class Worker:
         self._is_stopping = False
         self._error: RelayError | None = None
 
-    def job(
+    def job[Handler: Callable[[Job], object]](
         self,
         queue: str,
         *,
@@ -218,7 +214,7 @@ class Worker:
         track: bool = False,
         cancellable: bool = False,
         validate_results: bool = True,
-    ) -> Callable[[_Handler], _Handler]:
+    ) -> Callable[[Handler], Handler]:
         """Return a decorator that registers the handler of ``queue``. Up to ``threads`` of its jobs run at once.
 
         Args:
@@ -238,7 +234,7 @@ class Worker:
             raise ConfigError(f"threads: expected at least 1, not {threads}")
         policy = JobPolicy(time_limit_s=time_limit_s, track=track, cancellable=cancellable, threads=threads)
 
-        def register(handler: _Handler) -> _Handler:
+        def register(handler: Handler) -> Handler:
             if queue in self._registrations:
                 raise ConfigError(f"the queue {queue} already has a handler")
             self._registrations[queue] = _Registration(handler, policy)

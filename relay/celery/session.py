@@ -11,7 +11,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kombu import Connection
 from kombu.exceptions import OperationalError
@@ -25,8 +25,6 @@ from relay.client.protocol.effects import Changed
 from relay.errors import ConfigError, ConnectionClosed, Full, RelayError, Unavailable
 from relay.wire.handshake import STOP_NOTICE
 from relay.wire.hosts import bracket_host
-
-T = TypeVar("T")
 
 DEFAULT_PORT: Final = 8000
 _DEFAULT_WEBSOCKET_PATH: Final = "/ws"
@@ -69,7 +67,7 @@ class Session:
             raise to_kombu_error(error) from error
         self.account = (self.loop, frozenset(_node_urls(connection)), connection.userid, connection.password)
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run ``coroutine`` in the client's thread, and wait for its result."""
         try:
             return self.loop.wait(coroutine)
@@ -77,7 +75,7 @@ class Session:
             self.check_connected()  # That names the cause of a timeout.
             raise to_kombu_error(error, is_closed=self.client.state == "closed") from error
 
-    def request(self, function: Callable[..., Awaitable[T]], *args: Any, **kwargs: Any) -> T:
+    def request[T](self, function: Callable[..., Awaitable[T]], *args: Any, **kwargs: Any) -> T:
         """Make a request that is safe to repeat, and retry it while a cluster elects a leader."""
         return self.run(self._retry(lambda: function(*args, **kwargs)))
 
@@ -136,7 +134,7 @@ class Session:
                 log.warning("Connected to relay at %s", change.address)
             self._outage_reason = ""
 
-    async def _retry(self, request: Callable[[], Awaitable[T]]) -> T:
+    async def _retry[T](self, request: Callable[[], Awaitable[T]]) -> T:
         now = asyncio.get_running_loop().time
         deadline = now() + self._timeout_s
         while True:

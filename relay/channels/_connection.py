@@ -16,7 +16,7 @@ import secrets
 from collections.abc import Awaitable, Callable
 from functools import partial
 from time import monotonic, time
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 import msgspec
 
@@ -26,8 +26,6 @@ from relay.errors import ConnectionClosed, DeadlineExceeded, RelayError, Unavail
 from relay.util.bounded_table import BoundedTable
 from relay.wire import kinds
 from relay.wire.names import to_segment
-
-T = TypeVar("T")
 
 log = logging.getLogger("relay.channels")
 
@@ -91,7 +89,7 @@ class Connection:
             self._on_end(error)
             self.spawn(self.client.close())
 
-    def spawn(self, work: Awaitable[T]) -> asyncio.Future[T]:
+    def spawn[T](self, work: Awaitable[T]) -> asyncio.Future[T]:
         """Run ``work`` in a task of its own. asyncio logs its failure, unless somebody awaits it."""
         task = asyncio.ensure_future(work)
         self._tasks.add(task)
@@ -102,7 +100,7 @@ class Connection:
         """Return the name of a channel or queue on the node."""
         return f"{self._prefix}.{kind}.{to_segment(name)}"
 
-    async def retry(self, request: Callable[[], Awaitable[T]]) -> T:
+    async def retry[T](self, request: Callable[[], Awaitable[T]]) -> T:
         """Make an idempotent request, and repeat it for a while if a node is starting or has no leader."""
         deadline = monotonic() + REQUEST_TIMEOUT_S
         while True:

@@ -7,7 +7,7 @@ import os
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from channels.exceptions import InvalidChannelLayerError, MessageTooLarge
@@ -19,8 +19,6 @@ from relay.client.background import BackgroundLoop, background_loop, client_opti
 from relay.client.protocol.reconnect import parse
 from relay.errors import BadName, ConfigError, FrameTooLarge
 from relay.wire.names import check_name
-
-T = TypeVar("T")
 
 POSITIONS_MAX: Final = 1_000_000
 """The client must be able to recover every group, even if the node's ``limits.subscriptions_max`` has been raised."""
@@ -173,11 +171,11 @@ class RelayChannelLayer(BaseChannelLayer):  # type: ignore[misc]  # Channels has
                 return body
             await self._run(lambda router: router.named_channels.fetch(channel))
 
-    async def _run(self, operation: Callable[[Router], Awaitable[T]]) -> T:
+    async def _run[T](self, operation: Callable[[Router], Awaitable[T]]) -> T:
         loop = background_loop()
         return await asyncio.wrap_future(loop.submit(self._run_in_background(loop, operation)))
 
-    async def _run_in_background(self, loop: BackgroundLoop, operation: Callable[[Router], Awaitable[T]]) -> T:
+    async def _run_in_background[T](self, loop: BackgroundLoop, operation: Callable[[Router], Awaitable[T]]) -> T:
         # Only the background thread replaces the router, so this needs no lock.
         router = self._own_router()
         if router is None or router.connection.error is not None:

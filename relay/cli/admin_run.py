@@ -398,7 +398,7 @@ def format_table(rows: list[Row]) -> list[str]:
     cells = [[_heading(name) for name in names]]
     cells += [[_format_cell(name, row.get(name)) for name in names] for row in rows]
     widths = [max(len(line[column]) for line in cells) for column in range(len(names))]
-    return ["  ".join(map(str.ljust, line, widths)).rstrip() for line in cells]
+    return ["  ".join(map(str.ljust, line, widths, strict=False)).rstrip() for line in cells]
 
 
 def _heading(name: str) -> str:

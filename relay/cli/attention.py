@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -22,8 +22,6 @@ QUEUES_MAX: Final = 5
 OVERDUE_MS_MIN: Final = 10_000
 NEEDS_KEY: Final = "pass an API key with the role read, for all realms, as --token"
 _NODE_NUMBER: Final = re.compile(r"(?<=\bnode )\d+\b")
-
-ReplyT = TypeVar("ReplyT", bound=Reply)
 
 
 class AttentionCheck:
@@ -40,7 +38,7 @@ class AttentionCheck:
         self._get = get
         self.failure = ""
 
-    def ask(self, operation: str, reply_type: type[ReplyT]) -> ReplyT | None:
+    def ask[ReplyT: Reply](self, operation: str, reply_type: type[ReplyT]) -> ReplyT | None:
         """Return an operation's reply, or record why there is none."""
         try:
             status, text = self._get(operation)

@@ -6,18 +6,16 @@ Their implementation is in ``client_run``, which is imported only when one runs.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import click
 
 from relay.cli.param_types import FiniteRange
 
-F = TypeVar("F", bound=Callable[..., Any])
-
 DEFAULT_URL = "tcp://127.0.0.1:8000"
 
 
-def combine_options(*options: Callable[[F], F]) -> Callable[[F], F]:
+def combine_options[F: Callable[..., Any]](*options: Callable[[F], F]) -> Callable[[F], F]:
     """Return a decorator that adds all of ``options`` to a command, in order."""
 
     def add(command: F) -> F:

@@ -643,7 +643,7 @@ async def _write_input(process: asyncio.subprocess.Process, request: Event) -> N
     try:
         process.stdin.write(request.body)
         await process.stdin.drain()
-    except (BrokenPipeError, ConnectionResetError):
+    except BrokenPipeError, ConnectionResetError:
         pass  # A command does not have to read its input.
     finally:
         process.stdin.close()

@@ -222,7 +222,7 @@ def _would_git_track(path: Path, is_directory: bool = False) -> bool:
     command = ["git", "check-ignore", "--quiet", "--", name]
     try:
         result = subprocess.run(command, cwd=path.parent, capture_output=True, timeout=GIT_TIMEOUT_S)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return True  # Without an answer, keeping the secret apart is the safe choice.
     return result.returncode != 0
 

@@ -107,7 +107,8 @@ def _end_of_last_item(text: str, node: yaml.SequenceNode) -> int:
     The item's node cannot tell: a block ends only after the comments below it, and an alias has its anchor's position.
     """
     limit = node.end_mark.index - len("]") if node.flow_style else node.end_mark.index
-    ends: list[int] = [token.end_mark.index for token in yaml.scan(text) if isinstance(token, VALUE_ENDINGS)]
+    marks = [token.end_mark for token in yaml.scan(text) if isinstance(token, VALUE_ENDINGS)]
+    ends: list[int] = [mark.index for mark in marks if mark is not None]
     return max(end for end in ends if end <= limit)
 
 

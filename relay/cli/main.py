@@ -243,7 +243,7 @@ def run(arguments: list[str]) -> int:
     """Run a command line and return its exit status. An error is printed as one line on standard error."""
     try:
         status = cli.main(arguments, prog_name="relay", standalone_mode=False, complete_var=COMPLETION_VARIABLE)
-    except (click.exceptions.Abort, KeyboardInterrupt):
+    except click.exceptions.Abort, KeyboardInterrupt:
         return INTERRUPTED
     except click.ClickException as error:
         text = io.StringIO()

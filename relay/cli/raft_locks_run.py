@@ -80,7 +80,7 @@ async def _run_process(command: tuple[str, ...], lock: Lock, ttl_s: float) -> in
         try:
             guard_group(process.pid)
             status = await process.wait()
-        except (asyncio.CancelledError, BrokenPipeError):
+        except asyncio.CancelledError, BrokenPipeError:
             await _end_process(process, STOP_S if lock.held else loss_grace_s)
             raise
     return status if status >= 0 else SIGNAL_STATUS_BASE - status

@@ -107,7 +107,7 @@ async def _load(client: Client, options: Options) -> int:
             key = pair["key"]
             value = pair.get("value")
             data = pair.get("data")
-        except (ValueError, TypeError, KeyError, AttributeError):
+        except ValueError, TypeError, KeyError, AttributeError:
             echo(f'relay: line {number} is not in the format of "relay raft get --prefix --json"', err=True)
             return USAGE
 

@@ -133,7 +133,7 @@ async def _may_converse_with(client: Client, user: str) -> bool:
             await client.call("$direct.call", {"user": user, "device": secrets.token_hex(16)})
     except Denied:
         return False
-    except (NoReceiver, Unsupported):
+    except NoReceiver, Unsupported:
         pass  # The node gives these answers only after it has checked the permission.
     return True
 

@@ -138,7 +138,7 @@ def _scan_with_retries(directory: str) -> Report:
         before = _list_segments(directory)
         try:
             return _scan(directory)
-        except (LogDamaged, FileNotFoundError):
+        except LogDamaged, FileNotFoundError:
             if _list_segments(directory) == before:
                 raise
     raise ConfigError(f"{directory}: the segments are changing too fast; try again when the node is less busy")

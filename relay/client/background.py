@@ -19,7 +19,7 @@ import weakref
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent import futures
 from contextlib import suppress
-from typing import Any, Final, TypeVar, Unpack
+from typing import Any, Final, Unpack
 
 import msgspec
 
@@ -28,8 +28,6 @@ from relay.client.api import Client, Settings
 from relay.client.options import ClientOptions, TlsFiles
 from relay.errors import ConfigError
 from relay.util import platforms
-
-T = TypeVar("T")
 
 EXIT_WAIT_S: Final = 2.0
 """How long an exiting process waits for its clients to close."""
@@ -85,7 +83,7 @@ class BackgroundLoop:
         """Whether the thread can do work. The interpreter stops daemon threads before it runs the last finalizers."""
         return not (self._has_ended or self.is_inherited or sys.is_finalizing())
 
-    def submit(self, coroutine: Coroutine[Any, Any, T]) -> futures.Future[T]:
+    def submit[T](self, coroutine: Coroutine[Any, Any, T]) -> futures.Future[T]:
         """Start ``coroutine`` in the loop. Cancelling the result cancels it."""
         if not self.is_running:
             coroutine.close()
@@ -99,7 +97,7 @@ class BackgroundLoop:
             self._fail_unfinished()
         return future
 
-    def wait(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def wait[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run ``coroutine``, which must have a timeout of its own, and block until it has finished."""
         future = self.submit(coroutine)
         try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Self
 
 from relay.client.runtime import Waiter
 from relay.errors import RelayError
@@ -13,10 +13,8 @@ from relay.util.cycles import copy_error
 if TYPE_CHECKING:
     from relay.client.driver import Driver
 
-Item = TypeVar("Item")
 
-
-class MessageIterator(Generic[Item]):
+class MessageIterator[Item]:
     """An async iterator over buffered messages, for one consumer at a time.
 
     A subclass appends to ``_items`` and calls ``_wake``. To end the iteration, it sets ``_ended`` and optionally

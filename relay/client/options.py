@@ -6,7 +6,7 @@ The name of an option includes its unit, such as ``_s`` for seconds or ``_bytes`
 from __future__ import annotations
 
 from collections.abc import Callable, MutableMapping
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 
@@ -131,9 +131,6 @@ def check_proxy_url(text: str) -> None:
         raise ConfigError(f"proxy: a proxy's URL ends after the port; remove the rest, or {ENCODING_HINT}")
 
 
-Function = TypeVar("Function", bound=Callable[..., Any] | None)
-
-
 class Traced(Protocol):
     """The tracing hooks, which ``relay.client.tracing.Tracing`` implements."""
 
@@ -223,7 +220,7 @@ class ClientOptions(msgspec.Struct, frozen=True, kw_only=True):
     def __repr__(self) -> str:
         return masked_repr(self, "proxy")
 
-    def traced(self, handler: Function) -> Function:
+    def traced[Function: Callable[..., Any] | None](self, handler: Function) -> Function:
         """Wrap ``handler`` for tracing, if tracing is enabled."""
         if handler is None or self.tracing is None:
             return handler

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Self
 from weakref import ref
 
 from relay.client.events import Call, Event
-from relay.client.message_iterator import Item, MessageIterator
+from relay.client.message_iterator import MessageIterator
 from relay.client.protocol.incoming_calls import LocalRoute
 from relay.client.runtime import OneShotEvent
 from relay.client.subscription_tokens import TokenRenewer
@@ -155,7 +155,7 @@ class Confirmable:
         return self.confirmed().__await__()
 
 
-class ConfirmableStream(MessageIterator[Item], Confirmable):
+class ConfirmableStream[Item](MessageIterator[Item], Confirmable):
     """A subscription or consumer, whose handle the application gets before the server has confirmed it.
 
     If the wait for the confirmation is cancelled, the application may still use the handle. So the stream is given up

@@ -55,10 +55,10 @@ class ServerAddress(Struct, frozen=True):
     timeout_s: float | None = None
     source_host: str = ""
     prefers_ipv4: bool = False
-    route: "ServerAddress | None" = None
+    route: ServerAddress | None = None
     foreign_endpoint: str = ""
 
-    def moved_to(self, host: str, port: int) -> "ServerAddress":
+    def moved_to(self, host: str, port: int) -> ServerAddress:
         """Return the address of another server that is reached in the same way."""
         if not self.foreign_endpoint:
             return replace(self, host=host, port=port, path="")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TypeAlias, Union
 
 from zope.interface import Interface
 
@@ -41,4 +40,4 @@ class ISharedOutboxStore(Interface):
         """
 
 
-OutboxStore: TypeAlias = Union[IQueueStore, ISharedOutboxStore]  # noqa: UP007 - older zope interfaces do not support |
+type OutboxStore = IQueueStore | ISharedOutboxStore

@@ -113,7 +113,7 @@ def verify_cryptosign(public_key: str, signed: bytes, response: str, suffix: byt
         if data[SIGNATURE_BYTES:] != suffix:
             return False
         Ed25519PublicKey.from_public_bytes(bytes.fromhex(public_key)).verify(data[:SIGNATURE_BYTES], signed)
-    except (ValueError, InvalidSignature):
+    except ValueError, InvalidSignature:
         return False
     return True
 
@@ -144,7 +144,7 @@ def verify_scram_proof(verifier: ScramPassword, authid: str, client_nonce: str, 
     signature = hmac.digest(verifier.stored_key, auth_message, "sha256")
     try:
         client_proof = base64.b64decode(proof, validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         return None
     if len(client_proof) != len(signature):
         return None

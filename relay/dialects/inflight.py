@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator, Mapping
 from itertools import takewhile
-from typing import Final, Generic, Self, TypeVar
+from typing import Final, Self
 
 import msgspec
 
@@ -23,13 +23,12 @@ IN_FLIGHT_BYTES_MAX: Final = 4_194_304
 ENTRY_BYTES: Final = 128
 """The amount that each queued frame adds to ``backlog_bytes`` on top of its size, so that small frames count too."""
 
-T = TypeVar("T")
 
 WINDOW: Final = "window"
 _decode_state: Final = msgspec.msgpack.Decoder(tuple[int, int, list[tuple[int, int]]]).decode
 
 
-class InflightWindow(Generic[T]):
+class InflightWindow[T]:
     """Assigns packet numbers to frames that need an acknowledgement, and queues them while the window is full.
 
     Call either ``number`` or ``record_unnumbered`` for each session frame, in order. At most ``under_way_max`` frames

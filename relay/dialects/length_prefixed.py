@@ -8,7 +8,7 @@ WebSocket messages are also treated as a stream, so a frame may span several of 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -17,8 +17,6 @@ from relay.errors import FrameTooLarge, RelayError, RemoteProtocolError, number_
 from relay.wire import kinds
 from relay.wire.handshake import Login, write
 from relay.wire.message import Fields, Message
-
-RequestContext = TypeVar("RequestContext")
 
 NO_MESSAGES: Final[tuple[Message, ...]] = ()
 RESPONSE_KINDS: Final = (kinds.REPLY, kinds.ERROR)
@@ -39,7 +37,7 @@ class _ErrorBody(msgspec.Struct):
     message: str = ""
 
 
-class LengthPrefixedProtocol(DialectProtocol, Generic[RequestContext]):
+class LengthPrefixedProtocol[RequestContext](DialectProtocol):
     """Splits a byte stream into frames and tracks pending requests.
 
     Subclasses implement ``frame_size``, ``handle_frame`` and ``send``.
@@ -144,7 +142,7 @@ def error_text(error: Message) -> str:
     if error.codec == kinds.JSON:
         try:
             return msgspec.json.decode(error.body, type=_ErrorBody).message
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
             pass  # The provider uses its own error format, so show the body unchanged.
     return error.body.decode(errors="replace")
 

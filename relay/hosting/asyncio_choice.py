@@ -9,12 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import traceback
-from typing import Final, TypeVar
+from typing import Final
 
 from relay.errors import ConfigError
 from relay.hosting import asyncio_tasks
-
-PluginClass = TypeVar("PluginClass", bound=type)
 
 _ASYNCIO_PACKAGES: Final = ("asyncio", "anyio", "sniffio")
 _ASYNCIO_MESSAGES: Final = ("await wasn't used with future", "no running event loop", "inside a task")
@@ -24,7 +22,7 @@ class _UsesAsyncio:
     """Marks a class that is decorated with ``use_asyncio``."""
 
 
-def use_asyncio(plugin_class: PluginClass) -> PluginClass:
+def use_asyncio[PluginClass: type](plugin_class: PluginClass) -> PluginClass:
     """Make a plugin's coroutines run as asyncio tasks, so that they can use libraries such as httpx and asyncpg.
 
     This class decorator applies to the plugin's hooks and tasks, and to the handlers that its ``routes()`` returns.

@@ -16,12 +16,10 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Coroutine, Generator
 from contextvars import Context
-from typing import Any, TypeVar
+from typing import Any
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
-
-T = TypeVar("T")
 
 
 class DeferredWaiter(asyncio.Future[None]):
@@ -51,7 +49,7 @@ class DeferredWaiter(asyncio.Future[None]):
         return result
 
 
-class DeferredAwareCoroutine(Coroutine[Any, Any, T]):
+class DeferredAwareCoroutine[T](Coroutine[Any, Any, T]):
     """Wraps the coroutine of an asyncio task, so that it can await Deferreds."""
 
     __slots__ = ("_coroutine", "_waiter")
@@ -123,7 +121,7 @@ class DeferredAwareCoroutine(Coroutine[Any, Any, T]):
         return next(self._waiter.__await__(), None)
 
 
-class _AwaitedSteps(Generator[Any, None, T]):
+class _AwaitedSteps[T](Generator[Any, None, T]):
     """The iterator with which ``await`` drives a ``DeferredAwareCoroutine``.
 
     If that were its own iterator, every task would take a detour through ``__next__`` at each step.
@@ -182,7 +180,7 @@ def allow_deferreds_in_tasks(loop: asyncio.AbstractEventLoop) -> None:
         loop.set_task_factory(_TaskFactory(factory))
 
 
-def create_task(
+def create_task[T](
     loop: asyncio.AbstractEventLoop, coroutine: DeferredAwareCoroutine[T], name: str, context: Context
 ) -> asyncio.Task[T]:
     """Create a task that runs in a copy of ``context``."""

@@ -11,17 +11,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Generator
 from contextvars import Context
-from typing import Any, TypeVar
+from typing import Any
 
 from twisted.internet.defer import Deferred
 
 from relay.hosting.asyncio_tasks import DeferredAwareCoroutine, DeferredWaiter, running_task
 from relay.util.coroutines import wait_for_deferred
 
-T = TypeVar("T")
 
-
-class _FollowingDeferred(Deferred[T]):
+class _FollowingDeferred[T](Deferred[T]):
     """Takes over the result of ``source``, and passes every cancellation on to it."""
 
     def __init__(self, source: Deferred[T]) -> None:
@@ -40,14 +38,14 @@ class _FollowingDeferred(Deferred[T]):
         self.callback(result)
 
 
-class PortableDeferred(_FollowingDeferred[T]):
+class PortableDeferred[T](_FollowingDeferred[T]):
     """A proxy for the Deferred ``source``, used where relay gives one to the application."""
 
     def __await__(self) -> Generator[Any, None, T]:
         return wait_in_any_task(self)
 
 
-def wait_in_any_task(deferred: Deferred[T]) -> Generator[Any, None, T]:
+def wait_in_any_task[T](deferred: Deferred[T]) -> Generator[Any, None, T]:
     """Return the iterator with which an ``__await__`` method waits for ``deferred``."""
     task = running_task()
     if task is not None and not isinstance(task.get_coro(), DeferredAwareCoroutine):
@@ -55,7 +53,7 @@ def wait_in_any_task(deferred: Deferred[T]) -> Generator[Any, None, T]:
     return wait_for_deferred(deferred)
 
 
-class _FutureLikeDeferred(_FollowingDeferred[T]):
+class _FutureLikeDeferred[T](_FollowingDeferred[T]):
     """A Deferred with the methods that a task calls on the future that its coroutine has yielded."""
 
     _asyncio_future_blocking = True  # This is how asyncio recognizes the futures of other libraries.

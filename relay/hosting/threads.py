@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context, copy_context
 from functools import partial
-from typing import Any, Final, ParamSpec, TypeVar, cast
+from typing import Any, Final, cast
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorThreads
@@ -29,9 +29,6 @@ from relay.interfaces.problems import Problem
 from relay.util.decimal_context import call_with_own_decimal_context
 from relay.util.reactor_interface import IReactor
 
-P = ParamSpec("P")
-T = TypeVar("T")
-
 QUEUED_S_MAX: Final = 2.0
 """A pool is a problem once work has waited this long for one of its threads. Shorter waits are normal in a burst."""
 REACTOR_POOL: Final = "the reactor's thread pool"
@@ -42,7 +39,7 @@ REMEDIES: Final = {
 }
 
 
-def run_in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Deferred[T]:
+def run_in_thread[**P, T](function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Deferred[T]:
     """Call a blocking function in the reactor's thread pool, with a copy of the current context variables.
 
     Await the result on Twisted or in any asyncio task. If that wait is cancelled, a function that has not begun is
@@ -76,7 +73,7 @@ def run_in_thread(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     return PortableDeferred(result.addBoth(mark_unwanted))
 
 
-def _submit(function: Callable[[], T]) -> Deferred[T]:
+def _submit[T](function: Callable[[], T]) -> Deferred[T]:
     """Run ``function`` in a pool whose result reaches the caller's event loop."""
     entry = current_entry()
     present_reactor = sys.modules.get("twisted.internet.reactor") if entry is None else entry.host.clock
@@ -136,7 +133,7 @@ class ApplicationExecutor(ThreadPoolExecutor):
     def __init__(self) -> None:
         super().__init__(thread_name_prefix="asyncio")
 
-    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Schedule ``function``, as a part of the current invocation if there is one."""
         invocation = _submitting_invocation()
         if invocation is None:

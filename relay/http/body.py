@@ -130,7 +130,7 @@ class RequestBody:
             return body
         return b"".join([piece async for piece in self.pieces()])
 
-    async def pieces(self) -> AsyncGenerator[bytes, None]:
+    async def pieces(self) -> AsyncGenerator[bytes]:
         """Yield the body in pieces as they arrive. Raises ``HttpError`` like ``read``."""
         while True:
             if self.failure is not None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from twisted.internet.interfaces import IAddress
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from relay.http.head import ParsedHead
     from relay.http.site import Route
 
-T = TypeVar("T")
 
 Headers = list[tuple[bytes, bytes]]
 """Header names and values, in order. In a request, names are lower case and values are stripped of whitespace."""
@@ -109,7 +108,7 @@ class Response(msgspec.Struct):
         tunnel: Takes over the connection after a status of 101, 2xx or ``TAKEN_OVER``.
     """
 
-    body: bytes | AsyncGenerator[bytes, None] = b""
+    body: bytes | AsyncGenerator[bytes] = b""
     status: int = 200
     headers: Headers = []
     length: int | None = None
@@ -219,7 +218,7 @@ class Request:
         """Return all values of the header ``name`` joined by commas (RFC 9110 section 5.3), or b"" if it is absent."""
         return b", ".join([value for header_name, value in self.headers if header_name == name])
 
-    def __aiter__(self) -> AsyncGenerator[bytes, None]:
+    def __aiter__(self) -> AsyncGenerator[bytes]:
         if self.body is None:
             return _empty_body()
         if self.coding:
@@ -243,7 +242,7 @@ class Request:
             raise _unsupported_coding(b"gzip, deflate")
         return _decompressed(await body.read(), body.bytes_max)
 
-    async def value(self, kind: type[T]) -> T:
+    async def value[T](self, kind: type[T]) -> T:
         """Decode the body as JSON of type ``kind``. Raise an ``HttpError`` that names any invalid value."""
         data = await self.read()
         try:
@@ -275,7 +274,7 @@ def _decompressed(data: bytes, bytes_max: int) -> bytes:
     return data
 
 
-async def _empty_body() -> AsyncGenerator[bytes, None]:
+async def _empty_body() -> AsyncGenerator[bytes]:
     return
     yield b""
 

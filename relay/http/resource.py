@@ -82,7 +82,7 @@ class RouteResource(Resource):
             work.addTimeout(route.limits.answer_s, self._clock)
         try:
             return await work
-        except (HttpError, CancelledError):
+        except HttpError, CancelledError:
             raise
         except TimeoutError:
             raise LATE from None
@@ -109,7 +109,7 @@ class RouteResource(Resource):
                 await self._stream(web_request, body, response)
         web_request.finish()
 
-    async def _stream(self, web_request: Any, body: AsyncGenerator[bytes, None], response: Response) -> None:
+    async def _stream(self, web_request: Any, body: AsyncGenerator[bytes], response: Response) -> None:
         """Write ``body`` as fast as the client reads it, and periodically send the response's keep-alive bytes."""
         stall_timer: IDelayedCall | None = None
 

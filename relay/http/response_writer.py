@@ -126,7 +126,7 @@ class ResponseWriter:
         self._on_change = _noop
 
     async def send(
-        self, write: Callable[[bytes], object], source: AsyncGenerator[bytes, None], length: int | None, chunked: bool
+        self, write: Callable[[bytes], object], source: AsyncGenerator[bytes], length: int | None, chunked: bool
     ) -> None:
         """Write everything that ``source`` yields.
 
@@ -196,7 +196,7 @@ def _noop() -> None:
     """Do nothing. Replaces the callback once the connection is closed."""
 
 
-async def in_pieces(body: bytes) -> AsyncGenerator[bytes, None]:
+async def in_pieces(body: bytes) -> AsyncGenerator[bytes]:
     """Wrap a large body in a generator, so that it is written with backpressure."""
     yield body
 
@@ -208,7 +208,7 @@ def close_unsent_body(response: Response) -> None:
         Deferred.fromCoroutine(_close(body)).addErrback(_log_close)
 
 
-async def _close(body: AsyncGenerator[bytes, None]) -> None:
+async def _close(body: AsyncGenerator[bytes]) -> None:
     await body.aclose()
 
 

@@ -47,7 +47,7 @@ def encode(event: ServerSentEvent) -> bytes:
     return "\n".join([*lines, "", ""]).encode()
 
 
-def events(source: AsyncGenerator[ServerSentEvent, None], heartbeat_s: float = 15.0) -> Response:
+def events(source: AsyncGenerator[ServerSentEvent], heartbeat_s: float = 15.0) -> Response:
     """Build a response that streams the events from ``source``.
 
     ``source`` is closed when it ends or the client disconnects.
@@ -56,7 +56,7 @@ def events(source: AsyncGenerator[ServerSentEvent, None], heartbeat_s: float = 1
     return Response(_encoded(source), headers=headers, heartbeat=(heartbeat_s, HEARTBEAT))
 
 
-async def _encoded(source: AsyncGenerator[ServerSentEvent, None]) -> AsyncGenerator[bytes, None]:
+async def _encoded(source: AsyncGenerator[ServerSentEvent]) -> AsyncGenerator[bytes]:
     async with aclosing(source):
         yield HEARTBEAT  # Send something at once: browsers fire "open" only when the first bytes arrive.
         async for event in source:

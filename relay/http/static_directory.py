@@ -83,7 +83,7 @@ def _serve_file(directory: Path, request: Request, own_files: OwnFiles) -> Respo
         if own_files.includes(file, status):
             raise FileNotFoundError
         file.open("rb").close()
-    except (OSError, ValueError, RuntimeError):  # Also a NUL in the name, or a symlink loop.
+    except OSError, ValueError, RuntimeError:  # Also a NUL in the name, or a symlink loop.
         raise HttpError(HTTPStatus.NOT_FOUND, "there is no page at this path") from None
 
     etag = b'"%x-%x"' % (status.st_mtime_ns, status.st_size)
@@ -101,7 +101,7 @@ def _serve_file(directory: Path, request: Request, own_files: OwnFiles) -> Respo
     )
 
 
-async def _read_file(file: Path, checked: os.stat_result, own_files: OwnFiles) -> AsyncGenerator[bytes, None]:
+async def _read_file(file: Path, checked: os.stat_result, own_files: OwnFiles) -> AsyncGenerator[bytes]:
     with file.open("rb") as opened:
         status = os.fstat(opened.fileno())
         if not os.path.samestat(status, checked) and own_files.includes(file, status):

@@ -30,7 +30,7 @@ BODY_S: Final = 60.0
 IDENTITY: Final = [(b"grpc-accept-encoding", b"identity")]
 
 Answer = Callable[[Request, bytes], Coroutine[Any, Any, bytes]]
-Answers = Callable[[Request, bytes], AsyncGenerator[bytes, None]]
+Answers = Callable[[Request, bytes], AsyncGenerator[bytes]]
 
 ANONYMOUS_BYTES_MAX: Final = 65_536
 """The number of request bytes that may be buffered before the caller has to be authenticated."""

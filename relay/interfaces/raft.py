@@ -90,7 +90,7 @@ class IFileReplicaMachine(IStateMachine):
     def sync() -> None:
         """Make the file durable for the next call to ``snapshot``. This runs in a worker thread, so it may block."""
 
-    def export(index: int) -> Generator[bytes, None, None]:
+    def export(index: int) -> Generator[bytes]:
         """Yield a verified copy of the state, with the entries up to ``index``. This runs in a worker thread."""
 
     def receive() -> Any:

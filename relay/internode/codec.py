@@ -53,7 +53,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from struct import Struct
 from struct import error as struct_error
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -119,7 +119,6 @@ _OP_AND_FLAGS_BYTES: Final = 2  # op and flags
 _MESSAGE_FIXED_BYTES: Final = _MESSAGE.size - 4
 _PREFIX: Final = bytes((BATCH,))
 
-T = TypeVar("T")
 EncodedError = tuple[int, str, bool, str]
 """An encoded error: code, message, whether it is temporary, and outcome."""
 
@@ -359,7 +358,7 @@ _INTEREST_ACK: Final = msgspec.msgpack.Decoder(InterestAck)
 _PEER_INFO: Final = msgspec.msgpack.Decoder(PeerInfo)
 
 
-def decode_content(
+def decode_content[T](
     decoder: msgspec.msgpack.Decoder[T] | msgspec.json.Decoder[T], content: bytes | memoryview, name: str = "a record"
 ) -> T:
     """Decode a record's content, or raise a ``RemoteProtocolError`` that calls the record ``name``."""

@@ -7,7 +7,7 @@ order.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from twisted.logger import Logger
@@ -25,10 +25,8 @@ log = Logger()
 
 _TARGET: Final = msgspec.msgpack.Decoder(Target)
 
-T = TypeVar("T")
 
-
-class DecodeCache(dict[bytes, T | None]):
+class DecodeCache[T](dict[bytes, T | None]):
     """A cache of the results of ``read``, keyed by the input bytes.
 
     The cache is cleared when it is full. Looking up malformed input returns None.
@@ -40,7 +38,7 @@ class DecodeCache(dict[bytes, T | None]):
     def __missing__(self, packed: bytes) -> T | None:
         try:
             decoded = self._read(packed)
-        except (RemoteProtocolError, msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except RemoteProtocolError, msgspec.DecodeError, UnicodeDecodeError, RecursionError:
             return None
         if len(self) >= codec.CACHED_ORIGINS_MAX:
             self.clear()

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterator
 from itertools import chain
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 UNSHARDED_MAX: Final = 1024
 """The size above which a table is split. Splitting this many keys takes 0.2 ms."""
@@ -21,10 +21,8 @@ A dict looks keys up by the low bits of their hashes. The number is prime so tha
 the same low bits.
 """
 
-K = TypeVar("K", bound=Hashable)
 
-
-class ShardedBitmaskDict(Generic[K]):
+class ShardedBitmaskDict[K: Hashable]:
     """Maps keys to non-zero bitmasks. It compares equal to a dict with the same items."""
 
     __slots__ = ("_shards", "_size")

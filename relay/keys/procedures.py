@@ -330,7 +330,7 @@ class KeyValueProcedures:
     @app.pull
     async def watch(
         self, prefix: Text = "", revision: Number = 0, require_leader: bool = True
-    ) -> AsyncGenerator[dict[str, object], None]:
+    ) -> AsyncGenerator[dict[str, object]]:
         """Stream every change, starting at ``revision`` (0 means now).
 
         The first response has no events, and confirms that the watch has started. It has the store's ``epoch``, if that

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from twisted.internet.defer import Deferred
 
@@ -18,8 +18,6 @@ from relay.util.threads import PARSING
 if TYPE_CHECKING:
     from relay.compat.base import GrpcHandler
     from relay.protocols.grpc import GrpcMethods
-
-T = TypeVar("T")
 
 
 class LazyGrpcService:
@@ -54,7 +52,7 @@ class LazyGrpcService:
         return GrpcAdminService(core.dispatcher, keys, limit, node[HealthService].ready, core.hub.wheel, handlers)
 
 
-def _pass_result(callback: Callable[[T], None], result: T) -> T:
+def _pass_result[T](callback: Callable[[T], None], result: T) -> T:
     """Pass ``result`` to a callback, and return it for the next one in the chain."""
     callback(result)
     return result

@@ -46,7 +46,7 @@ def read_identity(file: Path) -> bytes:
         key = load_pem_private_key(file.read_bytes(), None)
     except OSError as error:
         raise ConfigError(f"{error.filename or file}: {error.strerror or error}") from None
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         raise ConfigError(f"{file}: expected a private key in PEM, without a password") from None
     if not isinstance(key, Ed25519PrivateKey):
         raise ConfigError(f"{file}: expected an Ed25519 key")

@@ -207,7 +207,7 @@ async def _find_seats(keys: KeyValueClient, lookup: SeatLookup) -> list[str]:
     for pair in keys.state.keys.with_prefix(STATES + lookup.pattern.removesuffix("*")):
         try:
             seats = _decode_seats(pair.value)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             continue  # The host that claims the room reports it.
         if lookup.user in seats.users and lookup.session not in seats.sessions:
             realm, name = _room_of(pair.key)
@@ -238,7 +238,7 @@ def _read_checkpoint(keys: KeyValueClient, room: RoomKey) -> Checkpoint:
     assert pair is not None  # It is created and deleted together with the stamp.
     try:
         return msgspec.msgpack.decode(pair.value, type=Checkpoint)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         # No host can restore this one either, so the room becomes a problem that an operator can see and close.
         return Checkpoint(
             FORMAT,

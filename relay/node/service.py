@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from twisted.application.service import MultiService, Service
 from twisted.internet.defer import Deferred
@@ -43,7 +43,6 @@ if TYPE_CHECKING:
 
 log = Logger()
 
-ServiceT = TypeVar("ServiceT", bound="NodeService")
 
 TICK_S: Final = 1.0
 """The interval between calls to ``NodeService.tick``, in seconds."""
@@ -217,7 +216,7 @@ class NodeServices(MultiService):
             service.name = service.name or _default_name(service_class)
             service.setServiceParent(self)  # type: ignore[no-untyped-call]  # twisted's is untyped
 
-    def __getitem__(self, service_class: type[ServiceT]) -> ServiceT:
+    def __getitem__[ServiceT: NodeService](self, service_class: type[ServiceT]) -> ServiceT:
         """Return the service of this class. Raise ``KeyError`` if it is absent or has not been created yet."""
         service = self._by_class[service_class]
         assert isinstance(service, service_class)

@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from enum import IntEnum
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
@@ -24,7 +24,6 @@ from twisted.logger import Logger
 
 log = Logger()
 
-T = TypeVar("T")
 
 GRACE_S: Final = 6.0
 RESERVE_S_MAX: Final = 10.0
@@ -154,7 +153,7 @@ class StopDeadline:
         sleeper = _Sleeper(self._clock)
         has_ended = False
 
-        def end(result: T) -> T:
+        def end[T](result: T) -> T:
             nonlocal has_ended
             has_ended = True
             sleeper.wake_soon()

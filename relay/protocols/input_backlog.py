@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from relay.util.scheduler import SLICE_S
 from relay.wire import kinds
@@ -34,7 +34,6 @@ STALLED_WEIGHT: Final = 30
 LATE_BYTES_MAX: Final = 4 << 20
 """How much input may join a backlog. Only a transport that cannot pause gets that far, and then takes no turns."""
 
-T = TypeVar("T")
 Step = Callable[[], object]
 Handler = Callable[[bytes], None]
 
@@ -50,7 +49,7 @@ def portion_bytes_for(session: Session) -> int:
     return max(PORTION_BYTES_MIN, messages * MESSAGE_BYTES)
 
 
-def count_deliveries(hub: Hub, handle: Callable[[T], None], data: T) -> int:
+def count_deliveries[T](hub: Hub, handle: Callable[[T], None], data: T) -> int:
     """Call ``handle`` with ``data``, and return the deliveries that it causes. Large events count as several."""
     metrics = hub.metrics
     delivered_before = metrics.delivered

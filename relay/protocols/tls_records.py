@@ -59,7 +59,7 @@ def function_table() -> Any:
         return None
     try:
         return _ffi.new("uintptr_t[]", [_address(getattr(_lib, name)) for name in _FUNCTIONS])
-    except (AttributeError, TypeError):  # a function is missing, or is not provided through cffi
+    except AttributeError, TypeError:  # a function is missing, or is not provided through cffi
         return None
 
 

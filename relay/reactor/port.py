@@ -144,7 +144,7 @@ class NativePort:
         self.sessionno += 1
         try:
             peer = cast(ITransport, stream).getPeer()
-        except (OSError, TypeError):
+        except OSError, TypeError:
             return None  # the peer has left already: its socket has no name, or uvloop has None for it
 
         try:

@@ -58,7 +58,7 @@ def watch_child(child: process.Process | process.PTYProcess, loop: asyncio.Abstr
         return  # It has been reaped already.
     try:
         descriptor = os.pidfd_open(child.pid)
-    except (AttributeError, OSError):  # Only Linux has this call, and a sandbox may forbid it.
+    except AttributeError, OSError:  # Only Linux has this call, and a sandbox may forbid it.
         _poll_child(child, loop)
         return
 

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import chain
 from struct import Struct
-from typing import BinaryIO, Final, TypeVar
+from typing import BinaryIO, Final
 
 import msgspec
 from crc32c import crc32c
@@ -55,8 +55,6 @@ _FRAME: Final = Struct("<II")
 _encode: Final = msgspec.msgpack.Encoder().encode
 _ORIGIN_DECODER: Final = msgspec.msgpack.Decoder(Origin)
 _RECORD_DECODER: Final[msgspec.msgpack.Decoder[Record]] = msgspec.msgpack.Decoder(Record)
-
-T = TypeVar("T")
 
 
 class BadBackup(BadBody):
@@ -167,7 +165,7 @@ class BackupReader:
         self.offset += size
         return data
 
-    def _decode(self, decoder: msgspec.msgpack.Decoder[T], data: bytes) -> T:
+    def _decode[T](self, decoder: msgspec.msgpack.Decoder[T], data: bytes) -> T:
         try:
             return decoder.decode(data)
         except msgspec.DecodeError as error:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import select
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
@@ -13,12 +13,10 @@ from relay.errors import Unavailable
 from relay.util.reactor_interface import IReactor
 from relay.util.threads import SHARED_POOLS
 
-T = TypeVar("T")
-
 TIMER_RESOLUTION_S: Final = 0.01
 
 
-def run_with_reactor(main: Callable[[IReactor], Coroutine[Any, Any, T]]) -> T:
+def run_with_reactor[T](main: Callable[[IReactor], Coroutine[Any, Any, T]]) -> T:
     """Run the global reactor until ``main(reactor)`` has finished, and return its result.
 
     A process can do this only once. Raises ``Unavailable`` if a signal stops the reactor first.
@@ -29,7 +27,7 @@ def run_with_reactor(main: Callable[[IReactor], Coroutine[Any, Any, T]]) -> T:
     return _run(main, reactor, reactor.run)
 
 
-def run_on_private_reactor(main: Callable[[IReactor], Coroutine[Any, Any, T]]) -> T:
+def run_on_private_reactor[T](main: Callable[[IReactor], Coroutine[Any, Any, T]]) -> T:
     """Run a new reactor until ``main(reactor)`` has finished, and return its result.
 
     This works whether or not the global reactor is installed or running. ``main`` must limit its own duration. The
@@ -61,7 +59,7 @@ def _create_reactor() -> Any:
     return SelectReactor()
 
 
-def _run(main: Callable[[IReactor], Coroutine[Any, Any, T]], reactor: IReactor, run: Callable[[], object]) -> T:
+def _run[T](main: Callable[[IReactor], Coroutine[Any, Any, T]], reactor: IReactor, run: Callable[[], object]) -> T:
     outcome: T | Failure = Failure(Unavailable("it was interrupted"))
 
     def finished(result: T | Failure) -> None:

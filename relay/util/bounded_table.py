@@ -4,13 +4,9 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import TypeVar
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
-class BoundedTable(OrderedDict[K, V]):
+class BoundedTable[K, V](OrderedDict[K, V]):
     """A dictionary that evicts its oldest entries when it grows beyond ``size_max``.
 
     As in any dictionary, a key keeps its place when it is read or assigned again. To evict the least recently used

@@ -22,5 +22,5 @@ def read_if_present(path: Path) -> str:
     """Return a file's text, or "" if the system has no such file or a sandbox hides it."""
     try:
         return path.read_text("utf-8").strip()
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return ""

@@ -206,7 +206,7 @@ def _load_own_certificate(parameters: TlsParameters) -> ssl.PrivateCertificate:
         pem += b"\n" + Path(parameters.key).read_bytes()
     try:
         certificate: ssl.PrivateCertificate = ssl.PrivateCertificate.loadPEM(pem)
-    except (crypto.Error, VerifyError):
+    except crypto.Error, VerifyError:
         raise ValueError(f"{parameters.certificate}: expected a certificate and its key in PEM") from None
     return certificate
 

@@ -9,14 +9,12 @@ import asyncio
 from collections.abc import Callable, Coroutine, Generator
 from types import TracebackType
 from types import coroutine as generator_coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred, FirstError
 from twisted.python.failure import Failure
 
 from relay.errors import RelayError
-
-T = TypeVar("T")
 
 APPLICATION_EXCEPTIONS: Final = (Exception, SystemExit, KeyboardInterrupt, asyncio.CancelledError)
 """The exceptions to catch from application code.
@@ -30,7 +28,7 @@ CANCELLATIONS: Final = (CancelledError, asyncio.CancelledError)
 _DRIVING_MODULES: Final = frozenset(("twisted.internet.defer", "twisted.python.failure", "relay.hosting.invocation"))
 
 
-def run_eagerly(coroutine: Coroutine[Any, Any, T]) -> T | Deferred[T]:
+def run_eagerly[T](coroutine: Coroutine[Any, Any, T]) -> T | Deferred[T]:
     """Run a coroutine until it first suspends. Return its result if it finished, or else a Deferred for the result.
 
     An exception that is raised before the first suspension propagates to the caller. Cancelling the Deferred cancels
@@ -41,10 +39,11 @@ def run_eagerly(coroutine: Coroutine[Any, Any, T]) -> T | Deferred[T]:
     except StopIteration as stop:
         result: T = stop.value
         return result
-    return start_coroutine(_continue(coroutine, awaited))
+    rest: Any = _continue(coroutine, awaited)  # It acts as a coroutine, but has the type of a generator.
+    return start_coroutine(rest)
 
 
-def shield(coroutine: Coroutine[Any, Any, T], on_late_failure: Callable[[Failure], object]) -> Deferred[T]:
+def shield[T](coroutine: Coroutine[Any, Any, T], on_late_failure: Callable[[Failure], object]) -> Deferred[T]:
     """Start a coroutine, and return a Deferred for its result that can be cancelled without stopping it.
 
     If the coroutine fails after such a cancellation, the failure goes to ``on_late_failure``.
@@ -61,7 +60,7 @@ def shield(coroutine: Coroutine[Any, Any, T], on_late_failure: Callable[[Failure
     return result
 
 
-def wait_for_deferred(deferred: Deferred[T]) -> Generator[Any, None, T]:
+def wait_for_deferred[T](deferred: Deferred[T]) -> Generator[Any, None, T]:
     """Do what ``Deferred.__await__`` does, but without a reference cycle if the Deferred holds a failure."""
     while not deferred.called or deferred.paused:
         yield deferred
@@ -78,13 +77,13 @@ def wait_for_deferred(deferred: Deferred[T]) -> Generator[Any, None, T]:
         raise
 
 
-class AcyclicDeferred(Deferred[T]):
+class AcyclicDeferred[T](Deferred[T]):
     """A Deferred whose failure leaves no reference cycle when a coroutine awaits it."""
 
     __await__ = wait_for_deferred
 
 
-def start_coroutine(coroutine: Coroutine[Any, Any, T]) -> Deferred[T]:
+def start_coroutine[T](coroutine: Coroutine[Any, Any, T]) -> Deferred[T]:
     """Do what ``Deferred.fromCoroutine`` does, but without a reference cycle if the coroutine fails."""
     return Deferred.fromCoroutine(coroutine).addErrback(drop_driving_frames)
 
@@ -111,7 +110,7 @@ def _skip_driving_frames(traceback: TracebackType | None) -> TracebackType | Non
 
 
 @generator_coroutine
-def _continue(coroutine: Coroutine[Any, Any, T], awaited: Any) -> Generator[Any, Any, T]:
+def _continue[T](coroutine: Coroutine[Any, Any, T], awaited: Any) -> Generator[Any, Any, T]:
     """Continue running a coroutine that has suspended once. ``awaited`` is the value that it yielded then."""
     while True:
         try:

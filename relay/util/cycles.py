@@ -4,20 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from types import MethodType
-from typing import ParamSpec, TypeVar, cast
+from typing import cast
 from weakref import ProxyTypes, proxy, ref
 
-P = ParamSpec("P")
-T = TypeVar("T")
-Error = TypeVar("Error", bound=BaseException)
 
-
-def weak_proxy(owner: T) -> T:
+def weak_proxy[T](owner: T) -> T:
     """Return a stand-in for ``owner``, for a part of it that is never used without it. ``owner`` may be one already."""
     return cast(T, owner if type(owner) in ProxyTypes else proxy(owner))
 
 
-def weak_callback(callback: Callable[P, T]) -> Callable[P, T | None]:
+def weak_callback[**P, T](callback: Callable[P, T]) -> Callable[P, T | None]:
     """Return a callback that does not keep the object of a bound method alive, and does nothing once that is gone.
 
     Any other callable is returned as it is.
@@ -34,7 +30,7 @@ def weak_callback(callback: Callable[P, T]) -> Callable[P, T | None]:
     return call
 
 
-def copy_error(error: Error) -> Error:
+def copy_error[Error: BaseException](error: Error) -> Error:
     """Return a copy of a stored error, to be raised in its place.
 
     The original's traceback would grow each time that it is raised, and would refer to the object that stores it. Only

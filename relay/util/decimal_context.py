@@ -12,13 +12,9 @@ from __future__ import annotations
 
 import decimal
 from collections.abc import Callable
-from typing import ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
-def call_with_own_decimal_context(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+def call_with_own_decimal_context[**P, T](function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Replace the decimal context with a copy, and call ``function``. Run this in the work's own ``Context``."""
     decimal.setcontext(decimal.getcontext().copy())
     return function(*args, **kwargs)

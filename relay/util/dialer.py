@@ -91,7 +91,7 @@ def _plain_endpoint(reactor: IReactor, address: ServerAddress) -> IStreamClientE
     if address.foreign_endpoint:
         try:
             endpoint: IStreamClientEndpoint = clientFromString(reactor, address.foreign_endpoint)
-        except (TypeError, LookupError):
+        except TypeError, LookupError:
             raise ValueError("the endpoint has missing or unknown options") from None
         return endpoint
 

@@ -31,7 +31,7 @@ def _address_in(host: str) -> IPv4Address | IPv6Address | None:
         if ":" not in host:
             return IPv4Address(inet_aton(host))
         address = IPv6Address(host)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return address.ipv4_mapped or address
 

@@ -39,7 +39,7 @@ class FetchResponse:
             return float(text)
         try:
             return max(0.0, parsedate_to_datetime(text).timestamp() - unix_time)
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             return 0.0
 
 

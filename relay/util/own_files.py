@@ -176,7 +176,7 @@ def _stat(path: str | Path) -> os.stat_result | None:
     """Return the status of ``path``, or None if the process cannot reach such a file."""
     try:
         return os.stat(path)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

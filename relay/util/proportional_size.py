@@ -10,17 +10,14 @@ from __future__ import annotations
 import random
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Final, TypeVar
-
-Entry = TypeVar("Entry")
-Item = TypeVar("Item")
+from typing import Final
 
 SAMPLE_SIZE: Final = 4
 SAMPLE_ERROR_MAX: Final = 0.25
 """A sample is representative if it predicts the buffer's total size to within this fraction."""
 
 
-def _reference_counts(items: Iterable[Item]) -> Iterator[tuple[Item, int]]:
+def _reference_counts[Item](items: Iterable[Item]) -> Iterator[tuple[Item, int]]:
     for item in items:
         count = sys.getrefcount(item)
         yield item, count
@@ -30,18 +27,18 @@ def _reference_counts(items: Iterable[Item]) -> Iterator[tuple[Item, int]]:
 _OWN_REFERENCES: Final = next(_reference_counts([object()]))[1] - 1
 
 
-def with_holder_counts(items: Iterable[Item]) -> Iterator[tuple[Item, int]]:
+def with_holder_counts[Item](items: Iterable[Item]) -> Iterator[tuple[Item, int]]:
     """Yield each item with the number of references to it. ``items`` must not be a copy of the buffer."""
     for item, count in _reference_counts(items):
         yield item, max(1, count - _OWN_REFERENCES)
 
 
-def proportional_bytes(items: Iterable[Item], size_of: Callable[[Item], int]) -> int:
+def proportional_bytes[Item](items: Iterable[Item], size_of: Callable[[Item], int]) -> int:
     """Return one holder's share of the memory of ``items``."""
     return int(sum(size_of(item) / holders for item, holders in with_holder_counts(items)))
 
 
-def estimate_proportional_bytes(
+def estimate_proportional_bytes[Entry, Item](
     buffer: Sequence[Entry], total_bytes: int, item_of: Callable[[Entry], Item], size_of: Callable[[Item], int]
 ) -> int:
     """Estimate ``proportional_bytes`` from a sample, unless the sizes of the items vary too much.

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from typing import Final, TypeVar
+from typing import Final
 
 NUMBER_MAX: Final = 0xFFFF_FFFF
 """Request numbers are 32 bits on the wire. They start at 1, because 0 means that no answer is wanted."""
@@ -47,10 +47,7 @@ class TrackedRequest:
         return node == self.node
 
 
-Request = TypeVar("Request", bound=TrackedRequest)
-
-
-class RequestTable(dict[int, Request]):
+class RequestTable[Request: TrackedRequest](dict[int, Request]):
     """Maps request numbers to pending requests, oldest first.
 
     This class is a dict, so that requests can be added, found and removed without the cost of a Python call. Requests

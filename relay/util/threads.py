@@ -14,14 +14,12 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from threading import Thread
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorFromThreads
 from twisted.internet.threads import deferToThreadPool
 from twisted.python.threadpool import ThreadPool
-
-T = TypeVar("T")
 
 FULL_AFTER_S: Final = 2.0
 """A pool counts as full once some work has waited this long for a thread."""
@@ -46,7 +44,7 @@ class OwnThreadPool(ThreadPool):
         self._advice = advice
         self._waiting_since_s: deque[float] = deque()
 
-    def run(
+    def run[T](
         self, reactor: IReactorFromThreads, function: Callable[..., T], /, *args: Any, **kwargs: Any
     ) -> Deferred[T]:
         """Call ``function`` in a thread, and return a Deferred that fires with its result in the reactor's thread."""

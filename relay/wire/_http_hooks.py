@@ -134,7 +134,7 @@ def rejection_reason(body: bytes) -> str:
     """Extract a short, printable reason for the client from the body of a rejection."""
     try:
         text = msgspec.json.decode(body, type=_Rejection).message
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         text = body.decode("utf-8", "replace")
     text = "".join(character for character in text if character.isprintable())
     return text[:REASON_CHARACTERS_MAX]

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from typing import Final, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 _WILDCARD_REGEXES: Final = {"*": "[^.]*", "**": ".*"}
 
 
-class PatternList(Generic[T]):
+class PatternList[T]:
     """An ordered list of valid patterns, each with a value.
 
     It is slow to build and quick to search, which suits the configuration. For patterns that clients supply, use

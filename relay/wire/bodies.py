@@ -7,7 +7,7 @@ Handlers, clients and the command line use this module; bodies that are only for
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -16,8 +16,6 @@ from relay.wire import kinds
 from relay.wire.map_keys import UNCHECKED_BYTES_MAX, check_body_keys, decode_untyped_msgpack
 from relay.wire.typed import protobuf_bodies, pydantic_bodies
 from relay.wire.typed.skipped_serializers import check_dataclasses
-
-T = TypeVar("T")
 
 DEPTH_MAX: Final = 100
 """The maximum nesting depth of a JSON value that will be embedded in another message.
@@ -136,7 +134,7 @@ def body_of(value: Any) -> tuple[bytes, int]:
     return encode_body(value, kinds.JSON), kinds.JSON
 
 
-def check_nesting(value: T, depth_max: int = DEPTH_MAX) -> T:
+def check_nesting[T](value: T, depth_max: int = DEPTH_MAX) -> T:
     """Return a decoded JSON value, or raise ``msgspec.DecodeError`` if it is nested deeper than ``depth_max``."""
     level: list[object] = [value]
     for _ in range(depth_max + 1):

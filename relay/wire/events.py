@@ -7,7 +7,7 @@ Both the clients and in-process applications use it.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, TypedDict, TypeVar
+from typing import Any, TypedDict
 
 import msgspec
 
@@ -15,8 +15,6 @@ from relay.errors import BadBody
 from relay.wire import handshake, kinds
 from relay.wire.bodies import body_of, decode_body, encode_body
 from relay.wire.message import Fields, Message
-
-T = TypeVar("T")
 
 INFLATE_RATIO_MAX = 100
 INFLATE_BYTES_MAX = 16_777_216
@@ -83,7 +81,7 @@ class Event:
             self._value = decode_body(self.body, codec) if codec in _SUPPORTED_CODECS else self.body
         return self._value
 
-    def decode(self, type: type[T]) -> T:
+    def decode[T](self, type: type[T]) -> T:
         """Return the body as ``type``: a generated Protobuf class, or any type that msgspec or pydantic supports.
 
         Raises ``BadBody`` if the body does not fit, or ``FilterError`` if it is corrupt.

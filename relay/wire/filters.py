@@ -8,9 +8,9 @@ stops at the size limit, which bounds the cost of a decompression bomb.
 from __future__ import annotations
 
 import hashlib
-import sys
 import zlib
 from collections.abc import Iterable
+from compression import zstd
 from typing import Any, Final
 
 import crc32c
@@ -18,11 +18,6 @@ import crc32c
 from relay.errors import FilterError
 from relay.wire import kinds
 from relay.wire.contracts import Filter
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 APPLICATION_NUMBERS: Final = range(64, 128)
 GZIP_WINDOW: Final = 31  # zlib's code for a 32 KiB window with a gzip header and trailer

@@ -6,7 +6,7 @@ are ignored, so that newer peers can add fields. The bodies in ``relay.wire.cont
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 
 import msgspec
 
@@ -28,8 +28,6 @@ from relay.wire.control import SubscribeOptions as SubscribeOptions
 from relay.wire.control import UserPresence as UserPresence
 from relay.wire.map_keys import UNCHECKED_BYTES_MAX, check_msgpack_keys
 from relay.wire.message import Message
-
-Body = TypeVar("Body")
 
 _EMPTY_MSGPACK_MAP = b"\x80"
 
@@ -224,7 +222,7 @@ class ErrorDetail(msgspec.Struct, frozen=True, omit_defaults=True):
     data: Any = None
 
 
-def read(message: Message, type_: type[Body]) -> Body:
+def read[Body](message: Message, type_: type[Body]) -> Body:
     """Decode the body of a control message as ``type_``. An empty body counts as an empty object.
 
     Raises ``BadBody`` with a message that names the invalid key.

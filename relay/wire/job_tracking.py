@@ -174,7 +174,7 @@ def check_progress_depth(progress: bytes) -> None:
         return
     try:
         check_nesting(msgspec.json.decode(progress), PROGRESS_DEPTH_MAX)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         raise LimitExceeded(f"the progress is nested more than {PROGRESS_DEPTH_MAX} levels deep; flatten it") from None
 
 

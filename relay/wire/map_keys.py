@@ -105,7 +105,7 @@ def check_msgpack_keys(data: bytes) -> None:
     """Raise ``msgspec.DecodeError`` if ``data`` is malformed or has too many composite keys."""
     try:
         _plain_decoder()(data)
-    except (msgspec.ValidationError, UnicodeDecodeError):
+    except msgspec.ValidationError, UnicodeDecodeError:
         _check_unusual_msgpack(data)
 
 

@@ -14,17 +14,15 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from itertools import chain, islice
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from relay.wire.names import is_pattern
 
 _BUCKET_NAMES_MAX: Final = 16
 _NAMES_PER_STEP: Final = 2000
 
-T = TypeVar("T")
 
-
-class _Node(Generic[T]):
+class _Node[T]:
     """A trie node. It holds the names that consist of its prefix and exactly one more segment.
 
     A bucket has no children, and holds all names that start with its prefix.
@@ -47,7 +45,7 @@ class _Node(Generic[T]):
                 child.values[name] = self.values.pop(name)
 
 
-class NameTable(Generic[T]):
+class NameTable[T]:
     """Maps names to values, with lookup by wildcard pattern. ``len`` returns the number of names."""
 
     def __init__(self) -> None:
@@ -154,7 +152,7 @@ class NameTable(Generic[T]):
             yield from matching or [None]
 
 
-def _visit_children(node: _Node[T], prefix: str, depth: int) -> Iterator[tuple[_Node[T], str, int]]:
+def _visit_children[T](node: _Node[T], prefix: str, depth: int) -> Iterator[tuple[_Node[T], str, int]]:
     """Return an iterator over the node's present children, which later changes of the table do not affect."""
     children = node.children.copy()
     return ((child, f"{prefix}{segment}.", depth) for segment, child in children.items())

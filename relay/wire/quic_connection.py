@@ -139,12 +139,12 @@ class BoundedConnection(QuicConnection):
     @property
     def over(self) -> bool:
         """Whether the connection is closing or closed."""
-        return self._close_event is not None or self._state in END_STATES
+        return self.closing_event is not None or self._state in END_STATES
 
     @property
     def outcome(self) -> tuple[str, bool]:
         """The close reason, and whether the close was clean."""
-        event = self._close_event
+        event = self.closing_event
         if event is None:
             return "closed", True
         reason = event.reason_phrase or f"closed with code {event.error_code}"

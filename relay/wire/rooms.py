@@ -172,11 +172,11 @@ def _booleans_differ(old: Any, new: Any) -> bool:
     try:
         if _pack(old) == _pack(new):  # This is the usual case, and much faster than visiting the items.
             return False
-    except (OverflowError, TypeError, UnicodeEncodeError):
+    except OverflowError, TypeError, UnicodeEncodeError:
         pass  # MessagePack cannot hold one of the items, such as a very large integer.
     old_items = map(old.get, new) if isinstance(new, dict) else old
     new_items = new.values() if isinstance(new, dict) else new
-    return any(map(_booleans_differ, old_items, new_items))
+    return any(map(_booleans_differ, old_items, new_items, strict=False))
 
 
 def compute_delta(old: State, new: State, gone: list[tuple[str, ...]], path: tuple[str, ...] = ()) -> State:

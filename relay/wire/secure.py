@@ -164,7 +164,7 @@ def _verify_identity(proof: bytes, context: bytes, transcript: bytes) -> bytes:
     signature = proof[KEY_BYTES:]
     try:
         Ed25519PublicKey.from_public_bytes(identity).verify(signature, context + transcript)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         raise RemoteProtocolError("secure channel: invalid identity signature") from None
     return identity
 

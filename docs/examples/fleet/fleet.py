@@ -31,7 +31,7 @@ class Telemetry(msgspec.Struct):
 class Commands:
     prefix = "fleet"
 
-    def __init__(self, fleet: "Fleet") -> None:
+    def __init__(self, fleet: Fleet) -> None:
         self.fleet = fleet
 
     async def send(self, ctx: Context, command: Command) -> int | None:

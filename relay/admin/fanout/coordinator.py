@@ -11,7 +11,7 @@ not respond.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import attrs
 import msgspec
@@ -35,8 +35,6 @@ if TYPE_CHECKING:
     from relay.config.api import Api
     from relay.core.hub import Hub
 
-RequestT = TypeVar("RequestT", bound=Request)
-ReplyT = TypeVar("ReplyT", bound=Reply)
 Handler = Callable[[Any, "Caller"], Any]
 Targets = dict[NodeId, NodeInfo | None]
 """The nodes that a request is for. This node's entry is None."""
@@ -102,7 +100,7 @@ class FanoutCoordinator:
         remote_nodes = self._hub.remote_nodes
         return self._primary_worker > 0 and remote_nodes is not None and remote_nodes.node_id != self._primary_worker
 
-    async def execute(
+    async def execute[RequestT: Request, ReplyT: Reply](
         self, operation: Operation[RequestT, ReplyT], request: RequestT, caller: Caller, handler: Handler
     ) -> ReplyT:
         """Run the operation on every target node and return the merged reply, or raise ``RelayError``.
@@ -137,7 +135,7 @@ class FanoutCoordinator:
         finalized: ReplyT = reply.finalized()
         return finalized
 
-    async def resolve_node_name(self, request: RequestT) -> RequestT:
+    async def resolve_node_name[RequestT: Request](self, request: RequestT) -> RequestT:
         """Return the request with a number in its ``node`` field, if that contains a node's name.
 
         Raises:

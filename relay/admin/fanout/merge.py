@@ -5,19 +5,18 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, zip_longest
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec.inspect as inspect
 from msgspec.structs import force_setattr
 
 from relay.admin.schema.base import NODE, NODES, Reply
 
-R = TypeVar("R", bound=Reply)
 Key = tuple[Any, str]
 Rule = Callable[[Sequence[Any]], Any]
 
 
-def merge_replies(replies: Sequence[R]) -> R:
+def merge_replies[R: Reply](replies: Sequence[R]) -> R:
     """Merge one or more replies. A field that declares no rule gets the first non-empty value."""
     first = replies[0]
     if len(replies) == 1:
@@ -29,7 +28,7 @@ def merge_replies(replies: Sequence[R]) -> R:
     return type(first)(**fields)
 
 
-def set_origin(reply: R, node: str) -> R:
+def set_origin[R: Reply](reply: R, node: str) -> R:
     """Record ``node`` as the origin of ``reply`` and its rows.
 
     ``reply`` is modified in place even though it is a frozen struct, so no other code may be using it.

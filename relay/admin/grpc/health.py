@@ -77,7 +77,7 @@ class Health:
             raise status.GrpcError(status.NOT_FOUND, f"unknown service; available: {', '.join(self._services)}")
         return self._encode_response(state)
 
-    async def watch(self, request: Request, message: bytes) -> AsyncGenerator[bytes, None]:
+    async def watch(self, request: Request, message: bytes) -> AsyncGenerator[bytes]:
         """Yield the current status, and then every change."""
         last_state = None
         while True:

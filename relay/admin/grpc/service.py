@@ -136,7 +136,7 @@ class GrpcAdminService:
 
     async def _handle_stream(
         self, operation: Operation[Any, Any], read: Read, write: Write, request: Request, message: bytes
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Handle a server-streaming call."""
         result = self._keys.identify_caller(request)
         caller = result if isinstance(result, Caller) else await result

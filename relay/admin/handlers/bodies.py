@@ -20,7 +20,7 @@ def describe_body(body: bytes, codec: int, verbatim: bool = False) -> dict[str, 
             return {"body": check_nesting(msgspec.json.decode(body))}
         if codec == kinds.TEXT:
             return {"text": body.decode()}
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         pass  # The body does not match its codec or is nested too deeply, so return the bytes.
     if codec == kinds.RAW and not body:
         return {}

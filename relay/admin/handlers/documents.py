@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, unquote
 
 import attrs
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     from relay.core.router import Router
     from relay.keys.kv.state import KeyValueState
 
-T = TypeVar("T")
 
 CONFIG_PERMISSIONS: Final = Permissions(
     Permit(call=("$config.get", "$config.put"), subscribe=("config.**",), publish=("config.**",))
@@ -92,7 +91,7 @@ class DocumentOperations:
         arguments = {"name": request.name, "text": request.text, "format": request.format, "revision": request.revision}
         return await self._call("$config.put", arguments, realm, caller, schema.DocumentSaved)
 
-    async def _call(self, procedure: str, arguments: object, realm: str, caller: Caller, reply_type: type[T]) -> T:
+    async def _call[T](self, procedure: str, arguments: object, realm: str, caller: Caller, reply_type: type[T]) -> T:
         message = Message(kinds.PULL, procedure, msgspec.json.encode(arguments), kinds.JSON, seq=SEQ)
         in_realm = attrs.evolve(caller, realm=realm, name_permissions=CONFIG_PERMISSIONS)
         reply = self._requester.request(in_realm, self._router.procedures.route_call, message)

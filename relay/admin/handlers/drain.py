@@ -45,7 +45,7 @@ class DrainOperations:
         caller.require_node_wide()
         return self._describe()
 
-    async def _follow(self, request: ShowDrain, caller: Caller) -> AsyncGenerator[DrainShown, None]:
+    async def _follow(self, request: ShowDrain, caller: Caller) -> AsyncGenerator[DrainShown]:
         caller.require_node_wide()
         while True:
             status = await self._dispatcher.execute(schema.SHOW_DRAIN, request, caller)

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from threading import get_ident
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import deferLater
@@ -69,20 +69,19 @@ def _start_profiler() -> cProfile.Profile:
     profiler = cProfile.Profile()
     try:
         profiler.enable()
-    except ValueError:  # From Python 3.12 on, ``getprofile`` does not show cProfile.
+    except ValueError:  # ``getprofile`` does not show cProfile.
         raise in_use from None
-    if sys.version_info >= (3, 12):
-        _limit_to_this_thread(profiler)
+    _limit_to_this_thread(profiler)
     return profiler
 
 
 def _limit_to_this_thread(profiler: cProfile.Profile) -> None:
     """Keep the events of other threads from a profiler that has just been enabled.
 
-    From Python 3.12 on, cProfile listens to ``sys.monitoring``, which reports the calls of all threads. It keeps only
-    one stack for them, so an idle thread would be given the time that the reactor's thread has used.
+    cProfile listens to ``sys.monitoring``, which reports the calls of all threads. It keeps only one stack for them, so
+    an idle thread would be given the time that the reactor's thread has used.
     """
-    monitoring: Any = vars(sys)["monitoring"]  # mypy checks this code for Python 3.11.
+    monitoring = sys.monitoring
     tool = monitoring.PROFILER_ID
     events = monitoring.get_events(tool)
     monitoring.set_events(tool, monitoring.events.NO_EVENTS)

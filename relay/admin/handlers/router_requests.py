@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from relay.core.sessions.internal_session import InternalSession, helper_identity
 
@@ -13,7 +13,6 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
     from relay.wire.message import Message
 
-T = TypeVar("T")
 
 IDLE_SESSIONS_MAX: Final = 100
 """The maximum number of realms for which an internal session is kept for reuse.
@@ -60,6 +59,6 @@ class RouterRequester:
         return reply
 
 
-async def convert_reply(convert: Callable[[Message], T], reply: Awaitable[Message]) -> T:
+async def convert_reply[T](convert: Callable[[Message], T], reply: Awaitable[Message]) -> T:
     """Wait for a reply and convert it with ``convert``."""
     return convert(await reply)

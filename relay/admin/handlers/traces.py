@@ -52,7 +52,7 @@ class TraceOperations:
         """Apply new limits."""
         self._tracer.config = config
 
-    def follow(self, request: Follow, caller: Caller) -> AsyncGenerator[Any, None]:
+    def follow(self, request: Follow, caller: Caller) -> AsyncGenerator[Any]:
         """Start streaming traces.
 
         If the caller is another node, stream only the steps recorded on this node, for the caller to assemble. Raise
@@ -63,7 +63,7 @@ class TraceOperations:
             return self._stream_fragments(TraceSubscriber(request, caller, self._hub))
         return self._stream_traces(request, caller)
 
-    async def _stream_traces(self, request: Follow, caller: Caller) -> AsyncGenerator[TraceShown, None]:
+    async def _stream_traces(self, request: Follow, caller: Caller) -> AsyncGenerator[TraceShown]:
         """Yield complete traces, assembled from the steps that each node recorded."""
         hub = self._hub
         coordinator = self._coordinator
@@ -101,7 +101,7 @@ class TraceOperations:
             streams.stop()
             self._tracer.remove_subscriber(subscriber)
 
-    async def _stream_fragments(self, subscriber: TraceSubscriber) -> AsyncGenerator[TraceFragment, None]:
+    async def _stream_fragments(self, subscriber: TraceSubscriber) -> AsyncGenerator[TraceFragment]:
         try:
             self._tracer.add_subscriber(subscriber)
             while True:

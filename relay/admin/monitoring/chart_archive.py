@@ -90,7 +90,7 @@ Cursors = dict[int, Cursor]
 
 def combine(one: Sequence[float], other: Sequence[float]) -> list[float]:
     """Add up the samples of two processes. Their lag is the greater one."""
-    combined = list(map(operator.add, one, other))
+    combined = list(map(operator.add, one, other, strict=False))
     combined[LAG] = max(one[LAG], other[LAG])
     return combined
 

@@ -58,7 +58,7 @@ class ChartFile:
             position = start + int.from_bytes(content[position:start])
             try:
                 archive.add(msgspec.msgpack.decode(content[start:position], type=list[Chunk]))
-            except (msgspec.DecodeError, UnicodeDecodeError):
+            except msgspec.DecodeError, UnicodeDecodeError:
                 return
 
     def tick(self, archive: ChartArchive) -> None:

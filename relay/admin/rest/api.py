@@ -218,7 +218,7 @@ class RestApi:
         raise HttpError(404, f"there is no such operation; {hint}")
 
 
-async def _to_events(replies: AsyncGenerator[Reply, None]) -> AsyncGenerator[ServerSentEvent, None]:
+async def _to_events(replies: AsyncGenerator[Reply]) -> AsyncGenerator[ServerSentEvent]:
     """Convert a stream of replies to server-sent events.
 
     An error is reported as a final ``error`` event, because the HTTP status has already been sent.
@@ -285,7 +285,7 @@ def _is_json(data: bytes) -> bool:
     try:
         msgspec.json.decode(data, type=msgspec.Raw)
         return _is_text(data)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return False
 
 

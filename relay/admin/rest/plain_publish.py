@@ -56,7 +56,7 @@ class PlainPublishing:
         try:
             plain = _decode(data)
             body = _encode(plain.body)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
             return None
         fields: Fields | None = {kinds.IDEMPOTENCY_KEY: plain.idempotency_key} if plain.idempotency_key else None
         flags = 0 if plain.count else kinds.NO_COUNT

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Annotated, Any, Final, Generic, Literal, Self, TypeVar
+from typing import Annotated, Any, Final, Literal, Self
 
 import attrs
 import msgspec
@@ -197,12 +197,8 @@ class Pages:
     single_page_orders: tuple[str, ...] = ()
 
 
-RequestT = TypeVar("RequestT", bound=Request)
-ReplyT = TypeVar("ReplyT", bound=Reply)
-
-
 @attrs.frozen(kw_only=True)
-class Operation(Generic[RequestT, ReplyT]):
+class Operation[RequestT: Request, ReplyT: Reply]:
     """The declaration of an admin operation. ``relay.admin.schema.catalog`` explains the attributes."""
 
     name: str

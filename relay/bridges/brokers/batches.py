@@ -4,11 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
 from itertools import takewhile
-from typing import Generic, TypeVar
 
 from relay.bridges.brokers.interfaces import BrokerRecord, RecordRejection
-
-K = TypeVar("K", bound=Hashable)
 
 Write = Callable[[Sequence[BrokerRecord]], Awaitable[list[RecordRejection | None]]]
 
@@ -57,7 +54,7 @@ async def write_isolating(write: Write, records: Sequence[BrokerRecord]) -> list
                 results[index] = result
 
 
-class OrderedAcks(Generic[K]):
+class OrderedAcks[K: Hashable]:
     """Tracks unacknowledged records for a broker that requires them to be acknowledged in the order of delivery."""
 
     def __init__(self) -> None:

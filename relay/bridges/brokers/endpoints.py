@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 from twisted.internet.defer import Deferred
 from twisted.internet.endpoints import connectProtocol
@@ -17,8 +17,6 @@ from relay.config._server_address import ServerAddress, TlsParameters
 from relay.util.client_tls import TlsContext
 from relay.util.dialer import dialer_for
 from relay.util.reactor_interface import IReactor
-
-T = TypeVar("T")
 
 
 def tls_options(params: ConnectionParams) -> Any:
@@ -67,7 +65,7 @@ class WorkerThread:
         self._work: SimpleQueue[tuple[Callable[[], Any], Deferred[Any], bool]] = SimpleQueue()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
-    def call(self, function: Callable[[], T], last: bool = False) -> Deferred[T]:
+    def call[T](self, function: Callable[[], T], last: bool = False) -> Deferred[T]:
         """Run ``function`` in the thread. If ``last`` is true, the thread exits afterwards.
 
         Cancelling the returned Deferred stops the wait for the result, but does not interrupt the function.

@@ -54,7 +54,7 @@ class OutboxFeed:
             for entry in batch.entries:
                 try:
                     records.append(_decode(entry.event))
-                except (msgspec.DecodeError, UnicodeDecodeError):
+                except msgspec.DecodeError, UnicodeDecodeError:
                     damaged.append(entry)
             self.outbox.remove_entries(batch, damaged, "damaged")
             if records:

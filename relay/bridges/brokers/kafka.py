@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from confluent_kafka import OFFSET_END, Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
@@ -33,8 +33,6 @@ from relay.bridges.brokers.interfaces import (
 from relay.bridges.brokers.reconnect import repeat
 from relay.config.bridges import Route, Sink, Source
 from relay.util.backoff import Backoff
-
-T = TypeVar("T")
 
 POLL_S: Final = 0.2
 """Maximum time before a thread notices that its connection has been closed."""
@@ -135,7 +133,7 @@ class _Client:
             else:
                 return
 
-    async def _call(self, function: Callable[[], T]) -> T:
+    async def _call[T](self, function: Callable[[], T]) -> T:
         try:
             return await self._thread.call(function)
         except KafkaException as error:
@@ -324,7 +322,7 @@ def _to_record(message: Any) -> BrokerRecord:
     offset = message.offset()
     try:
         headers = {name: (value or b"").decode("utf-8", "replace") for name, value in message.headers() or ()}
-    except (UnicodeDecodeError, SystemError):  # a header name is not UTF-8, and the library then returns none
+    except UnicodeDecodeError, SystemError:  # a header name is not UTF-8, and the library then returns none
         headers = {}
     key = (message.key() or b"").decode("utf-8", "backslashreplace")
     return BrokerRecord(

@@ -97,7 +97,7 @@ class _Client(Client):
         # and the broker would send the same message first on the next one.
         try:
             return super()._handle_publish()
-        except (MQTTException, UnicodeDecodeError):
+        except MQTTException, UnicodeDecodeError:
             self._pass_record(_read_refused_publish(self._in_packet["command"], bytes(self._in_packet["packet"])))
             return MQTTErrorCode.MQTT_ERR_SUCCESS
 
@@ -395,7 +395,7 @@ class Writer:
         limit = getattr(server_properties, "MaximumPacketSize", PACKET_BYTES_MAX)
         try:
             size = len(record.topic.encode()) + len(properties.pack()) + len(record.value) + FRAMING_BYTES
-        except (ValueError, struct.error):
+        except ValueError, struct.error:
             return RecordRejection("a header is longer than 65,535 bytes", is_permanent=True)
         if size > limit:
             return RecordRejection(f"it is larger than the broker's limit of {limit} bytes", is_permanent=True)

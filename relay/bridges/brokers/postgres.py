@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import starmap
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 import psycopg
@@ -32,8 +32,6 @@ from relay.bridges.brokers.postgres_session import (
 )
 from relay.config.bridges import Bridge, Source
 from relay.util.fork_descriptors import mark_descriptor
-
-T = TypeVar("T")
 
 LOCK_CLASS: Final = int.from_bytes(b"rlay")
 """The first half of the advisory lock's key. The second half is the table's OID.
@@ -127,7 +125,7 @@ class OutboxTable:
         """
         await self._in_thread(partial(self._commit, reason_by_id, keep_lock))
 
-    async def _in_thread(self, function: Callable[[], T]) -> T:
+    async def _in_thread[T](self, function: Callable[[], T]) -> T:
         try:
             return await self._thread.call(function)
         except psycopg.Error as error:

@@ -127,7 +127,7 @@ def _parse_with_libpq(text: str) -> dict[str, str] | None:
     """Return None if ``text`` is invalid. libpq's own message is dropped, because it may quote the password."""
     try:
         return {name: str(value) for name, value in conninfo_to_dict(text).items()}
-    except (psycopg.ProgrammingError, UnicodeError):
+    except psycopg.ProgrammingError, UnicodeError:
         return None
 
 

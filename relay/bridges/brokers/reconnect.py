@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import attrs
 from twisted.application.service import Service
@@ -30,7 +30,6 @@ from relay.util.log_throttle import LogThrottle, suppressed_suffix
 
 log = Logger()
 
-T = TypeVar("T")
 
 CLOSE_S: Final = 2.0
 """Time limit for closing a connection gracefully, so that neither reconnection nor shutdown is held up."""
@@ -81,7 +80,7 @@ class ReconnectingService(Service):
             with suppress(BrokerError):
                 await self.with_timeout(connection.close(), CLOSE_S)
 
-    def with_timeout(self, operation: Awaitable[T], limit_s: float = 0.0) -> Deferred[T]:
+    def with_timeout[T](self, operation: Awaitable[T], limit_s: float = 0.0) -> Deferred[T]:
         """Await ``operation``, failing with ``BrokerError`` after ``limit_s`` (default: the broker's ``timeout_s``)."""
         limit_s = limit_s or self.params.broker.timeout_s
 

@@ -185,7 +185,7 @@ def parse_instance(value: bytes) -> Instance | None:
         else:
             host = entry.address
             port = entry.port
-    except (ValueError, msgspec.MsgspecError, RecursionError):
+    except ValueError, msgspec.MsgspecError, RecursionError:
         return None
     return instance_at(host, port, weight=entry.weight, zone=entry.zone, region=entry.region, draining=entry.draining)
 

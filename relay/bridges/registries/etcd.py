@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from http import HTTPStatus
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 
@@ -21,8 +21,6 @@ from relay.config.registry import Registry
 from relay.errors import Unavailable
 from relay.util.http_fetch import FetchResponse
 from relay.wire._masked_repr import masked_repr
-
-T = TypeVar("T")
 
 STALE_TOKEN_ERRORS: Final = (
     b"invalid auth token",
@@ -144,7 +142,7 @@ class Etcd(RecordCatalog):
         response = await self._call("lease/keepalive", {"ID": lease}, _KeepAlive)
         return bool(response.result.ttl)
 
-    async def _call(self, method: str, request: object, response_type: type[T]) -> T:
+    async def _call[T](self, method: str, request: object, response_type: type[T]) -> T:
         """Call etcd, and log in again once if it no longer accepts the token."""
         try:
             response = await self._send(method, request, STALE_TOKEN_ERRORS if self._section.username else ())

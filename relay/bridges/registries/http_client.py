@@ -9,7 +9,7 @@ import urllib.request
 from collections.abc import Awaitable, Callable, Sequence
 from http import HTTPStatus
 from http.client import HTTPException
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from twisted.internet import defer
@@ -28,7 +28,6 @@ from relay.util.http_fetch import TOO_LARGE, FetchFailed, FetchResponse, fetch
 from relay.util.reactor_interface import IReactor
 from relay.util.stdlib_tls import create_tls_context
 
-T = TypeVar("T")
 Send = Callable[[bytes, str, dict[bytes, bytes], bytes | None], Awaitable[FetchResponse]]
 """Sends a request, given its method, URL, headers and body. Raises ``FetchFailed``."""
 
@@ -183,12 +182,12 @@ def _describe_error(error: FetchFailed) -> str:
     return str(cause) or type(cause).__name__
 
 
-def decode_response(response: FetchResponse, response_type: type[T]) -> T:
+def decode_response[T](response: FetchResponse, response_type: type[T]) -> T:
     """Decode a JSON response as ``response_type``. Raises ``Unavailable`` if it does not match."""
     return _decode(response.body, response_type)
 
 
-def decode_entries(
+def decode_entries[T](
     entries: Sequence[msgspec.Raw], entry_type: type[T], service: str, skipped: SkippedEntries
 ) -> list[T]:
     """Decode each entry of a response by itself, so that an invalid one hides no other. Raises ``Unavailable``."""
@@ -203,7 +202,7 @@ def decode_entries(
     return decoded
 
 
-def _decode(data: bytes | msgspec.Raw, value_type: type[T]) -> T:
+def _decode[T](data: bytes | msgspec.Raw, value_type: type[T]) -> T:
     try:
         return msgspec.json.decode(data, type=value_type)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:

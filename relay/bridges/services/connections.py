@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Container
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from twisted.internet import defer
 from twisted.internet.defer import Deferred
@@ -43,10 +43,7 @@ class InstanceConnection(Protocol, ABC):
         """Write the waiting calls. If the connection is ending and has no calls left, close it."""
 
 
-ConnectionT = TypeVar("ConnectionT", bound=InstanceConnection)
-
-
-class MultiplexingClient(ABC, Generic[ConnectionT]):
+class MultiplexingClient[ConnectionT: InstanceConnection](ABC):
     """The part of a ``ServiceClient`` that opens, replaces and closes its connections."""
 
     def __init__(self, service: OutsideService, tls: TlsContext, reactor: IReactor) -> None:

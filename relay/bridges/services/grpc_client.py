@@ -228,7 +228,7 @@ def _message_of(call: _Call, bytes_max: int) -> bytes:
 
     try:
         (message,) = pop_messages(call.response_body, bytes_max)
-    except (errors.RemoteProtocolError, ValueError):
+    except errors.RemoteProtocolError, ValueError:
         raise errors.ProviderLost("the service did not return exactly one uncompressed message") from None
     return message
 
@@ -246,7 +246,7 @@ class GrpcServiceClient(MultiplexingClient[_Connection]):
         """Check the server's overall health with the gRPC health checking protocol."""
         try:
             return await self._request(address, path, {}, b"") == SERVING
-        except (InstanceUnreachable, errors.RelayError):
+        except InstanceUnreachable, errors.RelayError:
             return False
 
     def _create_connection(self) -> _Connection:

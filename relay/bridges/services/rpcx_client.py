@@ -67,7 +67,7 @@ class RpcxServiceClient(MultiplexingClient["_Connection"]):
         """Return whether the instance answers a heartbeat."""
         try:
             await self._request(address, HEARTBEAT, 0, _pack_strings([b""] * 4))
-        except (InstanceUnreachable, errors.RelayError):
+        except InstanceUnreachable, errors.RelayError:
             return False
         return True
 

@@ -119,7 +119,7 @@ class Project:
             raise ConfigError(f"{where}: {self.file.name} has no such setting to remove")
         try:
             self.put(path, value)
-        except (LookupError, TypeError, AttributeError):
+        except LookupError, TypeError, AttributeError:
             raise ConfigError(f"{where}: {self.file.name} has no such section or entry; lists begin at [0]") from None
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from relay.client.driver import Driver
 from relay.client.events import Event, compose
@@ -14,8 +14,6 @@ from relay.errors import DeadlineExceeded, RelayError, Unavailable
 from relay.wire import kinds
 from relay.wire.bodies import decode_body
 from relay.wire.key_groups import DEFAULT_GROUP, procedure_prefix
-
-T = TypeVar("T")
 
 RETRY_S: Final = 0.2
 """The delay before a retry. It is roughly the shortest time that a Raft election takes."""
@@ -56,13 +54,13 @@ class StoreCalls:
         """Return the name of the procedure for ``operation``, such as ``put``, in the key group."""
         return f"{self._key_prefix}.{operation}"
 
-    async def call_keys(
+    async def call_keys[T](
         self, operation: str, arguments: dict[str, Any], reply_type: type[T], timeout_s: float | None = None
     ) -> T:
         """Like ``call``, for an operation of the key group."""
         return await self.call(self.key_procedure(operation), arguments, reply_type, timeout_s)
 
-    async def call(
+    async def call[T](
         self, name: str, arguments: dict[str, Any], reply_type: type[T], timeout_s: float | None = None
     ) -> T:
         """Call a procedure with the arguments that are not None, and decode its reply."""
@@ -124,7 +122,7 @@ class StoreCalls:
         await sleep(self.runtime, seconds)
 
 
-def decode_reply(reply: Event, reply_type: type[T]) -> T:
+def decode_reply[T](reply: Event, reply_type: type[T]) -> T:
     """Decode the body of ``reply``. Raises ``BadBody``."""
     decoded: T = decode_body(reply.body, reply.message.codec, reply_type)
     return decoded

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import Any, Generic, Literal, TypeVar, overload
+from typing import Any, Literal, overload
 
 import msgspec
 
@@ -16,12 +16,10 @@ from relay.wire import kinds
 from relay.wire.bodies import decode_json, encode_body
 from relay.wire.typed.stored_values import check_stored_value
 
-T = TypeVar("T")
-
 Format = Literal["json", "yaml", "toml", "xml", "text"]
 
 
-class ConfigEntry(msgspec.Struct, Generic[T], frozen=True):
+class ConfigEntry[T](msgspec.Struct, frozen=True):
     """A configuration document.
 
     Attributes:
@@ -55,7 +53,7 @@ class ConfigStore:
     async def get(self, name: str) -> ConfigEntry[Any]: ...
 
     @overload
-    async def get(self, name: str, type: type[T]) -> ConfigEntry[T]: ...
+    async def get[T](self, name: str, type: type[T]) -> ConfigEntry[T]: ...
 
     async def get(self, name: str, type: Any = Any) -> ConfigEntry[Any]:
         """Read a document.
@@ -93,7 +91,7 @@ class ConfigStore:
     def watch(self, name: str, *, retry_for_s: float = math.inf) -> Watch[ConfigEntry[Any] | None]: ...
 
     @overload
-    def watch(self, name: str, type: type[T], *, retry_for_s: float = math.inf) -> Watch[ConfigEntry[T] | None]: ...
+    def watch[T](self, name: str, type: type[T], *, retry_for_s: float = math.inf) -> Watch[ConfigEntry[T] | None]: ...
 
     def watch(self, name: str, type: Any = Any, *, retry_for_s: float = math.inf) -> Watch[ConfigEntry[Any] | None]:
         """Iterate over the current document and each later version, or None while it does not exist.

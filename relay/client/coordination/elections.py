@@ -89,7 +89,7 @@ class Election:
         reply = await self._calls.call_keys("election", {"election": self.name}, _ElectionReply)
         return reply.to_leader()
 
-    async def observe(self, *, retry_for_s: float = math.inf) -> AsyncGenerator[Leader | None, None]:
+    async def observe(self, *, retry_for_s: float = math.inf) -> AsyncGenerator[Leader | None]:
         """Yield the current leader and then each new one, or None while there is none.
 
         Args:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -15,10 +15,8 @@ from relay.client.events import Event
 from relay.client.subscriptions import Replies
 from relay.errors import Gone
 
-T = TypeVar("T")
 
-
-class Change(msgspec.Struct, Generic[T], frozen=True):
+class Change[T](msgspec.Struct, frozen=True):
     """A change of a key.
 
     Attributes:
@@ -41,7 +39,7 @@ class _WatchReply(msgspec.Struct):
     epoch: str = ""
 
 
-class KeyWatch(Watch[T]):
+class KeyWatch[T](Watch[T]):
     """Follows ``$raft.watch``.
 
     A reply names the revision at which a new call must start. If the reply ended in the middle of a revision, the new

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from functools import partial
-from typing import Any, TypeVar, overload
+from typing import Any, overload
 
 import msgspec
 
@@ -16,10 +16,8 @@ from relay.client.coordination.transactions import Condition, Get, Step, Transac
 from relay.client.coordination.values import Entry, StoredPair, decode_value, encode_value
 from relay.client.coordination.watch import Watch
 
-T = TypeVar("T")
 
-
-class Entries(list[Entry[T]]):
+class Entries[T](list[Entry[T]]):
     """The result of ``Keys.range``: a list of entries, sorted by key.
 
     Attributes:
@@ -63,7 +61,7 @@ class Keys:
     async def get(self, key: str, *, stale: bool = False) -> Entry[str]: ...
 
     @overload
-    async def get(self, key: str, type: type[T], *, stale: bool = False) -> Entry[T]: ...
+    async def get[T](self, key: str, type: type[T], *, stale: bool = False) -> Entry[T]: ...
 
     async def get(self, key: str, type: Any = str, *, stale: bool = False) -> Entry[Any]:
         """Read a key.
@@ -78,7 +76,7 @@ class Keys:
     async def range(self, prefix: str, *, stale: bool = False) -> Entries[str]: ...
 
     @overload
-    async def range(self, prefix: str, type: type[T], *, stale: bool = False) -> Entries[T]: ...
+    async def range[T](self, prefix: str, type: type[T], *, stale: bool = False) -> Entries[T]: ...
 
     async def range(self, prefix: str, type: Any = str, *, stale: bool = False) -> Entries[Any]:
         """Read all keys that begin with ``prefix``. Many keys take several requests, and may change in between."""
@@ -168,7 +166,7 @@ class Keys:
     def watch(self, prefix: str, *, revision: int = 0, retry_for_s: float = math.inf) -> Watch[Change[str]]: ...
 
     @overload
-    def watch(
+    def watch[T](
         self, prefix: str, type: type[T], *, revision: int = 0, retry_for_s: float = math.inf
     ) -> Watch[Change[T]]: ...
 

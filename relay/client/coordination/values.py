@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -11,10 +11,8 @@ from relay.wire import kinds
 from relay.wire.bodies import body_of, decode_body
 from relay.wire.typed.stored_values import check_stored_value
 
-T = TypeVar("T")
 
-
-class Entry(msgspec.Struct, Generic[T], frozen=True):
+class Entry[T](msgspec.Struct, frozen=True):
     """A key and its value.
 
     Attributes:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from typing import Any, Final, Generic, Self, TypeVar
+from typing import Any, Final, Self
 
 from relay.client.coordination.calls import StoreCalls
 from relay.client.events import Event
@@ -11,15 +11,13 @@ from relay.client.subscriptions import Replies
 from relay.errors import DeadlineExceeded, RelayError, Unavailable
 from relay.util.cycles import copy_error
 
-Item = TypeVar("Item")
-
 SILENT_S_MAX: Final = 10.0
 """How long it can take to notice a node that has fallen silent."""
 CALL_S: Final = SILENT_S_MAX / 2
 """The deadline of one call. A quiet call looks like a silent node, so only the next call, unanswered, reveals one."""
 
 
-class Watch(ABC, Generic[Item]):
+class Watch[Item](ABC):
     """An async iterator over changes, which continues after a reconnection or a change of leader.
 
     It starts at the first iteration, or on entering ``async with``. It stops on leaving that block, when nothing refers

@@ -48,7 +48,7 @@ async def _is_reachable(url: str) -> bool:
                 response = await _query_over_udp(server["host"], server["port"], request)
             else:
                 response = await _query_over_tcp(server["host"], server["port"], request, server["scheme"] == "turns")
-    except (OSError, EOFError):  # This includes timeouts and rejected certificates.
+    except OSError, EOFError:  # This includes timeouts and rejected certificates.
         return False
     return stun.is_stun(response)
 

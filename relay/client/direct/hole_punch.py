@@ -210,7 +210,7 @@ class HolePunchPath:
         try:
             hosts, servers = await self._signaling.places()
             self._sockets.add(1)
-        except (RelayError, OSError):  # DNS or sockets are unavailable; the next attempt may succeed.
+        except RelayError, OSError:  # DNS or sockets are unavailable; the next attempt may succeed.
             self._timers.after("tick", 0, self._fail)
             return
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from relay import errors
 from relay.client.api import RING_S, Client
@@ -19,13 +19,12 @@ from relay.wire.signaling import SKIPPED_SESSIONS_MAX, service_key
 if TYPE_CHECKING:
     from relay.client.direct.conversation import Direct
 
-T = TypeVar("T")
 
 LOOKUP_S: Final = 1.5
 """The timeout for looking up an absent provider, and also the pause before each lookup."""
 
 
-async def reach_service(
+async def reach_service[T](
     client: Client,
     user: str,
     info: dict[str, Any],
@@ -69,7 +68,7 @@ async def wait_for_provider(client: Client, user: str, info: dict[str, Any], dev
             return
 
 
-async def race(*coroutines: Coroutine[Any, Any, T]) -> T:
+async def race[T](*coroutines: Coroutine[Any, Any, T]) -> T:
     """Run the coroutines until one ends, and cancel the others. Return its result, or raise its error.
 
     If several end together, the one that is listed first counts.

@@ -10,7 +10,7 @@ import asyncio
 import time
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -20,8 +20,6 @@ from relay.client.files._send_window import SendWindow
 from relay.errors import RelayError
 from relay.util.backoff import Backoff
 from relay.wire.files import CHUNK_BYTES, HASH_BYTES, ChunkPart, Offer, OfferAccepted, chunk_bytes, chunks_of
-
-T = TypeVar("T")
 
 PATIENCE_S: Final = 60.0
 AGAIN_S_MIN: Final = 0.05
@@ -86,7 +84,7 @@ class Destination(Protocol):
         """Complete the transfer after all chunks have been sent."""
 
 
-def read_answer(event: Event, kind: type[T]) -> T:
+def read_answer[T](event: Event, kind: type[T]) -> T:
     """Decode the event's JSON body as ``kind``. Raises ``BadBody``."""
     try:
         return msgspec.json.decode(event.body, type=kind)

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 import msgspec
 
@@ -46,7 +46,6 @@ from relay.wire.message import Message
 from relay.wire.names import GROUP_PREFIX, PatternTable, matches
 from relay.wire.pinned_errors import is_logout
 
-Options = TypeVar("Options", handshake.SubscribeOptions, handshake.RegisterOptions)
 AGAIN_S: Final = 0.25
 """The delay before a retry, when the node is temporarily unable to restore or update a subscription.
 
@@ -67,7 +66,7 @@ class _Change(msgspec.Struct, eq=False):
     is_sent: bool = False
 
 
-class _Interest(msgspec.Struct, Generic[Options], eq=False):
+class _Interest[Options: (handshake.SubscribeOptions, handshake.RegisterOptions)](msgspec.Struct, eq=False):
     """One listener's interest in a name or pattern."""
 
     listener: Any
@@ -79,7 +78,7 @@ class _Interest(msgspec.Struct, Generic[Options], eq=False):
     changes: list[_Change] = []
 
 
-class _Entry(msgspec.Struct, Generic[Options], eq=False):
+class _Entry[Options: (handshake.SubscribeOptions, handshake.RegisterOptions)](msgspec.Struct, eq=False):
     name: str
     wanted: dict[Any, _Interest[Options]] = {}
     confirmed: Options | None = None
@@ -136,7 +135,7 @@ def latest_registration(options: list[handshake.RegisterOptions]) -> handshake.R
     return options[-1]
 
 
-class InterestObserver(Protocol[Options]):
+class InterestObserver[Options: (handshake.SubscribeOptions, handshake.RegisterOptions)](Protocol):
     """Observes an ``InterestRegistry`` and can adjust the requests that it sends."""
 
     def asking(self, name: str, options: Options, first: bool) -> Options:
@@ -152,7 +151,7 @@ class InterestObserver(Protocol[Options]):
         """Called when the name or pattern has lost its last listener."""
 
 
-class InterestRegistry(Generic[Options]):
+class InterestRegistry[Options: (handshake.SubscribeOptions, handshake.RegisterOptions)]:
     """Holds either all subscriptions or all registrations of one client.
 
     The server's first response is reported to the listener itself, with a ``Resolve`` or ``Reject`` effect. After that,

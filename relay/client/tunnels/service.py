@@ -11,15 +11,13 @@ import re
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from relay.client.tunnels.local_connection import LocalConnection
 from relay.client.tunnels.options import Exposure, hosts_of, target_of
 from relay.wire.tunnels import proxy_header
 from relay.wire.tunnels.frames import StreamOpenInfo
 from relay.wire.tunnels.stream import Stream
-
-T = TypeVar("T")
 
 CONNECT_S: Final = 10.0
 CHECK_S: Final = 2.0
@@ -111,13 +109,13 @@ class LocalService:
                 writer.write(f"GET {exposure.health_path} HTTP/1.0\r\nHost: localhost\r\n\r\n".encode())
                 status_line = _STATUS_LINE.match(await reader.readexactly(len("HTTP/1.1 200")))
                 return status_line is not None and 200 <= int(status_line[1]) < 400
-        except (OSError, EOFError):
+        except OSError, EOFError:
             return False
         finally:
             if writer is not None:
                 writer.close()
 
-    async def _try_hosts(self, connect: Callable[[str], Awaitable[T]]) -> T:
+    async def _try_hosts[T](self, connect: Callable[[str], Awaitable[T]]) -> T:
         """Call ``connect`` with each of the target's hosts until one accepts. Otherwise raise the first error."""
         first_host, *other_hosts = self._hosts
         try:

@@ -17,7 +17,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import count
 from math import inf
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 import msgspec
 
@@ -46,7 +46,6 @@ from relay.wire.tunnels.stream import Stream
 
 log = logging.getLogger("relay.client")
 
-T = TypeVar("T")
 
 LOOK_S: Final = 0.1
 AGAIN_S_MAX: Final = 2.0
@@ -414,7 +413,7 @@ class _TunnelRouter:
         log.info("tunnels: %s", reason)
 
 
-def _decode_body(event: Event, kind: type[T]) -> T:
+def _decode_body[T](event: Event, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(event.body, type=kind)
     except msgspec.DecodeError as error:

@@ -24,7 +24,7 @@ async def read_cluster_epoch(keys: KeyValueClient) -> str:
         put = Put(EPOCH_KEY, secrets.token_hex(EPOCH_BYTES).encode())
         try:
             await keys.execute(Txn((put,), compare=(Compare(EPOCH_KEY, "create", "=", 0),)))
-        except (Full, LimitExceeded):
+        except Full, LimitExceeded:
             return ""  # A full store can still be watched, and the next call tries again.
     pair = keys.state.keys.get(EPOCH_KEY)
     return "" if pair is None else pair.value.decode()

@@ -33,7 +33,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from struct import Struct
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
@@ -152,8 +152,6 @@ _CLOCK: Final[msgspec.msgpack.Decoder[int]] = msgspec.msgpack.Decoder(Annotated[
 _COLOCATION: Final = msgspec.msgpack.Decoder(bool)
 _KIND_BYTES: Final = tuple(bytes([kind]) for kind in range(COLOCATION + 1))
 
-T = TypeVar("T")
-
 
 def encode_heartbeats(heartbeats: Sequence[Heartbeat]) -> bytes:
     return _KIND_BYTES[HEARTBEATS] + _encode(heartbeats)
@@ -253,7 +251,7 @@ def decode_raft(frame: bytes) -> Iterator[tuple[int, Message]]:
         offset += length
 
 
-def _decode(decoder: msgspec.msgpack.Decoder[T], frame: bytes) -> T:
+def _decode[T](decoder: msgspec.msgpack.Decoder[T], frame: bytes) -> T:
     try:
         return decoder.decode(memoryview(frame)[1:])
     except (msgspec.DecodeError, RecursionError) as error:

@@ -232,7 +232,7 @@ class Handshake:
         """
         try:
             message = _decode(frame)
-        except (msgspec.DecodeError, RecursionError):
+        except msgspec.DecodeError, RecursionError:
             raise LinkRefused(REFUSED_PROTOCOL, "not a relay link") from None
 
         if isinstance(message, Refusal):

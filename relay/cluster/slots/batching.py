@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from relay.cluster.slots.interfaces import AppliedEntry
 from relay.cluster.slots.manager import SlotGroup, SlotManager
@@ -24,8 +24,6 @@ COMMAND_BYTES_MAX: Final = 262_144
 """The size limit of one command. An item that exceeds the limit gets a command of its own."""
 COMMAND_ITEMS_MAX: Final = 2000
 """The maximum number of items in one command."""
-
-Item = TypeVar("Item")
 
 
 class _Batch:
@@ -43,7 +41,7 @@ class _Batch:
         self.report = report
 
 
-class CommandBatcher(Generic[Item]):
+class CommandBatcher[Item]:
     """Proposes batches of items to the Raft groups that own them, and collects the results.
 
     Args:
@@ -140,7 +138,7 @@ def _report_in_order(ended: _Batch) -> None:
             batch.report()
 
 
-def split_by_size(items: list[tuple[Item, int]], limit: int) -> Iterator[list[Item]]:
+def split_by_size[Item](items: list[tuple[Item, int]], limit: int) -> Iterator[list[Item]]:
     """Split ``(item, size)`` pairs into lists that each fit in one command."""
     piece: list[Item] = []
     piece_bytes = 0

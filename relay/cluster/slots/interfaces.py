@@ -182,7 +182,7 @@ class ReplicaStore(Protocol):
     def sync(self) -> bytes:
         """Make the store durable, and return a snapshot that refers to it. This runs in a background thread."""
 
-    def export(self, index: int) -> Generator[bytes, None, None]:
+    def export(self, index: int) -> Generator[bytes]:
         """Yield a verified copy that covers the entries up to ``index``. This runs in a background thread."""
 
     def receive(self) -> IncomingCopy:

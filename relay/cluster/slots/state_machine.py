@@ -129,7 +129,7 @@ class SlotMachine:
         """
         return iter((self._snapshot,))
 
-    def export(self, index: int) -> Generator[bytes, None, None]:
+    def export(self, index: int) -> Generator[bytes]:
         """Yield a verified copy of the store for another node. This runs in a background thread."""
         return self.store.export(index)
 

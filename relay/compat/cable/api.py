@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qsl
 
 import attrs
@@ -40,7 +40,6 @@ from relay.wire import kinds, names
 if TYPE_CHECKING:
     from relay.redis.users import RedisUserDirectory
 
-ReplyT = TypeVar("ReplyT", bound=Reply)
 DeliveryCounts = tuple[int, int]
 """Two counts: the sessions to which a message was addressed, and the sessions to which it was delivered."""
 
@@ -183,7 +182,7 @@ class CableApi:
         """Return the node's status, in relay's format rather than Cable's."""
         return await self._execute(node.SHOW_NODE)
 
-    async def _execute(self, operation: Operation[Any, ReplyT], **fields: object) -> ReplyT:
+    async def _execute[ReplyT: Reply](self, operation: Operation[Any, ReplyT], **fields: object) -> ReplyT:
         try:
             request: AdminRequest = msgspec.convert(fields, operation.request)
         except msgspec.ValidationError as error:

@@ -166,6 +166,6 @@ def _is_portable(regex: str) -> bool:
         return False
     try:
         re.compile(regex, re.ASCII)
-    except (re.error, ValueError):
+    except re.error, ValueError:
         return False
     return True

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import re
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from relay.config.centrifuge import TRANSPORTS
 from relay.config.imports.source_file import AccessNote, ForeignConfig
-
-T = TypeVar("T")
 
 V6_SECTIONS: Final = ("http_server", "http_api", "client", "channel", "rpc")
 V5_NAMES: Final = (
@@ -60,7 +58,7 @@ class CentrifugoFile:
                     return v5_prefix + key.removeprefix(v6_prefix)
         return key
 
-    def take(self, key: str, default: T) -> T:
+    def take[T](self, key: str, default: T) -> T:
         """Return a setting as the type of ``default``."""
         return self.settings.take(self.key_in_file(key), default)
 

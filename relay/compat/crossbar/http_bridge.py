@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from http import HTTPStatus
 from ipaddress import ip_address, ip_network
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qsl
 
 import msgspec
@@ -44,7 +44,6 @@ if TYPE_CHECKING:
     from relay.core.router import Router
     from relay.core.sessions.session import Session
 
-T = TypeVar("T")
 
 METHOD: Final = "http-bridge"
 SIGNED_PARAMETERS: Final = ("key", "timestamp", "seq", "nonce")
@@ -292,7 +291,7 @@ async def _request(session: InternalSession, handle: Callable[[Session, Message]
     return result if isinstance(result, Message) else await result
 
 
-def _decode(body: bytes, type_: type[T]) -> T:
+def _decode[T](body: bytes, type_: type[T]) -> T:
     try:
         body.decode()  # The arguments are passed on without being decoded.
         return msgspec.json.decode(body, type=type_)

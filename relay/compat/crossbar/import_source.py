@@ -8,14 +8,12 @@ from __future__ import annotations
 import os
 import re
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
 from relay.config.imports.source_file import AccessNote, Json, secret_setting
 from relay.errors import ConfigError
-
-T = TypeVar("T")
 
 DEFAULT_PORT: Final = "8080"
 _VARIABLE: Final = re.compile(r"\$\{?(\w+)\}?")
@@ -43,7 +41,7 @@ class Section:
     def _key_of(self, name: str) -> str:
         return ".".join(filter(None, (self.key, name)))
 
-    def take(self, name: str, default: T, type_: Any = None) -> T:
+    def take[T](self, name: str, default: T, type_: Any = None) -> T:
         """Return a setting as ``type_``, or else as the type of ``default``. Raises ``ConfigError``."""
         try:
             value: T = msgspec.convert(self._unconverted.pop(name, default), type_ or type(default))

@@ -86,7 +86,7 @@ def _decode(record: Record) -> Instance | None:
         }
         fields.setdefault("routes", list(_parse_consul_routes(record.metadata)))
         return parse_instance(msgspec.json.encode(fields))
-    except (msgspec.MsgspecError, RecursionError):
+    except msgspec.MsgspecError, RecursionError:
         return None
 
 

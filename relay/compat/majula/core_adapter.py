@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from relay.compat.majula.connections import NullTransport
 from relay.compat.majula.files import InThread, SharedFolder
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from relay.core.sessions.session import Session
     from relay.nat.tunnels.endpoints import TunnelEndpoint
 
-T = TypeVar("T")
 
 SCAN_FACTOR: Final = 16
 """Limits the cost of finding the topics and functions to announce to other Majula nodes.
@@ -125,10 +124,10 @@ class CoreAdapter:
                 if topic is not None:
                     yield topic
 
-    def _limit_scan(self, items: Iterable[T]) -> Iterator[T]:
+    def _limit_scan[T](self, items: Iterable[T]) -> Iterator[T]:
         return islice(items, SCAN_FACTOR * self._options.topics_max)
 
-    def _limit_announced(self, items: Iterable[T], kind: str) -> Collection[T]:
+    def _limit_announced[T](self, items: Iterable[T], kind: str) -> Collection[T]:
         limit = self._options.topics_max
         announced: dict[T, None] = {}
         for item in items:

@@ -316,7 +316,7 @@ class _Importer:
             try:
                 check_user(user)
                 hashes[user] = parse(stored).line()
-            except (ValueError, BadName):
+            except ValueError, BadName:
                 self.notes.append(
                     AccessNote(f"{location}: not a valid user with a $6$ or $7$ hash; use `relay config password`")
                 )

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -17,7 +17,6 @@ from relay.config.imports.go_syntax import parse_integer, read_go_file
 from relay.core.auth.jwt_keys import HMAC_ALGORITHMS, SECRET_BYTES_MIN
 from relay.errors import ConfigError
 
-T = TypeVar("T")
 Json = dict[str, Any]
 """A parsed configuration, whose values may have any type."""
 CLOSED: Final[Json] = {"deny": ["0.0.0.0/0", "::/0"]}
@@ -53,7 +52,7 @@ class ForeignConfig:
         """Return whether the file contains ``key``, even if it is empty or has been consumed."""
         return any(name == key or name.startswith(f"{key}.") for name in self._keys)
 
-    def take(self, key: str, default: T) -> T:
+    def take[T](self, key: str, default: T) -> T:
         """Consume the setting ``key``, such as ``redis.db``, as the type of ``default``. Raises ``ConfigError``."""
         value = self._unconverted.pop(key, None)
         if value is None:

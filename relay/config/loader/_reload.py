@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 from msgspec import inspect
@@ -11,8 +11,6 @@ from msgspec import inspect
 from relay.config import Config, Listener
 from relay.config._markers import LIVE, NEEDS_RESTART, has_marker
 from relay.config.loader import schema
-
-SectionT = TypeVar("SectionT", bound=msgspec.Struct)
 
 
 class ReloadPlan(NamedTuple):
@@ -68,7 +66,9 @@ class _Comparison:
         self.applied: list[str] = []
         self.pending: list[str] = []
 
-    def merge_section(self, running: SectionT, wanted: SectionT, prefix: str, is_section_live: bool) -> SectionT:
+    def merge_section[SectionT: msgspec.Struct](
+        self, running: SectionT, wanted: SectionT, prefix: str, is_section_live: bool
+    ) -> SectionT:
         """Return ``wanted``, except that the settings which need a restart have their values from ``running``."""
         replacements = {}
         for setting in schema.struct(type(running)).fields:

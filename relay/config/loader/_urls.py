@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -25,8 +25,6 @@ from relay.config.loader.schema import Path
 from relay.config.redis import Redis
 from relay.wire.server_urls import scheme_of
 
-Section = TypeVar("Section", bound=msgspec.Struct)
-AnyBroker = TypeVar("AnyBroker", bound=Broker)
 Refuse = Callable[[Path, str], None]
 """Reports an invalid URL, given the path of its setting and the reason."""
 
@@ -79,7 +77,7 @@ def _expand_locator(locator: DueLocator, refuse: Refuse) -> DueLocator:
     return _fill_in(msgspec.structs.replace(locator, address=format_host_port(server.host, server.port)), settings)
 
 
-def _expand_broker(broker: AnyBroker, path: Path, refuse: Refuse) -> AnyBroker:
+def _expand_broker[AnyBroker: Broker](broker: AnyBroker, path: Path, refuse: Refuse) -> AnyBroker:
     if broker.kind not in SCHEMES_BY_KIND:
         return broker
 
@@ -113,7 +111,7 @@ def _is_host_and_port(text: str) -> bool:
     return True
 
 
-def _fill_in(section: Section, settings: Mapping[str, Any]) -> Section:
+def _fill_in[Section: msgspec.Struct](section: Section, settings: Mapping[str, Any]) -> Section:
     """Return ``section`` with ``settings`` in place of its defaults."""
     changes = {}
     for field in msgspec.structs.fields(section):

@@ -125,7 +125,7 @@ def _explain_missing(type_info: inspect.Type, subtree: Tree, path: Path, step: s
 def _get_entry(section: Tree, step: str | int) -> Tree:
     try:
         return section[step]
-    except (KeyError, IndexError, TypeError):
+    except KeyError, IndexError, TypeError:
         return None
 
 
@@ -144,7 +144,7 @@ def _parse_value(variable: str, text: str, type_info: inspect.Type) -> Tree:
     """Parse a variable's value as YAML, unless the setting expects text. Raises ``ConfigError`` if it is ambiguous."""
     try:
         parsed, ambiguities = _parse_json_or_yaml(text, type_info)
-    except (yaml.YAMLError, ConfigError, ValueError, RecursionError):
+    except yaml.YAMLError, ConfigError, ValueError, RecursionError:
         return text
 
     value = _value_or_text(parsed, text, type_info)

@@ -51,7 +51,7 @@ def format_for_error(value: object) -> str:
     """Format ``value`` for an error message: truncated, on one line and with secrets masked."""
     try:
         text = escaped(json.dumps(masked(value), ensure_ascii=False, default=str))
-    except (TypeError, ValueError, RecursionError):  # YAML allows non-string keys and recursive lists
+    except TypeError, ValueError, RecursionError:  # YAML allows non-string keys and recursive lists
         text = f"a {type(value).__name__}"
     return text if len(text) <= VALUE_CHARACTERS_MAX else f"{text[:VALUE_CHARACTERS_MAX]}…"
 
@@ -214,7 +214,7 @@ def _resolve_location(tree: Any, location: str) -> tuple[Path, inspect.Type | No
         type_info = schema.child(type_info, step) if type_info is not None else None
         try:
             value = value[step]
-        except (KeyError, IndexError, TypeError):
+        except KeyError, IndexError, TypeError:
             value = None
     return path, type_info, value
 

@@ -339,7 +339,7 @@ def value_at(tree: Tree, setting_path: Path) -> Tree:
     for step in setting_path:
         try:
             tree = None if isinstance(tree, str) else tree[step]
-        except (LookupError, TypeError):
+        except LookupError, TypeError:
             return None
     return tree
 

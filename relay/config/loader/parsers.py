@@ -118,7 +118,7 @@ def _has_changed_structure(text: str, tree: Tree, parse: Callable[[str], tuple[T
         return False
     try:
         intended, _ = parse(visible_text)
-    except (ConfigError, ValueError, OverflowError, RecursionError):
+    except ConfigError, ValueError, OverflowError, RecursionError:
         return False  # The text needs those characters, so they are deliberate.
     return _outline(tree, iter(range(len(text)))) != _outline(intended, iter(range(len(text))))
 

@@ -13,7 +13,7 @@ import os
 import re
 from collections.abc import Mapping
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -47,8 +47,6 @@ _TLS_FILE: Final = re.compile(
     r"(:(?:privateKey|certKey|certificate|extraCertChain|dhParameters|trustRoots|caCertsDir)=)(?!/)"
 )
 """With ``_SOCKET_PATH``, this matches the text before each relative path in a Twisted endpoint string."""
-
-Section = TypeVar("Section", bound=msgspec.Struct)
 
 
 class Anchors(msgspec.Struct, frozen=True):
@@ -120,7 +118,7 @@ def resolve_file_path(path: str, environ: Mapping[str, str], folder: str = "", a
     return anchored
 
 
-def expand_all_paths(value: Section, environ: Mapping[str, str], folder: str = "") -> Section:
+def expand_all_paths[Section: msgspec.Struct](value: Section, environ: Mapping[str, str], folder: str = "") -> Section:
     """Return ``value`` with all of its file paths expanded. Raises ``ConfigError``."""
     changes: dict[str, Any] = {}
     for name in value.__struct_fields__:

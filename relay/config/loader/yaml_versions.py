@@ -209,7 +209,7 @@ class _Loader(DepthLimitedLoader):
             return int(node.value, 0 if node.value.startswith(("0o", "0x")) else 10)
         try:
             return super().construct_object(node, deep)
-        except (LookupError, AttributeError, TypeError):  # PyYAML assumes that a value fits its explicit tag.
+        except LookupError, AttributeError, TypeError:  # PyYAML assumes that a value fits its explicit tag.
             raise _unfit_tag(node) from None
 
     def settle_scalars(self, root: yaml.Node, type_at: TypeLookup) -> list[Ambiguity]:
@@ -226,7 +226,7 @@ class _Loader(DepthLimitedLoader):
                 old = yaml.constructor.SafeConstructor().construct_object(
                     yaml.ScalarNode(self._tags_in_1_1[node], node.value)
                 )
-            except (yaml.YAMLError, ValueError, OverflowError):
+            except yaml.YAMLError, ValueError, OverflowError:
                 continue  # It has no meaning in YAML 1.1.
 
             new = self.construct_object(yaml.ScalarNode(node.tag, node.value))

@@ -421,7 +421,7 @@ class AuthenticatorChain:
             identity = await pending_identity
         except (Declined, KeysUnavailable) as error:
             attempt.record_decline(error)
-        except (RelayError, CancelledError):
+        except RelayError, CancelledError:
             raise
         except APPLICATION_EXCEPTIONS as error:
             raise self._record_failure(index) from error

@@ -206,7 +206,7 @@ def _parse_jwk(jwk: dict[str, Any], rsa_algorithm: str) -> VerifyKey | None:
 
     try:
         key = PyJWK({name: value for name, value in jwk.items() if name != "alg"}).key
-    except (PyJWTError, ValueError, TypeError, KeyError, AttributeError):
+    except PyJWTError, ValueError, TypeError, KeyError, AttributeError:
         return None
 
     if jwk.get("alg") in RSA_ALGORITHMS:

@@ -165,7 +165,7 @@ def _decode_line(line: bytes) -> Revocation | None:
 def _decode_json(line: bytes) -> Revocation | None:
     try:
         return decode_revocation(line)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return None
 
 

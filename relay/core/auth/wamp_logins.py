@@ -65,7 +65,7 @@ def _claimed_extra(identity: Identity, wamp: WampHello) -> str:
         return ""
     try:
         claimed = msgspec.json.encode(wamp.authextra)
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         raise Unauthenticated("authextra: use only values that JSON can represent") from None
     if len(claimed) > CLAIMED_BYTES_MAX:
         raise Unauthenticated(f"authextra has {len(claimed)} bytes; at most {CLAIMED_BYTES_MAX} are allowed")

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 import msgspec
@@ -29,7 +29,6 @@ from relay.wire.server_urls import parse_http_url
 if TYPE_CHECKING:
     from relay.core.sessions.session import Session
 
-T = TypeVar("T")
 
 log = Logger()
 
@@ -55,7 +54,7 @@ class HttpEndpoint:
         self.pending = 0
         self.failures = 0
 
-    async def post(
+    async def post[T](
         self,
         body: bytes,
         peer: IPeer | None,

@@ -8,7 +8,7 @@ receiver's ``Hub.fan_out``. Unlike messages, they are not dropped when a peer's 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
@@ -22,8 +22,6 @@ PING: Final = "ping"
 """A request that a peer answers at once."""
 TIMEOUT_FACTOR: Final = 1.5
 """Lengthens the default timeout to the longest that the messages ahead of a request wait for their counts."""
-
-T = TypeVar("T")
 
 
 def ask_peers(
@@ -40,7 +38,7 @@ def round_trip(requests: PeerRequests, method: str, node_mask: NodeMask = -1) ->
     return responses.addCallback(lambda results: all(result is None for result in results))
 
 
-class SharedRequest(Generic[T]):
+class SharedRequest[T]:
     """Makes one request at the end of a reactor iteration for all callers in that iteration.
 
     A caller never joins a request that is already in flight, because its result could be too old.

@@ -85,7 +85,7 @@ class CronTimes:
         self._iterate = CronSim
         try:
             self._zone: Any = UTC if zone == "UTC" else ZoneInfo(zone)
-        except (ValueError, OSError):  # OSError: the name is that of a directory
+        except ValueError, OSError:  # OSError: the name is that of a directory
             raise ConfigError(f"timezone: there is no {zone!r}") from None
         except KeyError:
             raise ConfigError(

@@ -477,7 +477,7 @@ class RoomProcedures:
         try:
             check_nesting(wish.info, INFO_DEPTH_MAX)
             msgspec.msgpack.encode(wish)
-        except (msgspec.DecodeError, RecursionError):
+        except msgspec.DecodeError, RecursionError:
             raise errors.BadBody(f"info is nested more than {INFO_DEPTH_MAX} levels deep; flatten it") from None
         except OverflowError:
             raise errors.BadBody("integers in properties and info must fit in 64 bits") from None

@@ -234,7 +234,7 @@ def _has_further_keys(new: Any, old: Any) -> bool:
     if isinstance(new, dict) and isinstance(old, dict):
         return any(key not in old or _has_further_keys(item, old[key]) for key, item in new.items())
     if isinstance(new, list) and isinstance(old, list):
-        return any(map(_has_further_keys, new, old))
+        return any(map(_has_further_keys, new, old, strict=False))
     return False
 
 

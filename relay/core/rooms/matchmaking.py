@@ -86,7 +86,7 @@ class Matchmaker:
             request = JoinRequest(response.room, match.with_code(response.code), regains=is_held)
             try:
                 return await self._nodes.request(node, realm, request, Seat, ADMISSION_TIMEOUT_FACTOR)
-            except (errors.NotFound, errors.Full):
+            except errors.NotFound, errors.Full:
                 if is_held:  # The seat has expired meanwhile, or its player is back.
                     match = msgspec.structs.replace(match, rejoin_by_user=False)
                     continue

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Coroutine
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 import msgspec
 from twisted.internet.defer import Deferred
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
 
 log = Logger()
 
-T = TypeVar("T")
 LOCAL: Final = 0
 
 _decode_request: Final = msgspec.msgpack.Decoder(NodeRequest).decode
@@ -123,7 +122,7 @@ class RoomTransport:
         elif self._hub.remote_nodes is not None:
             self._hub.remote_nodes.send_message(realm, target, message, sender, None)
 
-    async def request(
+    async def request[T](
         self,
         node: NodeMask,
         realm: str,

@@ -15,7 +15,7 @@ must run inside the callback of step 5, while the announcement is still held.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
@@ -40,7 +40,6 @@ if TYPE_CHECKING:
     from relay.core.sessions.admission import ConnectionAdmission
     from relay.core.sessions.connection import Connection
 
-T = TypeVar("T")
 
 log = Logger()
 
@@ -268,7 +267,7 @@ class PendingLogin:
 
     # --- waiting --------------------------------------------------------------------------------------------------
 
-    def _wait(self, reason: str, pending: Awaitable[T], then: Callable[[T], None]) -> Deferred[None]:
+    def _wait[T](self, reason: str, pending: Awaitable[T], then: Callable[[T], None]) -> Deferred[None]:
         """Stop reading until ``pending`` has a result for ``then``. If either of them fails, refuse the client."""
 
         async def wait() -> None:

@@ -80,5 +80,5 @@ def _read_subject(token: str) -> str:
     try:
         payload = base64.urlsafe_b64decode(token.split(".")[1] + "==")
         return redact(str(msgspec.json.decode(payload, type=_Subject).sub))
-    except (ValueError, msgspec.DecodeError, RecursionError):
+    except ValueError, msgspec.DecodeError, RecursionError:
         return ""

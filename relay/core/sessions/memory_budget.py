@@ -80,7 +80,7 @@ class MemoryBudget:
         self._last_resident_bytes = resident_bytes()
         self._lowest_resident_bytes = 0  # since the last measurement began
         self._due_s = 0.0
-        self._job: Generator[None, None, None] | None = None
+        self._job: Generator[None] | None = None
 
     def start(self) -> None:
         """Start polling. It ends when the hub's timers stop."""
@@ -117,7 +117,7 @@ class MemoryBudget:
         else:
             hub.scheduler.run(self._job)
 
-    def _enforce(self) -> Generator[None, None, None]:
+    def _enforce(self) -> Generator[None]:
         """Measure all buffers and shed the excess, one connection or session per step."""
         hub = self._hub
         holdings: list[Holding] = []

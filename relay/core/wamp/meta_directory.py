@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import msgspec
 from twisted.internet.defer import Deferred, gatherResults
@@ -52,8 +52,6 @@ PAGES_MAX: Final = 32
 REQUESTS_MAX: Final = 1000
 """The number of lists that may be awaited at once."""
 
-RowT = TypeVar("RowT")
-
 
 class SessionSummary(msgspec.Struct, frozen=True):
     """A session. ``name`` is what a ``presence`` permission must cover: its user, or else its ID in relay."""
@@ -94,7 +92,7 @@ class Query(msgspec.Struct, frozen=True):
     after: int = -1
 
 
-class Page(msgspec.Struct, Generic[RowT], frozen=True):
+class Page[RowT](msgspec.Struct, frozen=True):
     """A part of a list, in the order of its IDs."""
 
     rows: list[RowT]
@@ -206,7 +204,7 @@ class MetaDirectory:
             return []
         return _successes(await requests.call_each(requests.peers(), method, request, result_type))
 
-    async def _collect(self, method: str, query: Query, page_type: type[Page[RowT]]) -> list[RowT]:
+    async def _collect[RowT](self, method: str, query: Query, page_type: type[Page[RowT]]) -> list[RowT]:
         requests = self._hub.peer_requests
         if requests is None:
             return []

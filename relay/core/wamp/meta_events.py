@@ -192,7 +192,7 @@ class MetaEventPublisher:
         try:
             encoded = msgspec.json.encode(arguments)
             for_crossbar = msgspec.json.encode([monitor_details(session)]) if started else b""
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             # A plugin can put anything into ``Identity.extra``, and the session must start nevertheless.
             log.failure("the details of {session!r} cannot be sent as a meta event", session=session)
             return

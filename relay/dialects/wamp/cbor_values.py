@@ -91,7 +91,7 @@ def decode_tagged(tagged: cbor2.CBORTag) -> Any:
                 mantissa = decode_tagged(mantissa)
             if type(exponent) is int and type(mantissa) is int:
                 return Decimal(f"{mantissa}e{exponent}")
-    except (ArithmeticError, ValueError):
+    except ArithmeticError, ValueError:
         return content
     return content
 
@@ -111,5 +111,5 @@ def _decode_scalar(tag: int, content: float | str | bytes) -> Any:
     try:
         data = cbor2.dumps(cbor2.CBORTag(tag, content))
         return cbor2.loads(data) if len(data) <= SCALAR_BYTES_MAX else content
-    except (cbor2.CBORError, ArithmeticError, ValueError):
+    except cbor2.CBORError, ArithmeticError, ValueError:
         return content

@@ -135,7 +135,7 @@ def unpack(message: Message, escapes_uris: bool = False) -> tuple[str, Parts]:
     if message.codec == kinds.JSON:
         try:
             body = _decode_body(require_json(message.body))
-        except (msgspec.DecodeError, errors.BadBody):
+        except msgspec.DecodeError, errors.BadBody:
             pass  # Fall back to the body as plain text.
         else:
             text = body.message

@@ -128,7 +128,7 @@ class JsonConversion:
     therefore sent as bytes. Values that have no equivalent become null.
 
     A message can have a value in each of its bytes, and the node is blocked while they are converted. So everything is
-    done in one pass, and with loops, since on Python 3.11 a comprehension doubles the cost of a small container.
+    done in one pass.
 
     Args:
         restores_ids: Whether floats that may be IDs become integers, in plain lists and dictionaries.

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from struct import Struct, pack, unpack_from
 from struct import error as struct_error
-from typing import Annotated, Final, NamedTuple, TypeVar
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 from msgspec import Meta
@@ -47,7 +47,6 @@ _FORWARDED: Final = Struct("<BIBBQIQB")
 FORWARDED_HEADER_BYTES_MAX: Final = _FORWARDED.size + 8 * (HOPS_MAX + 1)
 """The most bytes that forwarding adds to a frame."""
 
-T = TypeVar("T")
 _Node = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 
 
@@ -107,7 +106,7 @@ def control_frame(op: int, content: object) -> bytes:
     return join_records([plain_record(op, content)])
 
 
-def read(decoder: msgspec.msgpack.Decoder[T], frame: bytes) -> T:
+def read[T](decoder: msgspec.msgpack.Decoder[T], frame: bytes) -> T:
     """Decode a PROBE, ECHO or PATHS frame. Raises ``RemoteProtocolError``."""
     return decode_content(decoder, memoryview(frame)[CONTENT_AT:], "a record about routes")
 

@@ -19,7 +19,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Iterator, Sequence
 from struct import Struct
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -39,7 +39,6 @@ CHUNK_BYTES_MAX: Final = 262_144
 
 _LENGTH: Final = Struct("<I")
 _encode: Final = msgspec.msgpack.Encoder().encode
-T = TypeVar("T")
 
 
 class BadSnapshot(InternalError):
@@ -93,7 +92,7 @@ def _records(
         yield "events", event_batch
 
 
-def _batches(values: list[T], sizes: list[int]) -> Iterator[list[T]]:
+def _batches[T](values: list[T], sizes: list[int]) -> Iterator[list[T]]:
     """Split ``values`` into batches of about ``RECORD_BYTES``."""
     first = size = 0
     for position, value_bytes in enumerate(sizes):

@@ -267,9 +267,7 @@ def _has_all_bytes(stored: StoredFile, offset: int) -> bool:
     return not stored.record.is_length_deferred and offset == stored.record.size
 
 
-async def _read_pieces(
-    repository: FileRepository, stored: StoredFile, byte_range: range
-) -> AsyncGenerator[bytes, None]:
+async def _read_pieces(repository: FileRepository, stored: StoredFile, byte_range: range) -> AsyncGenerator[bytes]:
     for offset in byte_range[::PIECE_BYTES]:
         try:
             yield await repository.read(stored, offset, min(PIECE_BYTES, byte_range.stop - offset))

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 
@@ -22,7 +22,6 @@ from relay.nat.files.partial_file import translate_disk_errors
 from relay.nat.files.store import DELETED, FileMetadata, FileRepository, InThread, StoredFile, decode_metadata
 from relay.util.atomic_write import TEMPORARY_SUFFIX
 
-T = TypeVar("T")
 FileId = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{16}$")]
 
 FILE_CHANGED: Final = "files.changed"
@@ -77,7 +76,7 @@ class SharedFileRepository(FileRepository):
             with suppress(errors.NotFound):  # All processes try to delete it.
                 await self.remove(stored)
 
-    async def _run_locked(self, stored: StoredFile, function: Callable[[], T]) -> T:
+    async def _run_locked[T](self, stored: StoredFile, function: Callable[[], T]) -> T:
         def run() -> T:
             if stored.is_on_disk:
                 self._reconcile(stored)
@@ -119,7 +118,7 @@ class SharedFileRepository(FileRepository):
         with translate_disk_errors():
             try:
                 return decode_metadata((self._directory / f"{file_id}.json").read_bytes())
-            except (FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):  # ``load`` reports damaged metadata.
+            except FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError:  # ``load`` reports damaged metadata.
                 return None
 
     def _list_ids(self) -> set[str]:

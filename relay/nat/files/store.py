@@ -15,7 +15,7 @@ import os
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 import attrs
 import msgspec
@@ -34,7 +34,6 @@ from relay.wire.files import StoredFileInfo, check_file_name
 
 log = Logger()
 
-T = TypeVar("T")
 
 PATH: Final = "/files"
 IDLE_S: Final = 60.0
@@ -245,7 +244,7 @@ class FileRepository:
         records.sort(key=lambda record: record.expires_at)
         return [record.info() for record in records[:LIST_MAX]]
 
-    async def write(self, stored: StoredFile, work: Callable[[PartialFile], T]) -> T:
+    async def write[T](self, stored: StoredFile, work: Callable[[PartialFile], T]) -> T:
         """Run ``work`` on an unfinished file in a thread, once the earlier operations on that file have completed."""
 
         def run(part: OpenUpload) -> T:
@@ -328,7 +327,7 @@ class FileRepository:
             stored.requested_sizes.remove(size)
         await self._metadata_changed(stored)
 
-    async def _run_on_upload(self, stored: StoredFile, work: Callable[[OpenUpload], T]) -> T:
+    async def _run_on_upload[T](self, stored: StoredFile, work: Callable[[OpenUpload], T]) -> T:
         # Deleted and complete files must not occupy the slots that ``uploads_max`` limits.
         if stored.record.id not in self.files:
             raise errors.NotFound(DELETED)
@@ -474,7 +473,7 @@ class FileRepository:
         if stored.record.id in self.files:
             await self._run_locked(stored, close)
 
-    async def _run_locked(self, stored: StoredFile, function: Callable[[], T]) -> T:
+    async def _run_locked[T](self, stored: StoredFile, function: Callable[[], T]) -> T:
         def run() -> T:
             if stored.removed:
                 raise errors.NotFound(DELETED)

@@ -75,7 +75,7 @@ class RemoteCarriers:
         if issuer != self.primary_worker and issuer in self._requests.peers():
             try:
                 return await self._lease_from(issuer, session, ticket)
-            except (errors.NotFound, errors.Unavailable):
+            except errors.NotFound, errors.Unavailable:
                 pass  # The carrier has expired, or its node is stopping. The client reopens its tunnels on a new one.
 
         if self.primary_worker != self._requests.node:

@@ -6,7 +6,7 @@ another worker or node. Permissions are checked where the session is, and quotas
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 from twisted.internet.defer import Deferred
@@ -97,4 +97,4 @@ class RemoteSession:
         return self._requests.call(self.process, CALL, message, None, REQUEST_TIMEOUT_S)
 
 
-CarrierSession: TypeAlias = "Session | RemoteSession"
+type CarrierSession = Session | RemoteSession

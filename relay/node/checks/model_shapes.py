@@ -42,5 +42,5 @@ def _aliased_shapes(alias: Any, shape: inspect.Type) -> Iterator[tuple[str, insp
 def _shape_of(annotation: Any) -> inspect.Type:
     try:
         return inspect.type_info(annotation)
-    except (NameError, TypeError):
+    except NameError, TypeError:
         return inspect.AnyType()  # Only pydantic supports this annotation.

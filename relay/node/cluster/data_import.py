@@ -21,7 +21,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from functools import partial
 from hashlib import blake2b
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec import structs
 from twisted.internet.defer import CancelledError, Deferred, FirstError, gatherResults
@@ -73,7 +73,6 @@ BATCH_BYTES: Final = 1_048_576
 PROGRESS_S: Final = 1.0
 """The shortest interval between progress reports to the other nodes."""
 
-T = TypeVar("T")
 SizedRecord = tuple[tuple[int, Record], int]
 """A record with its position, and its encoded size."""
 
@@ -400,7 +399,7 @@ class DataImport:
         for piece in split_by_size(sized, self._piece_bytes):
             await self._retry(partial(put, piece))
 
-    async def _retry(self, attempt: Callable[[], Awaitable[T]]) -> T:
+    async def _retry[T](self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Repeat ``attempt`` until it succeeds.
 
         No data is ever skipped. If a write exceeds a configured limit, the import waits until an operator raises that

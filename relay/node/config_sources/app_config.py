@@ -122,7 +122,7 @@ def _has_value_of_yaml_1_1(entry: Pair) -> bool:
     """Return whether a stored value is not what YAML 1.2 makes of the stored text."""
     try:
         content = decode_content(entry)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return False  # Somebody has written the key directly, so it holds no document.
     if content.format != "yaml":
         return False
@@ -273,7 +273,7 @@ class AppConfig:
         return self._describe(key, name)
 
     @app.pull
-    async def watch(self, ctx: app.Context, request: ConfigName) -> AsyncGenerator[dict[str, object], None]:
+    async def watch(self, ctx: app.Context, request: ConfigName) -> AsyncGenerator[dict[str, object]]:
         """Stream the current entry and each later change."""
         name = request.name
         key = await _authorized_key(ctx, name, "subscribe")
@@ -315,7 +315,7 @@ class AppConfig:
         pair = self._keys.state.keys.get(key)
         try:
             entry = StoredConfig() if pair is None else msgspec.json.decode(pair.value, type=StoredConfig)
-        except (msgspec.MsgspecError, UnicodeDecodeError):
+        except msgspec.MsgspecError, UnicodeDecodeError:
             raise errors.Conflict(f"the key {key} was not written by {PREFIX}.put") from None
         except RecursionError:  # Stored by relay 0.6: such documents.
             raise errors.Conflict(f"{name} is nested too deeply to be read; replace or delete it") from None
@@ -325,7 +325,7 @@ class AppConfig:
 def _text_bytes(entry: Pair) -> int:
     try:
         return len(decode_content(entry).text.encode())
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return 0  # It gets no document, and the mirror reports it.
 
 

@@ -15,7 +15,7 @@ import os
 import stat
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from twisted.internet import defer
 
@@ -34,8 +34,6 @@ from relay.util.own_files import OwnFiles
 from relay.util.platforms import FilePermissions
 from relay.util.reactor_interface import IReactor
 from relay.util.threads import BULK_FILES
-
-T = TypeVar("T")
 
 FILE_BYTES_MAX: Final = 262_144
 BYTES_MAX: Final = 5_242_880
@@ -115,7 +113,7 @@ class DirectorySource:
             self._deleted_files[name] = permissions
         return True
 
-    async def _in_thread(self, function: Callable[..., T], *arguments: Any) -> T:
+    async def _in_thread[T](self, function: Callable[..., T], *arguments: Any) -> T:
         """Call ``function`` with the directory's real path. A file system that hangs can hold only one thread."""
         if self._is_busy:
             raise SourceError("the directory does not respond")

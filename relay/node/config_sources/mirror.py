@@ -194,7 +194,7 @@ class Mirror:
             self._report(item, str(error))
         except (DocumentError, errors.Full, errors.LimitExceeded) as error:
             self._report(item, str(error))
-        except (SourceError, errors.RelayError, CancelledError):
+        except SourceError, errors.RelayError, CancelledError:
             raise
         except Exception:  # noqa: BLE001 - it is logged, and a bug in one item must not stop the others
             log.failure("mirroring {name!r} failed", name=self._full_name(item.name))

@@ -42,13 +42,13 @@ class ChannelFollower:
         self._stream_realms: list[str] = []
         dispatcher.register_stream(FOLLOW_CHANNEL, self._follow)
 
-    def _follow(self, request: FollowChannel, caller: Caller) -> AsyncGenerator[EventShown, None]:
+    def _follow(self, request: FollowChannel, caller: Caller) -> AsyncGenerator[EventShown]:
         if request.channel.startswith(GROUP_PREFIX):
             raise Denied("following a shared subscription would take messages from its members; follow its channel")
         require(caller.name_permissions, "subscribe", "channel", request.channel)
         return self._stream(request.channel, caller)
 
-    async def _stream(self, channel: str, caller: Caller) -> AsyncGenerator[EventShown, None]:
+    async def _stream(self, channel: str, caller: Caller) -> AsyncGenerator[EventShown]:
         realm = caller.realm or "default"
         if self._stream_realms.count(realm) >= STREAMS_PER_REALM_MAX:
             raise LimitExceeded(f"{STREAMS_PER_REALM_MAX} operators are following channels in this realm; stop one")

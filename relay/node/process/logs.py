@@ -384,7 +384,7 @@ def _is_journal(stream: TextIO) -> bool:
         return False
     try:
         status = os.fstat(stream.fileno())
-    except (OSError, ValueError):  # The stream is closed, or is not a file.
+    except OSError, ValueError:  # The stream is closed, or is not a file.
         return False
     return os.environ["JOURNAL_STREAM"] == f"{status.st_dev}:{status.st_ino}"
 

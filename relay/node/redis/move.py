@@ -335,7 +335,7 @@ class DataMove:
         _, realm, _, _ = session.owner
         try:
             subscriptions = decode_core_state(session.parts[CORE_PART]).subscriptions
-        except (LookupError, ValueError, msgspec.DecodeError):
+        except LookupError, ValueError, msgspec.DecodeError:
             return {}  # The node that adopts an unreadable session reports it. It must not hold up the other data.
 
         now_ms = self._now_ms()

@@ -222,7 +222,7 @@ class SingletonTask:
         while self._invocations:
             try:
                 await self._invocations[0].when_ended()
-            except (CancelledError, Aborted):
+            except CancelledError, Aborted:
                 alarm = alarm or self._reactor.callLater(ABORT_S, self._report_overrun)
                 self._abort()
 

@@ -13,7 +13,6 @@ from typing import Any, Final
 from relay.util.platforms import HAS_LINUX_PKTINFO
 
 WILDCARD_HOSTS: Final = ("0.0.0.0", "::")
-_IP_PKTINFO: Final = 8  # Python 3.11 lacks the constant.
 _ANY_INTERFACE: Final = bytes(4)
 
 ControlMessage = tuple[int, int, bytes]
@@ -50,7 +49,7 @@ def enable_packet_info(sock: socket.socket) -> None:
     if sock.family == socket.AF_INET6:
         sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)  # This also covers IPv4 clients.
     else:
-        sock.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
+        sock.setsockopt(socket.IPPROTO_IP, socket.IP_PKTINFO, 1)
 
 
 @lru_cache(maxsize=64)

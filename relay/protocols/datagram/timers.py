@@ -13,7 +13,7 @@ from __future__ import annotations
 import heapq
 import typing
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
@@ -30,10 +30,7 @@ class HasDeadline(typing.Protocol):
     due: float
 
 
-D = TypeVar("D", bound=HasDeadline)
-
-
-class DeadlineHeap(Generic[D]):
+class DeadlineHeap[D: HasDeadline]:
     """Calls ``expire(entry)`` at most ``grain`` seconds after each deadline. ``now`` returns the time in seconds."""
 
     __slots__ = ("_buckets", "_call", "_call_at", "_clock", "_expire", "_grain", "_now", "_times")

@@ -109,7 +109,7 @@ def json_line_of(message: Message) -> bytes:
         elif body:
             payload.data = body
             payload.codec = kinds.CODECS.get(codec, str(codec))
-    except (errors.BadBody, UnicodeDecodeError):  # the body does not match its codec, so send it as bytes
+    except errors.BadBody, UnicodeDecodeError:  # the body does not match its codec, so send it as bytes
         payload.data = body
         payload.codec = "raw"
     return msgspec.json.encode(payload)

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import DecodeError
 from twisted.logger import Logger
 
 log = Logger()
 
-T = TypeVar("T")
 
-
-def decode_or_skip(description: str, decode: Callable[..., T], *fields: Any) -> T | None:
+def decode_or_skip[T](description: str, decode: Callable[..., T], *fields: Any) -> T | None:
     """Return ``decode(*fields)``. If the record is malformed, log its ``description`` and return None."""
     try:
         return decode(*fields)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from zlib import crc32
 
 from twisted.internet.defer import Deferred
@@ -21,7 +21,6 @@ from relay.util.coroutines import error_as_result
 
 log = Logger()
 
-T = TypeVar("T")
 
 OUT_OF_MEMORY: Final = "Redis is out of memory; raise its maxmemory, or delete data"
 
@@ -73,7 +72,7 @@ class OrderedResults:
         """Whether all results have been passed on."""
         return not self._outputs
 
-    def add(self, source: Deferred[T]) -> Deferred[T]:
+    def add[T](self, source: Deferred[T]) -> Deferred[T]:
         """Return a Deferred that fires with the result of ``source``, after all those returned earlier."""
         output: Deferred[T] = Deferred()
         self._outputs.append(output)

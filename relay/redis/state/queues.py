@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Coroutine, Sequence
 from itertools import product
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec import msgpack
 from twisted.internet.defer import Deferred
@@ -36,8 +36,6 @@ RETRY_KEY_MS: Final = 60_000
 EVICT_SHARE: Final = 0.9
 """Empty queues are deleted once a partition has this fraction of the queues that it may have."""
 TOO_MANY_QUEUES: Final = "the store has too many queues (store.queues_max)"
-
-_Record = TypeVar("_Record", QueuePut, QueueSettlement)
 
 
 @implementer(IQueueStore)
@@ -164,13 +162,13 @@ class RedisQueues:
             count=lost_count,
         )
 
-    def _write_batch(
+    def _write_batch[Record: (QueuePut, QueueSettlement)](
         self,
-        write: Callable[[QueuePartition, list[_Record]], Coroutine[Any, Any, None]],
-        batch: Sequence[_Record],
-        done: Callable[[Sequence[_Record]], None],
+        write: Callable[[QueuePartition, list[Record]], Coroutine[Any, Any, None]],
+        batch: Sequence[Record],
+        done: Callable[[Sequence[Record]], None],
     ) -> None:
-        async def write_in_steps(partition: QueuePartition, records: list[_Record]) -> list[_Record]:
+        async def write_in_steps(partition: QueuePartition, records: list[Record]) -> list[Record]:
             # Send all steps before waiting for any, so that a later batch cannot get in between.
             starts = range(0, len(records), ROWS_MAX)
             steps = [Deferred.fromCoroutine(write(partition, records[start : start + ROWS_MAX])) for start in starts]
@@ -178,7 +176,7 @@ class RedisQueues:
                 await step
             return records
 
-        by_partition: dict[QueuePartition, list[_Record]] = {}
+        by_partition: dict[QueuePartition, list[Record]] = {}
         for record in batch:
             by_partition.setdefault(self.partition(record.realm, record.queue), []).append(record)
         for partition, records in by_partition.items():

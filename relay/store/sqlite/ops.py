@@ -10,7 +10,7 @@ transaction cannot be stored at all, the writer calls ``fail``.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from relay.errors import RelayError
 from relay.interfaces.records import HistoryAppend, QueuePut, QueueSettlement
@@ -18,8 +18,6 @@ from relay.store.quota import OVERHEAD_BYTES
 
 if TYPE_CHECKING:
     from relay.store.sqlite.writer import SqliteWriter
-
-Stored = TypeVar("Stored", bound=HistoryAppend | QueuePut)
 
 
 class Op:
@@ -57,7 +55,7 @@ class Op:
         """Report the result to the submitter."""
 
 
-class _StoreOp(Op, Generic[Stored]):
+class _StoreOp[Stored: HistoryAppend | QueuePut](Op):
     """Stores a batch of new messages. Each receives a position or an error."""
 
     __slots__ = ("batch", "done")

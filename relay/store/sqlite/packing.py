@@ -74,7 +74,7 @@ def unpack(packed: bytes, more: int) -> list[bytes]:
         return [packed]
     try:
         sizes = struct.unpack_from(f"<{more}I", packed)
-    except (struct.error, TypeError):
+    except struct.error, TypeError:
         raise ChecksumMismatch("a row of publications") from None
     starts = accumulate(sizes, initial=SIZE_BYTES * more)
     return [packed[start:end] for start, end in pairwise((*starts, len(packed)))]

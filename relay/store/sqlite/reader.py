@@ -374,7 +374,7 @@ def _decode_queue_items(queue: int, text: str, frames: bytes | None, *, dead: bo
                 QueueItem(number, at_ms, due_ms, expires_ms, priority, deliveries, key, frame, reason, last_error)
             )
             start += size
-    except (TypeError, ValueError, AttributeError):  # a column has changed its type
+    except TypeError, ValueError, AttributeError:  # a column has changed its type
         raise ChecksumMismatch(f"a message of queue {queue}") from None
     if start != len(frames or b""):
         raise ChecksumMismatch(f"a message of queue {queue}")

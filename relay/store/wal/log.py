@@ -31,7 +31,7 @@ import os
 import os.path
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from relay.errors import ConfigError, Unavailable
 from relay.store.filesystem import File, FileSystem
@@ -48,8 +48,6 @@ EXIT_STATUS_FATAL = 70  # EX_SOFTWARE of sysexits.h
 COPY_DIVISOR = 8  # entries copied from the oldest segment fill at most 1/n of a new one
 RELEASE_DIVISOR = 4  # a full log asks for the oldest 1/n of its segments to be released
 RESERVE_DIVISOR = 4  # the last 1/n of the newest segment takes no entries
-
-T = TypeVar("T")
 
 
 class LogStopped(Unavailable):
@@ -416,7 +414,7 @@ class WriteAheadLog:
         assert batch.segment is not None
         return self.disk_full is None and self._room_after(batch.segment, batch.end) < self.options.batch_bytes_max
 
-    def _run_disk_step(self, step: Callable[..., T], *arguments: object) -> T:
+    def _run_disk_step[T](self, step: Callable[..., T], *arguments: object) -> T:
         """Run a step that writes to disk. A disk error is fatal and is never retried."""
         if self.failed is not None:
             raise LogStopped(f"the write-ahead log failed: {self.failed}")

@@ -123,7 +123,7 @@ def observe(path):
 def is_reported(path):
     try:
         return bool(check_file(str(path)).problems)
-    except (sqlite3.Error, ConfigError):
+    except sqlite3.Error, ConfigError:
         return True
 
 

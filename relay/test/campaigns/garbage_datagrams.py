@@ -136,7 +136,7 @@ async def attack(url: str, options: ClientOptions, rng: random.Random, tried: Co
                 line.transport.write(framed)
             await asyncio.sleep(0.001)
         await asyncio.sleep(0.05)
-    except (TimeoutError, asyncio.CancelledError):
+    except TimeoutError, asyncio.CancelledError:
         if (task := asyncio.current_task()) is not None and task.cancelling():
             raise
     finally:

@@ -46,7 +46,7 @@ async def log_in(port: int, number: int, password: str, counts: Counter[str]) ->
         try:
             writer.write(connect(f"device{number}", user=f"device{number}", password=password.encode()))
             reply = await asyncio.wait_for(reader.readexactly(len(ACCEPTED)), ATTEMPT_S)
-        except (OSError, EOFError):  # this includes timeouts
+        except OSError, EOFError:  # this includes timeouts
             counts["unanswered"] += 1
         finally:
             if reply != ACCEPTED:

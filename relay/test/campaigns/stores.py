@@ -36,7 +36,7 @@ def main():
         search = Search(nodes, subjects, options.keep_going, options.ignore)
         try:
             run(search, options.seed, options.examples, options.steps, options.shrink)
-        except (Disagreement, Flaky):
+        except Disagreement, Flaky:
             if options.keep_going or not search.reports:
                 raise
         problems = [*search.reports.values(), *(f"a node has logged: {error}" for error in nodes.errors)]

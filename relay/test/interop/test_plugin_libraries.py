@@ -1,6 +1,6 @@
 """Runs plugins that use structlog, Sentry, OpenTelemetry, aiohttp's server and Django's ORM in a real node.
 
-Some of these behave differently from Python 3.12 on, so ``.ci/run`` also runs this module with ``bin/test-python``.
+Some of these depend on the version of Python, so ``.ci/run`` also runs this module with ``bin/test-python``.
 """
 
 import asyncio

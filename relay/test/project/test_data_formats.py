@@ -74,7 +74,6 @@ class FixtureCase(StoredDataCase):
         self.folder = Path(tempfile.mkdtemp(prefix="relay-format-"))
         self.addCleanup(shutil.rmtree, self.folder)
         with tarfile.open(self.archive) as archive:
-            archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.4 added the filters.
             archive.extractall(self.folder)
         adopt_rollback_markers(self.folder)
 

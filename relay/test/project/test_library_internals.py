@@ -46,7 +46,7 @@ def find_missing(path, names):
     """Return the full names of the parts that the installed library lacks."""
     try:
         owner = pkgutil.resolve_name(path)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return [path]
     return [f"{path}.{name}" for name in sorted(set(names) - names_of(owner))]
 

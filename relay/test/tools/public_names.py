@@ -129,7 +129,7 @@ def resolves(name: str) -> bool:
     """Return whether a dotted name refers to a module, or to something inside one."""
     try:
         pkgutil.resolve_name(name)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return False
     return True
 

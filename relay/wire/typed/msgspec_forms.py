@@ -20,7 +20,7 @@ def find_shape(annotation: Any) -> inspect.Type | None:
     """Return the shape of ``annotation``, or None if only pydantic supports it."""
     try:
         return inspect.type_info(annotation)
-    except (NameError, TypeError):
+    except NameError, TypeError:
         return None
 
 

@@ -270,7 +270,7 @@ def _exact_json(value: Any) -> bytes | None:
     try:
         text = msgspec.json.encode(value)
         return text if msgspec.json.decode(text) == value else None
-    except (TypeError, ValueError, msgspec.MsgspecError):
+    except TypeError, ValueError, msgspec.MsgspecError:
         return None
 
 
@@ -278,7 +278,7 @@ def _packed_size(value: Any) -> int:
     """Return the size of ``value`` as MessagePack, or a large size if it cannot be written that way."""
     try:
         return len(msgspec.msgpack.encode(value, enc_hook=lambda _: None))
-    except (TypeError, ValueError, OverflowError, msgspec.MsgspecError):
+    except TypeError, ValueError, OverflowError, msgspec.MsgspecError:
         return sys.maxsize
 
 

@@ -75,7 +75,7 @@ def _restore_bytes(shown: Any, native: Any) -> Any:
         members = {repr(spelling): member for member in native for spelling in _json_forms(member)}
         return [_restore_bytes(item, members.get(repr(item))) for item in shown]
     if type(shown) is list and isinstance(native, list | tuple) and len(shown) == len(native):
-        return list(map(_restore_bytes, shown, native))
+        return list(map(_restore_bytes, shown, native, strict=False))
     return shown
 
 

@@ -22,7 +22,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
 from itertools import islice
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from pydantic_core import PydanticCustomError, SchemaValidator, ValidationError, core_schema
 
@@ -35,7 +35,6 @@ from relay.wire.typed.pydantic_refusals import (
 )
 
 Schema = dict[str, Any]
-T = TypeVar("T")
 
 REFUSED: Final = object()
 ERRORS_MAX: Final = 200
@@ -336,7 +335,7 @@ def _limit_errors(value: Any, validate: Callable[[Any], Any]) -> Any:
         raise
 
 
-def compile_afresh(compile_schema: Callable[..., T], classes: Iterable[Any]) -> T:
+def compile_afresh[T](compile_schema: Callable[..., T], classes: Iterable[Any]) -> T:
     """Compile all of a schema to a validator or serializer. By default, those that ``classes`` have are reused."""
     with suppress(TypeError):  # Earlier versions lack this parameter, which is private.
         return compile_schema(_use_prebuilt=False)

@@ -218,7 +218,7 @@ def _find_problems(item: Any, codec: int, neighbour: Any, body: bytes | None) ->
 def _are_equal(original: Any, restored: Any) -> bool:
     try:
         return bool(original == restored)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False  # Arrays and cycles do not support this shortcut, so they are compared field by field.
 
 

@@ -92,7 +92,7 @@ def decode_direct_message(data: bytes) -> tuple[int, str, bytes] | None:
         if user_end > len(data):
             return None
         return data[body_start], data[body_start + 4 : user_end].decode(), data[user_end:]
-    except (IndexError, UnicodeDecodeError):
+    except IndexError, UnicodeDecodeError:
         return None  # ``Reader`` will report the error.
 
 

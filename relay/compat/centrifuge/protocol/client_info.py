@@ -52,5 +52,5 @@ def publisher_info(metadata: dict[str, str] | None) -> Any:
         return None
     try:
         return msgspec.json.decode(metadata[PUBLISHER_INFO])
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return None  # Not only Centrifuge clients can set this metadata.

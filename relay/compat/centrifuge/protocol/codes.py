@@ -152,7 +152,7 @@ def _detail_of(message: Message) -> _Detail:
     if message.codec == kinds.JSON:
         try:
             return _decode_detail(require_json(message.body))
-        except (msgspec.DecodeError, errors.BadBody):
+        except msgspec.DecodeError, errors.BadBody:
             pass  # Fall back to the body as plain text.
     return _Detail(message.body.decode("utf-8", "replace"))
 

@@ -79,7 +79,7 @@ def read_unverified_claims(token: str) -> Claims:
         claims = _decode_claims(base64.urlsafe_b64decode(payload + padding))
         subs = {name: decode_subscription(options) for name, options in claims.subs.items()}
         return msgspec.structs.replace(claims, info=_plain_or_base64(claims.info, claims.b64info), subs=subs)
-    except (ValueError, RecursionError):  # Invalid base64, UTF-8 or JSON.
+    except ValueError, RecursionError:  # Invalid base64, UTF-8 or JSON.
         return NO_CLAIMS
 
 

@@ -173,7 +173,7 @@ def _load_key(setting: str, options: DueEncryptor, load_der: Callable[[bytes], A
     match = _PEM.search(str(getattr(options, setting)))
     try:
         return load_der(base64.b64decode(match[1] if match else ""))
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         label = setting.replace("_", " ")
         raise ConfigError(f"{setting}: expected a {label} in PEM without a password, or {{file: PATH}}") from None
 

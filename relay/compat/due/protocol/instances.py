@@ -137,7 +137,7 @@ def parse_instance(value: bytes) -> Instance | None:
     try:
         instance = msgspec.json.decode(value, type=Instance)
         return instance if instance.address else None
-    except (ValueError, msgspec.MsgspecError, RecursionError):
+    except ValueError, msgspec.MsgspecError, RecursionError:
         return None
 
 

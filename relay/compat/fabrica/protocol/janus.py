@@ -142,7 +142,7 @@ class JanusProtocol(PackProtocol):
         try:
             keys.client.verify(signature, key)
             self._cipher = AESGCM(private_key.exchange(X25519PublicKey.from_public_bytes(key)))
-        except (InvalidSignature, ValueError):
+        except InvalidSignature, ValueError:
             raise RemoteProtocolError("the client's key is invalid or not signed by janus.client_key") from None
         public_key = private_key.public_key().public_bytes_raw()
         return public_key, keys.server.sign(public_key)

@@ -63,7 +63,7 @@ def decrypt(cipher: AESGCM, data: bytes) -> bytes | None:
     """Decrypt ``data``. Return None if it fails authentication."""
     try:
         return cipher.decrypt(data[:NONCE_BYTES], data[NONCE_BYTES:], None)
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         return None
 
 

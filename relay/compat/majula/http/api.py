@@ -194,7 +194,7 @@ async def _with_majula_errors(outcome: Awaitable[object]) -> object:
         return await outcome
     except errors.Unsupported as error:
         raise HttpError(HTTPStatus.NOT_IMPLEMENTED, str(error)) from None
-    except (errors.BadBody, errors.BadName, errors.Denied, errors.NotFound):
+    except errors.BadBody, errors.BadName, errors.Denied, errors.NotFound:
         raise
     except errors.RelayError as error:
         raise HttpError(HTTPStatus.INTERNAL_SERVER_ERROR, str(error)) from None

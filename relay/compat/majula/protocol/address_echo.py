@@ -33,7 +33,7 @@ def build_address_response(datagram: bytes, host: str, port: int, bytes_max: int
         return None
     try:
         request = msgspec.json.decode(datagram, type=_AddressRequest)
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         return None
 
     content = {

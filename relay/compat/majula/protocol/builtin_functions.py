@@ -9,15 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import msgspec
 
 from relay.compat.majula.protocol.frames import DECODE_ERRORS, Int64
 from relay.compat.majula.protocol.names import INIT
 from relay.errors import BadBody
-
-T = TypeVar("T")
 
 ALL_FUNCTIONS: Final = "allrpcs"
 _encode_json: Final = msgspec.json.encode
@@ -51,7 +49,7 @@ class _Provider(msgspec.Struct):
     rpc_provider: str = INIT
 
 
-def decode_parameters(params: bytes, type_: type[T]) -> T:
+def decode_parameters[T](params: bytes, type_: type[T]) -> T:
     """Decode a call's JSON parameters as ``type_``. Raises ``BadBody``.
 
     Numbers may be given as strings, as they are in a URL.

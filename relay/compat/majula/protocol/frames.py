@@ -11,13 +11,11 @@ of those three fields.
 from __future__ import annotations
 
 import hmac
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 
 from relay.errors import BadBody, RemoteProtocolError
-
-T = TypeVar("T")
 
 HEAD_BYTES: Final = 4
 LAST: Final = 2
@@ -105,7 +103,7 @@ def write(frame: Frame, fragment_bytes: int) -> bytes:
     return b"".join(parts)
 
 
-def decode_data(frame: Frame, type_: type[T]) -> T:
+def decode_data[T](frame: Frame, type_: type[T]) -> T:
     """Decode the JSON in a message's ``Data``. Raises ``BadBody`` if it is invalid."""
     try:
         return msgspec.json.decode(frame.data, type=type_)

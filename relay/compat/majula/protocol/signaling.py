@@ -241,7 +241,7 @@ class Signaling(DialectProtocol):
         try:
             invite = read(pull, CallInvite) if pull.name == "$direct.ring" else CallInvite("", "")
             info = msgspec.convert(invite.info, _Info) if PATH_TYPE in invite.ways else None
-        except (errors.BadBody, msgspec.ValidationError):
+        except errors.BadBody, msgspec.ValidationError:
             info = None
         if info is None:
             error_message = f"a Majula node accepts only $direct.call with the way {PATH_TYPE} and an invoke_id"

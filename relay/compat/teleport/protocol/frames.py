@@ -265,7 +265,7 @@ def read_plain(data: bytes) -> Frame | None:
         frame_type = data[seq_end]
         route = data[seq_end + 2 : route_end].decode()
         return Frame(frame_type, data[6:seq_end], route, data[codec_offset], data[codec_offset + 1 :])
-    except (IndexError, UnicodeDecodeError):
+    except IndexError, UnicodeDecodeError:
         return None  # ``read`` will report the error.
 
 
@@ -388,7 +388,7 @@ def _status_of(pairs: dict[str, str]) -> Status | None:
 def _parse_json_status(text: str) -> Status | None:
     try:
         error = msgspec.json.decode(text, type=_Error)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         raise RemoteProtocolError(f"{REPLY_ERROR} is not a valid JSON error") from None
     return Status(error.code, error.message, error.detail or error.reason) if error.code else None
 

@@ -210,7 +210,7 @@ class SetAsideRooms:
 def _describe(checkpoint: Checkpoint, cause: str) -> StoredRoom:
     try:
         transfer = msgspec.msgpack.decode(checkpoint.room, type=PrepareMigration)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):  # This may be why the room is set aside.
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:  # This may be why the room is set aside.
         return StoredRoom(cause, checkpoint.saved_at, players=len(checkpoint.sessions))
     spectators = sum(member.spectator for member in transfer.members)
     return StoredRoom(

@@ -153,7 +153,7 @@ def decode_core_state(record: bytes) -> PersistedState:
     """Decode the part ``CORE_PART`` of a stored session, repairing it if it has JSON in its options."""
     try:
         state = _decode_state(record)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return _decode_repaired(record)
     # A single digit of JSON is also valid MessagePack, for another number.
     has_digit = any(options.info in range(ord("0"), ord("9") + 1) for options in state.subscriptions.values())

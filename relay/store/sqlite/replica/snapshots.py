@@ -76,7 +76,7 @@ def make_copy(path: str) -> str:
     return target
 
 
-def read_copy(path: str, index: int) -> Generator[bytes, None, None]:
+def read_copy(path: str, index: int) -> Generator[bytes]:
     """Verify the result of ``make_copy``, yield it as a snapshot, and delete it. Raises ``sqlite3.Error``.
 
     Args:

@@ -616,7 +616,7 @@ class SqliteReplica(SqliteStore):
                 raise Unavailable(REBUILDING)
         return snapshots.HEADER.pack(snapshots.MARKER, applied)
 
-    def export(self, index: int) -> Generator[bytes, None, None]:
+    def export(self, index: int) -> Generator[bytes]:
         """Yield a verified copy of the file in chunks. Getting each chunk blocks.
 
         The file must already contain every command up to the log index ``index``.

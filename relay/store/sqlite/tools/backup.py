@@ -239,7 +239,7 @@ def _check_overwritable(target: str) -> None:
             generation = generation_of(connection)
         finally:
             connection.close()
-    except (sqlite3.Error, ConfigError):
+    except sqlite3.Error, ConfigError:
         generation = None
 
     if generation is None or generation.lineage:

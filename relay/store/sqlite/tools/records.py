@@ -6,7 +6,7 @@ import heapq
 from collections.abc import Callable, Iterable, Iterator
 from itertools import starmap
 from operator import attrgetter
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from relay.interfaces.backup_records import (
     ROW_BYTES,
@@ -60,8 +60,6 @@ _SIZE: Final = (
     f" + (SELECT total(waiting_bytes + dead_bytes) FROM queues) + (SELECT count(*) * {ROW_BYTES // 2} FROM keys)"
     " + (SELECT total(length(frame)) FROM last_values) + (SELECT total(length(frame)) FROM session_frames)"
 )
-
-T = TypeVar("T")
 
 
 class StoreRecords:
@@ -176,7 +174,7 @@ class StoreRecords:
             yield row[checked_count:]
 
 
-def _split_by_size(rows: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
+def _split_by_size[T](rows: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
     """Group rows into lists of at most ``PART_BYTES``. A larger row gets a list of its own."""
     part: list[T] = []
     total = 0

@@ -301,7 +301,7 @@ def _copy_table(old: sqlite3.Connection, new: sqlite3.Connection, table: str) ->
     types = [_COLUMN_TYPES[declared_type] for _, _, declared_type, *_ in columns]
 
     for row in salvager.rows(new):
-        if required_columns <= len(row) <= len(columns) and all(map(isinstance, row, types)):
+        if required_columns <= len(row) <= len(columns) and all(map(isinstance, row, types, strict=False)):
             names = ",".join(name for _, name, *_ in columns[: len(row)])
             new.execute(f"INSERT OR IGNORE INTO {table} ({names}) VALUES ({','.join('?' * len(row))})", row)
     new.execute("COMMIT")

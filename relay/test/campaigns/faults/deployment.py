@@ -166,7 +166,7 @@ class Deployment:
     async def _ask(self, node: int, procedure: str, /, **request: int) -> Reply | None:
         try:
             client = await asyncio.wait_for(connect(self.nodes[node].url, options=ONCE), ONCE.connect_timeout_s)
-        except (RelayError, TimeoutError):
+        except RelayError, TimeoutError:
             return None
         try:
             answer: Reply = (await client.pull(procedure, request)).value

@@ -34,7 +34,7 @@ def format_table(faults: Sequence[str], results: Mapping[str, dict[str, Any]]) -
         verdicts = [_verdict(fault, name, figures) for name, figures in results.items()]
         rows.append([fault, *verdicts])
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return "\n".join(f"| {' | '.join(map(str.ljust, row, widths))} |" for row in rows)
+    return "\n".join(f"| {' | '.join(map(str.ljust, row, widths, strict=False))} |" for row in rows)
 
 
 def _verdict(fault: str, deployment: str, figures: dict[str, Any]) -> str:

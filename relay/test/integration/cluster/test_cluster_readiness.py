@@ -132,7 +132,7 @@ async def change_member(node, change, member):
         async def has_changed():
             try:
                 await client.call(f"$admin.cluster.{change}", {"node": member})
-            except (Conflict, Unavailable):
+            except Conflict, Unavailable:
                 return False
             return True
 

@@ -38,7 +38,7 @@ async def respond_with_body_size(request: Request) -> Response:
 async def respond_with_large_body(request: Request) -> Response:
     """Respond with the number of bytes given in the query."""
 
-    async def chunks() -> AsyncGenerator[bytes, None]:
+    async def chunks() -> AsyncGenerator[bytes]:
         for _ in range(int(request.query) // MIB):
             yield b"x" * MIB
 

@@ -342,7 +342,7 @@ class AllSettingsTests(NodeCase):
         try:
             check(msgspec.json.decode(encode(config), type=Config))
             convert_settings(config, plugins=())
-        except (msgspec.ValidationError, ConfigError):
+        except msgspec.ValidationError, ConfigError:
             return False
         return True
 

@@ -160,5 +160,5 @@ class PageTests(ArenaCase):
     async def try_to_join(self, client) -> JoinedRoom | None:
         try:
             return await client.rooms.join("arena.*")
-        except (errors.NotFound, errors.Unavailable):  # A slow disk has paused the room.
+        except errors.NotFound, errors.Unavailable:  # A slow disk has paused the room.
             return None

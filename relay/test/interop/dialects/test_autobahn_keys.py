@@ -9,8 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from relay.test.support.polling import TIMEOUT_S
 from relay.test.support.servers.node_process import NodeProcess
 
-METHOD = "cryptosign2" if sys.version_info >= (3, 12) else "cryptosign"
-"""The releases of Autobahn that have cryptosign2 need Python 3.12. ``.ci/run`` also runs this on a newer one."""
+METHOD = "cryptosign2"
 
 
 class KeyLoginTests(SynchronousTestCase):

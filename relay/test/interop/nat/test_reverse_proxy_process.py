@@ -278,7 +278,7 @@ class DriverTests(ProxyNode):
         pid = pid or self.node.pid
         try:
             children = map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())
-        except (FileNotFoundError, ProcessLookupError):  # a worker from before a reload has ended just now
+        except FileNotFoundError, ProcessLookupError:  # a worker from before a reload has ended just now
             return []
         return [descendant for child in children for descendant in (child, *self.descendant_pids(child))]
 

@@ -123,7 +123,7 @@ class Cluster:
         for message in chosen:
             try:
                 self.members[message.to].raw.step(message)
-            except (PeerNotFound, ProposalDropped):
+            except PeerNotFound, ProposalDropped:
                 # As on a real network, the sender simply gets no reply.
                 continue
         return len(chosen)

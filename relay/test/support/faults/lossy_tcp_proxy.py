@@ -137,7 +137,7 @@ class BadNetwork:
             return
         try:
             far_reader, far_writer = await self.dial()
-        except (OSError, asyncio.CancelledError):  # Only ``stop`` cancels.
+        except OSError, asyncio.CancelledError:  # Only ``stop`` cancels.
             writer.transport.abort()
             return
         link = self.create_link(writer, far_writer)

@@ -30,7 +30,7 @@ from relay.test.support.polling import wait_until
 from relay.test.support.requirements import require
 from relay.test.support.servers.conda import conda_prefix
 
-PYTHON_VERSION = "3.11"
+PYTHON_VERSION = "3.14"
 WINDOWS_MARKERS = {"sys_platform": "win32", "platform_system": "Windows", "python_version": PYTHON_VERSION}
 EXTRAS = ("quic", "grpc")
 DIRECTORY = BENCH / ".build" / "wine"

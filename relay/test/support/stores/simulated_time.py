@@ -108,6 +108,6 @@ class SimulatedTime:
             if thread not in self._stat_files:
                 self._stat_files[thread] = os.open(f"/proc/{thread}/task/{thread}/stat", os.O_RDONLY)
             stat = os.pread(self._stat_files[thread], 64, 0)
-        except (FileNotFoundError, ProcessLookupError):  # The thread has just ended.
+        except FileNotFoundError, ProcessLookupError:  # The thread has just ended.
             return False
         return stat.rpartition(b") ")[2][:1] in (b"R", b"D")

@@ -382,7 +382,7 @@ def _signature(node: Function, name: str) -> str:
     parts = [parameter(*pair) for pair in zip(positional, defaults, strict=True) if pair[0].arg not in ("self", "cls")]
     if arguments.vararg or arguments.kwonlyargs:
         parts.append(parameter(arguments.vararg, stars="*") if arguments.vararg else "*")
-    parts += map(parameter, arguments.kwonlyargs, arguments.kw_defaults)
+    parts += map(parameter, arguments.kwonlyargs, arguments.kw_defaults, strict=False)
     if arguments.kwarg:
         parts.append(parameter(arguments.kwarg, stars="**"))
     start = "async " * isinstance(node, ast.AsyncFunctionDef) + f"{name}("

@@ -160,7 +160,7 @@ class RouteTests(AppTestCase):
                 yield 1
 
         class Unresolved:
-            def numbers(self, x: "Nowhere") -> None:  # type: ignore[name-defined]  # noqa: F821, UP037
+            def numbers(self, x: "Nowhere") -> None:  # type: ignore[name-defined]  # noqa: F821
                 return None
 
         class Reserved:

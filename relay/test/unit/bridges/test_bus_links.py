@@ -240,7 +240,7 @@ class NatsBytesTests(SynchronousTestCase):
     @given(st.lists(st.integers(0, len(STREAM)), max_size=20).map(sorted))
     def test_messages_are_independent_of_chunking(self, cuts: list[int]):
         protocol, received = subscribed_nats()
-        for piece in map(STREAM.__getitem__, map(slice, [0, *cuts], [*cuts, None])):
+        for piece in map(STREAM.__getitem__, map(slice, [0, *cuts], [*cuts, None], strict=False)):
             protocol.dataReceived(piece)
         expected: list[Any] = [
             NatsMessage("a.b", "", b"\r\n\r\n", {}),

@@ -111,7 +111,7 @@ class LockTests(LockCase):
             async with lock:
                 try:
                     await self.sleep(1000)
-                except (CancelledError, asyncio.CancelledError):
+                except CancelledError, asyncio.CancelledError:
                     await self.sleep(1000)
 
         holding = self.start(run())

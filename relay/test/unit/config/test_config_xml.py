@@ -20,7 +20,9 @@ from relay.test.support.requirements import require
 def as_xml(name, value):
     if isinstance(value, list):
         return "".join(as_xml(name, item) for item in value or [""])
-    content = "".join(map(as_xml, value, value.values())) if isinstance(value, dict) else escape(str(value))
+    content = (
+        "".join(map(as_xml, value, value.values(), strict=False)) if isinstance(value, dict) else escape(str(value))
+    )
     return f"<entry key={quoteattr(name)}>{content}</entry>"
 
 

@@ -90,7 +90,7 @@ class FreeFormTests(ConfigCase):
     def test_accepted_value_is_that_of_both_versions(self, text):
         try:
             expected = yaml.safe_load(f"[{text}]")
-        except (yaml.YAMLError, ValueError):
+        except yaml.YAMLError, ValueError:
             return
         document = load_yaml(f"[{text}]", FREE_FORM)
         self.assertEqual(document.value != expected, bool(document.ambiguities))

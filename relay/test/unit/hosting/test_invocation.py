@@ -59,7 +59,7 @@ class CancellationTests(InvocationCase):
         while True:
             try:
                 await Deferred()
-            except (CancelledError, asyncio.CancelledError):
+            except CancelledError, asyncio.CancelledError:
                 self.events.append("swallowed")
 
     def test_invocation_that_swallows_its_cancellation_is_still_running(self):

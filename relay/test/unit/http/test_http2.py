@@ -135,7 +135,7 @@ class Http2Tests(SynchronousTestCase):
             raise
         return b""
 
-    async def count(self, request: Request, message: bytes) -> AsyncGenerator[bytes, None]:
+    async def count(self, request: Request, message: bytes) -> AsyncGenerator[bytes]:
         """Yield 1 KiB messages forever."""
         try:
             while True:

@@ -28,7 +28,7 @@ class EventTests(SynchronousTestCase):
         pending: list[Deferred[str]] = []
         closed: list[bool] = []
 
-        async def source() -> AsyncGenerator[ServerSentEvent, None]:
+        async def source() -> AsyncGenerator[ServerSentEvent]:
             try:
                 while True:
                     pending.append(Deferred())

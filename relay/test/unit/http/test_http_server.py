@@ -44,7 +44,7 @@ class Source:
         self.pieces_read = 0
         self.closed = False
 
-    async def give(self) -> AsyncGenerator[bytes, None]:
+    async def give(self) -> AsyncGenerator[bytes]:
         try:
             for _ in range(self.pieces):
                 self.pieces_read += 1
@@ -285,7 +285,7 @@ class AnswerTests(SynchronousTestCase):
     def test_error_during_response_aborts_connection(self):
         """The client must not mistake a partial response for a complete one."""
 
-        async def give() -> AsyncGenerator[bytes, None]:
+        async def give() -> AsyncGenerator[bytes]:
             yield b"first"
             raise ZeroDivisionError
 

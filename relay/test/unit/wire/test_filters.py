@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import gzip
-import sys
 import tracemalloc
 import zlib
+from compression import zstd
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -15,11 +15,6 @@ from relay.errors import FilterError
 from relay.test.support.strategies import runs
 from relay.wire import filters, kinds
 from relay.wire.filters import unwrap, wrap
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 BUILT_IN = (kinds.GZIP, kinds.ZSTD, kinds.CRC32C, kinds.MD5)
 

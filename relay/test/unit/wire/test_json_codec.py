@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import sys
 import tracemalloc
 from typing import Any
 
@@ -28,7 +27,7 @@ def normalized(message: Message, line: bool = False) -> Message:
             body = bytes(msgspec.json.decode(message.body, type=msgspec.Raw))
             if line and b"\n" in body:
                 body = msgspec.json.format(body, indent=-1)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
             return message
         return msgspec.structs.replace(message, body=body)
     return message
@@ -167,7 +166,7 @@ class ObjectTests(TestCase):
             encoded = encode_json(message)
             self.assertEqual(b'"body"' in encoded, depth == 200)
             self.assertEqual(decode_json(encoded), message)
-        depth = 5000 if sys.version_info < (3, 12) else 500_000  # Later versions parse as deeply as the C stack allows.
+        depth = 500_000  # Python parses as deeply as the C stack allows.
         self.assertRaises(
             RemoteProtocolError, decode_json, b'{"kind":"publish","body":%b}' % (b"[" * depth + b"]" * depth)
         )

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from collections import deque
 from collections.abc import Iterable, Sequence
-from typing import Annotated, Any
+from typing import Annotated, Any, TypeAliasType
 
 import msgspec
 import pydantic
@@ -15,7 +15,6 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from pydantic import AfterValidator, BaseModel, BeforeValidator, Field, OnErrorOmit, ValidationError, WrapValidator
 from twisted.trial.unittest import SynchronousTestCase
-from typing_extensions import TypeAliasType
 
 from relay.errors import BadBody, Denied
 from relay.test.support.generated_types import SPECIAL_MODELS, typed_values

@@ -5,7 +5,7 @@ import functools
 import json
 import sys
 from types import SimpleNamespace
-from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeAliasType, TypeVar
 
 import attrs
 import msgspec
@@ -13,7 +13,7 @@ import pydantic
 from pydantic import BaseModel, Field, PlainSerializer, RootModel, SerializeAsAny, computed_field, field_validator
 from pydantic.alias_generators import to_camel
 from twisted.trial.unittest import SynchronousTestCase
-from typing_extensions import TypeAliasType, TypedDict
+from typing_extensions import TypedDict
 
 from relay.wire.bodies import encode_json
 from relay.wire.typed.results.converter import ResultConverter

@@ -4,7 +4,7 @@ import collections
 import dataclasses
 import json
 import warnings
-from typing import Annotated, NamedTuple
+from typing import Annotated, NamedTuple, TypeAliasType
 
 import msgspec
 import pydantic
@@ -24,7 +24,7 @@ from pydantic import (
 )
 from pydantic_core import core_schema
 from twisted.trial.unittest import SynchronousTestCase
-from typing_extensions import TypeAliasType, TypedDict
+from typing_extensions import TypedDict
 
 from relay.wire.bodies import encode_json
 from relay.wire.typed.results.converter import ResultConverter

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import annotationlib
 import dataclasses
 import inspect
-import sys
 import typing
 from collections.abc import Callable, Iterator, Mapping
 from typing import Annotated, Any, NewType, TypeVar
@@ -205,12 +205,8 @@ def _resolve_hints(annotation: Any) -> dict[str, Any]:
 def _own_annotations(cls: type) -> dict[str, Any]:
     try:
         return inspect.get_annotations(cls)
-    except NameError:
-        if sys.version_info >= (3, 14):  # Reading the annotations has evaluated them.
-            import annotationlib
-
-            return dict.fromkeys(annotationlib.get_annotations(cls, format=annotationlib.Format.STRING), Unresolved)
-        raise
+    except NameError:  # Reading the annotations has evaluated them.
+        return dict.fromkeys(annotationlib.get_annotations(cls, format=annotationlib.Format.STRING), Unresolved)
 
 
 def resolve_leniently(annotation: Any, owner: Any) -> Any:

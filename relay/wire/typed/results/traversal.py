@@ -524,7 +524,7 @@ def _consists_of_instances(shape: Shape, value: Any) -> bool:
             items = value.values() if shape.cls is dict else value
             return all(_consists_of_instances(shape.item, item) for item in items)
         case TupleShape() if type(value) is tuple:
-            return all(map(_consists_of_instances, shape.items, value))
+            return all(map(_consists_of_instances, shape.items, value, strict=False))
     return shape.cls not in (dict, *ARRAY_TYPES) and shape.cls in type(value).__mro__
 
 
