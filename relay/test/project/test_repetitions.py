@@ -7,6 +7,7 @@ import asyncio
 import gc
 import logging
 import time
+import warnings
 from functools import partial
 
 from twisted.internet.task import Clock, deferLater
@@ -46,6 +47,9 @@ class RepetitionMixin:
         # A test runner would keep the logged errors.
         self.patch(globalLogPublisher, "_observers", [])
         self.patch(logging.root, "handlers", [logging.NullHandler()])
+        # It would also keep the warning that txaio causes with each call of asyncio.iscoroutinefunction.
+        self.enterContext(warnings.catch_warnings())
+        warnings.filterwarnings("ignore", category=DeprecationWarning, module=r"txaio\.")
         self.census = self.enterContext(Census(BOUNDED_CACHES))
 
     def assert_leaves_nothing(self, steps, when_warm=entry_points.nothing):

@@ -343,7 +343,7 @@ class SupervisorTests(RestartCase):
         self.assertEqual((node.stop(), manager.recv(100)), (0, b"STOPPING=1"))
 
     def test_daemon_keeps_its_pid_file_its_user_and_its_privileged_socket(self):
-        require("root")
+        require("root", "unprivileged-python")
         node = self.create()
         nobody = pwd.getpwnam("nobody")
         node.folder.chmod(0o755)

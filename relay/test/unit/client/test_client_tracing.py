@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -66,7 +67,7 @@ class HandlerTests(SynchronousTestCase):
             return self.current_traceparent()
 
         traced = self.tracing.handler(handle)
-        self.assertTrue(asyncio.iscoroutinefunction(traced))
+        self.assertTrue(inspect.iscoroutinefunction(traced))
         self.assert_sent_in_handler_span(asyncio.run(traced(event())))
 
     def test_span_does_not_leak_while_deferred_waits(self):
