@@ -32,7 +32,7 @@ SBIN = "/usr/sbin:/usr/local/sbin"
 FAILED_MAX = 200
 CENTRIFUGO = "v6.9.1"
 NATS = load.NATS_VERSION
-"""The newest version that Go 1.26 can build."""
+"""The release of nats-server that the figures in the manual were measured with."""
 SDK = "relay-sdk"
 """The generator's dialect for relay's binary encoding, as the SDKs use it."""
 STREAM = {"name": "durable", "subjects": ["durable.>"], "storage": "file", "max_msgs": 100_000}

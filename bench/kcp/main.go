@@ -85,9 +85,9 @@ func block() kcp.BlockCrypt {
 	case "xor":
 		made, err = kcp.NewSimpleXORBlockCrypt(raw)
 	case "aes-256-gcm":
-		made, err = gcm(raw)
+		made, err = kcp.NewAESGCMCrypt(raw)
 	case "aes-128-gcm":
-		made, err = gcm(raw[:16])
+		made, err = kcp.NewAESGCMCrypt(raw[:16])
 	default:
 		log.Fatalf("unknown cipher %q", *cipher)
 	}

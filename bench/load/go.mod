@@ -1,3 +1,3 @@
 module relay/bench/load
 
-go 1.22
+go 1.27

@@ -48,6 +48,13 @@ func options() *quic.Config {
 		InitialConnectionReceiveWindow: 8 << 20}
 }
 
+func dial(ctx context.Context, peer string, config *tls.Config, early bool) (*quic.Conn, error) {
+	if early {
+		return quic.DialAddrEarly(ctx, peer, config, options())
+	}
+	return quic.DialAddr(ctx, peer, config, options())
+}
+
 func trust() *tls.Config {
 	pool := x509.NewCertPool()
 	pem, err := os.ReadFile(*ca)
@@ -117,7 +124,7 @@ func apart(ctx context.Context) {
 	}()
 	go func() {
 		for i := 0; i < *count; i++ {
-			got, err := receiveDatagram(ctx, c)
+			got, err := c.ReceiveDatagram(ctx)
 			if err != nil {
 				break
 			}
@@ -131,7 +138,7 @@ func apart(ctx context.Context) {
 		must(err)
 		outgoing.Write(numbered(*alone, i))
 		outgoing.Close()
-		must(sendDatagram(c, append([]byte{byte(i >> 8), byte(i), 0, 0}, numbered(*loose, i)...)))
+		must(c.SendDatagram(append([]byte{byte(i >> 8), byte(i), 0, 0}, numbered(*loose, i)...)))
 		time.Sleep(time.Millisecond) // datagrams that are sent too fast may be lost, even on loopback
 	}
 	<-done
@@ -175,7 +182,7 @@ func early(ctx context.Context) {
 		c, err := dial(ctx, *peer, config, i > 0)
 		must(err)
 		if i == 0 {
-			untilComplete(c)
+			<-c.HandshakeComplete()
 		}
 		stream, err := c.OpenStreamSync(ctx)
 		must(err)
@@ -184,10 +191,10 @@ func early(ctx context.Context) {
 		one := make([]byte, 1)
 		_, err = io.ReadFull(stream, one)
 		must(err)
-		untilComplete(c)
+		<-c.HandshakeComplete()
 		if i > 0 {
 			answers = append(answers, time.Since(start).Seconds()*1000)
-			if usedEarly(c) {
+			if c.ConnectionState().Used0RTT {
 				used++
 			}
 		}
@@ -203,7 +210,7 @@ func early(ctx context.Context) {
 		start := time.Now()
 		c, err := dial(ctx, *peer, fresh, false)
 		must(err)
-		untilComplete(c)
+		<-c.HandshakeComplete()
 		handshakes = append(handshakes, time.Since(start).Seconds()*1000)
 		c.CloseWithError(0, "")
 	}

@@ -168,8 +168,8 @@ func userChanged() *Error {
 }
 
 func isTemporary(err error) bool {
-	var e *Error
-	return errors.As(err, &e) && e.Temporary
+	e, ok := errors.AsType[*Error](err)
+	return ok && e.Temporary
 }
 
 type errorBody struct {

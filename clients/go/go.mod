@@ -2,6 +2,6 @@
 // README.md shows how to use the module with a replace directive.
 module relay.invalid/relay
 
-go 1.23
+go 1.27
 
-require github.com/coder/websocket v1.8.15
+require github.com/coder/websocket v1.8.17

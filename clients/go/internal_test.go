@@ -345,7 +345,7 @@ func TestTruncatedWebSocketMessage(t *testing.T) {
 
 func TestViewDiscardsAnAnswerThatLacksAReply(t *testing.T) {
 	f := &viewFollower{cursor: "before"}
-	_, err := f.apply(viewPage{viewEnd: viewEnd{Cursor: "after", Count: 1}})
+	_, err := f.apply(viewPage{Cursor: "after", Count: 1})
 	if !isTemporary(err) || f.cursor != "before" {
 		t.Fatalf("got the error %v and the cursor %q", err, f.cursor)
 	}

@@ -31,7 +31,7 @@ func matches(pattern, name string) bool {
 // specificity ranks the patterns that match a name: by their literal segments, and then "*" above "**".
 func specificity(pattern string) int {
 	rank := 0
-	for _, segment := range strings.Split(pattern, ".") {
+	for segment := range strings.SplitSeq(pattern, ".") {
 		if segment != "*" && segment != "**" {
 			rank += 2
 		}

@@ -122,7 +122,7 @@ type node struct {
 func newNode(dir string, settings object) *node {
 	n := &node{dir: dir, stream: freeAddress(), web: freeAddress()}
 	everything := object{}
-	for _, action := range strings.Fields("publish subscribe presence call register push enqueue consume manage") {
+	for action := range strings.FieldsSeq("publish subscribe presence call register push enqueue consume manage") {
 		everything[action] = []string{"**"}
 	}
 	issuer := object{"algorithms": []string{"HS256"}, "secret": jwtSecret, "leeway_s": 0, "permissions": everything}

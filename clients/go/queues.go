@@ -91,7 +91,7 @@ func (c *Client) DeadLetters(ctx context.Context, queue string, after uint64) ([
 	var letters []DeadLetter
 	for _, m := range body.Messages {
 		letters = append(letters, DeadLetter{&Message{
-			Name: m.Name, Payload: Payload{m.Codec, m.Data}, Position: Position{Offset: m.Offset},
+			Name: m.Name, Payload: Payload{m.Codec, m.Data}, Offset: m.Offset,
 			From: Sender{User: m.FromUser}, Time: fromUnixMilli(m.AcceptedAt),
 		}, m.Deliveries, m.Reason})
 	}

@@ -1,7 +1,7 @@
 """Runs quic-go's client against relay's QUIC server on loopback: ``python -m relay.test.interop quic``.
 
-The client is a small Go program (``bench/quic``, built on demand: quic-go 0.59 with Go 1.24 or newer, else 0.33). The
-servers are the product's port in a process of its own (``relay.test.interop.peers.quic_peer``), and a node.
+The client is a small Go program (``bench/quic``), which is built on demand. The servers are the product's port in a
+process of its own (``relay.test.interop.peers.quic_peer``), and a node.
 """
 
 from __future__ import annotations

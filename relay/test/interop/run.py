@@ -10,9 +10,8 @@
         due, Teleport, Cable, Fabrica, Majula: relay.test.interop.compat
 
 The KCP peers are Debian's ``kcptun`` and a small Go program that uses ``kcp-go`` and ``smux`` (``bench/kcp``). The
-program is built on demand, with kcp-go 5.6.72 on Go 1.24 or newer, and otherwise with 5.6.2, which lacks AES-GCM. The
-direction ``to us`` means that the peer is the client. Packet loss applies in both directions, except with kcptun, where
-it applies only to relay's packets.
+program is built on demand. The direction ``to us`` means that the peer is the client. Packet loss applies in both
+directions, except with kcptun, where it applies only to relay's packets.
 """
 
 from __future__ import annotations
@@ -21,7 +20,6 @@ import argparse
 import asyncio
 import contextlib
 import json
-import re
 import socket
 import subprocess
 import sys
@@ -54,8 +52,6 @@ CIPHERS: Final = (
     "aes-128-gcm",
     "aes-256-gcm",
 )
-GO_GCM: Final = (1, 24)
-"""The first Go version that can build the newest modules. Earlier versions use ``old.mod``."""
 TIMEOUT_S: Final = 60.0
 
 
@@ -89,18 +85,16 @@ class Row:
         return settings | ({"key": key} if key else {})
 
 
-def rows_of_kcp_go(gcm: bool) -> list[Row]:
-    ciphers = [cipher for cipher in CIPHERS if gcm or not cipher.endswith("gcm")]
-    best = ciphers[-1]
-    rows = [Row("kcp-go", to_us, cipher) for cipher in ciphers for to_us in (True, False)]
+def rows_of_kcp_go() -> list[Row]:
+    rows = [Row("kcp-go", to_us, cipher) for cipher in CIPHERS for to_us in (True, False)]
     for to_us in (True, False):
         rows += [
             Row("kcp-go", to_us, "null", loss=5),
             Row("kcp-go", to_us, "null", "10/3", loss=5),
-            Row("kcp-go", to_us, best, "2/1", loss=10),
+            Row("kcp-go", to_us, "aes-256-gcm", "2/1", loss=10),
             Row("kcp-go", to_us, "null", smux=1),
-            Row("kcp-go", to_us, best, smux=2),
-            Row("kcp-go", to_us, best, "10/3", smux=2, loss=5),
+            Row("kcp-go", to_us, "aes-256-gcm", smux=2),
+            Row("kcp-go", to_us, "aes-256-gcm", "10/3", smux=2, loss=5),
         ]
     return rows
 
@@ -125,24 +119,16 @@ def go() -> str | None:
     return requirements.find("go")
 
 
-def go_version(compiler: str) -> tuple[int, int]:
-    output = subprocess.run([compiler, "version"], capture_output=True, text=True, check=True).stdout
-    match = re.search(r"go(\d+)\.(\d+)", output)
-    assert match is not None, output
-    return int(match[1]), int(match[2])
-
-
 def build(compiler: str, name: str = "kcp") -> Path:
     """Return the path of a Go program from ``peers/`` or ``bench/``, building it if its sources have changed."""
     source = Path(__file__).parent / "peers" / name
     if not source.is_dir():
         source = BENCH / name
     binary = BENCH / ".build" / name
-    sources = [*source.glob("*.go"), *source.glob("*.mod")]
+    sources = [*source.glob("*.go"), source / "go.mod"]
     if not binary.exists() or any(file.stat().st_mtime > binary.stat().st_mtime for file in sources):
         binary.parent.mkdir(exist_ok=True)
-        old = ["-modfile=old.mod"] if go_version(compiler) < GO_GCM and (source / "old.mod").exists() else []
-        subprocess.run([compiler, "build", *old, "-o", str(binary), "."], cwd=source, check=True)
+        subprocess.run([compiler, "build", "-o", str(binary), "."], cwd=source, check=True)
     return binary
 
 
@@ -324,9 +310,8 @@ def main() -> int:
 
         return table.table(options.only)
     rows: list[Row] = []
-    compiler = go()
-    if compiler is not None:
-        rows += rows_of_kcp_go(go_version(compiler) >= GO_GCM)
+    if not missing("kcp-go"):
+        rows += rows_of_kcp_go()
     if not missing("kcptun"):
         rows += rows_of_kcptun()
     for peer in RUN:

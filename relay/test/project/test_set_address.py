@@ -48,7 +48,7 @@ class SetAddressTests(SynchronousTestCase):
         self.assertEqual([path for path, content in self.contents().items() if content != before[path]], [])
 
     def go(self, directory, *arguments):
-        command = [require("go-1.23"), *arguments]
+        command = [require("go"), *arguments]
         options = {"cwd": directory, "env": os.environ | {"GOWORK": "off"}, "capture_output": True, "text": True}
         result = subprocess.run(command, timeout=600, **options)
         self.assertEqual(result.returncode, 0, result.stderr)

@@ -168,14 +168,14 @@ REQUIREMENTS = {
     "extensions": Requirement(
         "relay's C extensions", _has_extensions, hint="apt install gcc python3-dev, remove .venv and unset RELAY_PURE"
     ),
-    "go": _program("go", "golang-go", label="Go"),
-    "go-1.23": Requirement(
-        "Go 1.23 or later", lambda: _version_at_least((1, 23), "go", "version"), hint="see go.dev/doc/install"
+    "go": Requirement(
+        "Go 1.27 or later", lambda: _version_at_least((1, 27), "go", "version"), hint="see go.dev/doc/install"
     ),
     "java": _program("java", "default-jre-headless", label="Java"),
-    # Version 20.10 is the first with a WebSocket client.
-    "node": Requirement("Node.js 20.10 or later", lambda: _version_at_least((20, 10), "node", "--version"), "nodejs"),
-    "npm": _program("npm", "npm", after=("node",)),
+    "node": Requirement(
+        "Node.js 26 or later", lambda: _version_at_least((26, 0), "node", "--version"), hint="see nodejs.org/download"
+    ),
+    "npm": _program("npm", "", hint="it comes with Node.js", after=("node",)),
     "uvloop": Requirement("uvloop", lambda: importlib.util.find_spec("uvloop"), hint="pip install uvloop"),
     "wine": _program("wine", "wine wine64", "wineserver", label="Wine"),
     "mingw-ld": Requirement(

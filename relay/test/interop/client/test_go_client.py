@@ -21,7 +21,7 @@ TIMEOUT_S = 600
 
 class GoClientTests(SynchronousTestCase):
     def setUp(self):
-        self.go = require("go-1.23", "checkout")
+        self.go = require("go", "checkout")
 
     def run_command(self, *command, cwd=MODULE):
         """Run a command that must succeed, and return its output."""

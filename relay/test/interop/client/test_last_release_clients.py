@@ -154,7 +154,7 @@ def run_javascript(sources, node):
 def run_go(sources, node):
     program = node.folder / "main.go"
     program.write_text(with_module_path(with_ports(manual_program(sources), node), sources))
-    return output_of(require("go-1.23"), "run", program, cwd=sources / "clients/go")
+    return output_of(require("go"), "run", program, cwd=sources / "clients/go")
 
 
 class PreviousClientTests(SynchronousTestCase):

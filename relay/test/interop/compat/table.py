@@ -30,8 +30,9 @@ from relay.test.interop.compat import (
 )
 from relay.test.interop.compat.pipes import HOST
 from relay.test.interop.compat.stage import API_KEY, LONG_TIMEOUT_S, SCENARIO_S, Row, Stage
-from relay.test.interop.run import build, go, go_version
+from relay.test.interop.run import build, go
 from relay.test.support.fixtures.token import SECRET
+from relay.test.support.requirements import missing
 from relay.test.support.servers.node_process import NodeProcess
 from relay.test.support.settings import ALL_PERMISSIONS
 from relay.util.ports import free_port
@@ -48,7 +49,6 @@ ROWS: Final = [
 """The rows for the first node that do not need Go."""
 SECOND_ROWS: Final = [*with_due_cluster.GATE_ROWS, *with_majula_api.CLUSTER_ROWS]
 """The rows for the second node, which is a due gate and a cluster of one."""
-GO_MIN: Final = (1, 25)
 
 
 @contextlib.contextmanager
@@ -123,8 +123,7 @@ def line(row: Row) -> str:
 def table(only: str = "") -> int:
     """Run and print the rows whose line contains ``only``, and return the exit status."""
     compiler = go()
-    with_compiler = compiler is not None and go_version(compiler) >= GO_MIN
-    every = *ROWS, *(with_go.ROWS if with_compiler else ()), *SECOND_ROWS
+    every = *ROWS, *(with_go.ROWS if compiler is not None else ()), *SECOND_ROWS
     rows = [row for row in every if only in line(row)]
     wrong = 0
     if compiler is not None and any(row in with_go.ROWS for row in rows):
@@ -137,7 +136,7 @@ def table(only: str = "") -> int:
                 wrong += bool(problem)
     for dialect, reason in with_go.NOT_TRIED.items():
         print(f"{dialect}: its Go client is not run: {reason}")
-    if not with_compiler:
-        print(f"no rows with Go: version {GO_MIN[0]}.{GO_MIN[1]} or newer is not installed")
+    if compiler is None:
+        print(f"no rows with Go: {missing('go')}")
     print(f"{len(rows)} rows, {wrong} not right")
     return 1 if wrong or not rows else 0

@@ -31,15 +31,14 @@ class PeerTests(SynchronousTestCase):
         self.assertEqual(wrong, [])
 
     def test_kcp_go_interoperates(self):
-        compiler = require("go")
-        best = "aes-256-gcm" if run.go_version(compiler) >= run.GO_GCM else "aes"
+        require("go")
         self.assert_echoes_match(
             [
                 Row("kcp-go", True, "null", loss=3),
-                Row("kcp-go", True, best, "2/1", smux=2, loss=3),
+                Row("kcp-go", True, "aes-256-gcm", "2/1", smux=2, loss=3),
                 Row("kcp-go", True, "salsa20"),
                 Row("kcp-go", True, "xor", smux=1),
-                Row("kcp-go", False, best, "10/3", loss=3),
+                Row("kcp-go", False, "aes-256-gcm", "10/3", loss=3),
                 Row("kcp-go", False, "aes-128", smux=2),
             ]
         )

@@ -34,7 +34,7 @@ def driver_command(language, sources):
 @functools.cache
 def build_go_program(name, sources):
     """Build one of this package's Go files with the client from a tree of ``sources``, and return the program."""
-    go = require("go-1.23", "checkout")
+    go = require("go", "checkout")
     source = Path(tempfile.mkdtemp(dir=scratch_directory())) / name
     program = source.with_name(f"go-{source.stem}")
     source.write_text(with_module_path((HERE / name).read_text("utf-8"), sources), "utf-8")
