@@ -13,12 +13,16 @@ from relay.test.support.paths import ROOT
 
 INSTALLING = "pip install was called"
 
-# The real venv module runs, but not ensurepip, which takes seconds. Without python3-venv, Debian fails at that step.
+# The real venv module runs, but not ensurepip, which takes seconds. Debian packages that module separately.
 PYTHON = f"""\
 #!/bin/sh
 [ "$1 $2" = "-m venv" ] || exec "{sys.executable}" "$@"
 "{sys.executable}" -m venv --without-pip "$3"
 exit "$VENV_STATUS"
+"""
+OLD_PYTHON = """\
+#!/bin/sh
+[ "$1" = --version ] && echo Python 3.11.2
 """
 ENSUREPIP = f"""\
 import pathlib, sysconfig
@@ -57,7 +61,7 @@ class ScriptTests:
         self.write("ensurepip.py", ENSUREPIP)
         self.write("uv/uv", SUCCESSFUL_UV).chmod(0o755)
         self.variables = {name: value for name, value in os.environ.items() if not name.startswith("PIP_")}
-        self.variables["PIP_CONFIG_FILE"] = os.devnull
+        self.variables |= {"PIP_CONFIG_FILE": os.devnull, "PYTHON": str(self.clone / "python")}
 
     def write(self, name, text):
         path = self.clone / name
@@ -66,7 +70,7 @@ class ScriptTests:
         return path
 
     def run_script(self, venv_status=0):
-        variables = {"PYTHON": str(self.clone / "python"), "VENV_STATUS": str(venv_status), "TMPDIR": str(self.clone)}
+        variables = {"VENV_STATUS": str(venv_status), "TMPDIR": str(self.clone)}
         result = subprocess.run(
             [self.clone / "bin" / self.script],
             env=self.variables | variables,
@@ -80,10 +84,27 @@ class ScriptTests:
         subprocess.run([sys.executable, "-m", "venv", "--without-pip", self.clone / ".venv"], check=True)
 
     def test_failed_creation_is_finished_by_the_next_run(self):
-        self.assertIn("install python3-venv", self.run_script(venv_status=1))
+        self.assertIn(f"install python3.{sys.version_info.minor}-venv", self.run_script(venv_status=1))
         output = self.run_script()
         self.assertIn("creating .venv", output)
         self.assertIn(INSTALLING, output)
+
+    def test_old_interpreter_is_refused_before_anything_is_created(self):
+        self.write("python", OLD_PYTHON)
+        self.assertIn("needs Python 3.14 or newer", self.run_script())
+        self.assertFalse((self.clone / ".venv").exists())
+
+    def test_newer_interpreter_is_found_beside_an_old_python3(self):
+        self.write("path/python3", OLD_PYTHON).chmod(0o755)
+        self.write("path/python3.15", PYTHON).chmod(0o755)
+        self.variables |= {"PYTHON": "", "PATH": f"{self.clone / 'path'}:{os.environ['PATH']}"}
+        self.assertIn(INSTALLING, self.run_script())
+
+    def test_environment_with_an_old_interpreter_is_refused_and_kept(self):
+        python = self.write(".venv/bin/python", OLD_PYTHON)
+        python.chmod(0o755)
+        self.assertIn(".venv has Python 3.11.2; delete", self.run_script())
+        self.assertEqual(python.read_text(), OLD_PYTHON)
 
     def test_users_environment_gets_pip_and_is_not_created_again(self):
         self.make_venv_without_pip()
