@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import os
 import platform
+import sys
+import sysconfig
 import textwrap
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-
-import interpreter
 
 from relay.util.version import installed_version
 
@@ -53,7 +53,18 @@ def machine() -> str:
         if line.startswith("model name"):
             model = line.partition(":")[2].strip()
             break
-    return f"{os.cpu_count()} cores, {model}, Linux {platform.release()}, {interpreter.described()}"
+    return f"{os.cpu_count()} cores, {model}, Linux {platform.release()}, {describe_interpreter()}"
+
+
+def describe_interpreter() -> str:
+    """Describe this interpreter's version and build. Profile-guided optimisation makes one about a fifth faster."""
+    if Path(sys.executable).resolve().parent == Path("/usr/bin"):
+        build = f"{platform.freedesktop_os_release().get('NAME', 'the system')}'s build"
+    elif "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or ""):
+        build = "built with --enable-optimizations"
+    else:
+        build = "built without --enable-optimizations"
+    return f"Python {platform.python_version()} ({build})"
 
 
 def method(command: str) -> str:

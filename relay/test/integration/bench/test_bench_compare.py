@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import shutil
 import subprocess
@@ -38,7 +37,6 @@ class CompareTests(SynchronousTestCase):
         path = Path(self.mktemp()).absolute()
         result = subprocess.run(
             [sys.executable, CHECKOUT / "bench" / "compare", "--json", path, "--idle", "100", *arguments],
-            env={**os.environ, "RELAY_BENCH_PYTHON": sys.executable},
             capture_output=True,
             text=True,
             timeout=300,
