@@ -320,7 +320,7 @@ class _AcceptedConnection(asyncio.Protocol):
         self._tasks.spawn(self._attach_stream())
 
     def data_received(self, data: bytes) -> None:
-        self._early_data.append(bytes(data))  # On Windows, Python 3.11 passes a bytearray.
+        self._early_data.append(data)
         self._transport.pause_reading()
 
     def eof_received(self) -> bool:

@@ -93,7 +93,6 @@ class LocalConnection(asyncio.Protocol):
         self._stream.resume()
 
     def data_received(self, data: bytes) -> None:
-        data = bytes(data)  # On Windows, Python 3.11 passes a bytearray.
         if self._observer is not None:
             self._observer.outwards(data)
         self._stream.write(data)

@@ -149,7 +149,6 @@ class _MuxConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._transport is None:
             return
-        data = bytes(data)  # On Windows, Python 3.11 passes a bytearray.
         try:
             if self._framing is not None:
                 data = b"".join([message.body for message in self._framing.receive(data)])
