@@ -9,6 +9,16 @@ from pathlib import Path
 from setuptools import Extension, find_packages, setup
 from setuptools.command.build_py import build_py
 
+PYTHON_MIN = (3, 14)
+
+# With constraints.txt, pip would report conflicting dependencies instead of the unmet ``requires-python``.
+if sys.version_info < PYTHON_MIN:
+    found, needed = ("{}.{}".format(*each) for each in (sys.version_info, PYTHON_MIN))
+    sys.exit(
+        f"relay needs Python {needed} or newer, but this environment has {found}. Create one with a newer Python; "
+        'for an existing site, see "Changing the version of Python" in docs/deployment/upgrading.md.'
+    )
+
 
 class BuildWithManual(build_py):
     """Adds the pages that ``relay docs`` prints. An editable installation reads them from the checkout."""

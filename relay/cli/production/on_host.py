@@ -1,8 +1,11 @@
 """Makes the decisions of ``install.sh`` and ``deploy.sh`` that need a host's files or its running node.
 
 ``relay production`` copies this module to ``production/on_host.py``. It runs with the Python of the host's relay, which
-may be another release, and so imports nothing from relay. It reaches the node only through the admin port on loopback.
-The commands that read or change the voters take the operator's API key from the variable ``OPERATOR_KEY``.
+may be another release, and so imports nothing from relay. A host with relay 1.1 can have Python 3.11, which must be
+able to run this module to be told how to upgrade.
+
+It reaches the node only through the admin port on loopback. The commands that read or change the voters take the
+operator's API key from the variable ``OPERATOR_KEY``.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from typing import Any, Final
 
 import yaml
 
+PYTHON_MIN: Final = (3, 14)
 ADMIN_PORT: Final = 9080
 REQUEST_TIMEOUT_S: Final = 15
 POLL_S: Final = 0.5
@@ -216,6 +220,17 @@ def _listed(numbers: set[int]) -> str:
 # --- commands for install.sh ------------------------------------------------------------------------------------------
 
 
+def check_python() -> None:
+    """Refuse an environment into which pip cannot install the relay that the files are for."""
+    if sys.version_info < PYTHON_MIN:
+        found, needed = ("{}.{}".format(*each) for each in (sys.version_info, PYTHON_MIN))
+        raise Refusal(
+            f"the new relay needs Python {needed} or newer, but this host has {found} in /opt/relay. Its node was not "
+            'changed. Follow "Changing the version of Python" in docs/deployment/upgrading.md on each host, and run '
+            "the script again"
+        )
+
+
 def check_version(shipped: str) -> None:
     """Refuse files for another major version of relay than the host has, which could read them differently."""
     update = Installation(shipped)
@@ -378,6 +393,7 @@ def remove(*numbers: str) -> None:
 
 
 COMMANDS: Final[dict[str, Callable[..., None]]] = {
+    "check-python": check_python,
     "check-version": check_version,
     "check-modules": check_modules,
     "check-voters": check_voters,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 
 from relay.cli._config_generator import Node
@@ -69,10 +70,13 @@ def _prepare(site: Site, secrets: SecretFiles) -> Iterator[Step]:
     if site.uses_redis:
         yield ["Run Redis with a password, `appendonly yes` and `maxmemory-policy noeviction`."]
     package = "'.[redis]'" if site.uses_redis else "."
+    # The project was developed on this version. A host's own python3 is often too old for relay.
+    python = f"{sys.version_info.major}.{sys.version_info.minor}"
+    yield [f"Give each host Python {python}, with venv and its headers, outside /root and /home, which the unit hides."]
     yield [
         "On each host, run this as root in a clone of relay. Install your plugins' libraries with the same pip:",
-        "apt-get install python3-venv python3-dev gcc libc6-dev curl",
-        f"python3 -m venv /opt/relay && /opt/relay/bin/pip install --constraint constraints.txt {package}",
+        "apt-get install gcc libc6-dev curl",
+        f"python{python} -m venv /opt/relay && /opt/relay/bin/pip install --constraint constraints.txt {package}",
     ]
 
 

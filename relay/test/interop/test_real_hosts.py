@@ -14,10 +14,11 @@ from importlib.metadata import version
 from twisted.logger import Logger
 from twisted.trial.unittest import SynchronousTestCase
 
+from relay.cli.production.on_host import PYTHON_MIN
 from relay.test.support.polling import wait_until
 from relay.test.support.releases import RELEASES, previous_python
-from relay.test.support.requirements import require
-from relay.test.support.shipped.machines import AUTHORITY, OPERATOR, SITE_NAME, SUDO_USER, Machines
+from relay.test.support.requirements import SYSTEM_PYTHON, require
+from relay.test.support.shipped.machines import AUTHORITY, OPERATOR, PYTHON, SITE_NAME, SUDO_USER, Machines
 from relay.test.support.shipped.project import HOLD_FILE, RELEASE_FILE, VERSION_FILE, Project
 from relay.test.support.shipped.writer import Writer
 
@@ -291,6 +292,12 @@ class UpgradeTests(SiteTestCase):
         with self.operation("forgetting a host"):
             self.hosts[2].install_relay()
             self.assert_refused(STOP_ALL, "install the same version on each host")
+        with self.operation("an environment with the distribution's Python"):
+            self.refuse_system_python(self.hosts[3])
+        with self.operation("a Python in root's home directory"):
+            self.hosts[3].run(f"ln -s {PYTHON.parents[1]} /root/python")
+            self.hosts[3].install_relay(python=f"/root/python/bin/{PYTHON.name}")
+            self.assert_refused(STOP_ALL, "outside /root and /home")
 
         self.hosts[3].install_relay()
         with self.operation("an upgrade that fails midway, and is repeated", may_pause=True):
@@ -307,6 +314,12 @@ class UpgradeTests(SiteTestCase):
 
         self.assertEqual(self.secrets(), secrets)
         self.assert_nothing_is_lost()
+
+    def refuse_system_python(self, host):
+        """Require a refusal if the host's own Python is too old, as it is on Debian 12 and 13."""
+        if host.attempt(f"{SYSTEM_PYTHON} -c 'import sys; assert sys.version_info < {PYTHON_MIN}'").returncode == 0:
+            host.install_relay("previous", SYSTEM_PYTHON)
+            self.assert_refused(STOP_ALL, "Changing the version of Python")
 
     def assert_refused(self, command, remedy):
         before = self.node_processes()

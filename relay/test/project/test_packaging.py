@@ -287,7 +287,8 @@ class ZopePluginTests(SynchronousTestCase):
 def install_in_environment(user=None):
     """Create a virtual environment that belongs to ``user``, and return its ``relay`` command."""
     directory = scratch_directory()
-    venv.create(directory, symlinks=True)
+    # Any links on the way to this interpreter may lead through a directory that the user cannot enter.
+    subprocess.run([os.path.realpath(sys.executable), "-m", "venv", "--without-pip", directory], check=True)
     options = ["--no-deps", "--no-compile", str(build_wheel(**UNOPTIMIZED_BUILD))]
     run("-m", "pip", "--python", str(directory / "bin" / "python"), "install", *options)
 
@@ -607,6 +608,17 @@ class VersionTests(SynchronousTestCase):
         self.assertIn(f'"version": "{npm_version}"', (ROOT / "relay/client/browser/package.json").read_text("utf-8"))
         self.assertIn(f'appVersion: "{version}"', (ROOT / "deploy/helm/relay/Chart.yaml").read_text("utf-8"))
         self.assertIn(f"\n## {version}\n", (ROOT / "CHANGELOG.md").read_text("utf-8"))
+
+
+class OldPythonTests(SynchronousTestCase):
+    def test_build_is_refused_with_the_step(self):
+        require("checkout")
+        code = "import runpy, setuptools, sys; sys.version_info = (3, 11, 2); runpy.run_path('setup.py')"
+        result = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True)
+        minimum = project(ROOT)["requires-python"].removeprefix(">=")
+        self.assertEqual(result.returncode, 1)
+        self.assertIn(f"relay needs Python {minimum} or newer, but this environment has 3.11.", result.stderr)
+        self.assertIn("Changing the version of Python", result.stderr)
 
 
 class InstallHintTests(SynchronousTestCase):

@@ -19,6 +19,7 @@ useradd() { :; }
 chown() { :; }
 runuser() { shift 3; "$@"; }
 journalctl() { :; }
+alias systemd-run=:
 systemctl() { [ "$1" != restart ] || { echo restart; read -r status; return "$status"; }; }
 """
 UNPACK = "rm -rf /etc/relay-next && mkdir /etc/relay-next && cd /etc/relay-next && tar -xof -"

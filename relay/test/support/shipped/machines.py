@@ -39,6 +39,7 @@ OPERATOR = "ann"
 SUDO_USER = "deploy"
 """The user on each host who may use sudo without a password."""
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+PYTHON = Path(sys.executable).resolve()
 COMMAND_TIMEOUT_S = 900
 BOOT_TIMEOUT_S = 180
 
@@ -127,10 +128,10 @@ class Machine:
     def write(self, path, text, user="root"):
         self.run(f"mkdir -p {shlex.quote(os.path.dirname(path))}; cat > {shlex.quote(path)}", user, text)
 
-    def install_relay(self, version="current"):
+    def install_relay(self, version="current", python=PYTHON):
         """Put the ``current`` or the ``previous`` relay into ``/opt/relay``. A running node keeps its version."""
-        self.run(f"{os.path.realpath(sys.executable)} -m venv --without-pip /opt/relay")
-        site_packages = sysconfig.get_path("purelib", "venv", {"base": "/opt/relay"})
+        self.run(f"rm -f /opt/relay/bin/python*; {python} -m venv --without-pip /opt/relay")
+        site_packages = self.run("/opt/relay/bin/python -c 'import site; print(site.getsitepackages()[0])'").strip()
         self.write(f"{site_packages}/relay.pth", f"/usr/lib/relay/{version}\n/usr/lib/relay/libraries\n")
         self.write("/opt/relay/bin/relay", LAUNCHER)
         self.run("chmod +x /opt/relay/bin/relay")
@@ -176,6 +177,10 @@ class Machines:
         require("machines", "checkout", "unprivileged-python", "sshd", "sudo", "nginx", "certbot", "pebble", "curl")
         # The originals may be in a home directory, which the unit hides from the node.
         self._shares = {"/usr/lib/relay/current": ROOT, "/usr/lib/relay/libraries": sysconfig.get_path("purelib")}
+        # A machine starts with an empty /opt, where a Python that is not the distribution's often is.
+        python_home = Path(sys.base_prefix).resolve()
+        if not python_home.is_relative_to("/usr"):
+            self._shares[python_home] = python_home
         if previous_python:
             [self._shares["/usr/lib/relay/previous"]] = Path(previous_python).parents[1].glob("lib/*/site-packages")
 

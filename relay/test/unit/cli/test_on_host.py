@@ -1,10 +1,12 @@
 """Tests what a host concludes from its files. ``test_production_hosts`` has the decisions that need a running node."""
 
+import ast
 import contextlib
 import io
 import json
 import shutil
 import tempfile
+from importlib.metadata import metadata
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -66,6 +68,19 @@ class LastingChangeTests(FilesCase):
         self.assertIn("the store", self.compare("lasting-changes", "--redis=redis://one/1"))
         self.ship("previous")
         self.assertEqual(self.compare("lasting-changes", "--redis=redis://two/1"), "the store")
+
+
+class PythonVersionTests(SynchronousTestCase):
+    def test_oldest_python_of_the_last_release_can_read_the_module(self):
+        ast.parse(Path(on_host.__file__).read_text("utf-8"), feature_version=(3, 11))
+
+    def test_minimum_is_that_of_the_distribution(self):
+        self.assertEqual(metadata("relay-messaging")["Requires-Python"], ">={}.{}".format(*on_host.PYTHON_MIN))
+
+    def test_older_python_is_refused_with_the_step(self):
+        self.patch(on_host, "PYTHON_MIN", (4, 0))
+        with self.assertRaisesRegex(SystemExit, "needs Python 4.0 or newer, .*Changing the version of Python"):
+            on_host.main("check-python")
 
 
 class MajorVersionTests(FilesCase):
