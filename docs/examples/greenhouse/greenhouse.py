@@ -53,7 +53,7 @@ def main():
     ports = parser.parse_args()
     for program in ("node", "npm"):
         if shutil.which(program) is None:
-            sys.exit(f"greenhouse: {program} is needed; install Node.js 18 or newer")
+            sys.exit(f"greenhouse: {program} is needed; install Node.js 26 or newer")
     if not (HERE / "node_modules").exists():
         print("installing the libraries with npm …")
         subprocess.run(["npm", "install", "--no-audit", "--no-fund"], cwd=HERE, check=True)

@@ -155,7 +155,7 @@ export class Client extends EventTarget {
     }
     if (this.state !== "new") return Promise.reject(new RequestError("already connected", 36, false, "not_done"));
     if (!(this.options.WebSocket ?? globalThis.WebSocket)) {
-      const text = "this runtime has no WebSocket; use Node.js 22 or later, or pass the class from the ws package as "
+      const text = "this runtime has no WebSocket; pass a class, such as that of the ws package, as "
         + "the option `WebSocket`";
       return Promise.reject(new RequestError(text, 12, false, "not_done"));
     }
@@ -451,7 +451,7 @@ export class Client extends EventTarget {
       socket.onerror = (event) => {
         if (!round.has(socket)) return;
         this.handshakeError = event.message ?? "";
-        // Up to Node.js 22, no `close` follows a failed handshake.
+        // In Chromium, no `close` follows if the page's Content-Security-Policy forbids the connection.
         if (this.socket === socket) this._lost({ code: 1006 });
       };
       socket.onmessage = (event) => this.socket === socket && this._frame(event.data);

@@ -10,7 +10,7 @@ export type Value = any;
 export interface Options {
   /** The node's WebSocket URL, or several for failover. It may be omitted only if a node served this module. */
   url?: string | string[];
-  /** The WebSocket class to use instead of the global one. Node.js 20 needs that of the `ws` package. */
+  /** The WebSocket class to use instead of the global one, such as that of the `ws` package. */
   WebSocket?: new (url: string, protocols: string[]) => unknown;
   user?: string;
   device?: string;

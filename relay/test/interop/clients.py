@@ -57,7 +57,6 @@ def script(
     """Return a function that builds the command line of a Node.js script."""
     return lambda node: [
         "node",
-        "--experimental-websocket",
         str(JS / name),
         str(npm.packages(packages)),
         str(BROWSER_MODULE.parent),

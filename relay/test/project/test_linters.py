@@ -12,7 +12,7 @@ from relay.test.support.paths import ROOT
 from relay.test.support.servers import npm
 from relay.test.support.servers.conda import conda_prefix
 
-ESLINT = {"eslint": "10.17.0", "@eslint/js": "10.0.1", "globals": "17.15.1"}
+ESLINT = {"eslint": "10.17.0", "@eslint/js": "10.0.1", "globals": "17.16.0"}
 ACTIONLINT = "actionlint=1.7.12"
 WORKFLOW = ROOT / ".github" / "workflows" / "ci.yml"
 

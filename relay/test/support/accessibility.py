@@ -4,7 +4,7 @@ import functools
 
 from relay.test.support.servers import npm
 
-AXE = {"axe-core": "4.14.1"}
+AXE = {"axe-core": "4.14.2"}
 RUN = """
 const done = arguments[0];
 axe.run({ resultTypes: ["violations"] }).then(

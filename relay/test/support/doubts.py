@@ -263,7 +263,7 @@ async def _cancel(task):
 def _node_js_command(code):
     require("node")
     module = re.sub(r'from "(?:https?://[^/"]+)?(/relay[\w-]*\.js)"', r'from ".\1"', code)
-    return ["node", "--experimental-websocket", "--no-warnings", "--input-type=module", "--eval", module]
+    return ["node", "--input-type=module", "--eval", module]
 
 
 def _copy_browser_client(folder, target):

@@ -128,7 +128,7 @@ class BrowserClientTests(TokenCase):
         require("node")
         script = Path(js.__path__[0], "subscription_tokens.mjs")
         modules = Path(relay.client.__file__).with_name("browser")
-        command = ["node", "--experimental-websocket", script, modules.as_uri(), self.node.url("ws").partition("?")[0]]
+        command = ["node", script, modules.as_uri(), self.node.url("ws").partition("?")[0]]
         result = await deferToThread(subprocess.run, command, capture_output=True, text=True, timeout=50)
         self.assertEqual(result.returncode, 0, result.stderr)
         self.assertEqual(self.presented, ["chat 0.1", "chat 4", "chat 600"])

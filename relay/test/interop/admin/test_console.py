@@ -24,7 +24,6 @@ from relay.test.tools.console_world import BOSS, CONFIG, PAGES, VIEWER, Talker, 
 from relay.util.ports import free_port
 
 CONSOLE = Path(str(files("relay") / "admin" / "console"))
-TYPESCRIPT = {"typescript": "5.9.3"}
 CHECKED = (
     "--allowJs",
     "--checkJs",
@@ -58,7 +57,7 @@ class FileTests(SynchronousTestCase):
 
     def test_console_type_checks(self):
         require("npm")
-        compiler = npm.packages(TYPESCRIPT) / "typescript" / "bin" / "tsc"
+        compiler = npm.packages(npm.TYPESCRIPT) / "typescript" / "bin" / "tsc"
         with tempfile.TemporaryDirectory() as folder:
             shutil.copytree(CONSOLE, folder, dirs_exist_ok=True)
             (Path(folder) / "operations.d.ts").write_text(declarations())

@@ -19,7 +19,6 @@ from relay.config import ChannelHistory, ChannelRule, Timing
 from relay.test.support.paths import JS
 from relay.test.support.requirements import require
 from relay.test.support.servers.client_node import ClientNode
-from relay.test.support.servers.conda import conda_prefix
 from relay.test.support.servers.node_process import WAIT_S, NodeProcess, running
 from relay.test.tools.check_vectors import BROWSER_MODULE
 
@@ -47,7 +46,7 @@ class NoWebRtcTests(SynchronousTestCase):
         self.run_script("invitations.mjs")
 
     def run_script(self, name):
-        command = [require("node"), "--experimental-websocket", JS / name, BROWSER_MODULE.parent]
+        command = [require("node"), JS / name, BROWSER_MODULE.parent]
         node = NodeProcess({"auth": {"anonymous": {"names": True}}})
         self.addCleanup(node.close)
         node.start()
@@ -56,22 +55,14 @@ class NoWebRtcTests(SynchronousTestCase):
 
 
 class BuiltInWebSocketTests(SynchronousTestCase):
-    """The WebSocket of Node.js reports failures differently from version to version."""
-
-    def assert_reconnects(self, package):
-        program = conda_prefix(package) / "bin" / "node"
+    def test_client_reconnects(self):
+        program = require("node")
         anonymous = {"auth": {"anonymous": {"names": True}}}
         with running(anonymous | {"user_budget": {"sessions_max": 12}}) as node:
             for script in ("comebacks.mjs", "outages.mjs"):
                 command = [program, JS / script, BROWSER_MODULE.parent, node.websocket]
                 result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
                 self.assertEqual((result.stdout.strip(), result.returncode), ("ok", 0), result.stderr)
-
-    def test_client_reconnects_on_node_22(self):
-        self.assert_reconnects("nodejs=22.22.3")
-
-    def test_client_reconnects_on_node_24(self):
-        self.assert_reconnects("nodejs=24.16.0")
 
 
 class BrowserModuleTests(TestCase):
@@ -88,8 +79,7 @@ class BrowserModuleTests(TestCase):
         path = str(JS / script)
         url = node.url("ws", "json")
         try:
-            # Node.js 20 needs this option, and later versions accept it.
-            arguments = ["--experimental-websocket", path, str(BROWSER_MODULE.parent), url]
+            arguments = [path, str(BROWSER_MODULE.parent), url]
             out, err, status = await getProcessOutputAndValue(self.program, arguments, env=os.environ)
         finally:
             await node.stop()

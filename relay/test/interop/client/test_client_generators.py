@@ -83,7 +83,7 @@ class GeneratorTests(SynchronousTestCase):
         (self.folder / "procedures.json").write_text(json.dumps(document))
         (self.folder / "package.json").write_text('{"type": "module"}')
 
-        npm.install(self.folder, npm.TYPESCRIPT | npm.OPENAPI_TYPESCRIPT)
+        npm.install(self.folder, npm.OPENAPI_TYPESCRIPT)
         self.run_program("node", "node_modules/.bin/openapi-typescript", "procedures.json", "-o", "procedures.d.ts")
         self.run_program("node", "node_modules/typescript/bin/tsc", *TSC_OPTIONS, "page.ts")
 

@@ -93,7 +93,7 @@ class EndingTests(SynchronousTestCase):
     def start_consumer(self, kind):
         command = [sys.executable, "-m", CONSUMERS, kind]
         if kind == "javascript":
-            command = [self.node_js, "--experimental-websocket", JS / "job_endings.mjs", BROWSER_MODULE.parent]
+            command = [self.node_js, JS / "job_endings.mjs", BROWSER_MODULE.parent]
         command += [self.server.url, *(f"{kind}.{ending}" for ending in ENDINGS)]
         process = subprocess.Popen(command, env=os.environ | self.env, stdout=self.events, stderr=self.log)
         self.addCleanup(process.wait)

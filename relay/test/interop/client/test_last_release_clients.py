@@ -140,7 +140,7 @@ def javascript_command(sources, program):
     shutil.copytree(sources / "relay/client/browser", directory, dirs_exist_ok=True)
     (directory / "package.json").write_text('{"type": "module"}')
     (directory / "main.js").write_text(program)
-    return [require("node"), "--experimental-websocket", directory / "main.js"]
+    return [require("node"), directory / "main.js"]
 
 
 def run_python(sources, node):

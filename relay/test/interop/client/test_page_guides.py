@@ -165,15 +165,12 @@ class StoredFileTests(DoubtCase):
 
 class ReactRoomTests(DoubtCase):
     PAGE = """
-        import { readFileSync, writeFileSync } from "node:fs";
+        import { execFileSync } from "node:child_process";
         import { JSDOM } from "jsdom";
-        import ts from "typescript";
 
-        const options = { jsx: "react-jsx", module: "es2022", target: "es2022" };
-        writeFileSync("room.js", ts.transpile(readFileSync("room.tsx", "utf8"), options));
+        execFileSync("node_modules/.bin/tsc", ["--noCheck", "--jsx", "react-jsx", "room.tsx"], { stdio: "inherit" });
         globalThis.window = new JSDOM('<div id="root"></div>').window;
         globalThis.document = window.document;
-        globalThis.navigator ??= window.navigator;
         const [login, subscription] = process.argv.slice(2);
         globalThis.fetch = async (path) => new Response(path === "/relay-token" ? login : subscription);
         const show = () => console.log(document.body.textContent);
@@ -194,7 +191,7 @@ class ReactRoomTests(DoubtCase):
             await bob.publish("chat.team", value)
 
         tokens = [backend.token("ann", permissions={}), backend.subscription_token("ann", "chat.team")]
-        page = Program(["node", "--experimental-websocket", "page.js", *tokens], inherited())
+        page = Program(["node", "page.js", *tokens], inherited())
         self.addCleanup(page.close)
         (page.folder / "package.json").write_text('{"type": "module"}')
         (page.folder / "page.js").write_text(self.PAGE)

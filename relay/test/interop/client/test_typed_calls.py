@@ -53,7 +53,7 @@ class TypedCallTests(SynchronousTestCase):
         return subprocess.run(["node", *arguments], cwd=self.folder, capture_output=True, text=True, timeout=200)
 
     def test_correct_page_compiles_and_wrong_ones_do_not(self):
-        npm.install(self.folder, npm.TYPESCRIPT | npm.OPENAPI_TYPESCRIPT)
+        npm.install(self.folder, npm.OPENAPI_TYPESCRIPT)
         generated = self.node("node_modules/.bin/openapi-typescript", "procedures.json", "-o", "procedures.d.ts")
         self.assertEqual(generated.returncode, 0, generated.stdout + generated.stderr)
         shutil.copy(JS / "typed_calls.ts", self.folder)

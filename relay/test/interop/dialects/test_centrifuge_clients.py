@@ -51,7 +51,6 @@ class CentrifugeClientTests(SynchronousTestCase):
         for transport in ("websocket", "http_stream", "sse"):
             self.assert_prints_ok(
                 "node",
-                "--experimental-websocket",
                 str(JS / "centrifuge_node.mjs"),
                 str(npm.packages(npm.CENTRIFUGE)),
                 str(BROWSER_MODULE.parent),

@@ -62,7 +62,6 @@ class MqttClientTests(SynchronousTestCase):
         require("npm")
         self.assert_prints_ok(
             "node",
-            "--experimental-websocket",
             str(JS / "mqtt_node.mjs"),
             str(npm.packages(npm.MQTT)),
             str(BROWSER_MODULE.parent),

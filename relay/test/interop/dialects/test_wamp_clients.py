@@ -49,7 +49,6 @@ class WampClientTests(SynchronousTestCase):
     def run_node_script(self, script: str, packages: dict[str, str], *more: str) -> None:
         self.assert_prints_ok(
             "node",
-            "--experimental-websocket",
             str(JS / script),
             str(npm.packages(packages)),
             str(BROWSER_MODULE.parent),

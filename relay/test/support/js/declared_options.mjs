@@ -14,7 +14,8 @@ import { Queues } from "relay-messaging/queues";
 import { RelayProvider, useHistory, useLastValues, useLive } from "relay-messaging/react";
 import { Rooms } from "relay-messaging/rooms";
 import { lastValuesView } from "relay-messaging/views";
-import ts from "typescript";
+import { isInterfaceDeclaration, isParameterDeclaration } from "typescript/ast";
+import { API } from "typescript/sync";
 import { FakeSocket } from "./fake_socket.mjs";
 
 const [PACKAGE] = process.argv.slice(2);
@@ -29,21 +30,21 @@ const ignore = () => {};
 /** Returns the declared names, by `Class.method` for options and by the name of their interface for events. */
 function readDeclarations() {
   const paths = readdirSync(PACKAGE).filter((name) => name.endsWith(".d.ts")).map((name) => `${PACKAGE}/${name}`);
-  const program = ts.createProgram(paths, { strict: true, target: ts.ScriptTarget.ES2022, types: [] });
-  const checker = program.getTypeChecker();
+  const program = new API().createProgram(paths, { strict: true, types: [] });
+  const { checker } = program.getProject();
   const declared = {};
   const add = (key, node) => {
     const properties = checker.getTypeAtLocation(node).getNonNullableType().getProperties();
     declared[key] = new Set([...(declared[key] ?? []), ...properties.map(({ name }) => name)]);
   };
   const visit = (node) => {
-    if (ts.isInterfaceDeclaration(node) && node.name.text.endsWith("Events")) add(node.name.text, node);
-    if (ts.isParameter(node) && OPTION_PARAMETERS.includes(node.name.text)) {
+    if (isInterfaceDeclaration(node) && node.name.text.endsWith("Events")) add(node.name.text, node);
+    if (isParameterDeclaration(node) && OPTION_PARAMETERS.includes(node.name.text)) {
       const method = node.parent;
       const key = [method.parent.name?.text, method.name?.text ?? "constructor"].filter(Boolean).join(".");
       if (!/EventListener|TypedClient/.test(key) && !UNCHECKED.includes(key)) add(key, node);
     }
-    ts.forEachChild(node, visit);
+    node.forEachChild(visit);
   };
   for (const path of paths) visit(program.getSourceFile(path));
   return declared;

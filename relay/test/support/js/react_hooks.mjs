@@ -60,7 +60,6 @@ bound.close();
 
 globalThis.window = new JSDOM("").window;
 globalThis.document = window.document;
-globalThis.navigator ??= window.navigator;
 const { createRoot } = await import("react-dom/client");
 const warnings = [];
 console.error = (...values) => warnings.push(values);

@@ -14,7 +14,6 @@ import { until } from "./module_tools.mjs";
 
 globalThis.window = new JSDOM("").window;
 globalThis.document = window.document;
-globalThis.navigator ??= window.navigator;
 const { createRoot } = await import("react-dom/client");
 const warnings = [];
 console.error = (...values) => warnings.push(values);

@@ -15,7 +15,6 @@ import { once, sentBy, until } from "./module_tools.mjs";
 
 globalThis.window = new JSDOM("").window;
 globalThis.document = window.document;
-globalThis.navigator ??= window.navigator;
 const { createRoot } = await import("react-dom/client");
 const warnings = [];
 console.error = console.warn = (...values) => warnings.push(values);

@@ -12,24 +12,25 @@ from typing import Final
 from relay.test.support.paths import BENCH, PACKAGE
 from relay.test.support.requirements import require
 
-AUTOBAHN: Final = {"autobahn": "22.11.1", "autobahn-browser": "22.11.1"}
-CENTRIFUGE: Final = {"centrifuge": "5.8.0", "eventsource": "4.0.0"}
+AUTOBAHN: Final = {"autobahn": "26.3.1", "autobahn-browser": "22.11.1"}
+CENTRIFUGE: Final = {"centrifuge": "5.8.0", "eventsource": "5.1.9"}
 CENT: Final = {"cent.js": "6.1.0"}
-MQTT: Final = {"mqtt": "5.14.1"}
+MQTT: Final = {"mqtt": "5.18.1"}
 NEXT: Final = {"next": "16.5.3"}
-OPENAPI_TYPESCRIPT: Final = {"openapi-typescript": "7.13.0"}
+OPENAPI_TYPESCRIPT: Final = {"openapi-typescript": "7.13.0", "typescript": "5.9.3"}
+"""openapi-typescript is built on the API of TypeScript 5, and does not install beside a later version."""
 PYRIGHT: Final = {"pyright": "1.1.414"}
-REACT: Final = {"react": "19.3.1", "react-dom": "19.3.1", "@types/react": "19.3.4", "@types/react-dom": "19.3.0"}
-TYPESCRIPT: Final = {"typescript": "5.9.3"}
+REACT: Final = {"react": "19.3.1", "react-dom": "19.3.1", "@types/react": "19.3.5", "@types/react-dom": "19.3.0"}
+TYPESCRIPT: Final = {"typescript": "7.1.2"}
 VITE: Final = {"vite": "8.4.6"}
 WAMPY: Final = {"wampy": "8.0.2"}
-REACT_PROJECT: Final = REACT | TYPESCRIPT | {"jsdom": "26.1.0", "ws": "8.23.4", "@types/ws": "8.18.1"}
+REACT_PROJECT: Final = REACT | TYPESCRIPT | {"jsdom": "31.3.0", "ws": "8.23.4", "@types/ws": "8.18.2"}
 """What it takes to compile a React page, and to run it in Node.js."""
 FRAMEWORKS: Final = REACT | {
-    "@tanstack/query-core": "5.109.1",
+    "@tanstack/query-core": "5.109.2",
     "esbuild": "0.28.2",
-    "htmx.org": "2.0.11",
-    "svelte": "5.65.0",
+    "htmx.org": "4.0.2",
+    "svelte": "5.66.0",
     "vue": "3.5.49",
 }
 """What it takes to bundle the recipes for live queries."""

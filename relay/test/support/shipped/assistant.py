@@ -18,7 +18,7 @@ from relay.test.support.shipped.recipes import command_in
 from relay.test.support.shipped.site import Node, Site
 
 GUIDE = "guides/streamed-answers.md"
-PACKAGES = npm.REACT | npm.TYPESCRIPT | npm.VITE | npm.OPENAPI_TYPESCRIPT
+PACKAGES = npm.REACT | npm.VITE | npm.OPENAPI_TYPESCRIPT
 ANSWER = "You asked: Why? Reload this page while I write, and no word will be missing."
 WORDS = ANSWER.split()
 GATED_MODEL = """

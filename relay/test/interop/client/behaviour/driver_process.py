@@ -26,7 +26,7 @@ def driver_command(language, sources):
         return [sys.executable, "-P", HERE / "driver.py", EVENT_LOOPS[language]]
     if language == "javascript":
         modules = (sources / "relay" / "client" / "browser").as_uri()
-        return [require("node"), "--experimental-websocket", "--no-warnings", HERE / "driver.mjs", modules]
+        return [require("node"), HERE / "driver.mjs", modules]
 
     return [build_go_program("driver.go", sources)]
 
