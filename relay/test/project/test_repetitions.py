@@ -7,12 +7,12 @@ import asyncio
 import gc
 import logging
 import time
-import warnings
 from functools import partial
 
 from twisted.internet.task import Clock, deferLater
 from twisted.logger import globalLogPublisher
 from twisted.python.reflect import namedAny
+from twisted.trial import util
 from twisted.trial.unittest import SynchronousTestCase
 
 from relay.app import run_in_thread
@@ -42,14 +42,14 @@ UNIX_START_S = 1_800_000_000
 
 
 class RepetitionMixin:
+    # Trial keeps every warning, and txaio causes one with each call of asyncio.iscoroutinefunction.
+    suppress = (util.suppress(category=DeprecationWarning, module=r"txaio\."),)
+
     def setUp(self):
         super().setUp()
         # A test runner would keep the logged errors.
         self.patch(globalLogPublisher, "_observers", [])
         self.patch(logging.root, "handlers", [logging.NullHandler()])
-        # It would also keep the warning that txaio causes with each call of asyncio.iscoroutinefunction.
-        self.enterContext(warnings.catch_warnings())
-        warnings.filterwarnings("ignore", category=DeprecationWarning, module=r"txaio\.")
         self.census = self.enterContext(Census(BOUNDED_CACHES))
 
     def assert_leaves_nothing(self, steps, when_warm=entry_points.nothing):
