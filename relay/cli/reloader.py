@@ -261,8 +261,10 @@ def connect_to_supervisor(can_restart: bool = False) -> None:
     Args:
         can_restart: Whether this process can start again in place.
     """
+    if SOCKET_VARIABLE not in os.environ:
+        return  # This must come first, because os.getppid can crash under Wine 8.
     # The variable and the socket must outlast a restart, so other descendants of the supervisor may have them too.
-    supervisor_pid, _, descriptor = os.environ.get(SOCKET_VARIABLE, "").partition(":")
+    supervisor_pid, _, descriptor = os.environ[SOCKET_VARIABLE].partition(":")
     if supervisor_pid != str(os.getppid()):
         return
     supervisor = socket.socket(fileno=int(descriptor))

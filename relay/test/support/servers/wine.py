@@ -132,7 +132,8 @@ class WindowsPython:
             "LC_ALL": "C.UTF-8",
             "WINEPREFIX": str(DIRECTORY / "prefix"),
             "WINEDEBUG": "-all",
-            "WINEDLLOVERRIDES": "mscoree,mshtml,winemenubuilder.exe=",  # Do not offer .NET, a browser or menus.
+            # Do not offer .NET, a browser or menus. Nor WMI, whose use by ``platform`` crashes under Wine 8.
+            "WINEDLLOVERRIDES": "mscoree,mshtml,winemenubuilder.exe,wbemprox=",
         }
 
         with ThreadPoolExecutor() as threads:
