@@ -244,11 +244,10 @@ class HolePuncher:
                 datagram, message, self._peer.key
             ):
                 method = "predict" if self._plan.method == "predict" else "dial"
-                # Socket 0 also has a mapping to the peer, and is as likely to be hit as each extra socket.
+                # Socket 0 is as likely to be hit as each extra socket, and one of those may get the announced port.
+                has_birthday_begun = self._plan.method.startswith("birthday") and self._ticks > BIRTHDAY_TICK
                 is_birthday_hit = (
-                    socket
-                    or source[1] in self._guessed_ports
-                    or ("many" in self._signals_sent and source == self._guess_base)
+                    socket or source[1] in self._guessed_ports or (has_birthday_begun and source == self._guess_base)
                 )
                 self.result = PunchResult(socket, source, "birthday" if is_birthday_hit else method)
 

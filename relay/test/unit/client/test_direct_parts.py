@@ -203,6 +203,16 @@ class PuncherTests(SynchronousTestCase):
         puncher.receive(0, answer, (PEER_HOST, 5000))
         self.assertEqual(puncher.result, hole_punch.PunchResult(0, (PEER_HOST, 5000), "birthday"))
 
+    def test_birthday_at_the_announced_port(self):
+        """A random NAT may give one of the peer's extra sockets the port that the peer has announced."""
+        puncher, outlet = self.start_puncher("birthday-callee", side(PEER_HOST, "random"), PEER_HOST, "opened")
+        for _ in range(hole_punch.BIRTHDAY_TICK):
+            puncher.tick()
+        transaction = stun.decode(outlet.sent[-1][1]).transaction
+        answer = stun.encode(stun.StunMessage(stun.BINDING, stun.SUCCESS, transaction), PEER_HOST.encode())
+        puncher.receive(0, answer, (PEER_HOST, 5000))
+        self.assertEqual(puncher.result, hole_punch.PunchResult(0, (PEER_HOST, 5000), "birthday"))
+
     def test_miss_probability_matches_documentation(self):
         ports = hole_punch.PORT_MAX + 1 - hole_punch.PORT_MIN
         chance = 1.0
