@@ -27,6 +27,7 @@ from typing import NamedTuple
 from unittest import SkipTest
 
 SYSTEM_PYTHON = "/usr/bin/python3"
+PYTHON_PACKAGE = f"python{sysconfig.get_python_version()}"
 EXTRA_DIRECTORIES = ("/usr/sbin", "/sbin", "/usr/local/go/bin")
 """Searched after ``PATH``. Debian installs servers where only root's ``PATH`` finds them."""
 PROBE_TIMEOUT_S = 120
@@ -127,7 +128,7 @@ def _has_unprivileged_python():
     if os.geteuid() != 0:
         return True
     try:
-        return subprocess.run([os.path.realpath(sys.executable), "-c", ""], user="nobody", cwd="/").returncode == 0
+        return subprocess.run([sys._base_executable, "-c", ""], user="nobody", cwd="/").returncode == 0
     except PermissionError:
         return False
 
@@ -163,10 +164,15 @@ REQUIREMENTS = {
     # Compilers and language runtimes.
     "cc": _program("cc", "gcc libc6-dev", label="a C compiler"),
     "python-headers": _file(
-        "Python's C headers", os.path.join(sysconfig.get_path("include"), "Python.h"), "python3-dev", after=("cc",)
+        "Python's C headers",
+        os.path.join(sysconfig.get_path("include"), "Python.h"),
+        f"{PYTHON_PACKAGE}-dev",
+        after=("cc",),
     ),
     "extensions": Requirement(
-        "relay's C extensions", _has_extensions, hint="apt install gcc python3-dev, remove .venv and unset RELAY_PURE"
+        "relay's C extensions",
+        _has_extensions,
+        hint=f"apt install gcc {PYTHON_PACKAGE}-dev, remove .venv and unset RELAY_PURE",
     ),
     "go": Requirement(
         "Go 1.27 or later", lambda: _version_at_least((1, 27), "go", "version"), hint="see go.dev/doc/install"
@@ -239,7 +245,7 @@ REQUIREMENTS = {
     # The system and the source tree.
     "root": Requirement("root privileges", lambda: os.geteuid() == 0, hint="run as root"),
     "unprivileged-python": Requirement(
-        "a Python that every user may run", _has_unprivileged_python, hint="create .venv with the system's Python"
+        "a Python that every user may run", _has_unprivileged_python, hint="create .venv with a Python outside /root"
     ),
     "ipv6": Requirement("IPv6", _has_ipv6, hint="add ::1 to the loopback interface"),
     "ca-certificates": _file("Debian's CA certificates", "/etc/ssl/certs/ca-certificates.crt", "ca-certificates"),
