@@ -7,7 +7,6 @@ aioquic does no I/O: it consumes datagrams and the time, and produces datagrams 
                          window stays a fixed distance ahead of the delivered data, and does not advance while the
                          connection is paused. A unidirectional stream carries only one frame, so its window never
                          advances.
-    Client certificates  Requested if the server's configuration sets ``verify_mode``. The caller verifies them.
     Streams              One bidirectional stream (the session) and ``streams_max`` concurrent unidirectional ones.
     Acknowledgements     Sent at once when two or more packets arrive together (RFC 9000, 13.2.2) or a reply goes out in
                          the same reactor iteration. aioquic would wait a millisecond.
@@ -36,11 +35,11 @@ from aioquic.quic.connection import (
     QuicConnectionId,
     QuicConnectionState,
 )
-from aioquic.quic.packet import QuicErrorCode, QuicFrameType
+from aioquic.quic.packet import QuicFrameType
 from aioquic.quic.packet_builder import QuicPacketBuilder
 from aioquic.quic.recovery import QuicPacketPacer, QuicPacketSpace
 from aioquic.quic.stream import QuicStream
-from aioquic.tls import AlertDescription, Epoch
+from aioquic.tls import Epoch
 
 ALPN: Final = "relay/1"
 ALPN_MQTT: Final = "mqtt"
@@ -148,10 +147,6 @@ class BoundedConnection(QuicConnection):
         if event is None:
             return "closed", True
         reason = event.reason_phrase or f"closed with code {event.error_code}"
-        is_bad_certificate = event.error_code == QuicErrorCode.CRYPTO_ERROR + AlertDescription.bad_certificate
-        if is_bad_certificate and "certificate" not in reason.lower():
-            # aioquic describes an unknown authority only as "candidates exhausted".
-            reason = f"certificate verify failed: {reason}"
         return reason, event.error_code == 0
 
     @property
@@ -209,21 +204,7 @@ class BoundedConnection(QuicConnection):
         if space is not None and space.ack_at is not None:
             space.ack_at = 0.0
 
-    @property
-    def shown(self) -> tuple[Any, list[Any]]:
-        """The peer's certificate (or None) and its chain.
-
-        The peer has proved that it holds the certificate's private key, but the chain has not been verified.
-        """
-        return self.tls._peer_certificate, self.tls._peer_certificate_chain
-
     # --- aioquic overrides ------------------------------------------------------------------------------------------
-
-    def _initialize(self, peer_cid: bytes) -> None:
-        super()._initialize(peer_cid)
-        if not self._is_client and self._configuration.verify_mode:
-            # aioquic has no option for it.
-            self.tls._request_client_certificate = True
 
     def _write_stream_limits(self, builder: QuicPacketBuilder, space: QuicPacketSpace, stream: QuicStream) -> None:
         if stream.stream_id != SESSION_STREAM or self.paused or stream.receiver.is_finished:

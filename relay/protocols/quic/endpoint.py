@@ -9,6 +9,7 @@ import os
 import ssl
 import time
 from collections.abc import Collection
+from functools import partial
 from socket import socket
 from typing import TYPE_CHECKING, TextIO
 
@@ -50,13 +51,15 @@ def certificate_of(options: config.Tls) -> QuicConfiguration:
     context_of(options)  # Reports problems with the files, and checks that the key matches the certificate.
     from aioquic.quic.configuration import QuicConfiguration
 
+    from relay.protocols.quic.client_certificates import verify_client
+
     configuration = QuicConfiguration(is_client=False)
     try:
         if options.client_ca:
             configuration.verify_mode = ssl.CERT_REQUIRED if options.client_required else ssl.CERT_OPTIONAL
             with open(options.client_ca, "rb") as file:
-                configuration.cadata = file.read()
-            load_pem_x509_certificates(configuration.cadata)
+                authorities = load_pem_x509_certificates(file.read())
+            configuration.certificate_verifier = partial(verify_client, authorities)
         password = str(options.key_password or "").encode() or None
         configuration.load_cert_chain(options.certificate, options.key, password)
     except (ValueError, TypeError, IndexError, OSError) as error:
@@ -115,7 +118,7 @@ def server_configuration(
         certificate=loaded.certificate,
         certificate_chain=loaded.certificate_chain,
         private_key=loaded.private_key,
-        cadata=loaded.cadata,
+        certificate_verifier=loaded.certificate_verifier,
         verify_mode=loaded.verify_mode,
         connection_id_length=CONNECTION_ID_BYTES,
         idle_timeout=settings.idle_timeout_s,

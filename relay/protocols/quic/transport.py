@@ -17,13 +17,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
+from OpenSSL.crypto import X509
 from twisted.internet import error
 from twisted.internet.interfaces import IAddress
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from relay.protocols.datagram.transport import DONE, DatagramTransport
-from relay.protocols.quic.client_certificates import CRYPTO_FRAME, CertificateRejected, client_certificate
 from relay.protocols.stream import StreamProtocol
 from relay.wire import kinds
 from relay.wire.message import Message
@@ -77,7 +77,7 @@ class QuicTransport(DatagramTransport):
         """The number of independent messages that have arrived since the buffer became full."""
         self._early_data: bytes | None = b""
         """Undelivered 0-RTT data, or None once the hello has been delivered."""
-        self._certificate: Any = None  # An OpenSSL X509 object.
+        self._certificate: X509 | None = None
         connection.paused = True
 
     @property
@@ -134,11 +134,10 @@ class QuicTransport(DatagramTransport):
         """Finish the handshake and deliver the buffered data, which is now known not to be a replay."""
         self.is_in_handshake = False
         self._early_data = None
-        try:
-            self._certificate = client_certificate(self.link.connection)
-        except CertificateRejected as rejection:
-            self.link.connection.close(rejection.code, CRYPTO_FRAME, str(rejection))
-            self._buffered = []
+        # A handshake completes only if the certificates that the client has sent, if any, have been verified.
+        certificates = self.link.connection.tls.peer_certificates
+        if certificates:
+            self._certificate = X509.from_cryptography(certificates[0])
 
         self._port.confirmed(self, resumed, early)
         if not self._paused and not self.link.connection.over:

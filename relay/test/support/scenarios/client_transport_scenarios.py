@@ -101,7 +101,7 @@ async def quic_apart_and_back(shell: Shell) -> None:
             await client.close()
     # Tickets from connections that trusted the certificate must not be used by one that does not.
     error = await Check.raises(CannotConnect, shell.connect(shell.url("quic")))
-    assert "certificate" in str(error), error
+    assert "Certificate verification failed" in str(error), error
 
 
 @Scenarios.add

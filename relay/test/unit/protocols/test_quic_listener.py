@@ -180,7 +180,7 @@ class ClientCertificateTests(SynchronousTestCase):
 
     def test_invalid_client_certificate_is_refused(self):
         for authority, required, usage, message in (
-            (None, True, None, "a client certificate is required"),
+            (None, True, None, "did not send a certificate"),
             (Authority("ours"), False, None, "signature failure"),
             (Authority("others"), False, None, "unable to get local issuer certificate"),
             (self.authority, False, ExtendedKeyUsageOID.SERVER_AUTH, "the certificate is not for clients"),
