@@ -90,14 +90,14 @@ def node() -> NodeProcess:
 class BackEndTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.node = node()
-        self.backend = cent.Client(f"{self.node.page}api", KEY)
+        self.backend = cent.Client(f"{self.node.page}api", api_key=KEY)
         self.addCleanup(self.backend.close)
 
     def history(self, channel: str, **more: Any) -> cent.HistoryResult:
-        return self.backend.history(cent.HistoryRequest(channel=channel, **more))
+        return self.backend.history(channel=channel, **more)
 
     def publish(self, channel: str, data: Any, **more: Any) -> cent.PublishResult:
-        return self.backend.publish(cent.PublishRequest(channel=channel, data=data, **more))
+        return self.backend.publish(channel=channel, data=data, **more)
 
     def listen(self, user: str) -> HTTPResponse:
         """Connect a client that receives one JSON message per line."""
@@ -131,11 +131,11 @@ class BackEndTests(SynchronousTestCase):
     def test_publish_broadcast_and_history_work(self) -> None:
         first = self.publish("kept:cent", {"text": "é"}, tags={"a": "b"})
         self.assertEqual(first.offset, 1)
-        both = self.backend.broadcast(cent.BroadcastRequest(channels=["kept:cent", "news:cent", "long" * 1000], data=2))
-        self.assertEqual(
-            [response.result.offset if response.result else None for response in both.responses], [2, 0, None]
-        )
-        self.assertEqual(both.responses[2].error and both.responses[2].error.code, 107)
+        with self.assertRaises(cent.BroadcastFailedChannelsError) as partly:
+            self.backend.broadcast(channels=["kept:cent", "news:cent", "long" * 1000], data=2)
+        outcomes = partly.exception.result.channels
+        self.assertEqual([outcome.result.offset if outcome.result else None for outcome in outcomes], [2, 0, None])
+        self.assertEqual(outcomes[2].error.code, 107)
         page = self.history("kept:cent", limit=10)
         self.assertEqual(
             [(publication.offset, publication.data) for publication in page.publications], [(1, {"text": "é"}), (2, 2)]
@@ -145,68 +145,62 @@ class BackEndTests(SynchronousTestCase):
         self.assertEqual([publication.data for publication in after.publications], [{"text": "é"}])
         self.assertEqual((self.history("kept:cent").publications, page.offset), ([], 2))
         self.publish("kept:gone", 1)
-        self.backend.history_remove(cent.HistoryRemoveRequest(channel="kept:gone"))
+        self.backend.history_remove(channel="kept:gone")
         self.assertEqual(self.history("kept:gone", limit=10).publications, [])
-        with self.assertRaises(cent.CentApiResponseError) as caught:
+        with self.assertRaises(cent.ApiError) as caught:
             self.history("kept:cent", limit=1, since=cent.StreamPosition(offset=1, epoch="another"))
         self.assertEqual(caught.exception.code, 112)
 
     def test_user_operations_work(self) -> None:
         stream = self.listen("joe")
         client = self.receive(stream)["connect"]["client"]
-        ((name, info),) = self.backend.presence(cent.PresenceRequest(channel="news:mine")).presence.items()
+        ((name, info),) = self.backend.presence(channel="news:mine").presence.items()
         self.assertEqual((name, info.user, info.conn_info), (client, "joe", {"n": 1}))
-        stats = self.backend.presence_stats(cent.PresenceStatsRequest(channel="news:mine"))
+        stats = self.backend.presence_stats(channel="news:mine")
         self.assertEqual((stats.num_clients, stats.num_users), (1, 1))
         # Its token alone would not allow it.
-        self.backend.subscribe(cent.SubscribeRequest(user="joe", channel="private:joe"))
+        self.backend.subscribe(user="joe", channel="private:joe")
         self.assertEqual(self.receive(stream), {"channel": "private:joe", "subscribe": {}})
         self.publish("private:joe", "for you")
         self.assertEqual(self.receive(stream)["pub"]["data"], "for you")
-        self.assertIn("private:joe", self.backend.channels(cent.ChannelsRequest(pattern="private:*")).channels)
-        self.assertRaises(cent.CentError, self.backend.channels, cent.ChannelsRequest(pattern="[" * 513))
-        self.backend.unsubscribe(cent.UnsubscribeRequest(user="joe", channel="private:joe"))
+        self.assertIn("private:joe", self.backend.channels(pattern="private:*").channels)
+        self.assertRaises(cent.CentError, self.backend.channels, pattern="[" * 513)
+        self.backend.unsubscribe(user="joe", channel="private:joe")
         self.assertEqual(self.receive(stream)["unsubscribe"]["code"], 2000)
-        self.backend.unsubscribe(cent.UnsubscribeRequest(user="joe", channel="news:mine", client="another"))
-        self.backend.unsubscribe(cent.UnsubscribeRequest(user="joe", channel="news:mine", client=client))
+        self.backend.unsubscribe(user="joe", channel="news:mine", client="another")
+        self.backend.unsubscribe(user="joe", channel="news:mine", client=client)
         ended = self.receive(stream)  # its own subscription
         self.assertEqual((ended["channel"], ended["unsubscribe"]["code"]), ("news:mine", 2000))
-        self.assertEqual(self.backend.presence(cent.PresenceRequest(channel="news:mine")).presence, {})
-        self.backend.disconnect(cent.DisconnectRequest(user="joe", whitelist=[client]))
-        self.backend.refresh(cent.RefreshRequest(user="joe", expired=True))
+        self.assertEqual(self.backend.presence(channel="news:mine").presence, {})
+        self.backend.disconnect(user="joe", whitelist=[client])
+        self.backend.refresh(user="joe", expired=True)
         self.assertEqual(self.receive(stream)["disconnect"]["code"], 3005)
         stream = self.listen("joe")
         self.receive(stream)
-        self.backend.disconnect(
-            cent.DisconnectRequest(user="joe", disconnect=cent.Disconnect(code=4000, reason="enough"))
-        )
+        self.backend.disconnect(user="joe", disconnect=cent.Disconnect(code=4000, reason="enough"))
         self.assertEqual(self.receive(stream), {"disconnect": {"code": 4000, "reason": "enough"}})
-        with self.assertRaises(cent.CentApiResponseError) as caught:
-            self.backend.disconnect(cent.DisconnectRequest(user="joe", disconnect=cent.Disconnect(code=1, reason="")))
+        with self.assertRaises(cent.ApiError) as caught:
+            self.backend.disconnect(user="joe", disconnect=cent.Disconnect(code=1, reason=""))
         self.assertEqual(caught.exception.code, 107)
 
     def test_batches_node_info_and_errors_work(self) -> None:
-        batch = self.backend.batch(
-            cent.BatchRequest(
-                requests=[
-                    cent.PublishRequest(channel="news:batch", data=1),
-                    cent.HistoryRequest(channel="kept:batch", limit=1),
-                ]
-            )
-        )
-        self.assertEqual(len(batch.replies), 2)
-        self.assertGreaterEqual(self.backend.info(cent.InfoRequest()).nodes[0].uptime, 0)
+        batch = self.backend.new_batch()
+        published = batch.publish(channel="kept:batch", data=1)
+        page = batch.history(channel="kept:batch", limit=1)
+        batch.send()
+        self.assertEqual((published.result().offset, page.result().offset), (1, 1))
+        self.assertGreaterEqual(self.backend.info().nodes[0].uptime, 0)
         for attempt, code in (
             (lambda: self.history("news:none", limit=1), 108),
             (lambda: self.publish("long" * 1000, 1), 107),
-            (lambda: self.backend.history_remove(cent.HistoryRemoveRequest(channel="news:none")), 108),
+            (lambda: self.backend.history_remove(channel="news:none"), 108),
         ):
-            with self.assertRaises(cent.CentApiResponseError) as caught:
+            with self.assertRaises(cent.ApiError) as caught:
                 attempt()
             self.assertEqual(caught.exception.code, code, str(caught.exception))
-        wrong = cent.Client(f"{self.node.page}api", "wrong")
+        wrong = cent.Client(f"{self.node.page}api", api_key="wrong")
         self.addCleanup(wrong.close)
-        self.assertRaises(cent.CentUnauthorizedError, wrong.info, cent.InfoRequest())
+        self.assertRaises(cent.UnauthorizedError, wrong.info)
 
     def test_by_hand(self) -> None:
         """Covers the request format of older libraries, each way to pass the key, and HTTP error codes."""

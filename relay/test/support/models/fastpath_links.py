@@ -23,6 +23,8 @@ class Linked:
     def __init__(self, side: Side, lane: bool) -> None:
         with mock.patch.object(route_cache, "COMPILED", lane):
             self.cluster = MessageCluster(3, made=[side.core], queue_bytes_max=4000)
+        for exchange in self.cluster.messages.values():
+            exchange.requests._pending._last_number = 0  # It is random, and both sides must send the same frames.
         self.exchange = self.cluster.messages[1]
         self.eve = self.cluster.connect(2, "eve")
         self.left: list[tuple[int, bytes]] = []
