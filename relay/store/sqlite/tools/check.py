@@ -17,6 +17,7 @@ import attrs
 from relay.errors import ConfigError
 from relay.store.internal_names import is_internal_queue, is_internal_realm
 from relay.store.quota import OVERHEAD_BYTES
+from relay.store.sqlite import last_errors
 from relay.store.sqlite.checkpoint import wal_size
 from relay.store.sqlite.checksums import find_mismatches
 from relay.store.sqlite.connection import connect
@@ -244,7 +245,7 @@ def _count_internal(connection: sqlite3.Connection) -> InternalCounts:
 
 
 def find_schema_damage(connection: sqlite3.Connection, version: int) -> list[str]:
-    """Compare the definitions of the file's tables and indexes with those of a new file."""
+    """Compare the definitions of the file's tables, indexes and triggers with those of a new file."""
     columns = "SELECT name, upper(type), pk FROM pragma_table_info(?, 'main')"
     if version != VERSION:
         has_packed_rows = any(name == "more" for name, *_ in connection.execute(columns, ("publications",)))
@@ -259,6 +260,12 @@ def find_schema_damage(connection: sqlite3.Connection, version: int) -> list[str
             for query in (columns, indexes):
                 missing = set(reference.execute(query, (table,))) - set(connection.execute(query, (table,)))
                 problems += [f"table {table} has a wrong definition of {name}" for name, *_ in sorted(missing)]
+
+        # A missing trigger is created at the next start. The text of a damaged one may not be UTF-8.
+        last_errors.create_table(reference)
+        triggers = "SELECT CAST(sql AS BLOB) FROM sqlite_master WHERE type = 'trigger'"
+        if set(connection.execute(triggers)) - set(reference.execute(triggers)):
+            problems.append("a trigger has a wrong definition")
     return problems
 
 

@@ -77,6 +77,15 @@ class LastErrorTests(SynchronousTestCase):
         repair(self.path)
         self.assertEqual(self.query("SELECT reason FROM last_errors"), [("error 2",)])
 
+    def test_damaged_trigger_is_reported_and_repaired(self):
+        path = Path(self.path)
+        for damaged in (b"message = ol\xe4.id", b"message < old.id"):
+            path.write_bytes(path.read_bytes().replace(b"message = old.id", damaged))
+            self.assertEqual(check_file(self.path).problems, ["a trigger has a wrong definition"])
+            repair(self.path)
+            self.assertEqual(check_file(self.path).problems, [])
+        self.assertEqual(self.failures(), [(3, "error 1"), (3, "error 2")])
+
     def test_file_without_the_table_opens(self):
         self.remove_table()
         self.assertEqual(self.failures(), [(3, ""), (3, "")])
