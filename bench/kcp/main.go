@@ -189,6 +189,7 @@ func echo(conn net.Conn) {
 func answered(conn net.Conn) bool {
 	sent := make([]byte, *total)
 	rand.Read(sent)
+	sent[0] = 0 // relay takes a session that starts with 1 or 2 for smux.
 	conn.SetDeadline(time.Now().Add(time.Duration(*seconds * float64(time.Second))))
 	go func() {
 		for at := 0; at < len(sent); at += 30000 {
