@@ -79,7 +79,7 @@ class MoveTests(MessageTestCase):
             [
                 instance
                 for instance in gc.get_objects()
-                if isinstance(instance, OutboundRemoteCall | IncomingMigration | OutgoingMigration)
+                if issubclass(type(instance), OutboundRemoteCall | IncomingMigration | OutgoingMigration)
             ],
             [],
         )

@@ -452,7 +452,7 @@ class TimeTests(SynchronousTestCase):
 
         def count_live_objects() -> int:
             return sum(
-                isinstance(obj, HttpConnection | HttpExchange | Request | RequestBody) for obj in gc.get_objects()
+                issubclass(type(obj), HttpConnection | HttpExchange | Request | RequestBody) for obj in gc.get_objects()
             )
 
         gc.collect()

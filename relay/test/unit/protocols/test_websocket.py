@@ -264,7 +264,7 @@ class ConversationTests(SynchronousTestCase):
 
         def count_live_objects() -> int:
             return sum(
-                isinstance(obj, AutobahnProtocol | StreamProtocol | Peer | SetupProtocol | PendingConnection)
+                issubclass(type(obj), AutobahnProtocol | StreamProtocol | Peer | SetupProtocol | PendingConnection)
                 for obj in gc.get_objects()
             )
 
