@@ -48,8 +48,6 @@ def compiled(name: str, folder: str) -> Extension:
 EXTENSIONS = [
     compiled("relay.wire._plain", "relay/wire"),
     compiled("relay.core.fastpath._lane", "relay/core/fastpath"),
-    compiled("relay.reactor._sending", "relay/reactor"),
-    compiled("relay.wire.states._states", "relay/wire/states"),
 ]
 
 setup(

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 import attrs
 
 from relay.wire.rooms import Properties
-from relay.wire.states.extension import search_cell
 
 if TYPE_CHECKING:
     from relay.interfaces import IConnectableNode
@@ -298,8 +297,6 @@ class Grid:
             for cell_row in (row - 1, row, row + 1):
                 cell = self._cells.get((cell_column, cell_row))
                 if cell is None:
-                    continue
-                if search_cell is not None and search_cell(cell, x, y, radius_squared, self._things, nearby):
                     continue
                 for thing_x, thing_y, key in cell:
                     if (thing_x - x) ** 2 + (thing_y - y) ** 2 <= radius_squared:

@@ -56,7 +56,6 @@ EXCLUDED = (
     "relay/wire/grpc_*.py",
     "relay/wire/protobuf.py",
     "relay/wire/protobuf_fields.py",
-    "relay/wire/states/*.py",
     "relay/wire/upgrade.py",
 )
 """Modules that only the server uses, or that need its dependencies."""

@@ -33,7 +33,7 @@ Modules:
     unix_packet: Listens on a Unix socket of the type SOCK_SEQPACKET.
     open_connections: Tracks an embedded node's connections, so that it can close them.
     proxy_protocol, tls, tls_sni, secure: Optional layers between the socket and the client's protocol.
-    tls_records: Speeds up the encryption of established TLS connections.
+    tls_records, record_layer: A listener's TLS protocol, and its direct calls of OpenSSL.
     tls_turns: Makes the steps of TLS handshakes wait while the reactor is busy.
     detection, sniff, rejection: Protocol detection from the first bytes, and replies to rejected clients.
     disabled_protocols: Reports clients that ask for a protocol that the listener does not enable.

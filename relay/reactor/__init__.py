@@ -5,7 +5,7 @@ iteration             callbacks that run at the end of a reactor iteration (a "t
 read_queue            input that waits for its turn while the reactor is busy
 completions           callbacks from the threads of relay's stores
 stream, tcp, unix     stream transports
-writer, sending       write coalescing and its C fast path
+writer                write coalescing
 port, connector       listening ports and outgoing connections
 datagram              UDP ports
 tls, signals, handle  ``startTLS``, SIGCHLD handling and socket helpers

@@ -27,7 +27,6 @@ from twisted.python.log import ILogContext
 from zope.interface import Interface, implementer
 
 from relay.reactor.read_queue import CLOSING_BYTES, Priority, ReadQueue
-from relay.reactor.sending import next_unsent
 
 if TYPE_CHECKING:
     from relay.reactor.uv import UvReactor
@@ -231,9 +230,9 @@ class LoopIteration:
                 except Exception:  # noqa: BLE001 - logged; one callback must not cost the others their turn
                     _log.failure("callback at the end of the turn failed")
 
-        dirty = iter(self.dirty)
+        dirty = self.dirty
         self.dirty = []
-        while (stream := next_unsent(dirty, None)) is not None:
+        for stream in dirty:
             try:
                 stream.flush()
             except Exception:  # noqa: BLE001 - logged; the other streams must still be sent

@@ -167,7 +167,6 @@ class Stream(CoalescedOutput):
             self._discard_output()
             self.turn.enqueue(Priority.INTERACTIVE, partial(self.connectionLost, _DONE), CLOSING_BYTES)
         else:
-            self._descriptor = -1
             self.uv.abort()
         return True
 

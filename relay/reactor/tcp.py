@@ -11,7 +11,6 @@ from twisted.internet.interfaces import ITCPTransport, ITLSTransport
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from relay.reactor import sending
 from relay.reactor.handle import internet_address, log_prefix_of
 from relay.reactor.stream import Stream
 from relay.reactor.tls import ContextFactory, start_tls
@@ -59,11 +58,6 @@ class TcpStream(Stream):
     def startTLS(self, contextFactory: ContextFactory, normal: bool = True) -> None:
         """Start TLS on this connection. See ``ITLSTransport``."""
         start_tls(self, contextFactory, self.is_client == bool(normal))
-
-    def _ready(self) -> None:
-        if sending.prepare is not None and not self.uv.is_closing():
-            self._descriptor = self.uv.get_extra_info("socket").fileno()
-        super()._ready()
 
 
 class TcpServer(TcpStream):

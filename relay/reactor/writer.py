@@ -23,7 +23,6 @@ from typing import cast
 
 from twisted.internet.interfaces import IProducer, IPushProducer
 
-from relay.reactor import sending
 from relay.reactor.iteration import LoopIteration
 
 #: Output is sent before the end of the iteration once it reaches this size, at which the system call is cheap
@@ -48,7 +47,6 @@ class CoalescedOutput(asyncio.Protocol):
 
     __slots__ = (
         "_blocked",
-        "_descriptor",
         "_on_drain",
         "_out",
         "_size",
@@ -73,7 +71,6 @@ class CoalescedOutput(asyncio.Protocol):
         self._out = _NOTHING
         self._size = 0  # bytes in _out; 0 exactly when there is nothing in it
         self._blocked = True  # until uvloop has the socket
-        self._descriptor = -1  # for direct sends from C; uvloop closes it after ``_discard_output``
         self._writable = False  # connected and not half-closed
         self._on_drain = False  # whether a producer or a close is waiting for the output to drain
 
@@ -127,7 +124,7 @@ class CoalescedOutput(asyncio.Protocol):
         size = self._size
         if size:
             out = self._out
-            # Fast path for a single piece, inlined to save 60 ns per stream and iteration. _sending.c has a C version.
+            # Fast path for a single piece, inlined to save 60 ns per stream and iteration.
             if len(out) == 1:
                 self._out = _NOTHING
                 self._size = 0
@@ -190,11 +187,6 @@ class CoalescedOutput(asyncio.Protocol):
         self._out = _NOTHING
         self._size = 0
         self._writable = False
-        self._descriptor = -1
 
     def _drained(self) -> None:
         raise NotImplementedError
-
-
-if sending.prepare is not None:
-    sending.prepare(CoalescedOutput, _NOTHING)

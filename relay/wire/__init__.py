@@ -40,7 +40,6 @@ internode, audience         routing data exchanged between nodes
 restricted_frames           the stored form of a last value for certain receivers
 trace_context               W3C Trace Context
 files, rooms, signaling     messages for file transfer, game rooms and peer-to-peer calls
-states                      copies and compares the states of game rooms
 job_tracking                the handles and statuses of tracked jobs
 key_groups                  the names of key groups and of their procedures
 tunnels                     stream multiplexing for tunnels

@@ -26,10 +26,6 @@
 #define DEADLINE_MS 20
 #define REACHED 42
 
-/* Defined in _tls.c. */
-PyObject *tls_decrypt(PyObject *module, PyObject *const *args, Py_ssize_t count);
-PyObject *tls_encrypt(PyObject *module, PyObject *const *args, Py_ssize_t count);
-
 /* Defined in _websocket.c. */
 PyObject *websocket_mask(PyObject *module, PyObject *const *args, Py_ssize_t count);
 PyObject *websocket_messages(PyObject *module, PyObject *const *args, Py_ssize_t count);
@@ -290,18 +286,7 @@ PyDoc_STRVAR(messages_doc,
              "Append (opcode, payload) to events for each masked, unfragmented WebSocket message in data[at:] of at\n"
              "most size_max bytes. Return the offset of the first other frame.");
 
-PyDoc_STRVAR(decrypt_doc,
-             "decrypt(handles, data)\n--\n\n"
-             "Pass received bytes to a TLS connection. Return the plaintext, and 1 if the connection can continue or\n"
-             "else the result of the SSL_read that reported its end or an error.");
-
-PyDoc_STRVAR(encrypt_doc,
-             "encrypt(handles, data)\n--\n\n"
-             "Return the TLS records for data, and the number of its bytes that OpenSSL accepted.");
-
 static PyMethodDef methods[] = {
-    {"decrypt", (PyCFunction)(void (*)(void))tls_decrypt, METH_FASTCALL, decrypt_doc},
-    {"encrypt", (PyCFunction)(void (*)(void))tls_encrypt, METH_FASTCALL, encrypt_doc},
     {"mask", (PyCFunction)(void (*)(void))websocket_mask, METH_FASTCALL, mask_doc},
     {"messages", (PyCFunction)(void (*)(void))websocket_messages, METH_FASTCALL, messages_doc},
     {"take", (PyCFunction)(void (*)(void))take, METH_FASTCALL, take_doc},
@@ -316,7 +301,7 @@ static PyModuleDef_Slot slots[] = {{Py_mod_exec, prepare}, {0, NULL}};
 static struct PyModuleDef definition = {
     PyModuleDef_HEAD_INIT,
     .m_name = "relay.wire._plain",
-    .m_doc = "The C fast path for binary, WebSocket and TLS framing. See relay.wire.speedups.",
+    .m_doc = "The C fast path for binary and WebSocket framing. See relay.wire.speedups.",
     .m_methods = methods,
     .m_slots = slots,
 };

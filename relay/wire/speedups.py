@@ -1,4 +1,4 @@
-"""Loads the optional C implementations of binary, WebSocket and TLS framing. Everything also works without them.
+"""Loads the optional C implementations of binary and WebSocket framing. Everything also works without them.
 
 ``relay/wire/_plain.c`` documents the functions. This module exports None in place of each function if the extension is
 unavailable. That happens if there was no C compiler at installation, if the extension was built for another version of
@@ -42,5 +42,3 @@ take: Take | None = _module and _module.take
 frame: Frame | None = _module and _module.frame
 mask: Callable[[bytes, bytes], bytes | None] | None = _module and _module.mask
 messages: Callable[[bytes, int, int, list[tuple[int, bytes]]], int] | None = _module and _module.messages
-decrypt: Callable[[bytes, bytes], tuple[bytes, int]] = _module and _module.decrypt
-encrypt: Callable[[bytes, bytes], tuple[bytes, int]] = _module and _module.encrypt

@@ -9,7 +9,6 @@ from typing import Final
 
 from relay.core.fastpath import route_cache
 from relay.wire import speedups
-from relay.wire.states.extension import copy_state
 
 WITHOUT_EXTENSION: Final = (
     "relay runs without compiled code, and is several times slower: RELAY_PURE is set, or it was installed without a "
@@ -19,7 +18,7 @@ WITHOUT_EXTENSION: Final = (
 
 def main() -> None:
     """Print a confirmation, or exit with an explanation if the C extensions are not in use."""
-    if speedups.take is None or copy_state is None or not route_cache.COMPILED:
+    if speedups.take is None or not route_cache.COMPILED:
         raise SystemExit(WITHOUT_EXTENSION)
     print("relay uses its compiled code")
 

@@ -14,8 +14,7 @@ import msgspec
 from relay.rooms import Member
 from relay.wire import kinds
 from relay.wire.message import Fields, Message
-from relay.wire.rooms import STATE, UNCONFIRMED_MAX, State, StateUpdate
-from relay.wire.states.extension import compute_delta, values_differ
+from relay.wire.rooms import STATE, UNCONFIRMED_MAX, State, StateUpdate, compute_delta, values_differ
 from relay.wire.text import is_shallow
 
 FLAGS: Final = kinds.UNRELIABLE | kinds.LATEST

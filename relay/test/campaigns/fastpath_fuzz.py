@@ -1,7 +1,7 @@
 """Fuzzes the C fast path by sending valid and mutated frames to ``Twins`` while the nodes' state keeps changing.
 
 python -m relay.test.campaigns.fastpath_fuzz [--walks 200] [--seed 0] [--part NAME]
-    both nodes must agree after every read; the parts are one node, a cluster, MQTT and TLS records
+    both nodes must agree after every read; the parts are one node, a cluster and MQTT
 python -m relay.test.campaigns.fastpath_fuzz --mutated 10000000
     one node, for use with AddressSanitizer (``bin/sanitized``)
 """
@@ -26,7 +26,7 @@ from relay.core.observers import MessageObserver
 from relay.core.sessions.session import Session
 from relay.errors import RemoteProtocolError
 from relay.internode import codec
-from relay.test.campaigns import fastpath_fuzz_mqtt, fastpath_fuzz_tls
+from relay.test.campaigns import fastpath_fuzz_mqtt
 from relay.test.support.models.fastpath_links import Linked
 from relay.test.support.models.fastpath_twins import ANYTHING, FORMS, Client, Side, Twins
 from relay.wire import internode, kinds
@@ -436,7 +436,6 @@ PARTS: dict[str, Callable[[int], None]] = {
     "node": lambda seed: agree(Walk(seed)),
     "cluster": lambda seed: agree(ClusterWalk(seed)),
     "mqtt": fastpath_fuzz_mqtt.agree,
-    "tls": fastpath_fuzz_tls.agree,
 }
 """Each function runs one walk with the given seed."""
 

@@ -19,6 +19,3 @@ class ShortRunTests(SynchronousTestCase):
 
     def test_mqtt_fuzzing_finds_nothing(self):
         self.run_part("mqtt", 2)
-
-    def test_tls_record_fuzzing_finds_nothing(self):
-        self.run_part("tls", 20)

@@ -14,7 +14,6 @@ from twisted.internet.interfaces import IDelayedCall
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
-from relay.reactor import sending
 from relay.reactor.iteration import IReactorTurn, IterationClock, LoopIteration
 from relay.reactor.tcp import TcpServer
 from relay.reactor.writer import FLUSH_BYTES, JOIN_BYTES_MAX, CoalescedOutput
@@ -282,20 +281,6 @@ class JoinedOverSocketTests(ReactorTestCase):
             server.wire.resumeProducing()
             await server.ended()
             self.assertEqual(server.data, written)
-
-        self.drive(body)
-
-    def test_compiled_code_sends_single_pieces(self) -> None:
-        async def body() -> None:
-            server, client = await self.pair()
-            await self.turns()
-            client.wire.write(b"a")
-            left = sending.next_unsent(iter([client.wire]), None)
-            self.assertEqual((left, client.wire.unsent), (None, 0) if sending.prepare else (client.wire, 1))
-            client.wire.write(b"b")
-            client.wire.write(b"c")
-            self.assertIs(sending.next_unsent(iter([client.wire]), None), client.wire)
-            self.assertEqual(await server.received(3), b"abc")
 
         self.drive(body)
 

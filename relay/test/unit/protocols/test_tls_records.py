@@ -1,4 +1,4 @@
-"""Tests that ``FastTlsProtocol`` behaves like Twisted's TLS protocol on an established connection."""
+"""Tests that ``TlsProtocol`` behaves like Twisted's TLS protocol on an established connection."""
 
 from __future__ import annotations
 
@@ -177,12 +177,11 @@ class ListenerTests(RecordCases, TlsCase):
             self.assertIsNone(producer_ref())
 
     def test_twisted_sends_what_openssl_did_not_accept(self):
-        def encrypt(handles, data, whole=tls_records.encrypt):
-            return whole(handles, data[:512])
-
         payload = bytes(range(251)) * 100
         for client, application, transport in self.connections():
-            with mock.patch.object(tls_records, "encrypt", encrypt):
+            whole = application.transport._records
+            partial = mock.Mock(encrypt=lambda data, whole=whole: whole.encrypt(data[:512]))
+            with mock.patch.object(application.transport, "_records", partial):
                 application.transport.write(payload)
             transport.feed(self.records(client, b"more"))
             application.transport.write(b"end")
@@ -198,13 +197,12 @@ class ListenerTests(RecordCases, TlsCase):
             buffers = tls._into_ssl, tls._from_ssl
             return [SSL._lib.BIO_get_mem_data(buffer, pointer) == 0 and bool(pointer[0]) for buffer in buffers]
 
-        fast = self.protocol is tls_records.FastTlsProtocol
         for client, application, transport in self.connections():
-            self.assertEqual(allocated(application), [not fast] * 2)
+            self.assertEqual(allocated(application), [False, False])
             transport.feed(self.records(client, bytes(10_000)))
-            self.assertEqual(allocated(application), [True, not fast])
+            self.assertEqual(allocated(application), [True, False])
             self.clock.advance(tls_records.SHRINK_AFTER_S)
-            self.assertEqual(allocated(application), [not fast] * 2)
+            self.assertEqual(allocated(application), [False, False])
 
     def test_closed_connection_is_freed_without_the_collector(self):
         """However a connection ends, it leaves no reference cycle. Thousands would make a long collection."""
@@ -230,11 +228,3 @@ class ListenerTests(RecordCases, TlsCase):
                 transport.lose()
                 transport.protocol = application.transport = None
                 self.assertIsNone(wrapper(), name)
-
-    def test_installed_pyopenssl_has_the_handles(self):
-        self.assertIsNotNone(tls_records.function_table())
-
-    def test_missing_handles_are_detected(self):
-        for name in ("_lib", "_ffi"):
-            with mock.patch.object(tls_records, name, None):
-                self.assertIsNone(tls_records.function_table())

@@ -8,12 +8,12 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from relay import errors
 from relay.core.rooms.snapshots import MemberState, SnapshotEncoder
+from relay.core.rooms.states import to_json_state
 from relay.rooms import Member, Room
 from relay.test.support.fixtures.rooms import RoomCase
 from relay.wire import binary, kinds, rooms, text
 from relay.wire.message import Message
 from relay.wire.senders import sender_of
-from relay.wire.states.copying import to_json_state
 
 USERS = ("<ann>", "<bob>", "<eve>")
 INPUT = b'{"kind":"push","name":"$room.input","flags":["unreliable","latest"],%b,"body":{"room":"game.a"}}'

@@ -1,4 +1,6 @@
-"""The TLS part of ``fastpath_fuzz``, which covers ``relay/wire/_tls.c``.
+"""Fuzzes the records of a listener's established TLS connections.
+
+    python -m relay.test.campaigns.tls_fuzz [--seconds 60] [--seed 0]
 
 Records of random sizes pass in both directions, split at random places, while the buffers are replaced. At the end the
 connection is closed or a record is corrupted. Each side must receive exactly what was sent before that.
@@ -6,9 +8,11 @@ connection is closed or a record is corrupted. Each side must receive exactly wh
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import functools
 import tempfile
+import time
 from pathlib import Path
 from random import Random
 
@@ -25,8 +29,8 @@ from relay.test.support.fakes import WireTransport
 from relay.test.support.fixtures.listener import CLIENT
 from relay.test.support.fixtures.tls import Authority, TlsClient
 
-SIZES = (1, 20, 20, 2048, 2049, 4073, 4074, 4096, 16_383, 16_384, 16_385, 70_000)
-"""They surround the limits in ``_tls.c`` and ``tls_records.py``."""
+SIZES = (1, 20, 20, 2048, 2049, 16_355, 16_362, 16_363, 16_383, 16_384, 16_385, 32_768, 70_000)
+"""They surround the limits in ``record_layer.py`` and ``tls_records.py``, as plaintext and as records."""
 
 
 @functools.cache
@@ -38,8 +42,8 @@ def _contexts() -> TlsContexts:
         return TlsContexts(Tls(certificate=str(paths[0]), key=str(paths[1])), Clock())
 
 
-def agree(seed: int) -> None:
-    """Run one connection."""
+def fuzz_connection(seed: int) -> None:
+    """Run one connection. Raises ``AssertionError`` if data is lost or changed."""
     random = Random(seed)
     clock = Clock()
     application = AccumulatingProtocol()
@@ -79,3 +83,26 @@ def agree(seed: int) -> None:
     transport.lose()
     assert application.data == sent, "the server did not receive what the client sent"
     assert application.closed and not clock.getDelayedCalls(), "the connection was not released"
+
+
+def main() -> None:
+    """Run connections with consecutive seeds until the time is up."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--seconds", type=float, default=60)
+    parser.add_argument("--seed", type=int, default=0, help="the seed of the first connection")
+    options = parser.parse_args()
+
+    deadline = time.monotonic() + options.seconds
+    seed = options.seed
+    while time.monotonic() < deadline:
+        try:
+            fuzz_connection(seed)
+        except Exception as error:
+            error.add_note(f"FAILED with --seed {seed}")
+            raise
+        seed += 1
+    print(f"passed: {seed - options.seed} connections")
+
+
+if __name__ == "__main__":
+    main()
