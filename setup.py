@@ -3,10 +3,9 @@
 import runpy
 import shutil
 import sys
-from glob import glob
 from pathlib import Path
 
-from setuptools import Extension, find_packages, setup
+from setuptools import find_packages, setup
 from setuptools.command.build_py import build_py
 
 PYTHON_MIN = (3, 14)
@@ -36,26 +35,10 @@ class BuildWithManual(build_py):
             shutil.copyfile(page, target / page)
 
 
-def compiled(name: str, folder: str) -> Extension:
-    """Build the C files in ``folder`` as one module. It is optional: without a compiler, relay uses Python instead."""
-    headers = sorted({*glob(f"{folder}/*.h"), "relay/wire/frames.h"})
-    # Export only the module's entry point, so that calls between its files are direct.
-    # "gnu2x" is the name of C23 that Debian's compilers understand too.
-    flags = ["-std=gnu2x", "-fvisibility=hidden"]
-    return Extension(name, sorted(glob(f"{folder}/*.c")), depends=headers, extra_compile_args=flags, optional=True)
-
-
-EXTENSIONS = [
-    compiled("relay.wire._plain", "relay/wire"),
-    compiled("relay.core.fastpath._lane", "relay/core/fastpath"),
-]
-
 setup(
     cmdclass={"build_py": BuildWithManual},
     # With package_dir set, an editable install adds this directory to sys.path instead of using an import hook.
     # ``twisted.plugin`` needs that to find ``twisted/plugins/relay_plugin.py`` in a checkout.
     package_dir={"": "."},
-    # The extensions are written for GCC or Clang, and for POSIX sockets.
-    ext_modules=[] if sys.platform == "win32" else EXTENSIONS,
     packages=[*find_packages(include=["relay", "relay.*"]), "twisted.plugins"],
 )

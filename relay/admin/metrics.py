@@ -17,7 +17,6 @@ from prometheus_client.exposition import choose_encoder
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from relay.core.fastpath.route_cache import count_paths
 from relay.core.queues.metrics import EVENTS
 from relay.core.queues.overdue import overdue_ms
 from relay.http._content_coding import accepts_gzip
@@ -96,14 +95,10 @@ class NodeCollector(Collector):
             family.add_metric(["unknown"], sum(count for kind, count in enumerate(counts) if kind not in kinds.KINDS))
             yield family
 
-        paths = CounterMetricFamily(
-            "relay_messages_routed",
-            "Calls, replies, pushes and publications from clients, by path: fast, or the reason for the Python path.",
-            labels=["path"],
+        routed = sum(metrics.frames_in[kind] for kind in (kinds.PULL, kinds.REPLY, kinds.PUSH, kinds.PUBLISH))
+        yield CounterMetricFamily(
+            "relay_messages_routed", "Calls, replies, pushes and publications from clients.", value=routed
         )
-        for path, count in count_paths(self._admission.fast_path, metrics).items():
-            paths.add_metric([path], count)
-        yield paths
 
         yield CounterMetricFamily(
             "relay_deliveries", "Messages delivered to sessions, counting each recipient.", value=metrics.delivered

@@ -19,7 +19,6 @@ Packages:
     http_hooks   decisions that the application makes over HTTP
     internode    messages to and from other nodes
     wamp         WAMP's meta API
-    fastpath     optional C implementations of the hottest code paths
 
 Modules:
 

@@ -15,9 +15,6 @@ for its asynchronous reply, so it is consulted before the handler runs, about th
 finds in the frame. If the target is in the message body, ``access_requests_of`` does not find it, and the handler must
 call ``authorize_async``.
 
-The C fast path (an extension that handles common messages without running Python code) reuses earlier results of
-``is_allowed``. The fast path is disabled while an external authorizer is configured.
-
 Reading a channel depends on more than one list of patterns, so ``relay.core.channel_access`` decides that, on top of
 this module. No other module may evaluate ``Permissions``; ``test_architecture`` enforces this.
 """
@@ -108,7 +105,7 @@ def session_may(session: Session, action: Action, kind: TargetKind, name: str) -
     """Return whether ``session`` may perform ``action`` on a target now.
 
     This checks the identity's permissions first, and then any tokens that the session presented when it subscribed to
-    channels. The fast paths check only the identity's permissions, and call this function if those do not allow a
+    channels. ``authorize`` checks only the identity's permissions, and calls this function if those do not allow a
     request. If you add another way to grant access to a single channel, check it here too, after the permissions.
 
     Do not use this function to authorize an action whose effect could last longer than the subscription token that

@@ -39,17 +39,6 @@ def call_in_trace(traceparent: str, function: Callable[..., object], *args: obje
 class MessageObserver:
     """Base class for observers. Each method is called when a message reaches the step of that name."""
 
-    def selects(self, kind: int, name: str) -> bool:
-        """Return whether the observer must see all messages with this kind and name.
-
-        Messages that no observer selects may be handled by the C fast path, which does not call observers. Three kinds
-        of message always bypass the fast path: messages that have a ``traceparent``, messages that are sampled (see
-        ``Hub.sample_gap``), and replies to calls that an observer has seen.
-
-        Call ``MessageObservers.changed`` whenever this method would return a different result than before.
-        """
-        return True
-
     def wants(self, message: Message) -> bool:
         """Return whether the observer needs ``accepted`` to be called for ``message``.
 
@@ -93,13 +82,8 @@ class MessageObservers:
         self._install(tuple(other for other in self._observers if other is not observer))
         self._hub.on_sent = tuple(callback for callback in self._hub.on_sent if callback != observer.sent)
 
-    def changed(self) -> None:
-        """Make the fast path ask the observers again which messages they select."""
-        self._hub.active_observers = list(self._observers)
-
     def _install(self, observers: tuple[MessageObserver, ...]) -> None:
         self._observers = observers
-        self.changed()
 
         hub = self._hub
         hub.on_accepted = _accept_callback(observers)

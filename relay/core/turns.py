@@ -43,16 +43,14 @@ class TurnTimer:
 
     Attributes:
         sample_at: ``is_over`` is false until ``seconds()`` has passed this. Hot loops test that first, to save a call.
-        is_monotonic: Whether ``seconds`` is ``time.monotonic``, which the C fast path can read without calling Python.
     """
 
-    __slots__ = ("_flusher", "_samples", "is_monotonic", "sample_at", "seconds")
+    __slots__ = ("_flusher", "_samples", "sample_at", "seconds")
 
     def __init__(self, clock: IReactorTime, flusher: Flusher) -> None:
         self._flusher = flusher
         self._samples: dict[object, int] = {}
-        self.is_monotonic = isinstance(clock, ReactorBase)
-        self.seconds: Callable[[], float] = time.monotonic if self.is_monotonic else clock.seconds
+        self.seconds: Callable[[], float] = time.monotonic if isinstance(clock, ReactorBase) else clock.seconds
         self.sample_at = math.inf if flusher.backlog is None else self.seconds() + SAMPLE_INTERVAL_S
 
     def is_over(self, owner: object) -> bool:

@@ -9,7 +9,7 @@ public interfaces of its submodules:
     slot_commands   the commands in the Raft log of a slot (a storage shard)
     backup_records  the format in which stored data is imported into a cluster
     cluster         between the core and other nodes
-    links           the state of the links between nodes, which the C fast path shares
+    links           what the core and the routing between nodes know of the links
     link_version    the version of what nodes tell each other, and the handling of incompatible nodes
     raft            Raft groups, their state machines and transport, and elections
     capacity        the limits that all realms share, and when they become a problem

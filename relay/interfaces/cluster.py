@@ -55,7 +55,6 @@ class ILocalNode(Interface):
     """The interface through which other nodes reach this node's core."""
 
     source: MessageOrigin = Attribute("Set by the caller to the origin of the message that is being handled.")
-    lane: Callable[..., tuple[int, int]] | None = Attribute("The C fast path's ``arrive``, bound to its ``Lane``.")
 
     def publish(realm: str, event: Message) -> int:
         """Deliver ``event`` to the local subscribers of its channel, and return how many of them received it."""
@@ -81,15 +80,6 @@ class ILocalNode(Interface):
         """Resolve conflicts between exclusive providers, after another node has joined or reconnected.
 
         If both nodes have an exclusive provider of the same procedure, the losing local provider is removed.
-        """
-
-    def fenced() -> bool:
-        """Return whether this node is filtering out late messages to or from a session that has migrated.
-
-        A stalled link may deliver such messages after the migration has finished. They would be duplicates or out of
-        order.
-
-        The C fast path (``lane``) cannot filter those messages, so it must not be used while this is true.
         """
 
     def devices() -> Iterator[tuple[Device, RivalSession]]:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
         SessionChange,
         StoredSession,
     )
-    from relay.wire.message import Message, Sender
+    from relay.wire.message import Message
 
 
 class IHistory(Interface):
@@ -100,18 +100,6 @@ class IEventHistory(IHistory):
         The event must not have any optional fields yet. It does not expire, and does not become the channel's last
         value. If this method raises ``Full``, the event is left without optional fields.
         """
-
-    def has_room(realm: str, channel: str, retention: Retention, count: int, size: int) -> bool:
-        """Return whether ``keep_all`` may be called with up to ``count`` events of ``size`` bytes in total.
-
-        The result is False if the channel has no history yet, if its history uses a different ``retention``, or if the
-        store is nearly full.
-        """
-
-    def keep_all(
-        realm: str, channel: str, sender: Sender, bodies: Sequence[bytes], codecs: Sequence[int], at_ms: int
-    ) -> tuple[int, str]:
-        """Store several events from one sender as ``keep`` would, and return the first offset and the epoch."""
 
 
 class IHistoryCatalog(Interface):

@@ -32,7 +32,6 @@ When a node pauses or returns:
 ``exchange``            Creates the components below and connects them.
 ``outbound``            Sends the messages of local clients to other nodes.
 ``inbound``             Handles the records that other nodes send.
-``fastpath``            Passes the common kinds of incoming message to compiled code.
 ``remote_calls``        Carries RPC calls and their replies between nodes.
 ``provider_selection``  Chooses the node that serves a call.
 ``queries``             Collects the answers to a query that was sent to several nodes.

@@ -61,13 +61,6 @@ class PeerBackpressure:
         if waiting_bytes * 2 > self._queue_bytes_max and sender is not None and sender.peer is not None:
             self._pause_sender(sender.peer)
 
-    def free_bytes(self, peer: PeerNode) -> int:
-        """Return how many bytes can be sent to a peer without the risk of pausing a sender or dropping a record."""
-        bytes_max = peer.frame_bytes_max - 1
-        if not peer.has_backlog:
-            return bytes_max
-        return min(bytes_max, self._queue_bytes_max // 2 - self._batcher.waiting_bytes(peer))
-
     def _send_saved_events(self, peer_node: PeerNode) -> None:
         """Send the saved ``latest`` events once the queue has drained."""
         if self._batcher.waiting_bytes(peer_node) * 2 > self._queue_bytes_max:

@@ -39,13 +39,13 @@ OnSent = Callable[[bool], object]
 """Receives whether some records have been handed on to all their peers."""
 
 
-class PostponedRecords(NamedTuple):
-    """Records that wait for earlier lookups. They are for the link that was current when they were queued."""
+class PostponedRecord(NamedTuple):
+    """A record that waits for earlier lookups. It is for the link that was current when it was queued."""
 
     peer: PeerNode
     link_number: int
-    records: bytes
-    record_count: int
+    record: bytes
+    message_count: int
 
 
 class RecordBatcher:
@@ -69,7 +69,7 @@ class RecordBatcher:
         queue_bytes_max: int,
         answer_s: float,
     ) -> None:
-        self._postpone: Callable[[PostponedRecords], None] | None = None
+        self._postpone: Callable[[PostponedRecord], None] | None = None
         self.postponed_bytes = 0
         self.sent_bytes = 0
         self.congested_mask: NodeMask = 0
@@ -88,15 +88,15 @@ class RecordBatcher:
     def send(self, peer: PeerNode, record: bytes, count: int = 1) -> None:
         """Queue ``record`` to be sent at the end of this reactor iteration.
 
-        ``record`` may consist of several concatenated records, in which case ``count`` is their number.
+        ``count`` is what the record adds to the number of messages sent to the peer.
         """
         if self._postpone is None:
             self.send_now(peer, record, count)
         else:
             self.postponed_bytes += len(record)
-            self._postpone(PostponedRecords(peer, peer.link_number, record, count))
+            self._postpone(PostponedRecord(peer, peer.link_number, record, count))
 
-    def start_postponing(self, postpone: Callable[[PostponedRecords], None]) -> None:
+    def start_postponing(self, postpone: Callable[[PostponedRecord], None]) -> None:
         """Pass new records to ``postpone``, which must have them sent after the lookups so far."""
         self._postpone = postpone
 
@@ -104,7 +104,7 @@ class RecordBatcher:
         """Queue new records at once again."""
         self._postpone = None
 
-    def send_postponed(self, postponed: PostponedRecords) -> None:
+    def send_postponed(self, postponed: PostponedRecord) -> None:
         """Queue records whose wait is over, unless their link has been replaced."""
         peer, link_number, record, count = postponed
         self.postponed_bytes -= len(record)

@@ -14,7 +14,6 @@ from relay.interfaces import ILocalNode, INodeTransport
 from relay.internode.codec import PeerInfo
 from relay.internode.device_claims import device_record
 from relay.internode.directory import InterestDirectory
-from relay.internode.fastpath import FastPathArrivals
 from relay.internode.inbound import InboundDispatcher
 from relay.internode.interest import CHANNEL, KEYS_PER_STEP, OCCUPIED, Key, LocalInterest
 from relay.internode.interest_announcer import InterestAnnouncer
@@ -124,12 +123,7 @@ class MessageExchange:
 
     def start(self) -> None:
         """Start handling incoming records. Links may already be up."""
-        fast_path = self.local_node.lane
-        if fast_path is None:
-            self.peers.start(self.inbound.dispatch)
-        else:
-            arrivals = FastPathArrivals(fast_path, self.inbound, self.remote_nodes.calls, self.local_node)
-            self.peers.start(arrivals.dispatch)
+        self.peers.start(self.inbound.dispatch)
 
     def stop(self) -> None:
         """Stop all timers."""

@@ -117,7 +117,7 @@ class InboundDispatcher:
             self._record_failure(event, error)
 
         if number:
-            self._calls.link_to(peer).send_counts([(number, reached, reached)], are_events=True)
+            self._calls.link_to(peer).confirm_event(number, reached)
 
     def _handle_targeted(self, peer: PeerNode, frame: bytes, flags: int, start: int, end: int) -> None:
         number, realm, message, packed_target = self._origins.read(frame, start, end)
@@ -180,8 +180,7 @@ class InboundDispatcher:
 
     def _send_counts(self, peer: PeerNode, number: int, addressed: int, reached: int) -> None:
         if number:
-            peer.counts.append((number, addressed, reached))
-            self._peers.batcher.flush_later()
+            self._calls.link_to(peer).send_counts(number, addressed, reached)
 
     def _send_error(self, peer: PeerNode, number: int, message: Message, error: BaseException) -> None:
         if not isinstance(error, errors.RelayError):
@@ -200,7 +199,8 @@ class InboundDispatcher:
         log.failure("answering another node failed", failure=failure)
 
     def _handle_counts(self, peer: PeerNode, frame: bytes, flags: int, start: int, end: int) -> None:
-        self._queries.count_rows_received(peer.interest.bit, codec.read_counts(frame, start, end))
+        for number, addressed, reached in codec.read_counts(frame, start, end):
+            self._queries.counts_received(peer.interest.bit, number, addressed, reached)
 
     # --- queries --------------------------------------------------------------------------------------------------
 

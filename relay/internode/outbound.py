@@ -20,13 +20,13 @@ from twisted.internet.defer import Deferred, succeed
 
 from relay import errors
 from relay.core.authorization import USER_CHANNEL_PREFIX
-from relay.core.internode.peers import Hosts, OnPresence, OnRouted, OnRunCounted
+from relay.core.internode.peers import Hosts, OnPresence, OnRouted
 from relay.core.internode.round_trips import PING
 from relay.core.sessions.migration.barrier import AWAIT_ARRIVALS
 from relay.interfaces import ILocalNode
-from relay.interfaces.links import ANY_SIZE, CallRoute, LinkRoute, LoadKey, OnReply
+from relay.interfaces.links import OnReply
 from relay.internode.backpressure import PeerBackpressure
-from relay.internode.codec import ASK, EVENT, PULL, TARGETED, encode, message_record, numbered_record
+from relay.internode.codec import ASK, EVENT, TARGETED, encode, message_record, numbered_record
 from relay.internode.device_claims import DeviceClaims, FinishClaim
 from relay.internode.directory import InterestDirectory
 from relay.internode.interest import CHANNEL, DISCONNECTED, HERE, OCCUPIED, SESSION, WATCHED
@@ -45,12 +45,11 @@ from relay.wire import internode
 from relay.wire.handshake import UserPresence
 from relay.wire.internode import DeliveryTally, Done, NodeInfo, NotHandedOn, Target
 from relay.wire.kinds import MORE, PUSH
-from relay.wire.message import Fields, Message
+from relay.wire.message import Message
 from relay.wire.names import is_pattern
 
 CACHED_REALMS_MAX: Final = 10_000
 ENCODABLE_MASK_MAX: Final = 2**64 - 1
-WHOLE_RUN: Final = slice(None)
 
 
 class RemoteNodes:
@@ -83,7 +82,6 @@ class RemoteNodes:
 
         self.providers = ProviderSelector(node, directory, peers, random)
         self.choose_provider = self.providers.choose
-        self.find_providers = self.providers.candidates
         self.provider_policy = self.providers.policy
         self.provider_nodes = self.providers.nodes
         self.has_provider_on_higher_node = self.providers.has_provider_on_higher_node
@@ -255,7 +253,7 @@ class RemoteNodes:
         count: bool,
     ) -> None:
         if done is not None and number:
-            self.queries.begin(number, node_mask, lambda query: done(tally_of(query)))
+            self.queries.begin(number, node_mask, partial(report_tally, done))
 
         is_dropped = False
         for peer in self._peers.in_mask(node_mask):
@@ -339,91 +337,6 @@ class RemoteNodes:
             send_further(part)
 
         return send_with_backpressure
-
-    # --- routes for the C fast path -------------------------------------------------------------------------------
-
-    def event_route(self, realm: str, channel: str) -> LinkRoute | None:
-        """Return the route that ``send_event`` would use, or None if no other node has subscribers.
-
-        The C fast path uses routes to send messages without calling ``send_event``.
-        """
-        node_mask = self._directory.nodes_with_subscribers(realm, channel) & self._peers.usable_mask
-        return self._build_route(EVENT, realm, b"", node_mask) if node_mask else None
-
-    def push_route(self, realm: str, user: str, on_absent: Callable[[], object] | None = None) -> LinkRoute | None:
-        """Return the route that ``send_message`` would use for ``user``, or None if the user is on no other node."""
-        node_mask = self._directory.nodes_with_user(realm, user) & self._peers.usable_mask
-        return (
-            self._build_route(TARGETED, realm, encode(Target(internode.USER, user)), node_mask) if node_mask else None
-        )
-
-    def call_route(
-        self,
-        node: NodeMask,
-        realm: str,
-        target: Target,
-        sender: Any,
-        plan: object,
-        fields: Fields | None,
-        is_only: bool,
-    ) -> CallRoute:
-        """Return the route that ``send_call`` would use.
-
-        ``plan``, ``fields`` and ``is_only`` are stored unchanged in the result, for use by the C fast path.
-        """
-        (peer,) = self._peers.in_mask(node)
-        load_key = node, self.providers.procedure_key(realm, target.name)
-        send = partial(self._send_calls, peer, load_key, sender)
-        return CallRoute(
-            PULL,
-            self._encode_realm(realm),
-            encode(target),
-            node,
-            ANY_SIZE,
-            send,
-            self.calls.link_to(peer),
-            load_key,
-            plan,
-            fields,
-            is_only,
-        )
-
-    def expect_counts(self, node_mask: NodeMask, count: int, done: OnRunCounted) -> list[int]:
-        """Prepare to receive delivery counts for records that the caller is about to send, and return their numbers."""
-        if count == 1:  # A run's bookkeeping pays off only for several messages.
-            number = self.queries.next_number()
-            self.queries.begin(number, node_mask, partial(report_counts, done, WHOLE_RUN))
-            return [number]
-        numbers = [self.queries.next_number() for _ in range(count)]
-        self.queries.begin_run(tuple(numbers), node_mask, partial(report_counts, done))
-        return numbers
-
-    def expect_hand_over(self, node_mask: NodeMask, count: int, done: OnRunCounted) -> list[int]:
-        """Like ``expect_counts``, for records whose sender needs no counts."""
-        if not self._uncounted.admit():
-            return self.expect_counts(node_mask, count, done)
-        self._uncounted.when_handed_on(node_mask, partial(done, WHOLE_RUN))
-        return [0] * count
-
-    def _build_route(self, op: int, realm: str, target: bytes, node_mask: NodeMask) -> LinkRoute:
-        peers = self._peers.in_mask(node_mask)
-        if len(peers) == 1:
-            space = self.backpressure.free_bytes(peers[0])
-            send = partial(self._batcher.send, peers[0])
-        else:
-            space = min(map(self.backpressure.free_bytes, peers))
-            send = partial(self._send_to_all, peers)
-        return LinkRoute(op, self._encode_realm(realm), target, node_mask, space, send)
-
-    def _send_to_all(self, peers: Sequence[PeerNode], records: bytes, count: int) -> None:
-        for peer in peers:
-            self._batcher.send(peer, records, count)
-
-    def _send_calls(self, peer: PeerNode, load_key: LoadKey, sender: Any, records: bytes, count: int) -> None:
-        self.providers.in_flight[load_key] += count
-        if peer.has_backlog:
-            self.backpressure.pause_if_congested(self._batcher.waiting_bytes(peer), sender)
-        self._batcher.send(peer, records, count)
 
     # --- presence queries -----------------------------------------------------------------------------------------
 
@@ -644,11 +557,6 @@ def _describe_peers(peers: PeerNodes, resync: PresenceResync) -> list[NodeInfo]:
     ]
 
 
-def report_counts(done: OnRunCounted, part: slice, query: PendingQuery) -> None:
-    """Pass a query's counts to ``done``, for one part of a batch."""
-    done(part, tally_of(query))
-
-
-def tally_of(query: PendingQuery) -> DeliveryTally:
-    """Return the sum of the counts that a query has collected."""
-    return DeliveryTally(query.addressed, query.reached, query.unsure, query.error)
+def report_tally(done: Done, query: PendingQuery) -> None:
+    """Pass the sum of the counts that a query has collected to ``done``."""
+    done(DeliveryTally(query.addressed, query.reached, query.unsure, query.error))

@@ -91,20 +91,6 @@ class ProviderSelector:
             return name
         return self._best_match(table, name, 0)[0]
 
-    def candidates(self, realm: str, name: str) -> NodeMask:
-        """Return a bitmask of the other nodes that ``choose`` considers for a plain call.
-
-        A plain call is one that has neither a label nor an ordering key.
-        """
-        table = self._directory.realms.get(realm)
-        if table is None:
-            return 0
-        node_mask = sum(table.providers.get(name, ())) & self._peers.usable_mask  # fast path: a literal name
-        if node_mask or not table.providers:
-            return node_mask
-        _, providers = self._best_match(table, name, 0)
-        return sum(providers)
-
     def choose(
         self, realm: str, name: str, local: tuple[str, int, int] | None, message: Message, excluded: NodeMask
     ) -> NodeMask:

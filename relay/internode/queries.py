@@ -8,8 +8,7 @@ or does not answer in time is counted as ``unsure``, because it may or may not h
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import msgspec
 
@@ -56,13 +55,6 @@ class PendingQuery(TrackedRequest, msgspec.Struct, eq=False):
         return not self.waiting_mask
 
 
-class _Run(NamedTuple):
-    """Messages that share the query of the first, for as long as each node gives the same counts for all of them."""
-
-    numbers: tuple[int, ...]
-    done: Callable[[slice, PendingQuery], object]
-
-
 class PendingQueries:
     """This node's unfinished queries. Each times out after about ``timeout_s`` seconds (within 20%).
 
@@ -75,15 +67,13 @@ class PendingQueries:
         self.unanswered = 0
         self._pending: RequestTable[PendingQuery] = RequestTable()
         self.next_number = self._pending.next_number
-        self._runs: dict[int, _Run] = {}
         self._wheel = wheel
         self._sweep_s = timeout_s / SWEEPS_PER_TIMEOUT
         self._sweep_count = 0
         self._sweep_scheduled = False
 
     def __len__(self) -> int:
-        """Count each message of a run, although they share a query."""
-        return len(self._pending.keys() | self._runs.keys())
+        return len(self._pending)
 
     def begin(
         self,
@@ -107,48 +97,6 @@ class PendingQueries:
             self._sweep_scheduled = True
             self._wheel.call_later(self._sweep_s, self._sweep)
 
-    def begin_run(
-        self, numbers: tuple[int, ...], nodes: NodeMask, done: Callable[[slice, PendingQuery], object]
-    ) -> None:
-        """Wait for the counts of several messages. ``done`` receives each result with its part of ``numbers``."""
-
-        def finished(query: PendingQuery) -> None:
-            for number in numbers:
-                del self._runs[number]
-            self.unanswered += query.unsure * (len(numbers) - 1)
-            done(slice(None), query)
-
-        self._runs.update(dict.fromkeys(numbers, _Run(numbers, done)))
-        self.begin(numbers[0], nodes, finished)
-
-    def count_rows_received(self, bit: NodeMask, rows: list[tuple[int, int, int]]) -> None:
-        """Record the ``(number, addressed, reached)`` rows of a COUNTS record."""
-        if not self._runs:
-            for number, addressed, reached in rows:
-                self.counts_received(bit, number, addressed, reached)
-            return
-
-        position = 0
-        while position < len(rows):
-            number, addressed, reached = rows[position]
-            row_count = 1
-            run = self._runs.get(number)
-            if run is not None:
-                uniform_rows = [(member, addressed, reached) for member in run.numbers]
-                if rows[position : position + len(uniform_rows)] == uniform_rows:
-                    row_count = len(uniform_rows)
-                else:
-                    self._split(run)
-            self.counts_received(bit, number, addressed, reached)
-            position += row_count
-
-    def _split(self, run: _Run) -> None:
-        """Give each message of a run its own copy of the query."""
-        shared = self._pending.pop(run.numbers[0])
-        for index, number in enumerate(run.numbers):
-            del self._runs[number]
-            self._pending[number] = msgspec.structs.replace(shared, done=partial(run.done, slice(index, index + 1)))
-
     def counts_received(self, bit: NodeMask, number: int, addressed: int, reached: int) -> None:
         """Record a node's answer: how many sessions the message addressed there, and how many it reached.
 
@@ -162,8 +110,6 @@ class PendingQueries:
 
     def answer_received(self, bit: NodeMask, number: int, answer: Any) -> None:
         """Record a node's answer, which is a value or a ``RelayError``. ``bit`` identifies the node."""
-        if number in self._runs:
-            self._split(self._runs[number])
         query = self._pending.get(number)
         if query is None or not query.waiting_mask & bit:
             return
@@ -182,12 +128,11 @@ class PendingQueries:
             query.unsure += 1
             self._stop_waiting(number, query, bit)
 
-    def rule_out(self, nodes: NodeMask, numbers: tuple[int, ...]) -> None:
-        """Stop waiting for nodes to which some messages turned out not to be sent. They do not count as unsure."""
-        for number in numbers:
-            query = self._pending.get(number)
-            if query is not None and query.waiting_mask & nodes:
-                self._stop_waiting(number, query, nodes)
+    def rule_out(self, nodes: NodeMask, number: int) -> None:
+        """Stop waiting for nodes to which a message turned out not to be sent. They do not count as unsure."""
+        query = self._pending.get(number)
+        if query is not None and query.waiting_mask & nodes:
+            self._stop_waiting(number, query, nodes)
 
     def node_lost(self, bit: NodeMask) -> None:
         """Stop waiting for a lost node. Queries keep waiting for their other nodes."""

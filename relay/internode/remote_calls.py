@@ -9,35 +9,68 @@
 
 The calling node numbers each call. A call is pending until its last reply, an error, a cancellation or the loss of the
 other node. This module sets no deadlines. The local message router (the core) cancels a call that takes too long.
-
-The C fast path also handles simple calls and their final replies. It shares the tables of pending calls with this
-module (see ``relay.interfaces.links``).
 """
 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from functools import partial
+
+import msgspec
 
 from relay.core.hub import error_message
 from relay.errors import RelayError
 from relay.interfaces import ILocalNode
-from relay.interfaces.links import ANY_SIZE, LinkRoute, LoadKey, NodeLink, OnReply, OutgoingCall, ReplyPath
+from relay.interfaces.links import LoadKey, OnReply
 from relay.internode.batcher import RecordBatcher
 from relay.internode.codec import CALL_PART, NO_REALM, PULL, REPLY, message_record
 from relay.internode.peers import PeerNode
 from relay.util.node_ids import NodeMask
-from relay.util.request_table import RequestTable
+from relay.util.request_table import RequestTable, TrackedRequest
 from relay.wire import kinds
 from relay.wire.error_cases import encode_case
 from relay.wire.internode import MessageOrigin, Target
 from relay.wire.message import Message
 
 
-class PeerLink(NodeLink):
-    """Implements ``NodeLink`` for one peer: sends it replies, delivery counts and the later parts of calls."""
+class OutgoingCall(TrackedRequest, msgspec.Struct, eq=False):
+    """A remote procedure call that this node has sent.
 
-    __slots__ = ("_batcher", "_source", "peer")
+    The object is callable. Pass it a message to send the next part, or invoke it without an argument to cancel the
+    call.
+
+    Attributes:
+        node: The providing node, as a bitmask with one bit set.
+        load: The call's key in ``PeerLink.in_flight``.
+        on_reply: The callback for replies. It usually refers back to this object, so it is set to None when the call
+            ends in order to break the reference cycle.
+    """
+
+    node: int
+    link: PeerLink
+    number: int
+    load: LoadKey
+    on_reply: OnReply | None
+
+    def __call__(self, part: Message | None = None) -> None:
+        if self.on_reply is not None:
+            self.link.send_further(self, part)
+
+
+class PeerLink:
+    """The calls in flight between this node and one peer. It sends replies, counts and the later parts of calls.
+
+    Attributes:
+        node: The peer, as a bitmask with one bit set.
+        outgoing: This node's calls, by number. All links share this table.
+        in_flight: The number of outgoing calls for each node and procedure, which is used for load balancing. All links
+            share this table.
+        incoming: The peer's calls, by number. Each value is a function. Pass it a message to deliver the call's next
+            part, or call it without an argument to cancel the call.
+    """
+
+    __slots__ = ("_batcher", "_source", "in_flight", "incoming", "node", "outgoing", "peer")
 
     def __init__(
         self,
@@ -47,8 +80,10 @@ class PeerLink(NodeLink):
         outgoing: RequestTable[OutgoingCall],
         in_flight: Counter[LoadKey],
     ) -> None:
-        replies = LinkRoute(REPLY, NO_REALM, b"", peer.interest.bit, ANY_SIZE, partial(batcher.send, peer))
-        super().__init__(peer.interest.bit, outgoing, in_flight, replies)
+        self.node = peer.interest.bit
+        self.outgoing = outgoing
+        self.in_flight = in_flight
+        self.incoming: dict[int, Callable[..., None]] = {}
         self.peer = peer
         self._batcher = batcher
         self._source = source
@@ -66,19 +101,19 @@ class PeerLink(NodeLink):
             self.incoming.pop(number, None)
         self._batcher.send(self.peer, message_record(NO_REALM, reply, encode_case(reply), number, REPLY))
 
-    def send_counts(self, counts: list[tuple[int, int, int]], are_events: bool) -> None:
-        """Acknowledge pushes or events that the peer sent.
-
-        Each item of ``counts`` holds a record's number, the number of sessions that it addressed, and the number that
-        it reached.
-        """
+    def confirm_event(self, number: int, reached: int) -> None:
+        """Tell the peer how many sessions its event with this record number has reached."""
         when_stored = self._source.when_stored
-        if are_events and when_stored is not None and any(reached for _, _, reached in counts):
+        if reached and when_stored is not None:
             # A persistent session counts as reached only once the message is safely stored.
-            when_stored(partial(self.send_counts, counts, False))
+            when_stored(partial(self.send_counts, number, reached, reached))
         else:
-            self.peer.counts += counts
-            self._batcher.flush_later()
+            self.send_counts(number, reached, reached)
+
+    def send_counts(self, number: int, addressed: int, reached: int) -> None:
+        """Tell the peer how many sessions its record addressed, and how many it reached."""
+        self.peer.counts.append((number, addressed, reached))
+        self._batcher.flush_later()
 
 
 class RemoteCalls:
@@ -149,7 +184,7 @@ class RemoteCalls:
         link = self.link_to(peer)
         link.incoming[number] = _ignore
         try:
-            receiver = self._local.pull(realm, target, message, ReplyPath(link, number))
+            receiver = self._local.pull(realm, target, message, partial(link.send_reply, number))
         except RelayError as error:
             link.send_reply(number, error_message(error, 0))
             return

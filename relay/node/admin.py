@@ -113,7 +113,7 @@ class AdminService(NodeService):
         # Each of these objects registers its operations with the dispatcher.
         MessageOperations(dispatcher, hub, core.router, requester)
         channels = ChannelOperations(
-            dispatcher, hub, core.router, core.sessions.memberships, requester, node.history_catalogs, gate.fast_path
+            dispatcher, hub, core.router, core.sessions.memberships, requester, node.history_catalogs
         )
         queues = QueueOperations(dispatcher, hub, core.router.queues, requester)
         JobOperations(dispatcher, core.router.queues, requester)

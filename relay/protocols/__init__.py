@@ -37,7 +37,7 @@ Modules:
     tls_turns: Makes the steps of TLS handshakes wait while the reactor is busy.
     detection, sniff, rejection: Protocol detection from the first bytes, and replies to rejected clients.
     disabled_protocols: Reports clients that ask for a protocol that the listener does not enable.
-    stream, mqtt_stream, websocket, http, grpc, grpc_disabled, tunnel: Protocols that run over a byte stream.
+    stream, websocket, http, grpc, grpc_disabled, tunnel: Protocols that run over a byte stream.
     websocket_admission: Checks the path, origin and address of an upgrade request.
     websocket_autobahn: Uses Autobahn for the WebSockets that ``websocket`` does not handle itself.
     tunnel_websocket: Accepts a tunnel client's connection inside a WebSocket.

@@ -121,10 +121,7 @@ class ConnectionTurn:
             self.timer.begin(protocol.connection)
 
     def end_if_over(self, protocol: StreamProtocol) -> bool:
-        """Return whether the turn's time is up. If it is, the caller must ``postpone`` the rest of its work.
-
-        Ask only after handling a frame. The fast path can use up a turn on a frame that it then leaves to Python.
-        """
+        """Return whether the turn's time is up. If it is, the caller must ``postpone`` the rest of its work."""
         if self.timer is None or not self.timer.is_over(protocol.connection):
             return False
         session = getattr(protocol.connection, "session", None)

@@ -155,11 +155,6 @@ class ProtocolDetector(SetupProtocol):
             peer.loose, peer.apart = getattr(self.transport, "carries_apart", (None, 0))
 
         protocol_class: Any = StreamProtocol if peer.machine is None else DialectStreamProtocol
-        if dialect.name == "mqtt":
-            from relay.protocols.mqtt_stream import MqttStreamProtocol  # loads the MQTT adapter
-
-            protocol_class = MqttStreamProtocol
-
         if peer.machine is not None and hasattr(self.transport, "setTcpKeepAlive"):
             # Clients of other protocols may stay silent forever. TCP keepalive eventually detects dead ones.
             self.transport.setTcpKeepAlive(True)

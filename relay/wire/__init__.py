@@ -7,7 +7,6 @@ _call_fields                the same for a call
 names, name_table           channel names, wildcard patterns and their lookup tables
 _pattern_list               finds the first of a fixed list of patterns that matches
 binary, text                the binary and JSON encodings
-speedups                    optional C implementations of the framing code
 handshake, control          bodies of handshake and control frames
 bodies, filters, events     body codecs; compression and checksums; the application's view of a message
 map_keys                    limits map keys whose hashes a sender can choose

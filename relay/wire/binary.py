@@ -27,9 +27,6 @@ from relay.wire import kinds
 from relay.wire.kinds import CRITICAL_FIELD, CRITICAL_FLAGS, FIELDS, FILTERS_MAX, OFF_WIRE, OUTCOMES, PREFACE, REFUSE
 from relay.wire.message import Fields, Message, Sender
 from relay.wire.size_limits import FIRST_FRAME_LIMIT, describe_excess
-from relay.wire.speedups import ALONE, IN_WEBSOCKET, ON_STREAM
-from relay.wire.speedups import frame as compiled_frame
-from relay.wire.speedups import take as compiled_take
 from relay.wire.websocket import BINARY, server_frame
 
 HEADER_BYTES: Final = 12
@@ -154,10 +151,6 @@ _BY_TYPE: Final[dict[str, tuple[Callable[[bytes], Any], Callable[[Any], bytes]]]
 }
 _READERS: Final = {number: _BY_TYPE[type_][0] for number, (_, type_) in FIELDS.items()}
 _READERS.update({number | CRITICAL_FIELD: reader for number, reader in list(_READERS.items())})
-_COMPILED_TYPES: Final = b"".join(
-    {"text": b"t", "uint": b"u"}.get(FIELDS[number][1], b"-") if number in FIELDS else b"-" for number in range(256)
-)
-"""Maps the number of each field that the C code can decode to that field's type."""
 
 
 def _field_writer(number: int, type_: str) -> Callable[[Any], bytes]:
@@ -305,21 +298,6 @@ def encode_frame(message: Message) -> bytes:
     """
     fields = message.fields
     sender = message.sender
-    if compiled_frame is not None:
-        frame = compiled_frame(
-            message.kind,
-            message.codec,
-            message.flags,
-            message.seq,
-            message.name,
-            message.body,
-            None if sender is None else sender.binary,
-            fields,
-            ALONE,
-        )
-        if frame is not None:
-            return frame
-
     try:
         name = message.name.encode()
         section = b"" if fields is None and sender is None else _encode_section(fields, sender)
@@ -331,21 +309,6 @@ def encode_frame(message: Message) -> bytes:
 
 def encode_websocket(message: Message) -> bytes:
     """Encode ``message`` inside an unmasked WebSocket frame. Raises ``BadName`` or ``BadBody``."""
-    if compiled_frame is not None:
-        sender = message.sender
-        frame = compiled_frame(
-            message.kind,
-            message.codec,
-            message.flags,
-            message.seq,
-            message.name,
-            message.body,
-            None if sender is None else sender.binary,
-            message.fields,
-            IN_WEBSOCKET,
-        )
-        if frame is not None:
-            return frame
     return server_frame(BINARY, encode_frame(message))
 
 
@@ -358,21 +321,6 @@ def encode_stream(message: Message) -> bytes:
     """Encode ``message`` with a length prefix. Raises ``BadName`` or ``BadBody``."""
     sender = message.sender
     fields = message.fields
-    if compiled_frame is not None:
-        frame = compiled_frame(
-            message.kind,
-            message.codec,
-            message.flags,
-            message.seq,
-            message.name,
-            message.body,
-            None if sender is None else sender.binary,
-            fields,
-            ON_STREAM,
-        )
-        if frame is not None:
-            return frame
-
     has_no_fields = fields is None and sender is None
     try:
         name = message.name.encode()
@@ -500,12 +448,6 @@ class BinaryDecoder:
             if not data:
                 return messages
 
-        if compiled_take is not None and not self._preface:
-            # Fast path: C decodes complete, plain frames. Python continues at the first frame that C cannot decode.
-            offset = compiled_take(data, 0, self.frame_bytes_max, Message, messages, _COMPILED_TYPES)
-            if offset == len(data):
-                return messages
-
         try:
             if self._preface:
                 offset = self._skip_preface(data)
@@ -562,8 +504,6 @@ class BinaryDecoder:
 
             if field_bytes or flags > 0xFF:
                 append(decode_frame(data, offset + LENGTH_BYTES, end))
-                if compiled_take is not None:
-                    end = compiled_take(data, end, length_max, Message, messages, _COMPILED_TYPES)
             else:
                 # Fast path: no fields and no critical flags, which is most of the traffic.
                 try:

@@ -14,18 +14,10 @@ import { Polled } from "./reader.js";
 import { EndedProblems } from "./problems.js";
 
 const EACH_MS = 2000;
-/** The share of messages on the fast path covers a minute, so it is read less often than the charts. */
-const PATHS_EACH_MS = 10_000;
 const MARKS_LISTED = 8;
 const EVENTS = { start: "started", stop: "stopped reporting", pause: "paused", resume: "resumed", reload: "reloaded its configuration", failover: "took over as the leader" };
 
-/** @typedef {Exclude<keyof FiguresShown, "step_s" | "end_at_ms" | "paths" | "answered" | "missing">} Row */
-
-/** Why messages leave the fast path. @type {Record<string, string>} */
-const PATHS = {
-  protocol: "another protocol or transport", hook: "a hook, trace, filter or shared subscription", cluster: "other nodes or workers", rate: "a rate limit",
-  options: "message options", rule: "a channel rule or handler", state: "a missing or slow receiver", uncompiled: "no C extension",
-};
+/** @typedef {Exclude<keyof FiguresShown, "step_s" | "end_at_ms" | "answered" | "missing">} Row */
 
 /** @param {number} value */
 const percent = (value) => `${count(value)}%`;
@@ -59,8 +51,6 @@ export class Overview extends Polled {
     this.charts = CHARTS.map(([, kind]) => new Chart(kind));
     this.coverage = h("p", { class: "under coverage", hidden: true });
     this.marks = h("ul", { class: "marks", "aria-label": "Events in the charts" });
-    /** @type {{node?: string, at: number, paths: FiguresShown["paths"]}} */
-    this.routing = { at: 0, paths: [] };
     this.place = h("h2");
     this.facts = h("dl", { class: "usage" });
     this.attention = new Attention();
@@ -104,7 +94,7 @@ export class Overview extends Polled {
     const span = this.span;
     const node = this.state.get("node") ?? "all";
     const [figures, shown, { views }] = await Promise.all([
-      ask("node.charts", { span, of_node: this.state.get("node") ?? "" }), ask("node.show", { node }).catch((error) => this.#absent(node, error)), clusterStatus(), this.#readPaths(node),
+      ask("node.charts", { span, of_node: this.state.get("node") ?? "" }), ask("node.show", { node }).catch((error) => this.#absent(node, error)), clusterStatus(),
     ]);
     rememberNames(views);
     if (!this.closed && span === this.span && node === (this.state.get("node") ?? "all")) this.#draw(figures, shown, views.filter((each) => node === "all" || each.node === node));
@@ -115,13 +105,6 @@ export class Overview extends Polled {
     if (node === "all") throw error;
     update(this.under, h("strong", { class: "warn" }, `Node ${nodeName(node)} does not answer: ${error.message}`));
     return undefined;
-  }
-
-  /** @param {string} node */
-  async #readPaths(node) {
-    if (node === this.routing.node && Date.now() - this.routing.at < PATHS_EACH_MS) return;
-    const figures = await ask("node.figures", { node }).catch((error) => this.#absent(node, error));
-    this.routing = { node, at: Date.now(), paths: figures?.paths ?? [] };
   }
 
   /** @param {string} text */
@@ -160,7 +143,7 @@ export class Overview extends Polled {
     update(this.facts, ...pairs([
       ["Users", count(node.users)], ["Connections", count(node.connections)], ["Disconnected", count(node.detached)],
       ["Subscribed channels", count(node.channels)], ["Procedures", count(node.procedures + node.plugin_procedures)], ["Queues", count(node.queues)],
-      [views.length > 1 ? "Disk of the fullest node" : "Disk", disk ? `${bytes(disk.disk_free_bytes)} free of ${bytes(disk.disk_total_bytes)}` : null], ["Fast path, last minute", share(this.routing.paths)],
+      [views.length > 1 ? "Disk of the fullest node" : "Disk", disk ? `${bytes(disk.disk_free_bytes)} free of ${bytes(disk.disk_total_bytes)}` : null],
     ]));
   }
 }
@@ -173,13 +156,4 @@ function legend({ marks, gaps, step_s }) {
       h("li", {}, symbol(event), h("time", {}, timeOfDay(at_ms, step_s === 1)), " ", named(of_node), ` ${EVENTS[event]}`)),
     gaps.length > 0 && h("li", {}, h("span", { class: "gap" }), "nothing was measured"),
   ];
-}
-
-/** Describe the share of messages on the fast path, and the main reason for the rest. @param {FiguresShown["paths"]} paths */
-function share(paths) {
-  const total = paths.reduce((sum, each) => sum + each.messages, 0);
-  const [main] = paths.filter((each) => each.path !== "fast").sort((one, two) => two.messages - one.messages);
-  const fast = paths.find((each) => each.path === "fast")?.messages ?? 0;
-  if (total && !fast) return h("span", {}, "not used", h("small", {}, ` · main reason: ${PATHS[main.path] ?? main.path}`));
-  return total ? h("span", {}, `${percent(Math.floor((100 * fast) / total))} of messages`, main && h("small", {}, ` · main reason for the rest: ${PATHS[main.path] ?? main.path}`)) : "no messages";
 }

@@ -44,7 +44,6 @@ from relay.wire.message import Message
 
 if TYPE_CHECKING:
     from relay.core.channels.memberships import Memberships
-    from relay.core.fastpath.route_cache import FastPath
     from relay.core.hub import Hub
     from relay.core.router import Router
     from relay.interfaces.storage import IHistoryCatalog
@@ -55,7 +54,6 @@ class ChannelOperations:
 
     Args:
         catalogs: Returns the history stores of this process.
-        lane: The node's fast path, if it has one.
     """
 
     def __init__(
@@ -66,9 +64,8 @@ class ChannelOperations:
         memberships: Memberships,
         requester: RouterRequester,
         catalogs: Callable[[], Iterable[IHistoryCatalog]] = tuple,
-        lane: FastPath | None = None,
     ) -> None:
-        self.activity = ChannelActivity(hub, lane)
+        self.activity = ChannelActivity(hub)
         self._stored = StoredChannels(hub.clock, catalogs)
         self._retained = RetainedValues(hub, router.last_values)
         self._hub = hub

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -21,11 +20,9 @@ from relay.admin.schema.node import (
     ListenerShown,
     LogShown,
     NodeShown,
-    PathCount,
     RefusalsShown,
     ShowNode,
 )
-from relay.core.fastpath.route_cache import count_paths
 from relay.util.process_limits import resident_bytes
 from relay.util.version import installed_version
 
@@ -69,7 +66,6 @@ class NodeOperations:
         self._is_starting = starting
         self._started_at = admission.hub.unix_time()
         self.time_series = TimeSeries(self._sample)
-        self._path_totals: deque[dict[str, int]] = deque(maxlen=MINUTE + 1)
         self._plugin_procedures = plugin_procedures
         self._has_application = has_application
         self._rejection_log = refusals
@@ -82,7 +78,6 @@ class NodeOperations:
         dispatcher.register(schema.LOG, self._show_log)
 
     def _sample(self) -> Sample:
-        self._path_totals.append(count_paths(self._admission.fast_path, self._hub.metrics))
         return read_sample(self._admission)
 
     def _show(self, request: ShowNode, caller: Caller) -> NodeShown:
@@ -143,7 +138,7 @@ class NodeOperations:
         columns = zip(*samples, strict=True) if samples else [()] * len(Sample._fields)
         series: dict[str, Any] = dict(zip(Sample._fields, columns, strict=True))
         now_ms = int(self._hub.unix_time() * 1000)
-        figures = FiguresShown(step_s=step_s, end_at_ms=now_ms, paths=self._count_recent_paths(), **series)
+        figures = FiguresShown(step_s=step_s, end_at_ms=now_ms, **series)
 
         departed = add_up(self._departed_runs(step_s)) if request.node == "all" else {}
         if not departed:
@@ -152,16 +147,6 @@ class NodeOperations:
         end = now_ms // 1000 // step_s
         past: dict[str, Any] = to_columns(departed, range(max(end - samples.maxlen, min(departed)), end))
         return merge_replies([figures, FiguresShown(step_s=step_s, end_at_ms=now_ms, answered=0, **past)])
-
-    def _count_recent_paths(self) -> tuple[PathCount, ...]:
-        """Return how many messages took each routing path during the last minute."""
-        if not self._path_totals:
-            return ()
-
-        oldest = self._path_totals[0]
-        newest = self._path_totals[-1]
-        counts = {path: total - oldest[path] for path, total in newest.items()}
-        return tuple(PathCount(path=path, messages=count) for path, count in counts.items() if count > 0)
 
     def _list_rejections(self, request: AskRefusals, caller: Caller) -> RefusalsShown:
         search = request.search.casefold()

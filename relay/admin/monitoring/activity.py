@@ -15,7 +15,6 @@ from relay.admin.schema.base import SAMPLES_MAX, STEP_S
 from relay.core.publication_counter import CHANNELS_MAX, Key, PublicationCounter
 
 if TYPE_CHECKING:
-    from relay.core.fastpath.route_cache import FastPath
     from relay.core.hub import Hub
     from relay.core.queues.registry import QueueRegistry
 
@@ -48,10 +47,9 @@ class ChannelActivity(Sampler):
     channels that were busiest in the previous interval, so that a flood of briefly used channels cannot displace them.
     """
 
-    def __init__(self, hub: Hub, lane: FastPath | None = None) -> None:
+    def __init__(self, hub: Hub) -> None:
         super().__init__(hub.clock.seconds())
         self._hub = hub
-        self._paths = [0] if lane is None else lane.paths
         self._until_s = 0.0
         self._sample_count = 0
         self._rates: dict[Key, deque[float]] = {}
@@ -61,7 +59,7 @@ class ChannelActivity(Sampler):
         hub = self._hub
         self._until_s = hub.clock.seconds() + WATCH_S
         if hub.metrics.publications is None:
-            hub.metrics.publications = PublicationCounter(hub.metrics.frames_in, self._paths, hub.flusher.at_turn_end)
+            hub.metrics.publications = PublicationCounter()
             self._sampled_s = hub.clock.seconds()
 
     def names(self, realm: str) -> list[str]:

@@ -167,10 +167,6 @@ class TraceSubscriber:
             return False
         return self._matches_names(message)
 
-    def selects(self, kind: int, name: str) -> bool:
-        """Return whether a message with this kind and name could match the filter, ignoring who sent it."""
-        return kind in TRACED_KINDS and self._matches_names(Message(kind, name))
-
     def needs_fragment(self, realm: str, message: Message) -> bool:
         """Return whether this subscriber may need the steps that this node records for a forwarded message.
 
@@ -273,7 +269,6 @@ class MessageTracer(MessageObserver):
         self.check_subscriber_limit()
         self._subscribers.append(subscriber)
         if len(self._subscribers) > 1:
-            self._hub.observers.changed()
             return
 
         self._budget = self.config.traced_per_s_max
@@ -286,7 +281,6 @@ class MessageTracer(MessageObserver):
             return
         self._subscribers.remove(subscriber)
         if self._subscribers:
-            self._hub.observers.changed()
             return
 
         self._hub.observers.remove(self)
@@ -314,9 +308,6 @@ class MessageTracer(MessageObserver):
             self._finish(self._one_way_traces.popleft())
 
     # --- MessageObserver callbacks -------------------------------------------------------------------------------
-
-    def selects(self, kind: int, name: str) -> bool:
-        return any(subscriber.selects(kind, name) for subscriber in self._subscribers)
 
     def accepted(self, session: Session, message: Message) -> None:
         if message.kind not in TRACED_KINDS or (not session.id and message.kind in READ_KINDS):

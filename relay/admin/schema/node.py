@@ -84,13 +84,6 @@ class AskFigures(Request, frozen=True, kw_only=True):
     node: Annotated[str, NODE_OR_ALL_FIELD] = ""
 
 
-class PathCount(Reply, frozen=True, kw_only=True):
-    """The number of messages that took the fast path, or that could not take it for one particular reason."""
-
-    path: Annotated[str, field(1, "`fast`, or the reason; see docs/internals/fast-path.md")]
-    messages: Annotated[int, field(2, "calls, replies, pushes and publications from clients", "sum")]
-
-
 class FiguresShown(FromNodes, frozen=True, kw_only=True):
     """Time series of equal length, oldest first. For each minute, rates are averages and gauges are maxima."""
 
@@ -112,7 +105,6 @@ class FiguresShown(FromNodes, frozen=True, kw_only=True):
     bytes_out: Annotated[tuple[float, ...], field(14, "bytes of frames sent per second", "sum")] = ()
     cpu_percent: Annotated[tuple[float, ...], field(15, "CPU usage; 100 is one core", "sum")] = ()
     resident_bytes: Annotated[tuple[float, ...], field(16, "resident memory", "sum")] = ()
-    paths: Annotated[tuple[PathCount, ...], field(17, "the paths that messages took in the last minute", "rows")] = ()
 
 
 class AskRefusals(Request, frozen=True, kw_only=True):

@@ -120,13 +120,15 @@ class SpanRecorder(MessageObserver):
         """The ``traceparent`` of each span that expects no response."""
         self._handler_span: Span | None = None
         """The span of the handler that is being called at this moment."""
+        self._sample_gap: int | None = None
+        """A countdown to the next publication, push or call that starts a trace, or None while none may."""
 
     def install(self) -> None:
         """Start tracing. Call this after all local procedures have been registered."""
         hub = self._hub
         hub.observers.add(self)
         hub.hooks.host.follow_traces(self._make_span_current)
-        hub.sample_gap = self._next_gap()
+        self._sample_gap = self._next_gap()
         for name, provider in hub.local_providers.items():
             hub.local_providers[name] = TracedProvider(name, provider, self)
         if hub.fallback_provider is not None:
@@ -137,7 +139,6 @@ class SpanRecorder(MessageObserver):
         hub = self._hub
         hub.observers.remove(self)
         hub.hooks.host.follow_traces(None)
-        hub.sample_gap = None
         for name, provider in hub.local_providers.items():
             if isinstance(provider, TracedProvider):
                 hub.local_providers[name] = provider.provider
@@ -149,8 +150,8 @@ class SpanRecorder(MessageObserver):
     def tick(self) -> None:
         """Reset the sampling budget and end spans that will get no response. Called once a second."""
         self._budget = self._config.traced_per_s_max
-        if self._hub.sample_gap is None and self in self._hub.active_observers:
-            self._hub.sample_gap = self._next_gap()
+        if self._sample_gap is None:
+            self._sample_gap = self._next_gap()
         while self._unanswered:
             self._end_span(self._unanswered.popleft())
 
@@ -162,9 +163,6 @@ class SpanRecorder(MessageObserver):
             self._end_span(oldest)
 
     # --- MessageObserver ------------------------------------------------------------------------------------------
-
-    def selects(self, kind: int, name: str) -> bool:
-        return False
 
     def wants(self, message: Message) -> bool:
         if message.fields is not None and kinds.TRACEPARENT in message.fields:
@@ -186,8 +184,8 @@ class SpanRecorder(MessageObserver):
         if parent is None:
             if message.kind not in ROOT_KINDS or not self._should_start_trace():
                 return
-            # Once this second's budget is spent, no message needs to leave the fast path until the next tick.
-            self._hub.sample_gap = self._next_gap() if self._budget > 1 else None
+            # Once this second's budget is spent, no message needs to be observed until the next tick.
+            self._sample_gap = self._next_gap() if self._budget > 1 else None
         elif not parent.sampled:
             return
         if self._consume_budget():
@@ -315,9 +313,9 @@ class SpanRecorder(MessageObserver):
 
     def _should_start_trace(self) -> bool:
         """Count a message that has no trace, and return whether it is the one that should start a new trace."""
-        gap = self._hub.sample_gap
+        gap = self._sample_gap
         if gap is not None and gap > 1:
-            self._hub.sample_gap = gap - 1
+            self._sample_gap = gap - 1
         return gap == 1
 
     def _next_gap(self) -> int | None:

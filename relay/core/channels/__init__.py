@@ -9,7 +9,7 @@ event_filters               per-subscription tag filters, rate limits and confla
 shared_subscriptions        subscriptions that divide messages among a group
 subscription_grants         per-subscription tokens and their expiry
 memberships                 subscriptions that apply to all sessions of a user
-histories, publish_batch    storing publications before delivery
+histories                   storing publications before delivery
 plain_events                decoding the events of shared histories quickly
 history_requests, recovery  reading history, and replaying missed events on subscribe
 replay_cache                sharing the encoded events among the recoveries of a large channel

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -12,8 +11,6 @@ from zope.interface import implementer
 
 from relay import errors
 from relay.core.channels.event_filters import deliver_locally
-from relay.core.fastpath import extension
-from relay.core.fastpath.route_cache import create_fast_path
 from relay.core.internode.outbound import (
     POSSIBLE_COPY,
     POSSIBLE_COPY_REPLY,
@@ -87,8 +84,6 @@ class LocalNode:
     def __init__(self, hub: Hub, router: Router, sessions: SessionManager, prefix: str) -> None:
         self.source = MessageOrigin()
         self.migrations = MigrationManager(hub, router, sessions, self.source, prefix)
-        fast_path = create_fast_path(hub, router)
-        self.lane = None if fast_path is None else partial(extension.arrive, fast_path)
         self._fences = self.migrations.fences
         self._rivals = RivalProviders(hub, router.procedures)
         self._hub = hub
@@ -118,10 +113,6 @@ class LocalNode:
     def reconcile(self) -> None:
         """Resolve conflicts in which two nodes have a provider for a procedure with the ``single`` policy."""
         self._rivals.resolve()
-
-    def fenced(self) -> bool:
-        """Return whether late messages to or from any migrated session are currently being dropped."""
-        return bool(self._fences.owners or self._fences.receivers)
 
     def tell(self, realm: str, target: Target, message: Message) -> Outcome:
         """Handle a one-way message from another node, according to the kind of ``target``. Raises ``RelayError``."""

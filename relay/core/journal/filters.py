@@ -11,7 +11,6 @@ about two minutes after its last subscription has ended.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
@@ -50,12 +49,10 @@ class JournalFilters:
 
     Attributes:
         by_realm: The filters of each realm that has any.
-        on_changed: Called after a row has been added or deleted.
     """
 
     def __init__(self, hub: Hub) -> None:
         self.by_realm: dict[str, PatternTable[str]] = {}
-        self.on_changed: list[Callable[[], object]] = []
         self._hub = hub
         self._rows: set[Filter] = set()
         self._session_counts: Counter[Filter] = Counter()
@@ -82,8 +79,6 @@ class JournalFilters:
             self._add_row(_decode_row(value))
         elif before is not None:
             self._remove_row(_decode_row(before))
-        for callback in self.on_changed:
-            callback()
 
     def _add_row(self, row: Filter) -> None:
         realm, pattern = row

@@ -20,7 +20,6 @@ from relay.core.auth.grant import TokenCheck
 from relay.core.auth.verification import Identify, Purpose, Verdict, verify
 from relay.core.authorization import authorize
 from relay.core.channels.subscription_grants import grant_for
-from relay.core.fastpath.route_cache import create_fast_path
 from relay.core.sessions.call_drain import STOPPING, CallDrain
 from relay.core.sessions.connection import AUTHENTICATING, AWAITING_HELLO, CLOSED, OPEN, Connection, LossyConnection
 from relay.core.sessions.drain import Drain, GradualDisconnect
@@ -72,7 +71,6 @@ class ConnectionAdmission:
         self.hub = hub
         self.metrics = hub.metrics
         self.router = router
-        self.fast_path = create_fast_path(hub, router)
         self.sessions = sessions
         self.identify = identify
         self.connections: dict[Connection, None] = {}

@@ -70,7 +70,7 @@ Such a payload is empty or may be JSON, so ``codec_of`` chooses its codec.
 CHANNELS_BY_TOPIC: Final[dict[bytes, str]] = {}
 """A cache that maps recently published topics to their channel names."""
 _BIRTH_TOPICS: Final[Counter[bytes]] = Counter()
-"""The topics of the open ``BirthWatch`` objects. They are not cached, so the C fast path leaves them to Python."""
+"""The topics of the open ``BirthWatch`` objects. They are not cached, so that each publication on them is noticed."""
 
 # Matches topics that are certainly valid, and in which nothing has to be escaped.
 _match_plain_topic: Final = re.compile(rb"[\w/:@=-]{1,%d}" % NAME_BYTES_MAX).fullmatch
@@ -268,10 +268,6 @@ class InboundPublishes:
             if key:
                 fields[kinds.IDEMPOTENCY_KEY] = key
         return Message(kinds.PUBLISH, name, payload, codec, flags, self._add_pending(qos, packet.id), fields)
-
-    def expect_reply(self, packet_id: int) -> int:
-        """Register a QoS 1 publication that the C fast path has delivered. Return the ``seq`` for its reply."""
-        return self._add_pending(1, packet_id)
 
     def _reject(self, packet: Publish, topic: str, error: RelayError, code: int) -> None:
         """Record a permanent failure, and acknowledge the packet so that the client does not resend it."""

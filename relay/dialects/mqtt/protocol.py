@@ -84,8 +84,6 @@ PACKETS_PER_PONG: Final = 2000
 class MqttProtocol(DialectProtocol, BirthReporter):
     """Translates between one MQTT client and the core, dispatching each packet to its handler."""
 
-    __slots__ = ("_inbound", "_outbound", "state")  # the C fast path reads these
-
     name = "mqtt"
     encode = EncodedPublish
 

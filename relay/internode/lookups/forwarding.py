@@ -18,44 +18,36 @@ from typing import Any, Final, NamedTuple
 from twisted.internet.defer import Deferred
 
 from relay.core.internode.lookups import ForwardedRow, SharedNameTable
-from relay.core.internode.peers import OnRunCounted
-from relay.internode.batcher import PostponedRecords
+from relay.internode.batcher import PostponedRecord
 from relay.internode.codec import BATCH_BYTES_MAX, join_records
 from relay.internode.interest import HERE, Key
 from relay.internode.lookups.hosts import HostResolver
-from relay.internode.outbound import WHOLE_RUN, report_counts
+from relay.internode.outbound import report_tally
 from relay.internode.peers import PeerNodes
 from relay.internode.queries import PendingQueries
 from relay.internode.uncounted import tally_without_counts
 from relay.util.node_ids import NodeMask
 from relay.util.timer_wheel import TimerWheel
+from relay.wire.internode import Done
 
 FRAME_START: Final = join_records([])
 
 
-class NamedRecords(NamedTuple):
-    """Consecutive records for the receivers of one user or channel.
+class NamedRecord(NamedTuple):
+    """A record for the receivers of one user or channel.
 
     Attributes:
-        awaited_counts: The numbers and callbacks of the records whose senders wait for counts. The numbers are 0
-            if a sender waits only until its records have been handed on.
-        on_absent: Is called for each other record if no peer has a receiver.
+        number: The number of the query for its counts, or 0 if its sender waits only until it has been handed on.
+        done: Receives the result, if its sender waits for one.
     """
 
     key: Key
-    records: bytes
-    record_count: int
-    awaited_counts: Sequence[tuple[tuple[int, ...], OnRunCounted]]
-    on_absent: Callable[[], object] | None = None
-
-    def report_absence(self) -> None:
-        """Report that no peer has a receiver, for the records that await no counts."""
-        if self.on_absent is not None:
-            for _ in range(self.record_count - sum(len(numbers) for numbers, _ in self.awaited_counts)):
-                self.on_absent()
+    record: bytes
+    number: int
+    done: Done | None
 
 
-Outgoing = NamedRecords | PostponedRecords
+Outgoing = NamedRecord | PostponedRecord
 
 
 class RoundForwarder:
@@ -79,16 +71,16 @@ class RoundForwarder:
     def forward(self, outgoing: Sequence[Outgoing]) -> Deferred[Any] | None:
         """Send records in order, or return None if they need a separate lookup. The batcher must have been flushed."""
         usable_mask = self._peers.usable_mask
-        size = sum(len(item.records) for item in outgoing)
+        size = sum(len(item.record) for item in outgoing)
         if size >= BATCH_BYTES_MAX or not self._batcher.has_room_for_all(usable_mask):
             return None  # Only the batcher splits frames, and drops what a peer has no room for.
 
         rows: list[ForwardedRow] = []
         for item in outgoing:
-            if isinstance(item, NamedRecords):
-                rows.append((item.key, self._hosts.find_without_table(item.key), item.records))
+            if isinstance(item, NamedRecord):
+                rows.append((item.key, self._hosts.find_without_table(item.key), item.record))
             elif item.peer.link_number == item.link_number and item.peer.interest.bit & usable_mask:
-                rows.append((None, item.peer.interest.bit, item.records))
+                rows.append((None, item.peer.interest.bit, item.record))
             else:
                 return None
         sending = self._table.forward(self._hosts.describe_peers(usable_mask), HERE, FRAME_START, rows)
@@ -98,14 +90,14 @@ class RoundForwarder:
         self._batcher.postponed_bytes -= size
         # Race with the peers' counts, which use another connection than the table's reply, and can arrive first.
         queries = self._get_queries()
-        uncounted: list[tuple[int, OnRunCounted]] = []
+        uncounted: list[tuple[int, Done]] = []
         for row, item in enumerate(outgoing):
-            if isinstance(item, NamedRecords):
-                for numbers, done in item.awaited_counts:
-                    if numbers[0]:
-                        queries.begin_run(numbers, usable_mask, partial(report_counts, done))
-                    else:
-                        uncounted.append((row, done))
+            if not isinstance(item, NamedRecord) or item.done is None:
+                continue
+            if item.number:
+                queries.begin(item.number, usable_mask, partial(report_tally, item.done))
+            else:
+                uncounted.append((row, item.done))
         if uncounted:
             self._wheel.call_later(self._peers.options.answer_s, partial(_report_hand_over, None, uncounted))
             sending.addCallback(_report_hand_over, uncounted)
@@ -117,19 +109,13 @@ class RoundForwarder:
         queries = self._get_queries()
         for item, node_mask in zip(outgoing, masks, strict=True):
             for peer in self._peers.in_mask(node_mask):
-                peer.sent += item.record_count
-                self._batcher.sent_bytes += len(item.records)
-            if isinstance(item, NamedRecords):
-                for numbers, _ in item.awaited_counts:
-                    if numbers[0]:
-                        queries.rule_out(awaited & ~node_mask, numbers)
-                if not node_mask:
-                    item.report_absence()
+                peer.sent += 1 if isinstance(item, NamedRecord) else item.message_count
+                self._batcher.sent_bytes += len(item.record)
+            if isinstance(item, NamedRecord) and item.number:
+                queries.rule_out(awaited & ~node_mask, item.number)
 
 
-def _report_hand_over(
-    masks: Sequence[NodeMask] | None, uncounted: list[tuple[int, OnRunCounted]]
-) -> Sequence[NodeMask] | None:
+def _report_hand_over(masks: Sequence[NodeMask] | None, uncounted: list[tuple[int, Done]]) -> Sequence[NodeMask] | None:
     """Answer the senders that need no counts, given the receivers of each row or None, and return ``masks``.
 
     This runs both for the table's reply and for the timeout. Whichever is first empties ``uncounted``.
@@ -137,5 +123,5 @@ def _report_hand_over(
     senders = uncounted.copy()
     uncounted.clear()
     for row, done in senders:
-        done(WHOLE_RUN, tally_without_counts(None if masks is None else masks[row]))
+        done(tally_without_counts(None if masks is None else masks[row]))
     return masks

@@ -11,20 +11,20 @@ from twisted.internet.defer import Deferred, succeed
 from relay import errors
 from relay.core.internode.lookups import Listings, anonymous_user
 from relay.core.internode.outbound import EMPTY_TALLY
-from relay.core.internode.peers import ANY_HOST, Hosts, OnPresence, OnRouted, OnRunCounted
+from relay.core.internode.peers import ANY_HOST, Hosts, OnPresence, OnRouted
 from relay.interfaces import ILocalNode
-from relay.interfaces.links import LinkRoute, OnReply
-from relay.internode.codec import BATCH_BYTES_MAX, EVENT, TARGETED, encode, message_record
+from relay.interfaces.links import OnReply
+from relay.internode.codec import EVENT, TARGETED, encode, message_record
 from relay.internode.device_claims import FinishClaim
 from relay.internode.directory import InterestDirectory
 from relay.internode.interest import CHANNEL, HERE, OCCUPIED, SESSION, USER, WATCHED, Key
 from relay.internode.lookups.announcer import ListingAnnouncer
 from relay.internode.lookups.calls import LookupCall
-from relay.internode.lookups.forwarding import NamedRecords
+from relay.internode.lookups.forwarding import NamedRecord
 from relay.internode.lookups.hosts import HostResolver, key_of_channel, key_of_session
 from relay.internode.lookups.occupancy import OccupancyReporter
 from relay.internode.lookups.rounds import LookupRounds
-from relay.internode.outbound import WHOLE_RUN, RemoteNodes, report_counts
+from relay.internode.outbound import RemoteNodes
 from relay.internode.peers import PeerNodes
 from relay.internode.remote_presence import RemotePresence
 from relay.util.node_ids import NodeId, NodeMask
@@ -62,8 +62,6 @@ class LookupRemoteNodes(RemoteNodes):
         self._hosts = hosts
         self._occupancy = occupancy
         self._hosts_of_logins: dict[Key, NodeMask] = {}
-        self._awaited_counts: list[tuple[tuple[int, ...], OnRunCounted]] = []
-        """The numbers and callbacks of the records that the fast path is about to send."""
 
     # --- finding and being found ------------------------------------------------------------------------------------
 
@@ -201,8 +199,7 @@ class LookupRemoteNodes(RemoteNodes):
             # ensures that at least one side sees the other.
             self._rounds.read_after_stores(key, looked_up)
         elif flag == HERE and kind != SESSION and message.kind != kinds.UPDATED and on_routed is None:
-            awaited_counts = [] if done is None else [((number,), lambda part, tally: done(tally))]
-            self._rounds.route(NamedRecords(key, record, 1, awaited_counts), looked_up)
+            self._rounds.route(NamedRecord(key, record, number, done), looked_up)
         else:
             self._rounds.read(key, looked_up)
         return True
@@ -236,67 +233,6 @@ class LookupRemoteNodes(RemoteNodes):
         call = LookupCall(_key_of_target(realm, target), self._rounds, self._hosts, self._batcher, send, on_reply)
         call.start()
         return call.send_part
-
-    # --- routes for the C fast path ---------------------------------------------------------------------------------
-
-    def event_route(self, realm: str, channel: str) -> LinkRoute | None:
-        """Return the fast path's route to a channel's subscribers."""
-        return self._route_by_name(EVENT, (CHANNEL, realm, channel), target=b"", on_absent=None)
-
-    def push_route(self, realm: str, user: str, on_absent: Callable[[], object] | None = None) -> LinkRoute | None:
-        """Return the fast path's route to a user."""
-        return self._route_by_name(TARGETED, (USER, realm, user), encode(Target(internode.USER, user)), on_absent)
-
-    def expect_counts(self, node_mask: NodeMask, count: int, done: OnRunCounted) -> list[int]:
-        """Return the numbers for records that the caller sends next. Their lookup decides which peers must answer."""
-        numbers = [self.queries.next_number() for _ in range(count)]
-        self._awaited_counts.append((tuple(numbers), done))
-        return numbers
-
-    def expect_hand_over(self, node_mask: NodeMask, count: int, done: OnRunCounted) -> list[int]:
-        """Like ``expect_counts``, for records whose sender needs no counts."""
-        if not self._uncounted.admit():
-            return self.expect_counts(node_mask, count, done)
-        self._awaited_counts.append(((0,) * count, done))
-        return [0] * count
-
-    def _collect_run(self, numbers: tuple[int, ...], node_mask: NodeMask, done: OnRunCounted) -> None:
-        if not node_mask:
-            done(WHOLE_RUN, EMPTY_TALLY)
-        elif numbers[0]:
-            self.queries.begin_run(numbers, node_mask, partial(report_counts, done))
-        else:
-            self._uncounted.when_handed_on(node_mask, partial(done, WHOLE_RUN))
-
-    def _route_by_name(
-        self, op: int, key: Key, target: bytes, on_absent: Callable[[], object] | None
-    ) -> LinkRoute | None:
-        if not self._peers.usable_mask:
-            return None
-        _, realm, _ = key
-        free_bytes = self._peers.options.queue_bytes_max // 2 - self._batcher.postponed_bytes
-        if self._batcher.congested_mask & self._peers.usable_mask:
-            free_bytes = 0  # Only the slow path can pause the sender.
-        send = partial(self._send_records, key, on_absent)
-        bytes_max = min(free_bytes, BATCH_BYTES_MAX - 1)
-        return LinkRoute(op, self._encode_realm(realm), target, self._peers.usable_mask, bytes_max, send)
-
-    def _send_records(self, key: Key, on_absent: Callable[[], object] | None, records: bytes, count: int) -> None:
-        named = NamedRecords(key, records, count, self._awaited_counts, on_absent)
-        self._awaited_counts = []
-
-        def looked_up(listings: Listings) -> None:
-            self._batcher.postponed_bytes -= len(records)
-            node_mask = self._hosts.find_possible(listings, key, HERE)
-            for peer in self._peers.in_mask(node_mask):
-                self._batcher.send_now(peer, records, count)
-            for numbers, done in named.awaited_counts:
-                self._collect_run(numbers, node_mask, done)
-            if not node_mask:
-                named.report_absence()
-
-        self._batcher.postponed_bytes += len(records)
-        self._rounds.route(named, looked_up)
 
     # --- presence and logins ----------------------------------------------------------------------------------------
 

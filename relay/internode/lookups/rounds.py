@@ -19,9 +19,9 @@ from twisted.internet.defer import Deferred, gatherResults
 from twisted.logger import Logger
 
 from relay.core.internode.lookups import Listings, SharedNameTable
-from relay.internode.batcher import PostponedRecords, RecordBatcher
+from relay.internode.batcher import PostponedRecord, RecordBatcher
 from relay.internode.interest import Key
-from relay.internode.lookups.forwarding import NamedRecords, Outgoing, RoundForwarder
+from relay.internode.lookups.forwarding import NamedRecord, Outgoing, RoundForwarder
 from relay.util.timer_wheel import TimerWheel
 
 log = Logger()
@@ -105,8 +105,8 @@ class LookupRounds:
         current.reads.add(key)
         current.callbacks.append(callback)
 
-    def route(self, named: NamedRecords, send: OnListings) -> None:
-        """Have records forwarded to their receivers, or else look their name up and call ``send``."""
+    def route(self, named: NamedRecord, send: OnListings) -> None:
+        """Have a record forwarded to its receivers, or else look its name up and call ``send``."""
         current = self._open_round or self._open()
         current.reads.add(named.key)
         current.callbacks.append(send)
@@ -130,7 +130,7 @@ class LookupRounds:
         else:
             function()
 
-    def _postpone(self, postponed: PostponedRecords) -> None:
+    def _postpone(self, postponed: PostponedRecord) -> None:
         latest = self._rounds[-1]
         latest.callbacks.append(lambda listings: self._batcher.send_postponed(postponed))
         latest.outgoing.append(postponed)

@@ -26,8 +26,6 @@ from relay.config.listener import EXTERNAL
 from relay.config.loader.load import load
 from relay.config.loader.own_paths import record_private_paths
 from relay.config.loader.parsers import read_file
-from relay.core.fastpath.check import WITHOUT_EXTENSION
-from relay.core.fastpath.route_cache import COMPILED
 from relay.errors import ConfigError, Conflict, RelayError, Unsupported
 from relay.interfaces.link_version import LINK_VERSION
 from relay.interfaces.problems import Problem
@@ -271,8 +269,6 @@ class Node(RelayService):
         node_id = self.parts[CoreService].node_id
         log.info("node {node} is running (pid {pid}) as {name}", node=node_id, pid=os.getpid(), name=name)
         log_config_notes(self.config, self.path)
-        if not COMPILED:
-            log.info(WITHOUT_EXTENSION)
         for file in unreadable_certificates(self.config):
             log.warn("{file}", file=file)
 

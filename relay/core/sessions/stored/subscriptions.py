@@ -1,12 +1,11 @@
 """Tells which publications may reach a session in the node's own store, and so must wait for the store's sync.
 
-The decision is made by name, before delivery, so that the fast path and the other workers can make it too. With a
-cluster or the Redis store, the table stays empty, because the session journal protects those publications.
+The decision is made by name, before delivery, so that the other workers can make it too. With a cluster or the Redis
+store, the table stays empty, because the session journal protects those publications.
 """
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -55,7 +54,6 @@ class StoredSubscriptions:
     def __init__(self) -> None:
         self.counts: dict[tuple[str, str], int] = {}
         self.on_changed: list[Callable[[str, str, bool], object]] = []
-        self._realm_counts: Counter[str] = Counter()
         self._realms_by_pattern: names.PatternTable[str] = names.PatternTable()
         self._waiting_count = 0
 
@@ -68,8 +66,6 @@ class StoredSubscriptions:
 
         if names.is_pattern(name):
             self._realms_by_pattern.add(name, realm)
-        else:
-            self._realm_counts[name] += 1
         for callback in self.on_changed:
             callback(realm, name, True)
 
@@ -83,10 +79,6 @@ class StoredSubscriptions:
         del self.counts[key]
         if names.is_pattern(name):
             self._realms_by_pattern.remove(name, realm)
-        else:
-            self._realm_counts[name] -= 1
-            if not self._realm_counts[name]:
-                del self._realm_counts[name]
         for callback in self.on_changed:
             callback(realm, name, False)
 
@@ -95,12 +87,6 @@ class StoredSubscriptions:
         if (realm, channel) in self.counts:
             return True
         return len(self._realms_by_pattern) > 0 and realm in self._realms_by_pattern.match(channel)
-
-    def matches_in_any_realm(self, channel: str) -> bool:
-        """Like ``matches``, for the fast path, whose routes all realms share."""
-        if channel in self._realm_counts:
-            return True
-        return len(self._realms_by_pattern) > 0 and bool(self._realms_by_pattern.match(channel))
 
     def wait_for_store(self) -> Deferred[RelayError | None]:
         """Wait until the publications delivered so far are synced. The result is None, or the publisher's error."""
